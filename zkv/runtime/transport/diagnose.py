@@ -171,12 +171,23 @@ def _check_protocol(connection: socket.socket, endpoint: str, keyring: Keyring |
             received = connection.recv(1)
         except TimeoutError:
             continue
+        except ConnectionError:
+            received = b""
+        if not received and payload and _greets(endpoint):
+            return None  # a paused process with a secret has resumed, and has rejected `PING` before its greeting
         if not received:
             return "the process on that port closes connections immediately"
         if received != GREETING:
             return "the process on that port is not zkv"
         return _check_mechanism(endpoint, keyring, None if payload else connection)
     return None
+
+
+def _greets(endpoint: str) -> bool:
+    with suppress(OSError), address_selection.open_connection(endpoint) as connection:
+        connection.settimeout(GREETING_S)
+        return connection.recv(1) == GREETING
+    return False
 
 
 def _check_mechanism(endpoint: str, keyring: Keyring | None, connection: socket.socket | None) -> Denial | None:
