@@ -190,23 +190,23 @@ def test_user_gets_half_of_the_subscriptions(clients, monkeypatch, command, limi
 
 def test_script_outside_database_0_is_known_only_to_its_user(clients, monkeypatch):
     monkeypatch.setattr(limits, "CACHED_SCRIPTS_BYTES", 8 * limits.SCRIPT_OVERHEAD_BYTES)
-    one, two, shop = clients.of("one", 1), clients.of("two", 2), clients.of("shop")
-    own, stored = one("script", "load", "return 'planted'"), shop("script", "load", "return 'stored'")
-    assert two("script", "exists", own, stored) == [0, 0]
+    first, second, shop = clients.of("one", 1), clients.of("two", 2), clients.of("shop")
+    own, stored = first("script", "load", "return 'planted'"), shop("script", "load", "return 'stored'")
+    assert second("script", "exists", own, stored) == [0, 0]
     assert shop("script", "exists", own, stored) == [0, 1]
-    assert error_of(two("evalsha", own, 0)).startswith("NOSCRIPT")
+    assert error_of(second("evalsha", own, 0)).startswith("NOSCRIPT")
     for number in range(10):
-        assert two("script", "load", source := b"return %d" % number) == digest_of(source)
+        assert second("script", "load", source := b"return %d" % number) == digest_of(source)
     assert shop("script", "flush") == OK
-    assert one("evalsha", own, 0) == b"planted"
+    assert first("evalsha", own, 0) == b"planted"
 
 
 def test_user_learns_nothing_of_other_databases_and_connections(clients):
-    one, two, shop = clients.of("one", 1), clients.of("two", 2), clients.of("shop")
-    assert one.pipeline([["client", "setname", "planted"], ["hset", "planted", "planted", 1]]) == [OK, 1]
+    first, second, shop = clients.of("one", 1), clients.of("two", 2), clients.of("shop")
+    assert first.pipeline([["client", "setname", "planted"], ["hset", "planted", "planted", 1]]) == [OK, 1]
     shop("subscribe", "planted")
     questions = "info everything", "client list", "pubsub channels", "keys *", "scan 0", "randomkey", "config get *"
-    assert "planted" not in repr(replies := two.pipeline([question.split() for question in questions]))
+    assert "planted" not in repr(replies := second.pipeline([question.split() for question in questions]))
     assert b"connected_clients:1\r\n" in replies[0]
     assert b"db1:" not in replies[0]
     assert b"connected_clients:4\r\n" in clients.of("member")("info", "clients")

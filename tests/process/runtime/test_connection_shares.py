@@ -1,7 +1,7 @@
 """No user takes more than half of the connections of a node or the manager (`zkv.core.shares`)."""
 
 import resource
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 import zmq
@@ -56,24 +56,27 @@ def dealer(stack, endpoint, secret):
     return socket
 
 
-def is_refused(endpoint, secret):
-    return isinstance(diagnose(endpoint, Keyring(secret, CLIENT)).why, Full)
+def refusal_of(endpoint, secret):
+    """Return the reason if a new connection is refused, and otherwise an empty text."""
+    why = diagnose(endpoint, Keyring(secret, CLIENT)).why
+    return why if isinstance(why, Full) else ""
 
 
 def leak_connections(stack, endpoint, secret):
     """Open and use connections until the next is refused, and return them."""
     opened = []
-    while True:
-        assert len(opened) < DESCRIPTORS
+    for _ in range(DESCRIPTORS):
         socket = dealer(stack, endpoint, secret)
-        while not socket.poll(20, flags=zmq.POLLOUT) and not is_refused(endpoint, secret):
-            pass
-        if not socket.poll(0, flags=zmq.POLLOUT):
-            return opened
-        socket.send(hello(0))
-        if socket.poll(1000):
-            socket.recv()
-            opened.append(socket)
+        if socket.poll(100, zmq.POLLOUT):
+            with suppress(zmq.Again):
+                socket.send(hello(0), zmq.NOBLOCK)
+            if socket.poll(1000) and socket.recv():
+                opened.append(socket)
+        else:
+            socket.close()
+            if refusal_of(endpoint, secret):
+                return opened
+    pytest.fail("no connection was refused")
 
 
 @pytest.mark.parametrize("process", ["node", "manager"])
@@ -83,14 +86,16 @@ def test_user_that_leaks_connections_is_told_so_and_others_connect(cluster, user
         established.put("a", 1)
         opened = leak_connections(leaked, endpoint, users["shop"])
         assert 0 < len(opened) < DESCRIPTORS // 4
-        assert "the user shop has used up its share" in diagnose(endpoint, Keyring(users["shop"], CLIENT)).why
+        assert "the user shop has used up its share" in eventually(
+            lambda: refusal_of(endpoint, users["shop"]), "refusal"
+        )
         opened[0].send(hello(0))
         assert opened[0].recv()
         assert established.get("a") == 1
         for secret in (users["blog"], cluster.secret):
             with cluster.client(secret=secret, namespace="blog") as kv:
                 kv.put("a", 2)
-    eventually(lambda: not is_refused(endpoint, users["shop"]), "the share is given back")
+    eventually(lambda: not refusal_of(endpoint, users["shop"]), "the share is given back")
 
 
 def test_client_of_a_user_without_a_share_says_why_it_fails(cluster, users, stack):
@@ -99,7 +104,7 @@ def test_client_of_a_user_without_a_share_says_why_it_fails(cluster, users, stac
         with pytest.raises(ZkvError, match="the user wiki has used up its share"):
             kv.get("a")
         stack.close()
-        eventually(lambda: not is_refused(cluster.manager, users["wiki"]), "the share is given back")
+        eventually(lambda: not refusal_of(cluster.manager, users["wiki"]), "the share is given back")
         assert kv.get("a") is None
 
 
@@ -113,10 +118,18 @@ def test_operator_gets_in_when_the_users_together_have_filled_a_node(cluster, us
 
 def test_connections_that_send_nothing_are_closed_when_a_node_is_full(cluster, users, stack):
     endpoint = limited(stack, cluster, "node")
-    while not is_refused(endpoint, users["blog"]):
-        for _ in range(5):
-            dealer(stack, endpoint, users["shop"]).poll(20, zmq.POLLOUT)
-    eventually(lambda: not is_refused(endpoint, users["blog"]), "the silent connections are closed")
+    admitted = []
+
+    def has_closed_some():
+        socket = dealer(stack, endpoint, users["shop"])
+        if socket.poll(100, zmq.POLLOUT):
+            admitted.append(socket)
+        else:
+            socket.close()
+        return not all(socket.poll(0, zmq.POLLOUT) for socket in admitted)
+
+    eventually(has_closed_some, "the silent connections are closed")
+    eventually(lambda: not refusal_of(endpoint, users["blog"]), "another user gets in")
 
 
 def test_user_gets_half_of_the_direct_connections(cluster, users, stack):

@@ -98,6 +98,8 @@ class ConnectionLimits:
         """Whether resources are so low that only members may connect."""
         self.is_nearly_full = False
         """Whether the descriptors that are left are kept for operators, if the cluster has several users."""
+        self._is_crowded = False
+        """Whether unused connections are closed. This begins earlier, because a refused peer frees its descriptor."""
         self.capacity = CONNECTIONS
         """About how many connections users can have before the process `is_nearly_full`."""
         self._own_descriptors: int | None = None
@@ -142,6 +144,7 @@ class ConnectionLimits:
             lowest = limit
         users_limit = self._max_descriptor - spare - spare // OPERATORS_DIVISOR
         self.is_nearly_full = lowest >= users_limit
+        self._is_crowded = lowest >= users_limit - spare // OPERATORS_DIVISOR
         self._own_descriptors = self._own_descriptors or lowest
         self.capacity = users_limit - self._own_descriptors
         return lowest >= self._max_descriptor - spare
@@ -154,7 +157,7 @@ class ConnectionLimits:
             self._caught_up_rss = size
         self.is_full = self.check_descriptors() or size > self._caught_up_rss + TOTAL_BACKLOG_BYTES
         self._least_rss = min(self._least_rss, size)
-        if self.is_full or self.is_nearly_full or size > self._least_rss + GROWN_BYTES:
+        if self.is_full or self._is_crowded or size > self._least_rss + GROWN_BYTES:
             self._least_rss, self.due_ms = size, 0.0
 
     def sweep(self, closed: Counter[str], now_ms: float) -> list[bytes]:
@@ -194,7 +197,7 @@ class ConnectionLimits:
             sent > UNAUTHENTICATED_BYTES or (self.is_full and silent_ms > SILENT_MS)
         ):
             return "handshake"
-        is_unused = self.is_nearly_full and silent_ms > UNUSED_MS
+        is_unused = self._is_crowded and silent_ms > UNUSED_MS
         if is_unused and self.evades_shares(connection.getsockname()[1], descriptor):
             return "handshake"
         peer, before = self._sent.get(descriptor, (None, 0))
