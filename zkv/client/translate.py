@@ -205,9 +205,10 @@ def out_of_memory(details: Any, source: int, shard_map: ShardMap) -> OutOfMemory
         endpoint = shard_map.endpoint_of(source)
         return OutOfMemory(text, used_bytes=used, limit_bytes=quota, namespace=namespace, endpoint=endpoint)
     used, limit = details if isinstance(details, list) and len(details) == 2 else (0, 0)
+    usage = f"its entries use {used:,} of {limit:,} bytes" if used else f"its limit is {limit:,} bytes"
     return OutOfMemory(
         (
-            f"{shard_map.name_of(source)} has no room for this write: its entries use {used:,} of {limit:,} bytes; "
+            f"{shard_map.name_of(source)} has no room for this write: {usage}; "
             "delete keys, raise the limit with `zkv admin set --memory-limit`, or add a node if `zkv status` advises it"
         ),
         used_bytes=used,

@@ -24,7 +24,7 @@ import xxhash
 from zkv.core.locations import NAME, NAMESPACE
 from zkv.core.namespaces import is_one_shard
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import SHARED, STRANGER
+from zkv.core.protocol.addresses import SHARED, UNIDENTIFIED
 
 FORMAT: Final = 2
 FORMAT_WITHOUT_TAGS: Final = 1
@@ -176,7 +176,7 @@ def describe_namespace(namespace: str) -> str:
 
 def _is_valid(entry: User | Removal) -> bool:
     are_numbers = all(type(item) is int and 0 <= item <= ID_LIMIT for item in (entry.id, entry.version, entry.added))
-    return are_numbers and is_name(entry.name) and entry.id not in (SHARED, STRANGER)
+    return are_numbers and is_name(entry.name) and entry.id not in (SHARED, UNIDENTIFIED)
 
 
 def _resolved(users: Iterable[User], removals: Iterable[Removal]) -> tuple[dict[str, User], dict[int, Removal]]:

@@ -11,10 +11,11 @@ from zkv.core.node.access import node_users
 from zkv.core.node.execution import item_waits, lock_queue
 from zkv.core.node.execution.dump_barrier import MAX_DUMPS
 from zkv.core.node.requests import fair_queue
-from zkv.core.node.serving import deferred
+from zkv.core.node.serving import deferred, scan
 from zkv.core.node.storage import sessions
 from zkv.core.node.waits import subscriptions, watch
 from zkv.core.node.waits.interests import INTEREST_BYTES
+from zkv.core.protocol import wire
 from zkv.core.protocol.steps import Op
 from zkv.core.protocol.waits import ITEM
 from zkv.core.shares import Shares
@@ -56,7 +57,17 @@ def open_transaction(world, user):
     return world.ask(user, order).status == "OK"
 
 
+def open_scan(world, user):
+    for name in ("a", "b"):
+        world.send(MEMBER, single(Op(ops.PUT, key_of(user, name), 1)))
+    order = Order(ops.SCAN, [prefix_of(NAMESPACES[user])], [wire.SCAN_KEYS], [0], [0])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(scan, "PAGE_KEYS", 1)
+        return bool(world.ask(user, order, client=CLIENT + next(NUMBERS)).values[0][0])
+
+
 POOLS = {
+    "open scans": (open_scan, scan, "MAX_SCANS", POOL),
     "blocking pops": (await_item, item_waits, "MAX_POLLS", POOL),
     "watches": (watch_prefix, watch, "POLLS_LIMIT", POOL),
     "waiting clients": (poll, subscriptions, "WAITING_CLIENTS", POOL),

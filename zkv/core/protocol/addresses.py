@@ -11,7 +11,7 @@ PUBLISH: Final = 1
 """The broadcast channel: nodes send heartbeats to it, and nodes and clients receive map changes from it."""
 SHARED: Final = 0
 """The `user` of a connection that has one of the client secrets that belong to no user."""
-STRANGER: Final = 1
+UNIDENTIFIED: Final = 1
 """The `user` of a connection whose key the process does not know yet. No user has this id."""
 
 

@@ -4,7 +4,7 @@ ZAP gives a connection a *user id*, which ZeroMQ attaches to its frames. It name
 up for each frame. A connection therefore loses its identity as soon as its secret is rotated or its user is removed.
 
 A process that does not know the table of users yet, such as a standby manager, admits an unknown key. That connection
-has the user `STRANGER`, and gets no data, until the table shows whose it is.
+has the user `UNIDENTIFIED`, and gets no data, until the table shows whose it is.
 
 If there are several users, each may have only its share of the connections (`zkv.core.shares`). ZAP does not say which
 descriptor a handshake has, so a connection counts from its first frame. ZeroMQ does not report the end of a connection
@@ -21,7 +21,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from zkv.core.limits import CONNECTIONS
-from zkv.core.protocol.addresses import STRANGER, ClientRoute, ReaderRoute, UserRoute, user_of
+from zkv.core.protocol.addresses import UNIDENTIFIED, ClientRoute, ReaderRoute, UserRoute, user_of
 from zkv.core.shares import Shares
 from zkv.core.users import User, UserTable
 from zkv.runtime.clock import now_ms
@@ -35,7 +35,7 @@ RECOUNT_MS: Final = 100.0
 
 RouteFactory = Callable[[bytes], bytes]
 _ROLE_ROUTES: Final[dict[str, RouteFactory]] = {MEMBER: bytes, CLIENT: ClientRoute, READER: ReaderRoute}
-_STRANGER_ROUTE: Final = partial(UserRoute.of, STRANGER, "")
+_UNIDENTIFIED_ROUTE: Final = partial(UserRoute.of, UNIDENTIFIED, "")
 
 
 class _Connection(NamedTuple):
@@ -133,7 +133,7 @@ class Identities:
             return factory
         may_be_user = not self._is_complete or self._underived
         is_new = str(user_id).startswith(f"{self._rotations} ") and user_id not in self._role_ids.values()
-        return _STRANGER_ROUTE if may_be_user and is_new else None
+        return _UNIDENTIFIED_ROUTE if may_be_user and is_new else None
 
     def admit(self, key: bytes) -> tuple[str, bool] | None:
         """Return the user id for a CURVE key and whether it is a member's, or None if the key is not accepted."""

@@ -16,7 +16,7 @@ from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import join_names
 from zkv.core.namespaces import is_one_shard
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import SHARED, STRANGER
+from zkv.core.protocol.addresses import SHARED, UNIDENTIFIED
 from zkv.core.users import ID_LIMIT, MAX_GRANTS, MAX_TABLE_BYTES, MAX_USERS, User, UserTable, are_grants, is_name
 
 Arguments = Mapping[str, Any]
@@ -43,7 +43,7 @@ def _add(state: ClusterState, args: Arguments) -> dict[str, Any]:
         if table.users[name].id == salt:
             return _progress(state, args)
         raise CommandRefused(f"the user {name} already exists: export its file, or change its grants")
-    if salt in (SHARED, STRANGER) or salt in table.removed or any(user.id == salt for user in table.users.values()):
+    if salt in (SHARED, UNIDENTIFIED) or salt in table.removed or any(user.id == salt for user in table.users.values()):
         raise CommandRefused(f"the id for the user {name} has been used before: repeat the command")
     if len(table.users) >= MAX_USERS:
         raise CommandRefused(f"a cluster can have at most {MAX_USERS:,} users: remove one first")

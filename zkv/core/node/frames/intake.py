@@ -20,7 +20,7 @@ from zkv.core.protocol.access import (
     is_from_peer,
     protocol_refusal,
 )
-from zkv.core.protocol.addresses import MANAGER, PUBLISH, STRANGER, Address, ClientRoute
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, UNIDENTIFIED, Address, ClientRoute
 from zkv.core.protocol.messages import Refused
 from zkv.core.protocol.wire import Malformed
 from zkv.core.transport.fragments import Fragments
@@ -94,7 +94,7 @@ class Intake:
         Return None while the node cannot identify the client's user. The client then repeats its frame (SAFETY 57).
         """
         check_client(header, CLIENT_TO_NODE, self.state.map.members)
-        if not self.state.users.is_current or source.user == STRANGER:
+        if not self.state.users.is_current or source.user == UNIDENTIFIED:
             return None
         return header._replace(sender=self.guard.client_id(source, header.sender))
 

@@ -96,8 +96,12 @@ class MemoryLimit:
 
     @property
     def limit_details(self) -> list[int]:
-        """[bytes used, limit] for a NO_ROOM reply, or an empty list if the cause is a full disk."""
-        return [] if self.state.wal.disk.is_full else [self.state.storage.used_bytes, self.state.storage.limit_bytes]
+        """[bytes used, limit] for a NO_ROOM reply, or an empty list if the cause is a full disk.
+
+        A cluster with users reports 0 bytes used, because that number shows the sizes of other namespaces.
+        """
+        used_bytes = 0 if self.state.users.table.users else self.state.storage.used_bytes
+        return [] if self.state.wal.disk.is_full else [used_bytes, self.state.storage.limit_bytes]
 
     @property
     def max_bytes(self) -> float:

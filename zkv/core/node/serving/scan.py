@@ -42,6 +42,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.stand_ins import with_stand_ins
 from zkv.core.shardmap import scan_hash_of
+from zkv.core.shares import share_of
 
 PAGE_KEYS: Final = 512
 PAGE_BYTES: Final = 256 * 1024
@@ -112,6 +113,7 @@ class ShardScan:
         "position",
         "prefix",
         "used_ms",
+        "user",
     )
 
     def __init__(
@@ -123,6 +125,7 @@ class ShardScan:
         self.mode = mode
         self.prefix = prefix
         self.used_ms = state.now_ms
+        self.user: int | None = None
         self._cursor = cursor
         self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
@@ -311,7 +314,16 @@ class Scans:
         return _key_budget(exclusive=exclusive) - self.examined
 
     def scan(
-        self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int, budget: Budget, *, exclusive: bool = True
+        self,
+        client: int,
+        shard: int,
+        prefix: Key,
+        cursor: int,
+        scan_id: int,
+        budget: Budget,
+        *,
+        exclusive: bool = True,
+        user: int | None = None,
     ) -> tuple[int, Page]:
         """Execute one SCAN and return (shard position, page). `exclusive` means that no other client is active.
 
@@ -333,10 +345,11 @@ class Scans:
             self._scans[name] = scan
             return scan.position, retry_page
         if scan is None:
-            if len(self._scans) >= MAX_SCANS and not self._make_room():
+            if not self._make_room(user):
                 return 0, retry_page
             if (scan := self._start(client, shard, prefix, cursor, scan_id)) is None:
                 return 0, retry_page
+            scan.user = user
         table, cluster_ms = state.storage.store.view(shard), state.cluster_ms
         scan.used_ms = state.now_ms
         self.examined += scan.sort(table, cluster_ms, left)
@@ -404,13 +417,20 @@ class Scans:
             return copy
         return store.copier.copy_entries(shard) if store.copier.count_waiting(shard) < MAX_WAITING_COPIES else None
 
-    def _make_room(self) -> bool:
-        """Drop the least recently used scan unless it is still in use. Return whether one was dropped.
+    def _make_room(self, user: int | None) -> bool:
+        """Return whether a scan may start. If necessary, drop the least recently used one unless it is still in use.
 
-        If active scans could displace each other, none might ever finish.
+        If active scans could displace each other, none might ever finish. A user that has its share drops only its own.
         """
-        name, scan = next(iter(self._scans.items()))
-        if scan.used_ms > self.state.now_ms - EVICTABLE_AFTER_MS:
+        is_limited = user and self.state.users.table.has_several
+        own = [name for name, scan in self._scans.items() if scan.user == user] if is_limited else []
+        if len(own) >= share_of(MAX_SCANS):
+            name = own[0]
+        elif len(self._scans) >= MAX_SCANS:
+            name = next(iter(self._scans))
+        else:
+            return True
+        if self._scans[name].used_ms > self.state.now_ms - EVICTABLE_AFTER_MS:
             return False
         del self._scans[name]
         return True

@@ -8,7 +8,7 @@ from zkv.core.manager.admin.bulk_changes import DETAIL_CHARS
 from zkv.core.manager.effects import Send
 from zkv.core.manager.event_log import CLIENT_EVENTS_BURST
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import STRANGER, ClientRoute, ReaderRoute, UserRoute
+from zkv.core.protocol.addresses import UNIDENTIFIED, ClientRoute, ReaderRoute, UserRoute
 from zkv.core.protocol.messages import AdminReply, read
 from zkv.monitor.summaries import Summarizer
 from zkv.web.charts import timeline
@@ -45,7 +45,7 @@ def test_event_names_the_identity_of_the_connection_once(harness, route, who, us
 
 
 def test_rule_38_client_may_only_record_changes_that_it_can_have_made(harness):
-    for route in ReaderRoute(b"F"), UserRoute.of(STRANGER, "", b"F"), UserRoute.of(11, "clerk", b"F"):
+    for route in ReaderRoute(b"F"), UserRoute.of(UNIDENTIFIED, "", b"F"), UserRoute.of(11, "clerk", b"F"):
         assert not is_accepted(harness, route)
     for namespace in "catalog", "other", "":
         assert not is_accepted(harness, CLERK, namespace=namespace)

@@ -15,6 +15,7 @@ from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import PrimaryHandler
 from zkv.core.node.serving.scan import Budget, Scans
 from zkv.core.protocol import messages, wire
+from zkv.core.protocol.addresses import user_of
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.wire import Malformed
 
@@ -62,13 +63,14 @@ class ScanHandler(PrimaryHandler):
         prefixes, scan_ids, cursors = request.keys, request.values or (), request.operands or ()
         versions, values = reply.columns()
         waits: dict[Group, int] = {}
+        user = user_of(reply.route)
         for at in chosen:
             shard = request.shards[at]
             if not self._expiration.catch_up((shard,)):  # an expired entry must be deleted before a scan can pass it
                 values[at] = Page([], next=cursors[at])
                 continue
             versions[at], values[at] = self._scans.scan(
-                request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, exclusive=exclusive
+                request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, exclusive=exclusive, user=user
             )
             self.primary.depend_on_shard(waits, shard)
         return waits
