@@ -36,7 +36,11 @@ flight.
 BATCH_BYTES: Final = 1024 * 1024
 """Maximum size of the values in a batch, unless a single value is larger."""
 SERIES_BATCH_BYTES: Final = 16 * 1024
-"""The same for series. A node unpacks and checks all their operations, even those that it has no time to execute."""
+"""The same for series. A node unpacks and checks all their operations, even those that it has no time to execute.
+
+The limit also holds for a batch that the steps of several transactions share, because a node executes those at once.
+"""
+_MANY_IN_ONE: Final = operations.ALL_SERIES | operations.STEPS
 SMALL_OPS: Final = 64
 """Calls with at most this many operations share batches with other calls."""
 LARGE_RESULTS_BYTES: Final = 256 * 1024
@@ -165,7 +169,7 @@ class Router:
                 queued = link.small_ops[kind] = queued.without_finished_calls()
                 break
         count = len(queued.calls)
-        max_bytes = SERIES_BATCH_BYTES if kind.op in operations.ALL_SERIES else BATCH_BYTES
+        max_bytes = SERIES_BATCH_BYTES if kind.op in _MANY_IN_ONE else BATCH_BYTES
         large = queued.values and count > 1 and not are_small(queued.values, max_bytes // BATCH_OPS)
         if count > BATCH_OPS or large:
             queued = queued.take(BATCH_OPS, max_bytes)

@@ -27,8 +27,11 @@ from zkv.core.client.calls import REFUSED, Batch, BatchAttempt, Call
 from zkv.core.client.links import CLOCK_DRIFT, LATE_LIMIT, Link
 from zkv.core.client.routing import BATCH_OPS, SERIES_BATCH_BYTES, SMALL_OPS
 from zkv.core.client.sending import ATTEMPT_MS, HOLD_MS, WINDOW
+from zkv.core.keys import internal_key
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
+from zkv.core.protocol.messages import packed
+from zkv.core.protocol.steps import Op, TransactionStep
 from zkv.core.shardmap import DEAD, DOWN, Delta, Shard
 from zkv.core.transport.fragments import Fragments
 from zkv.core.transport.retry_policy import BACKOFF_MAX_MS
@@ -80,6 +83,15 @@ def test_series_are_sent_in_short_batches(count: int) -> None:
     harness.core.state.gate.learn(features.SUPPORTED, 0.0)
     series = wire.pack([(operations.PUT, bytes(SERIES_BATCH_BYTES // 3), 0, 0)])
     harness.call(operations.SERIES, [S] * count, values=[series] * count)
+    assert {len(request.keys) for request in harness.requests()} == {2}
+
+
+def test_steps_of_several_transactions_share_only_short_batches() -> None:
+    harness = ClientHarness()
+    harness.core.state.gate.learn(features.SUPPORTED, 0.0)
+    step = packed(TransactionStep([], [], [Op(operations.PUT, S, bytes(SERIES_BATCH_BYTES // 3))]))
+    keys = [internal_key(0, bytes([number])) for number in range(8)]
+    harness.call(operations.ATOMIC, keys, values=[step] * len(keys))
     assert {len(request.keys) for request in harness.requests()} == {2}
 
 
