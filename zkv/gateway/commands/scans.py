@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import random
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zkv import AsyncClient, AsyncTransaction
+from zkv.client.scan import Scan
+from zkv.core.protocol.wire import SCAN_KEYS
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.keys import TYPE_NAMES
@@ -33,8 +35,8 @@ _SCORED_AT_ONCE: Final = 1000
 _STORED_CURSORS: Final = "zkv:gateway:cursors"
 """The partition in which zkv 0.3 stores the element after which each cursor continues."""
 _CURSOR: Final = re.compile(rb"(?:[+-]?[0-9]{1,20})?")
-_PLAIN_PREFIX: Final = re.compile(rb"[^\0]{0,32}")
-"""A prefix that no cluster refuses as too long or as reserved."""
+_PLAIN_PREFIX: Final = re.compile(rb"[^\0*]{0,32}")
+"""A prefix that no cluster refuses as too long or as reserved, and that the client does not take for a pattern."""
 
 
 class _Options(NamedTuple):
@@ -67,40 +69,50 @@ def _options(words: Sequence[bytes], *, has_type: bool) -> _Options:
 # --- keys -------------------------------------------------------------------------------------------------------------
 
 
+def _prefixes(prefix: bytes = b"") -> tuple[str, bytes]:
+    """Return the prefixes that select at least the str keys and the bytes keys that begin with `prefix`."""
+    prefix = _PLAIN_PREFIX.findall(prefix)[0]
+    return prefix.decode(errors="replace").partition("\ufffd")[0], prefix
+
+
+def _visible(keys: Iterable[Any]) -> list[bytes]:
+    """Return the names of those keys that Redis clients can name."""
+    visible = (key for key in keys if type(key) is str or type(stored(key)) is bytes)
+    return [key.encode() if type(key) is str else key for key in visible]
+
+
 async def _page(kv: AsyncClient, cursor: int, limit: int, prefix: bytes = b"") -> tuple[list[bytes], int]:
     """Return some visible keys, among which are all that begin with `prefix`, and the next cursor or 0."""
-    prefix = _PLAIN_PREFIX.findall(prefix)[0]
+    text, prefix = _prefixes(prefix)
     names: list[bytes] = []
     if cursor < _BYTES_KEYS:
-        text = prefix.decode(errors="replace").partition("\ufffd")[0]
         texts, cursor = await kv.keys_page(text, cursor, limit)
-        names = [key.encode() for key in texts]
+        names = _visible(texts)
         if cursor:
             return names, cursor
     keys, cursor = await kv.keys_page(prefix, cursor % _BYTES_KEYS, limit)
-    return names + [key for key in keys if type(stored(key)) is bytes], cursor and _BYTES_KEYS + cursor
+    return names + _visible(keys), cursor and _BYTES_KEYS + cursor
 
 
-async def _pages(
-    kv: AsyncClient, cursor: int = 0, limit: int = _KEYS_AT_ONCE, prefix: bytes = b""
-) -> AsyncIterator[list[bytes]]:
-    """Yield the pages from a cursor to the end."""
-    while True:
-        names, cursor = await _page(kv, cursor, limit, prefix)
-        yield names
-        if not cursor:
-            return
+async def _all_pages(kv: AsyncClient, *prefixes: Name) -> AsyncIterator[list[bytes]]:
+    """Yield the visible keys with these prefixes. Unlike calls of `_page`, one scan sorts a large shard only once."""
+    for prefix in prefixes:
+        progress = Scan(SCAN_KEYS, prefix)
+        while not progress.done:
+            for page in await kv._next_pages(progress):
+                if names := _visible(page.keys):
+                    yield names
 
 
 async def _size(kv: AsyncClient) -> int:
-    return await kv.count("") + sum([len(names) async for names in _pages(kv, _BYTES_KEYS)])
+    return await kv.count("") + sum([len(names) async for names in _all_pages(kv, b"")])
 
 
 async def _flush(databases: Sequence[AsyncClient]) -> Reply:
     try:
         for kv in databases:
             await kv.flush("")
-            async for names in _pages(kv, _BYTES_KEYS):
+            async for names in _all_pages(kv, b""):
                 await kv.mdelete(names)
     except ZkvError as error:
         code = "NOPERM" if isinstance(error, AccessDenied) else "UNKNOWN"
@@ -139,7 +151,7 @@ def keys(session: Session, text: bytes) -> Plan:
     async def run() -> Reply:
         found: dict[bytes, None] = {}
         size = 0
-        async for page in _pages(session.database.client, prefix=pattern.prefix):
+        async for page in _all_pages(session.database.client, *_prefixes(pattern.prefix)):
             found |= dict.fromkeys(names := await pattern.select(page))
             size += sum(map(len, names)) + limits.ARGUMENT_OVERHEAD_BYTES * len(names)
             if size > limits.LISTED_BYTES:
@@ -158,9 +170,12 @@ def dbsize(session: Session) -> Plan:
 def randomkey(session: Session) -> Plan:
     async def run() -> Reply:
         for cursor in (random.randrange(_BYTES_KEYS), 0):
-            async for names in _pages(session.database.client, cursor, limit=100):
+            while True:
+                names, cursor = await _page(session.database.client, cursor, limit=100)
                 if names:
                     return random.choice(names)
+                if not cursor:
+                    break
         return None
 
     return Action(run)
