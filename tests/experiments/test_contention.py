@@ -17,6 +17,13 @@ def test_totals_must_agree_and_count_unknown_calls_at_most_once(totals, expected
     assert Calls(committed=[0, 1], unknown=[2]).explain(*totals) is expected
 
 
+@pytest.mark.parametrize(("per_s", "misses"), [(35, 0), (34, 1)])
+def test_one_shard_is_judged_by_its_share_of_redis(per_s, misses):
+    rates = {"spread": 1, "one shard": per_s, "Redis": 100}
+    sides = {side: {32: figures(rate)} for side, rate in rates.items()}
+    assert len(list(targets.missed_in_one_shard("enqueue", "threads", sides))) == misses
+
+
 def test_balances_must_be_those_of_the_committed_transfers():
     assert are_balances_right([-1, 0, 1, 0, 0, 0, 0], Calls([0, 1], []))
     assert not are_balances_right([-1, 1, 0, 0, 0, 0, 0], Calls([0, 1], []))

@@ -220,7 +220,12 @@ class Database:
         calls = [call for plan in plans for call in _calls_of(plan)]
         is_batch = not any(type(plan) is Steps for plan in plans)
         is_batch &= bool(calls) or not watched  # an empty batch is not sent
-        if is_batch and (replies := await self._try_batch(calls, watched, is_pipeline=False)) is not None:
+        replies = None
+        if is_batch and len(calls) == 1 and calls[0].is_direct and not watched:
+            replies = await self._try_single(calls[0])
+        elif is_batch:
+            replies = await self._try_batch(calls, watched, is_pipeline=False)
+        if replies is not None:
             rest = iter(replies)
             return [_combined(plan, list(islice(rest, len(_calls_of(plan))))) for plan in plans]
 
@@ -288,6 +293,19 @@ class Database:
 
         timeout_s = limits.HELD_CALL_S if IS_HELD.get() else max(until_s - now_s(), _SHORTEST_S)
         return await self.client._transact_on(valid, BoundFunction(run, (), {}), timeout_s, watched)
+
+    async def _try_single(self, call: Call) -> list[Reply] | None:
+        """Do what `_try_batch` does for one direct call, which is atomic by itself.
+
+        Unlike a batch, the call is not replicated if it changes nothing.
+        """
+        try:
+            result = await call.send(self.client)
+        except ZkvError as error:
+            if _is_rejection(error):
+                return None
+            raise
+        return await _replies([call], [result], None)
 
     async def _try_batch(self, calls: Sequence[Call], watched: WatchedKeys, *, is_pipeline: bool) -> list[Reply] | None:
         """Execute calls at one moment, and return their replies. Return None if they were rejected as a whole."""

@@ -198,9 +198,7 @@ class Session:
             self._open_writes.append((plan, requests))
         if type(plan) is Action and "blocking" in command.flags:
             self._blocking, self._is_next_held = plan, self.host.holds.mode != "never"
-        if type(plan) is Call and (
-            len(request) > limits.DIRECT_ARGUMENTS or self.peer.request_bytes > limits.DIRECT_BYTES
-        ):
+        if type(plan) is Call and not is_small(request, self.peer.request_bytes):
             plan.is_direct = False
         return plan
 
@@ -351,6 +349,11 @@ class Session:
         """Raise Dropped for a worker or a blocking command. Workers exit on an error, but most can connect again."""
         if self._is_worker or plan is self._blocking:
             raise Dropped
+
+
+def is_small(request: Request, size: int) -> bool:
+    """Return whether the arguments of a request, which have at most `size` bytes, allow a call to be direct."""
+    return len(request) <= limits.DIRECT_ARGUMENTS and size <= limits.DIRECT_BYTES
 
 
 def _can_repeat(run: list[Call], replies: list[Reply], at: int) -> bool:

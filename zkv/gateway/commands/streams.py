@@ -135,9 +135,13 @@ class _Options:
     async def trim(self, stream: Any) -> int:
         """Trim a stream, and return the number of entries removed. Outside a transaction, each page is a step."""
         most, maxlen, before = self.most, self.maxlen, self.minid
-        is_limited = most and (least := await stream.length() - most) > (maxlen or 0)
-        if is_limited and (before is None or len(await stream.read(limit=most, before=before)) == most):
-            maxlen, before = least, None
+        if most:
+            length = await stream.length()
+            if length <= (maxlen or 0):
+                return 0
+            is_limited = length - most > (maxlen or 0)
+            if is_limited and (before is None or len(await stream.read(limit=most, before=before)) == most):
+                maxlen, before = length - most, None
         return int(await stream.trim(maxlen, before=before))
 
 

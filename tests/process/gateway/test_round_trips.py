@@ -1,0 +1,143 @@
+"""The requests that commands and transactions cost in a namespace that lives in one shard.
+
+An ATOMIC step and a call on a collection are each at most one replicated write, and an EVALUATE only reads.
+"""
+
+from collections import Counter
+from contextlib import contextmanager
+from itertools import count
+
+import pytest
+
+from tests.support.gateway import OK, error_of
+from zkv.client import async_client, sync_client
+from zkv.client.namespaces import in_namespace
+from zkv.client.plans import Many, One
+from zkv.core import operations
+from zkv.core.limits import SHARE_KEYS
+from zkv.gateway import limits
+
+_NUMBERS = count()
+
+
+@pytest.fixture
+def namespace():
+    return f"{{trips{next(_NUMBERS)}}}"
+
+
+@pytest.fixture
+def counting(ask, namespace, monkeypatch):
+    """A context manager that yields the number of requests of each kind that the clients make in the namespace."""
+
+    @contextmanager
+    def counting():
+        found = Counter()
+
+        def count_plan(name, plan):
+            if name == namespace and isinstance(plan, One | Many):
+                found[operations.TABLE[plan.op].name] += 1
+            return in_namespace(name, plan)
+
+        with monkeypatch.context() as patch:
+            for module in (async_client, sync_client):
+                patch.setattr(module, "in_namespace", count_plan)
+            yield found
+
+    assert ask("set", "connected", 1) == OK
+    return counting
+
+
+def transaction(*requests):
+    return [["multi"], *requests, ["exec"]]
+
+
+def test_exec_of_several_commands_is_one_step(ask, counting):
+    requests = ["hset", "job", "a", 1], ["expire", "job", 60], ["rpush", "queue", "job"], ["incr", "n"], ["get", "n"]
+    with counting() as found:
+        assert ask.pipeline(transaction(*requests))[-1] == [1, 1, 1, 1, b"1"]
+    assert found == {"atomic": 1}
+
+
+def test_exec_of_one_command_is_sent_as_that_command(ask, counting):
+    """A node replicates every step that may write, but a call on a collection only if it changes something."""
+    assert ask("sadd", "queues", "default") == 1
+    with counting() as found:
+        assert ask.pipeline(transaction(["sadd", "queues", "default"]))[-1] == [0]
+    assert found == {"collection": 1}
+
+
+def test_exec_of_one_large_command_is_still_one_step(ask, counting):
+    items = range(limits.DIRECT_ARGUMENTS)
+    with counting() as found:
+        assert ask.pipeline(transaction(["rpush", "list", *items]))[-1] == [len(items)]
+    assert found == {"atomic": 1}
+
+
+def test_exec_of_one_command_has_its_error_as_an_element(ask):
+    ask("set", "text", "a")
+    (wrong_type,), (no_number,) = (
+        ask.pipeline(transaction(one))[-1] for one in (["sadd", "text", 1], ["incr", "text"])
+    )
+    assert (error_of(wrong_type).split()[0], error_of(no_number).split()[0]) == ("WRONGTYPE", "ERR")
+
+
+def test_watch_costs_one_more_step_and_no_lock(ask, counting):
+    with counting() as found:
+        assert ask("watch", "connected", "missing") == OK
+        assert ask.pipeline(transaction(["incr", "connected"]))[-1] == [2]
+    assert found == {"atomic": 2}
+
+
+def test_pipeline_of_writes_is_one_step(ask, counting, monkeypatch):
+    monkeypatch.setattr(limits, "TURN_S", 30.0)
+    with counting() as found:
+        assert ask.pipeline([["set", number, "v"] for number in range(100)]) == [OK] * 100
+    assert found == {"atomic": 1}
+
+
+def test_script_reads_once_for_each_call_and_commits_in_one_step(ask, counting, monkeypatch):
+    monkeypatch.setattr(limits, "SCRIPT_TRUST_S", 60.0)
+    script = """
+        redis.call('set', 'lock', 1)
+        redis.call('hset', 'job', 'number', redis.call('incr', 'jobs'))
+        return redis.call('lpush', 'waiting', 'job')
+    """
+    digest = ask("script", "load", script)
+    with counting() as found:
+        assert ask("evalsha", digest, 0) == 1
+    assert found == {"get": 1, "evaluate": 2, "atomic": 1}
+
+
+def test_script_does_not_trim_a_stream_that_is_short_enough(ask, counting, monkeypatch):
+    monkeypatch.setattr(limits, "SCRIPT_TRUST_S", 60.0)
+    digest = ask("script", "load", "redis.call('xadd', 'events', 'maxlen', '~', 1, '*', 'a', 1)")
+    for reads in (3, 4):
+        with counting() as found:
+            ask("evalsha", digest, 0)
+        assert (found, ask("xlen", "events")) == ({"evaluate": reads, "atomic": 1}, 1)
+
+
+def test_python_transaction_with_a_key_and_a_job_is_one_step(kv, counting):
+    def place_order(tx, number):
+        tx.put(f"order:{number}", number)
+        tx.queue("jobs").put(number)
+
+    kv.transact(place_order, 1)
+    with counting() as found:
+        kv.transact(place_order, 2)
+    assert (found, kv.queue("jobs").counts()["ready"]) == ({"atomic": 1}, 2)
+
+
+@pytest.mark.parametrize("command", [["keys", "*"], ["dbsize"]])
+def test_listing_a_small_database_takes_one_request_for_each_type_of_key(ask, counting, command):
+    with counting() as found:
+        assert ask(*command) in (1, [b"connected"])
+    assert found == {"survey": 2}
+
+
+def test_delete_of_more_keys_than_a_transaction_may_use_is_split(ask, kv):
+    keys = [f"key{number}" for number in range(SHARE_KEYS + 1)]
+    assert error_of(ask("mset", *(word for key in keys for word in (key, 1))))
+    assert kv.count() == 0
+    kv.mput(dict.fromkeys(keys, 1))
+    assert len(ask("keys", "key*")) == ask("del", *keys) == len(keys)
