@@ -20,6 +20,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import PROTOCOLS_COUNTED, Rejections
 from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import Announcement
 from zkv.text.cluster import status_text
 
 ALL = sorted(features.SUPPORTED)
@@ -164,7 +165,8 @@ def test_restarted_manager_learns_versions_from_hello():
     upgrade(harness, "A")
     harness.start_manager(2)
     assert set(versions(harness).values()) == {None}
-    harness.request(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", [], *[None] * 6, "a later field"])
+    optional = [None] * len(Announcement._field_defaults)
+    harness.request(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", [], *optional, "a later field"])
     harness.request(wire.HELLO, "B", 1234.5)
     assert versions(harness) == {"A": "9.1", "B": "0.1.0", "C": None}
 
