@@ -44,6 +44,7 @@ USED: Final = (
     "memory",
     "full_cache",
     "large_shard",
+    "quotas",
     "top",
     "idle",
     "scale",
@@ -543,6 +544,30 @@ def full_cache() -> str:
     return f"\n## A full cache\n\n{method}\n\n{found}\n\n{usage}\n"
 
 
+def quotas() -> str:
+    """Return the whole section with its heading, or "" if the experiment has not been recorded."""
+    if not (lines := recorded("quotas")):
+        return ""
+    head = ["writes", "namespace", "eviction", "peak / quota", "keys lost by the other", "errors of the other"]
+    rows = [
+        (
+            line["workload"],
+            *(f"`{line[name]}`" for name in ("namespace", "eviction")),
+            f"{line['peak_bytes'] / line['quota_bytes']:.2f}",
+            line["lost_keys"],
+            len(line["neighbour_errors"]),
+        )
+        for line in lines
+    ]
+    method = paragraph(
+        f"One namespace writes ten times its [quota](operating/quotas.md) of {lines[-1]['quota_bytes'] // 10**6} MB as "
+        "fast as it can, while another namespace puts and gets keys. The cluster has three nodes with three replicas "
+        "and `--eviction lru`, and the memory limit is four times the quota. The peak is the greatest growth of the "
+        "entries of any node. It includes the tombstones and the evicted members that have not been freed yet."
+    )
+    return f"\n## Quotas\n\n{method}\n\n{table(head, rows)}\n"
+
+
 def large_shard() -> str:
     """Return the whole section with its heading, or "" if the experiment has not been recorded at full size."""
     if not (lines := lines_of("large_shard", quick=False)):
@@ -658,6 +683,7 @@ def page() -> str:
         memory,
         full_cache,
         large_shard,
+        quotas,
         top,
         idle,
         scale,

@@ -208,6 +208,23 @@ def test_cache_keeps_accepting_writes_without_a_manager():
     assert cluster.peak_bytes <= SLACK * QUOTA
 
 
+def test_prepared_transaction_keeps_its_room_until_it_commits():
+    cluster = with_policy("shop")
+    keys = [cluster.key("shop", min(core.primary.active)) for core in cluster.cores]
+    other, statuses = cluster.client("other"), []
+
+    def write_before_commit(op):
+        if op == operations.COMMIT:
+            call = cluster.ask(other, operations.PUT, [cluster.key("shop") for _ in range(60)], [VALUE] * 60, 500)
+            statuses.extend(status for at, status in enumerate(call.columns()[2]) if at not in call.failures)
+
+    cluster.writer.before = write_before_commit
+    assert cluster.writer.commit([put(key, 25 * VALUE) for key in keys]) == {"OK"}
+    assert 0 < statuses.count(wire.OK) < 25
+    assert cluster.existing(keys) == keys
+    assert cluster.size_of("shop") <= QUOTA
+
+
 def test_members_that_are_written_ahead_count_against_the_quota(monkeypatch):
     monkeypatch.setattr(parts, "AHEAD_ROWS", 1000)
     cluster = with_policy("{one}", quota_bytes=20 * QUOTA, nodes=1, replicas=1)
@@ -280,3 +297,14 @@ def test_evictions_for_a_quota_do_not_make_other_primaries_evict():
     large = cluster.write("{large}", 250)  # far more than its primary's share of the limit
     assert len(cluster.write("cache", 300, 2)) == 300
     assert cluster.existing(large) == large
+
+
+def test_tombstones_and_garbage_of_one_namespace_evict_no_key_of_another():
+    cluster = with_policy("churn", memory_limit_bytes=4 * QUOTA, eviction="lru", replicas=3)
+    others, delete = cluster.write("other", 150), plain(operations.DELETE)
+    for _ in range(12):
+        keys = [*cluster.write("churn", 200, 200, value=b""), cluster.key("churn")]
+        assert cluster.writer.send([push(keys[-1], 100, b"")]) == {"OK"}
+        assert cluster.writer.send([delete._replace(key=key) for key in keys]) == {"OK"}
+        others += cluster.put_all([cluster.key("other")])
+    assert len(cluster.existing(others)) == 162

@@ -128,7 +128,7 @@ class Evictor:
             has_others = True
             if shard not in open_shards or key in spared or (shard, key) in victims:
                 continue
-            size = store.size_of_key(shard, key) if quota_margin is None else store.sizes_of(shard, key)[0]
+            size = store.size_of_key(shard, key) if quota_margin is None else store.whole_size_of(shard, key)
             if victims and excess_bytes <= 0 and size > excess_bytes + margin:
                 break
             victims[shard, key] = None
