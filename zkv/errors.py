@@ -154,8 +154,8 @@ class OutOfMemory(ZkvError):
 
     `used_bytes` is the memory that the node's entries use by its own accounting, and `limit_bytes` is its limit. If a
     quota has refused the write, `namespace` is the name of the namespace, and the two numbers are the bytes of the
-    namespace and its quota. Otherwise `namespace` is None. In a cluster with users, a node does not reveal how much
-    memory it uses, and reports 0.
+    namespace and its quota. Otherwise `namespace` is None. In a cluster with users, a node does not reveal its exact
+    use of memory, and reports the use at which it is full.
     """
 
     def __init__(

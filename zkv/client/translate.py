@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from math import inf
 from typing import Any
@@ -200,15 +201,15 @@ def out_of_memory(details: Any, source: int, shard_map: ShardMap) -> OutOfMemory
         used, quota, namespace = details
         text = (
             f"the namespace {namespace!r} has no room for this write: it uses {used:,} bytes, and its quota is "
-            f"{quota:,}; delete keys, or raise the quota with `zkv admin namespace set {namespace} --quota SIZE`"
+            f"{quota:,}; delete keys, or raise the quota with "
+            f"`zkv admin namespace set {shlex.quote(namespace)} --quota SIZE`"
         )
         endpoint = shard_map.endpoint_of(source)
         return OutOfMemory(text, used_bytes=used, limit_bytes=quota, namespace=namespace, endpoint=endpoint)
     used, limit = details if isinstance(details, list) and len(details) == 2 else (0, 0)
-    usage = f"its entries use {used:,} of {limit:,} bytes" if used else f"its limit is {limit:,} bytes"
     return OutOfMemory(
         (
-            f"{shard_map.name_of(source)} has no room for this write: {usage}; "
+            f"{shard_map.name_of(source)} has no room for this write: its entries use {used:,} of {limit:,} bytes; "
             "delete keys, raise the limit with `zkv admin set --memory-limit`, or add a node if `zkv status` advises it"
         ),
         used_bytes=used,

@@ -76,7 +76,7 @@ def test_out_of_memory_does_not_say_how_much_the_others_use():
     world.node.state.storage.own_limit_bytes = 1_000_000
     world.node.memory.apply_settings()
     refused = world.ask("neighbour", single(Op(ops.PUT, KEY, bytes(800_000))))
-    assert (refused.status, refused.values) == ("NO_ROOM", [[0, 1_000_000]])
+    assert (refused.status, refused.values) == ("NO_ROOM", [[900_000, 1_000_000]])
 
 
 def test_writes_and_locks_of_another_namespace_cause_no_conflict():

@@ -98,9 +98,10 @@ class MemoryLimit:
     def limit_details(self) -> list[int]:
         """[bytes used, limit] for a NO_ROOM reply, or an empty list if the cause is a full disk.
 
-        A cluster with users reports 0 bytes used, because that number shows the sizes of other namespaces.
+        A cluster with users reports the use at which a node is full, because the exact number would show the sizes of
+        other namespaces.
         """
-        used_bytes = 0 if self.state.users.table.users else self.state.storage.used_bytes
+        used_bytes = int(self.max_bytes) if self.state.users.table.users else self.state.storage.used_bytes
         return [] if self.state.wal.disk.is_full else [used_bytes, self.state.storage.limit_bytes]
 
     @property
