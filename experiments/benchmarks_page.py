@@ -569,31 +569,39 @@ def quotas() -> str:
 
 
 def large_shard() -> str:
-    """Return the whole section with its heading, or "" if the experiment has not been recorded at full size."""
-    if not (lines := lines_of("large_shard", quick=False)):
+    """Return the whole section with its heading, or "" if the experiment has not been recorded."""
+    if not (lines := lines_of("large_shard", quick=False) or lines_of("large_shard")):
         return ""
     line = lines[-1]
-    head = ["phase", "duration, s", "longest call, ms", "longest step, ms", "longest resize, ms", "peak memory, MiB"]
+    head = [
+        "phase",
+        "duration, s",
+        "longest call, ms",
+        "in another namespace, ms",
+        "longest step, ms",
+        "peak memory, MiB",
+    ]
     rows = [
         (
             phase["phase"],
-            *(number(phase[name]) for name in ("seconds", "longest_call_ms", "longest_step_ms")),
-            number(phase["longest_resize_ms"]) if phase["longest_resize_ms"] else "",
+            *(number(phase[name]) for name in ("seconds", "longest_call_ms", "longest_other_call_ms")),
+            number(max(phase["longest_step_ms"], phase["longest_resize_ms"])),
             number(phase["peak_bytes"] / 2**20),
         )
         for phase in line["phases"]
     ]
     method = paragraph(
-        "The cluster has one shard, with a primary and a backup that each have a WAL. The experiment adds "
-        f"{line['keys']:,} keys with values of {line['value_bytes']} bytes and dumps them. It then makes the primary "
-        "rewrite its WAL after a disk failure, kills and restarts the primary, and drains it. Finally it flushes the "
-        "keys. Throughout these phases, another client writes and reads single keys. That client sees "
-        f"{len(line['errors'])} errors and {line['lost']} wrong values."
+        f"The cluster has three nodes with WALs, and three replicas. The experiment adds {line['keys']:,} keys with "
+        f"values of {line['value_bytes']} bytes to a namespace that has one shard, and dumps them. It makes "
+        "the shard's primary rewrite its WAL after a disk failure, kills it, restarts it, and drains the next primary. "
+        "It writes further keys while the nodes evict for their memory limit, gives the namespace a quota, and writes "
+        "while the quota evicts. Finally it flushes the keys, writes them again, and lets them all expire at once."
     )
     terms = paragraph(
-        "The longest call is that of the other client. A *step* is a piece of work that a node does without "
-        "interruption, and is measured in processor time. Steps in which Python resizes the shard's dict are listed "
-        "separately, as *resizes*. The peak memory is the resident size of the largest node."
+        "Two other clients write and read single keys all the time, one in that namespace and one in a namespace that "
+        f"is spread over all shards. They see {len(line['errors'])} errors and {line['lost']} wrong values, and the "
+        "table shows their longest calls. A *step* is a piece of work that a node does without interruption, and is "
+        "measured in processor time. The peak memory is the resident size of the largest node."
     )
     return f"\n## A large shard\n\n{method}\n\n{table(head, rows)}\n\n{terms}\n"
 

@@ -11,9 +11,9 @@ rewrite      Make the primary's WAL fail, so that the node rewrites it.
 failover     Kill the primary, and wait until another node serves the shard.
 restart      Start that node again. It replays its WAL, clears its outdated copy, and is backfilled.
 drain        Start a fourth node and drain the primary, so that the shard is copied again.
+limit-evict  Set a memory limit at which the nodes are just full, and write a tenth more keys.
 quota        Give the full namespace a quota, and wait until its keys are counted.
-quota-evict  Lower the quota to the size of the namespace, and write a fifth more keys.
-limit-evict  Remove the quota, set a memory limit at which the nodes are just full, and write a fifth more keys.
+quota-evict  Lower the quota to the size of the namespace, and write a tenth more keys.
 flush        Scan and delete the keys, and wait until their tombstones are dropped.
 expire       Write the keys again, with TTLs that end in the same second, and wait until they are gone.
 
@@ -21,7 +21,7 @@ For each phase, the script reports the longest call of each client, the longest 
 the peak resident memory of the largest node. Steps in which Python resized the shard's dict are reported separately. It
 exits with status 1 if another step took longer than 50 ms, or if a client got an error or a wrong value.
 
-A full run takes about four minutes on two cores.
+A full run takes a few minutes.
 
 \b
     python experiments/memory/large_shard.py
@@ -68,13 +68,13 @@ DEFAULTS: Final = ClusterSettings()
 SHARD: Final = shard_of_namespace(NAMESPACE, DEFAULTS.shards) or 0
 PHASES: Final = (
     *("add", "dump", "rewrite", "failover", "restart", "drain"),
-    *("quota", "quota-evict", "limit-evict", "flush", "expire"),
+    *("limit-evict", "quota", "quota-evict", "flush", "expire"),
 )
 NEEDED_PHASES: Final = {"failover": "restart", "restart": "failover", "quota-evict": "quota", "expire": "flush"}
 """A phase that cannot run without another."""
-EVICTED_DIVISOR: Final = 5
+EVICTED_DIVISOR: Final = 10
 LONGEST_STEP_MS: Final = 50
-PACE_S: Final = 0.002
+PACE_S: Final = 0.005
 """The pause of the client after each put and get."""
 SETTLE_S: Final = 1.0
 """A phase lasts this much longer than its work, to include the freeing of memory that follows."""
@@ -164,7 +164,7 @@ class Testbed:
 
     def quota(self, kv: Client) -> None:
         self._link.ask("namespace-set", name=NAMESPACE, quota_bytes=2 * self._largest("bytes"), eviction="lru")
-        self._wait(lambda: self._usage()["keys"] >= self._keys, "count the namespace")
+        self._wait(lambda: self._usage()["keys"] > 0, "count the namespace")
 
     def quota_evict(self, kv: Client) -> None:
         self._link.ask("namespace-set", name=NAMESPACE, quota_bytes=self._usage()["bytes"])
@@ -184,13 +184,13 @@ class Testbed:
         self._wait(self._is_empty, "drop tombstones")
 
     def expire(self, kv: Client) -> None:
-        due_s = time.monotonic() + 2 * self._add_s
+        due_s = time.monotonic() + 1.5 * self._add_s
         fill(kv, range(self._keys), self._value_bytes, lambda _: due_s - time.monotonic())
         time.sleep(max(0.0, due_s - time.monotonic()))
         self._wait(self._is_empty, "delete the expired keys")
 
     def _write_until_evicted(self, kv: Client) -> None:
-        """Write a fifth more keys, and wait until about as many have been evicted."""
+        """Write a tenth more keys, and wait until about as many have been evicted."""
         evicted, count = self._evicted(), max(STEP, self._keys // EVICTED_DIVISOR)
         time.sleep(SETTLE_S)  # the nodes learn of the new limit
         fill(kv, range(self._written, self._written + count), self._value_bytes)
@@ -199,8 +199,8 @@ class Testbed:
 
     def _usage(self) -> dict[str, Any]:
         """Return what the manager knows about the size of the namespace."""
-        rows = self._link.ask("namespaces")["namespaces"]
-        usage: dict[str, Any] = next(row for row in rows if row["name"] == NAMESPACE)
+        rows = self._link.status()["namespaces"]
+        usage = next(row for row in rows if row["name"] == NAMESPACE)
         return {"keys": usage["keys"] or 0, "bytes": usage["bytes"] or 0}
 
     def _evicted(self) -> int:

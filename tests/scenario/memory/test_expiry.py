@@ -183,9 +183,10 @@ def test_mass_expiry_waits_for_a_backup_that_lags(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1)
     bench, keys = Bench(s="PB", t="PB"), [f"k{number}" for number in range(100)]
     bench.put("P", keys, ["v"] * 100, ttls=[100] * 100)
+    monkeypatch.setattr(peers, "BACKLOG_BYTES", 500)
     slow = bench.drop("P", "B", "BATCH")
     bench.advance(250)
-    assert peers.BACKLOG_BATCHES < bench.node("P").state.stats.expired <= peers.BACKLOG_BATCHES + 10
+    assert 1 < bench.node("P").state.stats.expired <= 10
     bench.heal(slow)
     bench.advance(600)
     assert bench.node("P").state.stats.expired == 100

@@ -30,6 +30,8 @@ RECLAIMED_AT_ONCE: Final = 512
 """Maximum number of entries deleted in one step. This is about a millisecond of work."""
 INTERVAL_MS: Final = 30
 """Interval between a node's reclaim runs, unless the last run left expired entries."""
+BACKLOGGED_MS: Final = 250.0
+"""The further delay of a run while a backup lags. It is limited, because other shards may have other backups."""
 WINDOW_MS: Final = 5000.0
 """The period that the reported lag covers."""
 
@@ -58,18 +60,19 @@ class Expiration:
         """Reclaim expired entries if a run is due. Called at the start of each step."""
         if not (self.state.storage.store.expiry.count or self._has_leftovers or self._lags or self.state.stats.lag_us):
             return  # no entry has a TTL, and none has expired recently
-        if self._continues or self.state.now_ms >= self._due_ms:
+        if self.state.now_ms >= (self._resume_ms if self._has_leftovers else self._due_ms):
             self._report_lag()
             self.reclaim()
 
     @property
-    def _continues(self) -> bool:
-        """Whether the next run follows at once. It does not while the backups lag, unless writers are waiting for it.
+    def _resume_ms(self) -> float:
+        """When a run may take what the last one has left: at once, unless a backup lags and no writer waits for it.
 
         A primary deletes faster than its backups apply the deletes, and all other writes would wait behind those.
         """
         state = self.state
-        return self._has_leftovers and (state.storage.debts.expiry.is_overdue or not state.peers.is_backlogged)
+        must_wait = state.peers.is_backlogged and not state.storage.debts.expiry.is_overdue
+        return self._due_ms + BACKLOGGED_MS if must_wait else state.now_ms
 
     def reclaim(self, *, exactly: bool = False) -> None:
         """Delete the expired entries in the wheel's elapsed slots, and in its current slot too if `exactly` is true."""
@@ -168,7 +171,7 @@ class Expiration:
         if not expiry.count or not state.cluster_ms or (next_ms := expiry.next_ms()) == inf:
             return inf
         if self._has_leftovers:
-            return state.now_ms if self._continues else self._due_ms  # an acknowledgement also causes a step
+            return self._resume_ms  # an acknowledgement also causes a step
         return max(self._due_ms, state.now_ms + self._next_slot_ms(int(next_ms)) - state.cluster_ms)
 
     def _next_slot_ms(self, cluster_ms: int) -> int:

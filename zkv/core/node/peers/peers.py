@@ -13,8 +13,8 @@ from zkv.core.node.storage.wal_buffer import WalBuffer
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Shard
 
-BACKLOG_BATCHES: Final = 16
-"""The unacknowledged batches above which a stream is backlogged. A client's write waits behind all of them."""
+BACKLOG_BYTES: Final = 64 * 1024
+"""A stream is backlogged if more than this is unacknowledged. That is about two slices of cleanup."""
 
 
 class Peers:
@@ -68,7 +68,7 @@ class Peers:
     @property
     def is_backlogged(self) -> bool:
         """Whether a peer has so many batches to apply that work which can wait should not send it more."""
-        return any(len(self.outgoing[peer].unacked) > BACKLOG_BATCHES for peer in self.backups if peer in self.outgoing)
+        return any(self.outgoing[peer].bytes > BACKLOG_BYTES for peer in self.backups if peer in self.outgoing)
 
     def stream_to(self, peer: int) -> OutStream:
         """Return the outgoing stream to `peer`, creating it if necessary."""

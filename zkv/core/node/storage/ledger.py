@@ -37,7 +37,7 @@ REVIEW_KEYS: Final = 1024
 is scanned quickly without any list."""
 MIN_UNLISTED_SHARE: Final = 0.25
 """The unlisted namespace is listed when its keys are less than this fraction of all entries."""
-MEASURE_COST: Final = 8
+MEASURE_COST: Final = 24
 """The cost of listing and measuring one key (see `chores`)."""
 _SHARED_SIZES: Final = tuple(range(4096))
 """The lists share these objects, so that the size of a small entry takes no memory of its own."""
