@@ -52,18 +52,18 @@ class OutlierSurvey:
         self._due_ms = -inf
 
     def advance(self, state: NodeState) -> None:
-        """Measure one more shard, or begin a survey if one is due. Call this with each heartbeat."""
+        """Measure one more shard, and begin a survey if one is due. Call this with each heartbeat."""
         store = state.storage.store
         if self._unmeasured:
             shard = self._unmeasured.pop()
             self._measured[shard] = min(max(self._measured[shard], measure_shard(store, shard).bytes), store.bytes)
             if not self._unmeasured:
                 self._sizes = _outliers(self._measured, self._measured[shard], store.bytes, MIN_BYTES)
-        elif state.now_ms >= self._due_ms:
+        if state.now_ms >= self._due_ms:
             self._due_ms, self._rates = state.now_ms + PAUSE_MS, _busy_shards(state)
             if store.bytes < MIN_BYTES:
-                self._sizes, self._surveyed = {}, (0, 0)
-            elif self._surveyed != (state.map.version, store.bytes):
+                self._sizes, self._unmeasured, self._surveyed = {}, [], (0, 0)
+            elif not self._unmeasured and self._surveyed != (state.map.version, store.bytes):
                 self._surveyed = (state.map.version, store.bytes)
                 self._choose_shards(state)
 
