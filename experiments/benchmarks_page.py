@@ -596,6 +596,7 @@ def large_shard() -> str:
         "the shard's primary rewrite its WAL after a disk failure, kills it, restarts it, and drains the next primary. "
         "It writes further keys while the nodes evict for their memory limit, gives the namespace a quota, and writes "
         "while the quota evicts. Finally it flushes the keys, writes them again, and lets them all expire at once."
+        + (" This is a short run, for which the machine need not have been idle." if line["quick"] else "")
     )
     terms = paragraph(
         "Two other clients write and read single keys all the time, one in that namespace and one in a namespace that "

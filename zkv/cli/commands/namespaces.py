@@ -55,8 +55,24 @@ def list_(manager: str | None, timeout: float, json_: bool) -> None:
         echo(f"Sizes are of one replica. The cluster's eviction policy is {listing['eviction']}.")
         if not listing["is_exact"]:
             echo("The figures of namespaces without a policy are estimated from a sample.")
-    for warning in coverage_warnings(listing):
+    names = [row["name"] for row in listing["namespaces"]]
+    for warning in (*coverage_warnings(listing), *shared_shard_warnings(names, listing["shards"])):
         echo(f"Warning: {warning}", err=True)
+
+
+def shared_shard_warnings(names: list[str], shards: int) -> list[str]:
+    """Return a warning for each shard to which different names in braces hash."""
+    from zkv.core.shardmap import shard_of_namespace
+
+    tags: dict[int, set[str]] = {}
+    for name in names:
+        if (shard := shard_of_namespace(name, shards)) is not None:
+            tags.setdefault(shard, set()).add(one_line(name.partition("}")[0] + "}"))
+    return [
+        f"{' and '.join(sorted(sharing))} are in the same shard ({shard}), so they always have the same nodes"
+        for shard, sharing in sorted(tags.items())
+        if len(sharing) > 1 and shards > 1
+    ]
 
 
 @namespace.command(
