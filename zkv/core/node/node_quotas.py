@@ -24,8 +24,8 @@ class NodeQuotas:
         """By namespace, for exactly those that have a quota."""
         self.provisional: set[str] = set()
         """The namespaces whose quota is new, and is allowed in full until the node has counted its bytes."""
-        self.reserved_bytes: Counter[str] = Counter()
-        """By namespace, the growth that has been admitted but is not stored yet. It is reported as used."""
+        self.reserved_bytes: Callable[[str], int] = lambda namespace: 0
+        """Returns the growth of a namespace that has been admitted but is not stored yet. It is reported as used."""
         self.wanted_bytes: dict[str, int] = {}
         """By namespace, the largest growth that has not fitted into the allowance since the last report."""
         self.refused: Counter[str] = Counter()

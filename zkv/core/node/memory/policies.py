@@ -41,6 +41,7 @@ class Policies:
         self._turn = 0
         self._digest = 0
         self.state.quotas.listeners.append(self._on_change)
+        self.state.quotas.reserved_bytes = self._reserved_bytes
         self._on_change()
 
     def _on_change(self) -> None:
@@ -51,8 +52,6 @@ class Policies:
         self.state.storage.store.ledger.track(table.policies)
         self.evictors = {name: self.evictors.get(name) or Evictor(primary, protected, name) for name in table.policies}
         self.quotas = {name: self.quotas.get(name) or Quota(name, self.evictors[name]) for name in table.quotas}
-        for name in table.changes.keys() - table.quotas.keys():
-            self.state.quotas.reserved_bytes.pop(name, None)
         self.restart()
 
     def restart(self) -> None:
@@ -66,6 +65,13 @@ class Policies:
     def quota_of(self, key: Key) -> Quota | None:
         """Return the quota of a key's namespace, if it has one."""
         return self.quotas.get(owner_of(key)) if self.quotas else None
+
+    def _reserved_bytes(self, namespace: str) -> int:
+        """Return the room of the transactions that are still open. That of an applied one would be counted twice."""
+        if (quota := self.quotas.get(namespace)) is None or not quota.reservations:
+            return 0
+        quota.reservations.update()
+        return quota.reservations.bytes
 
     def is_within_quota(self, key: Key, value: Any) -> bool:
         """Return True if the quota of a key, if any, certainly admits a write of `value`."""

@@ -225,7 +225,6 @@ class Quota:
         self._peak_bytes = max(self._peak_bytes, evictor.own_bytes)
         if self.reservations:
             self.reservations.update()
-        self.state.quotas.reserved_bytes[self.name] = self.reservations.bytes
         if now_ms >= self._wanted_until_ms:
             self._wanted_bytes, self._spared = 0, ()
         if evictor.policy == "none":

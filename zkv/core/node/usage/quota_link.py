@@ -84,7 +84,7 @@ class QuotaLink:
         self._first_valid, self._has_news = self._number + 1, True
 
     def _used_bytes(self, name: str) -> int:
-        return self._state.storage.store.ledger.accounts[name].own_bytes + self._state.quotas.reserved_bytes[name]
+        return self._state.storage.store.ledger.accounts[name].own_bytes + self._state.quotas.reserved_bytes(name)
 
     def _replace_provisional(self) -> None:
         """Give each new quota its first allowance, once the node has counted its bytes."""
