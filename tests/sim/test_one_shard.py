@@ -6,6 +6,7 @@ from tests.sim.test_transactions import formed_cluster, put_all, some_keys
 from zkv.client.namespaces import stored_key
 from zkv.core import operations
 from zkv.core.keys import pack_tuple
+from zkv.core.shardmap import hashes_modulo
 from zkv.sim.checks.one_shard import ShardChecker
 from zkv.sim.processes import ClientProcess, op_counter
 from zkv.sim.transactions.namespace import clients_in
@@ -42,6 +43,16 @@ def test_rule_59_namespaces_with_one_tag_share_a_shard(sim, keys):
 def test_rule_59_keys_of_a_mixed_batch_go_to_their_own_shards(sim):
     put_batch(sim, [stored_key(name, key) for name in ("{shop}", "{blog}", "shop") for key in some_keys(b"key", 40)])
     assert len(shards_with_keys(sim)) == sim.settings.shards
+
+
+def test_rule_59_client_that_hashes_whole_keys_is_refused(sim):
+    """A client of zkv 0.3 does that with the keys of a dump. The first key of each of its requests has no tag."""
+    keys = [*some_keys(b"key", 40), *(stored_key("{shop}", key) for key in some_keys(b"key", 40))]
+    client = sim.processes["client"] = ClientProcess(sim, "client", subscribed=True)
+    shards = hashes_modulo(keys, sim.settings.shards)
+    call = client.submit(operations.PUT, keys, ["value"] * len(keys), 1000.0, ([], None), shards=shards)
+    sim.run(sim.clock.now_ms + 100.0)
+    assert call.failures
 
 
 def test_rule_59_transaction_in_braces_is_one_write(sim):

@@ -19,6 +19,7 @@ from zkv.sim.__main__ import (
     DISK_COUNTERS,
     DUMP_COUNTERS,
     LIMITER_COUNTERS,
+    QUOTA_COUNTERS,
     REQUIRED_COUNTERS,
     STANDBY_COUNTERS,
     TRANSACTION_COUNTERS,
@@ -47,6 +48,9 @@ DUMP_RULES = (49,)
 USER_SEEDS = (120, 121, 128, 129)
 """Seeds that cover `USER_COUNTERS`."""
 USER_RULES = (56, 57)
+QUOTA_SEEDS = (1, 2, 4, 17)
+"""Seeds that cover `QUOTA_COUNTERS`."""
+QUOTA_RULES = (60,)
 EXTRA_SEEDS = range(1000, 1200)
 """Seeds that are run, one batch at a time, while coverage is incomplete."""
 BATCH_SIZE = 8
@@ -73,7 +77,7 @@ def run_until_covered(seeds: Sequence[int], required: Sequence[str], **variant: 
 def test_default_variant_passes_with_full_coverage() -> None:
     counters = run_until_covered(SEEDS, REQUIRED_COUNTERS)
     assert counters["operations"] > 500 * len(SEEDS)
-    of_variants = (*DISK_RULES, *STANDBY_RULES, *TRANSACTION_RULES, *DUMP_RULES, *USER_RULES)
+    of_variants = (*DISK_RULES, *STANDBY_RULES, *TRANSACTION_RULES, *DUMP_RULES, *USER_RULES, *QUOTA_RULES)
     assert exercised_rules(counters) == [rule for rule in RULE_COUNTERS if rule not in of_variants]
 
 
@@ -105,6 +109,10 @@ def test_watched_variant_passes_with_full_coverage() -> None:
 
 def test_user_variant_passes_with_full_coverage() -> None:
     run_until_covered(USER_SEEDS, USER_COUNTERS, users=1)
+
+
+def test_quota_variant_passes_with_full_coverage() -> None:
+    run_until_covered(QUOTA_SEEDS, QUOTA_COUNTERS, quotas=1)
 
 
 @pytest.mark.parametrize(("variant", "seed"), [("", 2), ("transactions", 300)])

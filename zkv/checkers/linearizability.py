@@ -35,6 +35,7 @@ from zkv.checkers.observations import (
 from zkv.checkers.scans_and_watches import check_scan, check_watches
 from zkv.checkers.special_keys import CLOCK_SKEW_MS, MAX_CLOCK_RATE, MIN_CLOCK_RATE, check_class_of
 from zkv.checkers.violations import Violation
+from zkv.core.namespaces import is_reserved
 
 __all__ = [
     "CLOCK_SKEW_MS",
@@ -98,11 +99,15 @@ class History:
         for key in sorted(self.operations):
             check_class_of(key)(self.operations[key]).run()
         for scan in self.scans:
-            check_scan(scan, self.operations)
+            check_scan(scan, self._outside_namespaces())
 
     def check_watches(self, shard_of: Callable[[str], int]) -> None:
         """Raise `Violation` unless each watch delivered every write exactly once, in order."""
-        check_watches(self.watches, self.operations, shard_of)
+        check_watches(self.watches, self._outside_namespaces(), shard_of)
+
+    def _outside_namespaces(self) -> dict[str, list[Operation]]:
+        """Return the operations on the keys that the scans and watches may see, because those have no namespace."""
+        return defaultdict(list, {key: found for key, found in self.operations.items() if not is_reserved(key)})
 
     def count(self) -> int:
         """Return the number of operations with the outcome `OK`."""

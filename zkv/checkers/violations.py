@@ -39,6 +39,9 @@ KINDS: Final[dict[str, KindInfo]] = {
     "incompatible-order": KindInfo("Two reads of a list disagree about the order of its appends."),
     "dependency-cycle": KindInfo("No serial order of the transactions explains their reads and respects real time."),
     "wrong-total": KindInfo("The accounts of a bank, read at one moment, do not add up to their total."),
+    "wrong-eviction": KindInfo("A key was evicted although neither its policy nor a quota called for that.", (60,)),
+    "wrong-refusal": KindInfo("A write was refused for a quota that had room for it, or that was another's.", (60,)),
+    "quota-exceeded": KindInfo("A namespace has, or is allowed, more bytes than its quota permits.", (60,)),
     "unexpected-error": KindInfo("A client got an error that no fault justifies, or missed one that was due."),
     # Replication
     "version-conflict": KindInfo("One version identifies two different writes.", (3, 9)),
@@ -62,6 +65,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     "forged-frame": KindInfo("A node accepted a frame or a request for which its sender lacks the right.", (38, 56)),
     "revoked-access": KindInfo("A user has a right although its removal was confirmed.", (57,)),
     "lost-user": KindInfo("A user lacks a right although its grant was confirmed.", (57,)),
+    "lost-policy": KindInfo("A namespace lacks the policy that was confirmed, or has one that was removed.", (60,)),
     "malformed-frame": KindInfo("A node rejected a frame from a correct process as malformed."),
     "invariant": KindInfo("An assertion in a core failed."),
     # Liveness

@@ -15,6 +15,7 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `checks`: the safety checks. `zkv.checkers.linearizability` checks the clients' history at the end.
 - `faults`: fault injection.
 - `transactions`: a workload of transactions, and its checks.
-- `variants`: runs that add dumps, disks, standby managers, rate limiters or transactions.
+- `quotas`: the checks of the quotas and eviction policies of namespaces.
+- `variants`: runs that add dumps, disks, standby managers, rate limiters, transactions, users or quotas.
 - `mutations`: deliberate bugs that test the checks.
 """

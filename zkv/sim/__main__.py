@@ -12,6 +12,7 @@
     python -m zkv.sim --transactions --seeds 300 --jobs 2     transactions, whose clients die and pause
     python -m zkv.sim --watched --seeds 300 --jobs 2          transactions with watched keys, or without locks
     python -m zkv.sim --users --seeds 300 --jobs 2            users are added, changed and removed
+    python -m zkv.sim --quotas --seeds 300 --jobs 2           quotas are set, lowered and removed
     python -m zkv.sim --bulk --seeds 20 --jobs 2              much data, to find steps with unbounded work
     python -m zkv.sim --list-mutations                        the mutations that --plant accepts
     python -m zkv.sim --hunt --seeds 300                      seeds needed to detect each mutation
@@ -58,9 +59,11 @@ from zkv.sim.mutations.catalog import REQUIRED_VARIANT, mutated
 from zkv.sim.mutations.old_names import current_name
 from zkv.sim.mutations.search import covering_seeds, search_mutations
 from zkv.sim.processes import op_counter
+from zkv.sim.quotas import step_checks, trial
+from zkv.sim.quotas.cluster import SPREAD
 from zkv.sim.run import SimRun
 from zkv.sim.transactions import watched_reads
-from zkv.sim.variants import dump_transaction_run, limiter_run, transaction_run, user_run
+from zkv.sim.variants import dump_transaction_run, limiter_run, quota_run, transaction_run, user_run
 from zkv.sim.variants.bulk_run import BulkRun
 from zkv.sim.variants.disk_run import DiskRun
 from zkv.sim.variants.standby_run import StandbyRun
@@ -211,6 +214,16 @@ USER_COUNTERS: Final = (
     "crashes of all nodes",
     "leaders elected",
 )
+QUOTA_COUNTERS: Final = (
+    *RULE_COUNTERS[60],
+    step_checks.EVICTED_BY_FULL_NODE,
+    step_checks.SUMS_CHECKED,
+    trial.TRIALS,
+    SPREAD,
+    quota_run.SPLIT,
+    "crashes of all nodes",
+    "transactions committed",
+)
 
 
 class Variant(NamedTuple):
@@ -231,6 +244,7 @@ VARIANTS: Final = {
     "transactions": Variant(transaction_run.choose_run, TRANSACTION_COUNTERS, 4),
     "watched": Variant(transaction_run.choose_watched_run, watched_reads.COUNTERS, 1),
     "users": Variant(user_run.choose_run, USER_COUNTERS, 7),
+    "quotas": Variant(quota_run.choose_run, QUOTA_COUNTERS, 5),
     "bulk": Variant(BulkRun, ("runs with much data",), 2),
 }
 MANY_SEEDS: Final = 100
@@ -389,6 +403,7 @@ def _variant_option(name: str, what: str) -> Callable[[Callable[..., None]], Cal
 @_variant_option("--transactions", "Add transactions and ranges; some of these seeds have disks or standbys")
 @_variant_option("--watched", "Add transactions, some of which watch keys or may not take locks")
 @_variant_option("--users", "Add, change and remove users; some of these seeds have disks or standbys")
+@_variant_option("--quotas", "Set, lower and remove quotas; some of these seeds have disks, standbys or transactions")
 @_variant_option("--bulk", "Scan, expire, collect, copy or evict much data, and count every line of each step")
 @click.option("--first-only", is_flag=True, help="Stop at the first violation.")
 @click.option("--cover", type=int, help="List this many seeds that together cover every required event.")

@@ -142,6 +142,11 @@ class SimCluster:
         for number in range(settings.nodes):
             self.start_node(f"server{number + 1}")
 
+    @property
+    def limits_memory(self) -> bool:
+        """Whether nodes may evict keys, or refuse writes for lack of room."""
+        return bool(self.settings.memory_limit_bytes)
+
     # --- Starting and stopping processes ------------------------------------------------------------------------------
 
     def start_manager(self) -> ManagerProcess:

@@ -17,6 +17,7 @@ from zkv.client.watch import WatchOperations
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.keys import is_internal, is_member
+from zkv.core.namespaces import is_reserved
 from zkv.core.node.waits import watch as node_watch
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
@@ -150,7 +151,9 @@ class Scanner:
         if any(is_internal(key) and not (has_members and is_member(key)) for key in keys or ()):
             raise Violation("wrong-scan", f"a scan returned an internal key: {keys}")
         # A frozen scan also returns the bytes keys of `zkv.sim.transactions`, which have a history of their own.
-        self.scan.seen.extend(key for key in keys or () if isinstance(key, str))
+        # It returns the keys of all namespaces too, which count only as reads.
+        texts = [key for key in keys or () if isinstance(key, str)]
+        self.scan.seen.extend(key for key in texts if self.mode != wire.SCAN_FROZEN or not is_reserved(key))
         if values is not None:
             for key, shown, value in zip(keys, wire.unpack_u64(versions), values, strict=True):
                 if isinstance(key, str):

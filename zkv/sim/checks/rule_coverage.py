@@ -70,7 +70,13 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     57: ("user-remove commands confirmed", "user-revoke commands confirmed", "tables of users recovered from nodes"),
     58: ("waits for a turn", "crowds checked", "requests that waited for a lock"),
     59: ("writes in a namespace in braces", "transactions committed", "takeovers"),
-    60: (),
+    60: (
+        "entries evicted for a quota",
+        "writes refused for a quota",
+        "policies removed",
+        "tables of policies recovered from nodes",
+        "totals of a namespace compared",
+    ),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

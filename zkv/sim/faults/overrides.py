@@ -13,9 +13,9 @@ from zkv.core.client import replica_selection, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
 from zkv.core.limits import DRAFTS
 from zkv.core.manager import idle_mode
-from zkv.core.manager.shards import scheduler
+from zkv.core.manager.shards import outliers, scheduler
 from zkv.core.mapsync import relay_tree
-from zkv.core.node import manager_link, map_sync
+from zkv.core.node import manager_link, map_sync, outlier_survey
 from zkv.core.node.execution import collection_executor, drafts, parts, resolver, trimmer
 from zkv.core.node.memory import expiration, garbage, memory_limit, tombstone_gc
 from zkv.core.node.peers import streams
@@ -24,7 +24,7 @@ from zkv.core.node.requests import fair_queue
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES
 from zkv.core.node.serving import scan
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
-from zkv.core.node.storage import chores, debts, sessions
+from zkv.core.node.storage import chores, debts, ledger, sessions, split_dict, timing_wheel
 from zkv.core.node.waits import watch
 from zkv.core.placement import rearrange
 from zkv.core.transport import fragments, retry_policy
@@ -115,6 +115,25 @@ def slow_cleanup(seed: int) -> Iterator[None]:
         (chores, "PORTION_ITEMS", 1),
     ]
     with _overridden(chosen if seed % 11 == 9 else []):
+        yield
+
+
+@contextmanager
+def large_shards() -> Iterator[None]:
+    """Treat shards of a few keys as large and busy, so that nodes split their tables and the manager spreads them."""
+    chosen = [
+        (split_dict, "SPLIT_KEYS", 6),
+        (ledger, "SPLIT_AT_ONCE_KEYS", 4),
+        (timing_wheel, "SPLIT_AT_ONCE_KEYS", 2),
+        (ledger, "REVIEW_KEYS", 4),
+        (outlier_survey, "FACTOR", 2),
+        (outlier_survey, "MIN_BYTES", 500),
+        (outlier_survey, "MIN_OPERATIONS_PER_S", 1),
+        (outlier_survey, "PAUSE_MS", 200.0),
+        (outliers, "HOLD_MS", 0.0),
+        (outliers, "UPDATE_MS", 50.0),
+    ]
+    with _overridden(chosen):
         yield
 
 

@@ -4,7 +4,18 @@ from __future__ import annotations
 
 from zkv.core import shardmap
 from zkv.core.keys import PREFIX, partition_bytes
-from zkv.sim.mutations.catalog import transaction_mutation
+from zkv.core.manager.quotas import allocator
+from zkv.core.node.execution import validation
+from zkv.core.node.memory.evictor import Evictor
+from zkv.core.node.memory.growth import size_in_memory
+from zkv.core.node.memory.quota import Quota
+from zkv.core.node.memory.reservations import Reservations
+from zkv.core.node.serving import executor
+from zkv.core.node.storage.ledger import Ledger
+from zkv.core.node.wal.port import WalPort
+from zkv.core.protocol import wire
+from zkv.core.quotas import PolicyTable
+from zkv.sim.mutations.catalog import quota_mutation, transaction_mutation
 from zkv.sim.mutations.patch import Patch
 
 
@@ -24,3 +35,86 @@ def rule_59_batches_ignore_the_tag(patch: Patch) -> None:
 def rule_59_batch_follows_its_first_key(patch: Patch) -> None:
     """A batch in which some key has a tag goes to the shard of its first key."""
     patch.set(shardmap, "_share_tag", lambda keys, start, brace: True)
+
+
+@transaction_mutation
+def rule_59_only_the_first_key_checked(patch: Patch) -> None:
+    """A node trusts the shards that a client names for the keys with a tag, if the first key has the right one."""
+    patch.set(validation, "check_tagged_keys", lambda settings, request: None)
+
+
+@quota_mutation
+def rule_60_quota_ignored(patch: Patch) -> None:
+    """A primary admits every write, whatever its allowance."""
+    patch.set(Quota, "has_room", lambda self, growth, holder=None: True)
+
+
+@quota_mutation
+def rule_60_overwrites_count_in_full(patch: Patch) -> None:
+    """The growth of a write includes the entry that it replaces, so a full namespace refuses writes that shrink."""
+    patch.set(executor, "quota_growth", lambda store, shard, key, old, new: size_in_memory(key, *new))
+
+
+@quota_mutation
+def rule_60_refused_instead_of_waiting(patch: Patch) -> None:
+    """A primary refuses a write that exceeds its allowance, although the quota has room for it."""
+
+    def admit(self: Quota, growth: int, *, unapplied: int = 0, holder: bytes | None = None) -> int:
+        return wire.OK if growth <= 0 or self.has_room(unapplied + growth, holder) else self.refuse()
+
+    patch.set(Quota, "admit", admit)
+
+
+@quota_mutation
+def rule_60_evicts_instead_of_waiting(patch: Patch) -> None:
+    """A primary evicts as soon as a write exceeds its allowance, although much of the quota is unused."""
+    patch.set(Quota, "_expects_allowance", lambda self, growth: False)
+
+
+@quota_mutation
+def rule_60_full_node_ignores_policies(patch: Patch) -> None:
+    """A full node evicts by the cluster's policy, also in the namespaces that have their own."""
+    patch.set(Evictor, "_is_responsible_for", lambda self, key: True)
+
+
+@quota_mutation
+def rule_60_quota_evicts_any_key(patch: Patch) -> None:
+    """A namespace that exceeds its quota evicts the keys of all namespaces."""
+    rule_60_full_node_ignores_policies(patch)
+    patch.set(Ledger, "rotate", lambda self, namespace, shard, count: self._store.rotate(shard, count))
+
+
+@quota_mutation
+def rule_60_reduction_not_awaited(patch: Patch) -> None:
+    """The manager gives room to a primary before the one that had it has confirmed its lower allowance."""
+    patch.set(allocator._Primary, "held_bytes", lambda self, name: self.usage[name].used_bytes)
+
+
+@quota_mutation
+def rule_60_transactions_reserve_nothing(patch: Patch) -> None:
+    """Other writes may use the room that a prepared transaction needs."""
+    patch.set(Reservations, "add", lambda self, key, growth, *, is_postponed=False: None)
+
+
+@quota_mutation
+def rule_60_old_keys_not_counted(patch: Patch) -> None:
+    """The keys that a namespace has when it gets a policy do not count."""
+    patch.set(Ledger, "_request_pass", lambda self, namespace: None)
+
+
+@quota_mutation
+def rule_60_policies_not_stored_by_nodes(patch: Patch) -> None:
+    """A node does not write a changed table of policies to its WAL."""
+    patch.set(WalPort, "repeat_header", lambda self: None)
+
+
+@quota_mutation
+def rule_60_removals_not_merged(patch: Patch) -> None:
+    """A merge takes only the policies of the other table, and not its removals."""
+
+    def merged(self: PolicyTable, other: PolicyTable) -> PolicyTable:
+        both: PolicyTable = original(self, other)
+        revived = {name: change for name, change in self.changes.items() if name not in both.policies}
+        return PolicyTable({**both.changes, **revived})
+
+    original = patch.set(PolicyTable, "merged", merged)

@@ -40,7 +40,7 @@ def stop_every_worker(actions: Actions) -> Procedure[None]:
         while len(attempts) <= len(ATTEMPTS) and (jobs := (yield from (worker := _new_worker())._claim_steps(1))):
             attempts.append(jobs[0].tries)
             yield from worker._abandon_steps(jobs[0], is_stopped=True)
-        if actions.sim.settings.memory_limit_bytes:  # a node may have refused the count, or evicted it under this name
+        if actions.sim.limits_memory:  # a node may have refused the count, or evicted it under this name
             return
         if attempts != ATTEMPTS:
             raise Violation("wrong-result", f"a job that is always stopped had the attempts {attempts}, not {ATTEMPTS}")

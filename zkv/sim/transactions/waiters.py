@@ -323,12 +323,12 @@ _KINDS: Final = (
 
 
 class Waiters:
-    """The cases of one run. A run with a memory limit has none, because it could evict or refuse their keys."""
+    """The cases of one run. There are none if a memory limit or a quota could evict or refuse their keys."""
 
     def __init__(self, actions: Actions) -> None:
         self._sim = actions.sim
         rng = self._rng = random.Random(f"{self._sim.seed} waiters")
-        kinds = () if self._sim.settings.memory_limit_bytes else rng.choices(_KINDS, k=CASES)
+        kinds = () if self._sim.limits_memory else rng.choices(_KINDS, k=CASES)
         self._cases: list[_Case] = [kind(b"awaited%d." % number, rng, actions) for number, kind in enumerate(kinds)]
         self._early = [case for case in self._cases if not case.needs_preparation and rng.random() < 0.3]
         self._has_outage = rng.random() < OUTAGE_SHARE

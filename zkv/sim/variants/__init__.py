@@ -5,6 +5,8 @@
 - `dump_run`: dumps and loads run continuously; `dump_clients` has their processes.
 - `dump_transaction_run`: dumps beside transactions, of which no complete dump may hold a part.
 - `limiter_run`: expiring counters, as rate limiters use them.
+- `operated_cluster`: the operator of the runs with quotas or users.
+- `quota_run`: quotas and eviction policies of namespaces are set, lowered and removed.
 - `standby_run`: several managers share an unreliable state store.
 - `transaction_run`: transactions and ranges, in some seeds together with disks or standby managers.
 - `user_run`: users are added, changed and removed; `user_cluster` has what the runtime does for them.

@@ -8,11 +8,11 @@ from typing import Any
 from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import DirectRoute, direct_route
 from zkv.core.users import UserTable
-from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import ManagerProcess, NodeProcess, SimulatedProcess
+from zkv.sim.processes import NodeProcess
+from zkv.sim.variants.operated_cluster import OperatedCluster
 
 
-class UserCluster(SimCluster):
+class UserCluster(OperatedCluster):
     """A cluster with a secret. To combine it with another kind, derive a class from both, with this one first.
 
     Unlike the runtime, it keeps the connections of removed users open, so that the cores must refuse their requests.
@@ -23,7 +23,6 @@ class UserCluster(SimCluster):
         """Client -> what gives its routes their identity. Other clients have the member secret."""
         self.users_files: dict[str, tuple[int, UserTable]] = {}
         """Node name -> the cluster and the table on its disk."""
-        self._wall_offset_ms = 0
         super().__init__(*args, **kwargs)
 
     def create_node_core(self, name: str, boot: int, endpoint: str) -> Node:
@@ -38,21 +37,10 @@ class UserCluster(SimCluster):
             process.core.users.merge(table)
         return process
 
-    def start_manager(self) -> ManagerProcess:
-        """Start a manager whose wall clock is not behind its predecessor's, because the clock orders changes."""
-        manager = super().start_manager()
-        self._wall_offset_ms = max(self._wall_offset_ms, manager.wall_ms - int(manager.born_ms))
-        manager.wall_ms = self._wall_offset_ms + int(manager.born_ms)
-        return manager
-
     def from_node(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         if process.drive is not None and process.core.users.table.digest:
             self.users_files[process.name] = process.core.map.cluster, process.core.users.table
         super().from_node(process, address, frame)
-
-    def _broadcast_targets(self) -> list[SimulatedProcess]:
-        """Leave out the many clients and nodes that have exited, whose beacons would fill a throttled link."""
-        return [process for process in self.processes.values() if process.alive]
 
     def _deliver(self, sender: str, receiver: str, message: Any) -> bool:
         if (identify := self.identities.get(sender)) is not None:

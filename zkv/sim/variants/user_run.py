@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -18,8 +18,6 @@ from zkv.core import operations
 from zkv.core.client.calls import DENIED, Call
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import SHARED, ClientRoute, UserRoute
-from zkv.core.protocol.messages import Admin, AdminReply, encode, read
-from zkv.core.shardmap import UP
 from zkv.core.users import UNNAMED
 from zkv.sim.checks.access import AccessChecker, Right
 from zkv.sim.processes import ClientProcess, ManagerProcess, SimulatedProcess
@@ -34,37 +32,24 @@ NAMESPACES: Final = (UNNAMED, UNNAMED, "other")
 MAX_CLIENTS: Final = 5
 """The number of users whose clients run. Those of the oldest users stop."""
 COMMAND_PAUSE_MS: Final = 150.0
-REPEAT_MS: Final = 30.0
 CALL_PAUSE_MS: Final = 60.0
 CALL_MS: Final = 500.0
-STATE_LOSSES: Final = ("managers with an old state", "managers without a state")
 
 
 class CheckedUserCluster(UserCluster):
-    """Passes the manager's replies to the operator, and checks the calls of users and the manager's table."""
+    """Checks the calls of users and the manager's table."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.access = AccessChecker()
-        self.on_admin_reply: dict[str, Callable[[AdminReply], None]] = {}
-        """By the route of the command."""
         self.repliers: dict[str, set[str]] = defaultdict(set)
         """Client -> the nodes that have replied to it since the start of its call."""
-        self.witnesses: set[str] = set()
-        """The nodes that have confirmed the last change: by name if they have disks, and otherwise by process."""
         super().__init__(*args, **kwargs)
 
     def _deliver(self, sender: str, receiver: str, message: Any) -> bool:
         kind = message[1][wire.KIND_OFFSET]
-        if kind == wire.ADMIN_REPLY and receiver in self.on_admin_reply:
-            self.on_admin_reply[receiver](read(AdminReply, message[1]))
-        elif receiver in self.identities and kind in (wire.REPLY, wire.REFUSED):
+        if receiver in self.identities and kind in (wire.REPLY, wire.REFUSED):
             self.repliers[receiver].add(sender.partition("#")[0])
         return super()._deliver(sender, receiver, message)
-
-    def members_up(self, manager: ManagerProcess) -> set[str]:
-        """Return the nodes that a manager considers up, in the form of `witnesses`."""
-        up = [self.by_boot[boot] for boot, member in manager.core.roster.members.items() if member.state == UP]
-        return {process.name if self.has_drives else process.pid for process in up}
 
     def step_process(self, process: SimulatedProcess) -> None:
         if not isinstance(process, ManagerProcess):
@@ -77,8 +62,7 @@ class CheckedUserCluster(UserCluster):
         self.counters["tables of users recovered from nodes"] += not was_decided and users.table.digest != digest
         is_newly_decided = users.is_decided and process.core.map.version and (users is not before or not was_decided)
         if is_newly_decided and process is self.manager and process.alive:
-            if any(self.counters[loss] for loss in STATE_LOSSES) and not self.witnesses & self.members_up(process):
-                self.access.is_active = self.access.is_active and not self.witnesses
+            self.access.is_active &= not self.may_have_lost_change(process)
             self.access.check_table(process.pid, users.table)
 
 
@@ -104,7 +88,6 @@ class UserRun(SimRun):
         """The users that exist, by name."""
         self._callers: list[int] = []
         """The ids of all users that have ever existed, oldest first."""
-        self._commands = 0
 
     def _form(self) -> None:
         super()._form()
@@ -118,10 +101,7 @@ class UserRun(SimRun):
             return
         verb, arguments, rights = self._choose_command()
         self.sim.access.begin_change(rights)
-        self._commands += 1
-        route = f"operator{self._commands}"
-        self.sim.on_admin_reply[route] = partial(self._on_reply, route, verb)
-        self._repeat(route, encode(Admin(verb, arguments), 0, 1, 0, 0))
+        self.sim.command(verb, arguments, partial(self._on_confirmed, verb))
 
     def _choose_command(self) -> tuple[str, dict[str, Any], dict[Right, bool]]:
         """Return a verb, its arguments, and the rights that it grants or takes."""
@@ -141,23 +121,12 @@ class UserRun(SimRun):
             rights |= {Right(user, namespace, writes): True for writes in (False, flag)}
         return verb, {"name": name, "id": user, "grants": {namespace: flag}}, rights
 
-    def _repeat(self, route: str, frame: bytes) -> None:
-        """Send a command until it is confirmed. It bypasses the network, which could deliver it after the next one."""
+    def _on_confirmed(self, verb: str, progress: Mapping[str, Any]) -> None:
         sim = self.sim
-        if route in sim.on_admin_reply:
-            if not sim.manager.paused:
-                sim.manager.receive(route.encode(), frame)
-            sim.clock.after(REPEAT_MS, partial(self._repeat, route, frame))
-
-    def _on_reply(self, route: str, verb: str, reply: AdminReply) -> None:
-        sim, (is_done, progress) = self.sim, reply
-        if is_done and progress["is_decided"] and not progress["behind"]:
-            del sim.on_admin_reply[route]
-            sim.access.confirm_change(progress["silent"], sim.clock.now_ms)
-            confirming = [node for node in sim.nodes.values() if node.core.users.table.version == progress["version"]]
-            sim.witnesses = {node.name if sim.has_drives else node.pid for node in confirming} or {"the manager"}
-            sim.counters[f"{verb} commands confirmed"] += 1
-            sim.clock.after(self.user_rng.expovariate(1 / COMMAND_PAUSE_MS), self._next_command)
+        sim.access.confirm_change(progress["silent"], sim.clock.now_ms)
+        sim.record_witnesses(lambda node: node.core.users.table.version == progress["version"])
+        sim.counters[f"{verb} commands confirmed"] += 1
+        sim.clock.after(self.user_rng.expovariate(1 / COMMAND_PAUSE_MS), self._next_command)
 
     # --- The clients --------------------------------------------------------------------------------------------------
 
@@ -208,7 +177,7 @@ class UserRun(SimRun):
         digest = self.sim.manager.core.users.table.digest
         living = [(node.pid, node.core.users) for node in self.sim.nodes.values() if node.alive]
         lacking = [pid for pid, users in living if not users.is_current or users.table.digest != digest]
-        return [*self.sim.on_admin_reply, *lacking]
+        return [*self.sim.unconfirmed, *lacking]
 
 
 def _rights_of(user: int) -> list[Right]:

@@ -57,6 +57,7 @@ def admit_ahead(
 
 def admit_put_back(memory: MemoryLimit, staging: Staging, spared: Sequence[Key]) -> None:
     """Like `admit_writes`, for popped items that return. Other writes may have taken their room, so they get more."""
+    memory.state.counters["writes that put items back"] += 1
     for quota, growth in staging.quota_growths(staging.rows).items():
         if not quota.may_put_back(growth):
             _admit_to_quota(quota, growth, spared, None)

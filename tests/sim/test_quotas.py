@@ -1,0 +1,143 @@
+"""Directed runs with quotas, which the simulator's checks judge (SAFETY 60)."""
+
+from itertools import count, islice
+
+import pytest
+
+from tests.sim.test_transactions import put_all
+from zkv.core import operations
+from zkv.core.namespaces import prefix_of
+from zkv.core.protocol import wire
+from zkv.core.quotas import NO_POLICY, Policy
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import shard_of
+from zkv.sim.checks.namespace_counts import check_namespace_counts
+from zkv.sim.processes import MANAGER_PID, ClientProcess
+from zkv.sim.quotas.cluster import REFUSED
+from zkv.sim.quotas.step_checks import EVICTED, SUMS_CHECKED
+from zkv.sim.quotas.trial import QuotaTrial
+from zkv.sim.transactions.namespace import clients_in
+from zkv.sim.variants.quota_run import DiskQuotaCluster
+
+QUOTA = 6000
+
+
+class Cluster(DiskQuotaCluster):
+    """Two nodes with disks, each of which is the primary of one shard."""
+
+    def __init__(self, **settings):
+        super().__init__(1, ClusterSettings(nodes=2, replicas=2, shards=2, **settings))
+        self.until(lambda: self.map.version and all(node.core.primary.active for node in self.nodes.values()))
+        self.client = self.processes["writer"] = ClientProcess(self, "writer", subscribed=True)
+
+    def wait(self, is_over, most_ms):
+        until_ms = self.clock.now_ms + most_ms
+        while not is_over() and self.clock.now_ms < until_ms:
+            self.run(self.clock.now_ms + 10.0)
+        return is_over()
+
+    def until(self, is_over):
+        assert self.wait(is_over, 10_000.0)
+
+    def change(self, name, policy):
+        self.set_policy(name, policy)
+        self.until(lambda: not self.unconfirmed)
+
+    def put(self, name, total, shard=None):
+        """Put new keys of about 500 bytes in one call, and return the call when it has ended."""
+        keys = (f"{prefix_of(name)}key{number}" for number in count())
+        keys = list(islice((key for key in keys if shard in (None, shard_of(key, 2))), total))
+        call = self.client.submit(operations.PUT, keys, [b"x" * 300] * total, 1000.0, ([], None))
+        self.until(lambda: call.done)
+        return call
+
+    def sizes(self, name):
+        return QuotaTrial(self, self.wait, name).sizes()
+
+
+@pytest.mark.parametrize(
+    ("name", "eviction"), [("shop", "none"), ("shop", "lru"), ("{shop}", "none"), ("{shop}", "ttl")]
+)
+def test_rule_60_namespace_can_use_its_quota_and_no_more(name, eviction):
+    sim = Cluster()
+    sim.put("blog", 20)
+    sim.change(name, Policy(QUOTA, eviction))
+    QuotaTrial(sim, sim.wait, name).run(is_uneven=True)
+    assert (bool(sim.counters[REFUSED]), bool(sim.counters[EVICTED])) == (eviction == "none", eviction != "none")
+    assert len(sim.sizes("blog")) == 20
+
+
+def test_rule_60_full_cache_evicts_no_key_of_a_namespace_without_eviction():
+    sim = Cluster(memory_limit_bytes=20_000, eviction="lru")
+    sim.change("orders", Policy(None, "none"))
+    sim.put("orders", 10)
+    sim.put("cache", 100)
+    assert 0 < len(sim.sizes("cache")) < 40
+    assert len(sim.sizes("orders")) == 10
+
+
+def test_rule_60_room_goes_to_another_primary_only_once_the_first_has_given_it_up():
+    sim = Cluster()
+    sim.change("shop", Policy(QUOTA, "none"))
+    sim.put("shop", 1, shard=0)
+    sim.wait(bool, 1500.0)
+    deaf = sim.by_boot[sim.map.shards[1].primary]
+    sim.interceptor = lambda kind, _, receiver, message: kind == wire.ALLOWANCES and receiver is deaf
+    assert sim.counters[SUMS_CHECKED]
+    assert sim.put("shop", 9, shard=0).failures
+    sim.interceptor = None
+    assert not sim.put("shop", 9, shard=0).failures
+    assert len(sim.sizes("shop")) == 9
+
+
+def test_rule_60_prepared_transaction_keeps_its_room():
+    sim = Cluster()
+    sim.change("shop", Policy(QUOTA, "none"))
+    keys = [b"key%d" % number for number in range(16)]
+    with clients_in("shop"):
+        put_all(sim, keys, lasting_ms=50.0, dies_before=3)  # both shards have prepared it
+    assert all(node.core.state.storage.store.locks.by_shard for node in sim.nodes.values())
+    admitted = sim.client.submit(operations.PUT, [prefix_of("shop")], [b"x" * 4000], 500.0, ([], None))
+    sim.until(lambda: admitted.done)
+    assert not sim.sizes("shop")
+
+
+def test_rule_60_transaction_counts_once_from_its_prepare_on():
+    sim, used = Cluster(), {}
+    sim.change("shop", Policy(QUOTA, "none"))
+    sim.node_observers.append(
+        lambda node, _: used.setdefault(node, set()).add(node.core.quota_link._used_bytes("shop"))
+    )
+    with clients_in("shop"):
+        assert put_all(sim, [b"key%d" % number for number in range(10)], lasting_ms=100.0) == [None]
+    for node, sizes in used.items():
+        assert sizes - {0} == {node.core.state.storage.store.ledger.accounts["shop"].own_bytes}
+
+
+def test_rule_60_totals_follow_a_count_of_old_keys_deletes_and_a_backfill():
+    sim = Cluster()
+    sim.put("shop", 10)
+    sim.change("shop", Policy(10 * QUOTA, "none"))
+    sim.crash_node("server2")
+    sim.client.submit(operations.DELETE, list(sim.sizes("shop"))[:3], None, 5000.0, ([], None))
+    sim.start_node("server2")
+    sim.until(lambda: not sim.client.calls and all(len(shard.replicas) == 2 for shard in sim.map.shards))
+    sim.wait(bool, 1000.0)
+    for node in sim.nodes.values():
+        check_namespace_counts(node, sim.counters)
+        assert sum(node.core.state.storage.store.ledger.accounts["shop"].keys.values()) == 7
+
+
+def test_rule_60_policies_and_removals_outlast_all_processes_and_the_state_of_the_manager():
+    sim = Cluster()
+    sim.change("blog", Policy(QUOTA, "lru"))
+    stale = sim.manager_state
+    sim.change("blog", NO_POLICY)
+    sim.change("shop", Policy(QUOTA, "none"))
+    sim.crash_manager()
+    for name in list(sim.nodes):
+        sim.crash_node(name)
+        sim.start_node(name)
+    sim.restart_manager_on(stale)
+    sim.until(lambda: sim.processes[MANAGER_PID].core.state.policies.is_decided)
+    assert sim.manager.core.state.policies.table.policies == {"shop": Policy(QUOTA, "none")}

@@ -1,0 +1,6 @@
+"""The checks of quotas (SAFETY 60). `zkv.sim.variants.quota_run` has the workload and the operator.
+
+- `cluster`: a cluster whose operator sets policies, and the check that confirmed policies last.
+- `step_checks`: the checks of evictions, admissions and allowances after each step of a node, also during faults.
+- `trial`: fills one namespace of a healthy cluster beyond its quota, and checks the result of each write.
+"""

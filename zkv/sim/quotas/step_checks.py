@@ -1,0 +1,150 @@
+"""Check, after each step of a node, what it has evicted and admitted. These checks hold under all faults.
+
+1. A node evicts a key only if the policy of the key's namespace allows that. Unless the node has a memory limit, the
+   namespace must also have a quota.
+2. A step leaves a namespace with more bytes at a primary only if they fit into the primary's allowance.
+3. A primary *holds* its allowance, or the namespace's bytes if those are more. Once all primaries together hold at most
+   the quota, they keep doing so until the map, the policies or the manager change. Lost, repeated and late messages
+   make no difference.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from zkv.checkers.violations import Violation
+from zkv.core.keys import is_internal, is_member
+from zkv.core.namespaces import is_one_shard, owner_of
+from zkv.core.node.node import Node
+from zkv.core.node.storage.watch_history import SYSTEM
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
+from zkv.core.quotas import NO_POLICY, Policy, PolicyTable
+from zkv.sim.checks.namespace_counts import check_namespace_counts
+from zkv.sim.cluster import SimCluster
+from zkv.sim.processes import NodeProcess
+
+EVICTED: Final = "entries evicted for a quota"
+EVICTED_BY_FULL_NODE: Final = "entries with a policy evicted by a full node"
+SUMS_CHECKED: Final = "sums of allowances checked"
+PUT_BACKS: Final = "writes that put items back"
+RECOUNT_INTERVAL: Final = 10
+"""A node's totals are compared with a recount after one step in so many of those that have applied writes."""
+SHRINKING_MARGIN: Final = 1.02
+"""While a cache shrinks to a lowered allowance, its new keys may outweigh the evicted ones by this factor."""
+
+
+class _Before(NamedTuple):
+    """What a node had at the start of a step."""
+
+    table: PolicyTable
+    map_version: int
+    spilled_bytes: int
+    put_backs: int
+    used_bytes: dict[str, int]
+    """By namespace, for those that have a quota and are counted."""
+
+
+class QuotaChecker:
+    """The checks of one run."""
+
+    def __init__(self, sim: SimCluster, possible_policies: Callable[[NodeProcess, str], set[Policy] | None]) -> None:
+        """`possible_policies` returns the policies that a node may apply to a namespace, or None if it may have any."""
+        self._sim, self._possible_policies = sim, possible_policies
+        self._before = _Before(PolicyTable(), 0, 0, 0, {})
+        self._allowed_bytes: dict[str, int] = {}
+        """By namespace, the largest allowance that the node has had during the step."""
+        self._evictions: set[tuple[int, int]] = set()
+        """(shard, version) of the evictions that were checked. Backups apply them again."""
+        self._had_ttl: set[Any] = set()
+        """The keys that have ever been written with a TTL."""
+        self._divided: dict[str, object] = {}
+        """Namespace -> the manager, map version and policies under which the primaries have held at most its quota."""
+        self._writing_steps = 0
+
+    def before_step(self, node: NodeProcess) -> None:
+        """Record the state of a node that is about to take a step."""
+        quotas, store = node.core.state.quotas, node.core.state.storage.store
+        counted = filter(store.ledger.is_counted, quotas.allowances)
+        used_bytes = {name: store.ledger.accounts[name].own_bytes for name in counted}
+        put_backs = node.core.state.counters[PUT_BACKS]
+        self._before = _Before(quotas.table, node.core.map.version, store.spilled_bytes, put_backs, used_bytes)
+        self._allowed_bytes = {name: allowance.allowed_bytes for name, allowance in quotas.allowances.items()}
+
+    def after_step(self, node: NodeProcess, applied: list[WritesPart]) -> None:
+        """Check a node after a step in which it has applied these writes."""
+        for part in applied:
+            self._had_ttl.update(key for key, at in zip(part.keys, part.expiries or (), strict=False) if at)
+            if (part.client, part.batch) == (SYSTEM, wire.EVICT_EVENT):
+                self._check_evictions(node, part)
+        if node.core.state.counters[PUT_BACKS] > self._before.put_backs:
+            self._divided.clear()  # these may exceed the allowance
+        elif applied:
+            self._check_growth(node, applied)
+        if applied:
+            self._writing_steps += 1
+            if self._writing_steps % RECOUNT_INTERVAL == 0:
+                check_namespace_counts(node, self._sim.counters)
+        for name, allowance in node.core.state.quotas.allowances.items():
+            if allowance.allowed_bytes != self._allowed_bytes.get(name) and not is_one_shard(name):
+                self._check_sum(name)
+
+    def _check_evictions(self, node: NodeProcess, part: WritesPart) -> None:
+        settings, is_for_quota = node.core.state.settings, part.watermark == wire.FOR_QUOTA
+        for shard, version, key in zip(part.shards, part.versions, part.keys, strict=True):
+            if (shard, version) in self._evictions:
+                continue
+            self._evictions.add((shard, version))
+            name, tables = owner_of(key) or "", (self._before.table, node.core.state.quotas.table)
+            policies = self._possible_policies(node, name) or {table.policies.get(name, NO_POLICY) for table in tables}
+            allowing = {"lru", "ttl"} if key in self._had_ttl else {"lru"}
+            may_be_full = settings.memory_limit_bytes and not is_for_quota
+            if not any((own or settings.eviction) in allowing and (quota or may_be_full) for quota, own in policies):
+                cause = "a quota" if is_for_quota else "its memory limit"
+                raise Violation("wrong-eviction", f"{node.pid} has evicted {key!r} for {cause}, despite {policies}")
+            if policies != {NO_POLICY}:
+                self._sim.counters[EVICTED if is_for_quota else EVICTED_BY_FULL_NODE] += 1
+
+    def _check_growth(self, node: NodeProcess, applied: list[WritesPart]) -> None:
+        """Check the writes, except those of an intent. That was admitted earlier, perhaps under another allowance."""
+        state, before = node.core.state, self._before
+        store, quotas = state.storage.store, state.quotas
+        if (quotas.table, state.map.version, store.spilled_bytes) != before[:3] or node.core.takeovers.running:
+            return
+        if any(is_internal(key) and not is_member(key) for part in applied for key in part.keys):
+            return
+        for name, size in before.used_bytes.items():
+            most_bytes = max(self._allowed_bytes[name], quotas.allowances[name].allowed_bytes, size)
+            if (quotas.policies[name].eviction or state.settings.eviction) != "none" and most_bytes == size:
+                most_bytes = int(SHRINKING_MARGIN * size)
+            if (grown := store.ledger.accounts[name].own_bytes) > most_bytes:
+                raise Violation(
+                    "quota-exceeded",
+                    f"{name} has grown from {size} to {grown} bytes at {node.pid}, despite {quotas.allowances[name]}",
+                )
+
+    def _check_sum(self, name: str) -> None:
+        sim, manager = self._sim, self._sim.manager.core
+        table, boots = manager.state.policies.table, sorted({shard.primary for shard in manager.map.shards})
+        primaries = [sim.by_boot[boot].core for boot in boots]
+        period = manager.boot, manager.map.version, table.digest
+        if name not in table.quotas or any(_period_of(core) != period for core in primaries):
+            return
+        if len(manager.state.allocator._reports_about(name)) < len(primaries):
+            return
+        held = {core.name: _held_bytes(core, name) for core in primaries}
+        if sum(held.values()) <= table.quotas[name]:
+            self._divided[name] = period
+            sim.counters[SUMS_CHECKED] += len(primaries) > 1
+        elif self._divided.get(name) == period:
+            raise Violation("quota-exceeded", f"{name} has the quota {table.quotas[name]}, but holds {held}")
+
+
+def _held_bytes(core: Node, name: str) -> int:
+    state = core.state
+    return max(state.quotas.allowances[name].allowed_bytes, state.storage.store.ledger.accounts[name].own_bytes)
+
+
+def _period_of(core: Node) -> tuple[int, int, int]:
+    return core.manager_link.manager_boot, core.map.version, core.state.quotas.table.digest

@@ -1,0 +1,163 @@
+"""Fill one namespace of a healthy cluster beyond its quota, lower the quota, and remove it.
+
+Without faults and without a memory limit, the result of each write is determined, and the quota is exact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count, islice
+from typing import Final
+
+from zkv.checkers.violations import Violation
+from zkv.core import operations
+from zkv.core.namespaces import is_one_shard, prefix_of
+from zkv.core.node.storage.ledger import recount
+from zkv.core.protocol import wire
+from zkv.core.quotas import NO_POLICY, Policy
+from zkv.core.shardmap import shard_of
+from zkv.sim.processes import ClientProcess
+from zkv.sim.quotas.cluster import QuotaCluster
+
+TRIALS: Final = "namespaces filled after healing"
+LONG_TTL_MS: Final = 3_600_000
+"""A TTL that outlasts the run, and lets the policy `ttl` evict a key."""
+CALL_MS: Final = 3900.0
+SETTLE_MS: Final = 6000.0
+"""The time limit for a policy to be confirmed, for a cache to shrink, and for the status to show the totals."""
+REPORT_MS: Final = 1300.0
+"""The time in which every primary reports its bytes, and gets a new allowance."""
+VALUES_PER_QUOTA: Final = 12
+WRITES: Final = 2 * VALUES_PER_QUOTA
+ENTRY_BYTES: Final = 400
+"""An upper bound on what an entry of the trial uses besides its value."""
+CLEARLY_UNDER: Final = 0.8
+"""A write that keeps the namespace below this fraction of its quota must evict nothing, and must not be refused."""
+
+Wait = Callable[[Callable[[], bool], float], bool]
+
+
+class QuotaTrial:
+    """The trial of one namespace, which has a quota."""
+
+    def __init__(self, sim: QuotaCluster, wait: Wait, name: str) -> None:
+        """`wait` runs the simulation until a condition holds or for so many milliseconds, and says which came first."""
+        self._sim, self._wait, self._name = sim, wait, name
+        self._client = ClientProcess(sim, f"client-q{len(sim.processes)}", subscribed=True)
+        sim.processes[self._client.pid] = self._client
+        self._numbers = count(10**6)
+
+    @property
+    def _policy(self) -> Policy:
+        return self._sim.manager.core.state.policies.table.policies[self._name]
+
+    @property
+    def _quota_bytes(self) -> int:
+        return self._policy.quota_bytes or 0
+
+    @property
+    def _evicts(self) -> bool:
+        return (self._policy.eviction or self._sim.settings.eviction) != "none"
+
+    def run(self, *, is_uneven: bool) -> None:
+        """Run all parts of the trial. If `is_uneven`, the first half of the keys are in one shard."""
+        self.empty()
+        self.fill(is_uneven=is_uneven)
+        self.check_status()
+        self.lower_quota()
+        self.remove_quota()
+        self._client.kill()
+        self._sim.counters[TRIALS] += 1
+
+    def empty(self) -> None:
+        """Delete all keys of the namespace, and let the primaries report that."""
+        if keys := list(self.sizes()):
+            self._call(operations.DELETE, keys)
+        self._sim.run(self._sim.clock.now_ms + REPORT_MS + 4 * self._sim.network.latency_ms[1])
+
+    def fill(self, *, is_uneven: bool) -> None:
+        """Write more than twice the quota, one key at a time."""
+        quota_bytes, length = self._quota_bytes, self._quota_bytes // VALUES_PER_QUOTA
+        for key in self._new_keys(WRITES, in_one_shard=WRITES // 2 * is_uneven):
+            before = self.sizes()
+            (status,) = self._call(operations.PUT, [key], length)
+            after = self.sizes()
+            has_room = sum(before.values()) + length + ENTRY_BYTES <= CLEARLY_UNDER * quota_bytes
+            if status != wire.OK and (has_room or self._evicts):
+                raise Violation("wrong-refusal", f"a write was refused, although {self._describe(before)}")
+            if has_room and (lost := sorted(before.keys() - after.keys())):
+                raise Violation("wrong-eviction", f"{lost} were evicted, although {self._describe(before)}")
+            if sum(after.values()) > quota_bytes:
+                raise Violation("quota-exceeded", f"a write was admitted, so that {self._describe(after)}")
+
+    def check_status(self) -> None:
+        """Check that the manager's status comes to show the keys and bytes of a recount."""
+
+        def shown() -> list[tuple[int, int]]:
+            rows = self._sim.manager.core.status()["namespaces"]
+            return [(row["keys"], row["bytes"]) for row in rows if row["name"] == self._name]
+
+        if not self._wait(lambda: shown() == [(len(sizes := self.sizes()), sum(sizes.values()))], SETTLE_MS):
+            raise Violation("wrong-count", f"the status shows {shown()}, although {self._describe(self.sizes())}")
+
+    def lower_quota(self) -> None:
+        """Halve the quota. A cache must shrink, and any other namespace must accept only writes that do not grow."""
+        length = self._quota_bytes // VALUES_PER_QUOTA
+        self._set_policy(self._policy._replace(quota_bytes=self._quota_bytes // 2))
+        if self._evicts:
+            if not self._wait(lambda: sum(self.sizes().values()) <= self._quota_bytes, SETTLE_MS):
+                raise Violation("quota-exceeded", f"a cache does not shrink: {self._describe(self.sizes())}")
+            return
+        self._sim.run(self._sim.clock.now_ms + REPORT_MS + 4 * self._sim.network.latency_ms[1])
+        keys = list(self.sizes())
+        if self._call(operations.PUT, list(self._new_keys(1)), length) != [wire.NO_ROOM]:
+            raise Violation("quota-exceeded", f"a new key was admitted, although {self._describe(self.sizes())}")
+        statuses = self._call(operations.PUT, keys, length) + self._call(operations.PUT, keys[:1], length // 2)
+        if any(statuses):
+            raise Violation("wrong-refusal", f"writes to {self._name} that do not grow have the statuses {statuses}")
+        self._call(operations.DELETE, keys[:1])
+
+    def remove_quota(self) -> None:
+        """Remove the policy, and write a value as large as the quota was."""
+        length = self._quota_bytes
+        self._set_policy(NO_POLICY)
+        if self._call(operations.PUT, list(self._new_keys(1)), length) != [wire.OK]:
+            raise Violation("wrong-refusal", f"a write to {self._name} was refused after its quota had been removed")
+
+    def sizes(self) -> dict[str, int]:
+        """Return the size of each key that the namespace has at the primaries."""
+        sim = self._sim
+        stores = (sim.by_boot[shard.primary].core.state.storage.store for shard in sim.map.shards)
+        found = (recount(store, shard).get(self._name, {}) for shard, store in enumerate(stores))
+        return dict(sorted((str(key), size) for sizes in found for key, size in sizes.items() if size))
+
+    def _describe(self, sizes: dict[str, int]) -> str:
+        nodes = [node for node in self._sim.nodes.values() if node.alive]
+        allowances = {node.pid: node.core.state.quotas.allowances.get(self._name) for node in nodes}
+        return f"{self._name} has {len(sizes)} keys of {sum(sizes.values())} bytes, {self._policy} and {allowances}"
+
+    def _new_keys(self, total: int, in_one_shard: int = 0) -> Iterator[str]:
+        keys = (f"{prefix_of(self._name)}trial{number}" for number in self._numbers)
+        shards = self._sim.settings.shards
+        yield from islice((key for key in keys if is_one_shard(self._name) or not shard_of(key, shards)), in_one_shard)
+        yield from islice(keys, total - in_one_shard)
+
+    def _set_policy(self, policy: Policy) -> None:
+        self._sim.set_policy(self._name, policy)
+        if not self._wait(lambda: not self._sim.unconfirmed, SETTLE_MS):
+            raise Violation("no-convergence", f"{policy} of {self._name} is not confirmed in a healthy cluster")
+
+    def _call(self, op: int, keys: Sequence[str], length: int = 0) -> list[int]:
+        """Delete keys, or put values of this length. Return the statuses."""
+        sim, kind = self._sim, operations.TABLE[op].effect
+        values = [f"q{next(self._numbers)}".ljust(length, ".") if length else None for _ in keys]
+        pairs = zip(keys, values, strict=True)
+        recorded = [sim.history.begin(self._client.pid, kind, key, value, sim.clock.now_ms) for key, value in pairs]
+        ttls = [LONG_TTL_MS] * len(keys) if length else None
+        call = self._client.submit(op, list(keys), values if length else None, CALL_MS, (recorded, None), ttls=ttls)
+        until_ms = sim.clock.now_ms + 2 * CALL_MS
+        while call in self._client.calls and sim.clock.next(until_ms):
+            pass
+        if not call.done or call.failures:
+            raise Violation("unavailable", f"a write fails with {call.failures}, and {self._describe(self.sizes())}")
+        return list(call.columns()[2])

@@ -1,0 +1,232 @@
+"""A simulation run in which an operator sets, lowers and removes quotas under all faults (SAFETY 60).
+
+Clients write values of many sizes to several namespaces, beside the standard workload. Some seeds have a memory limit,
+disks or standby managers too, and some run transactions in a namespace with a quota. `zkv.sim.quotas` has the checks.
+
+In some seeds, the shards of these namespaces count as large and busy, so the manager moves them apart.
+"""
+
+from __future__ import annotations
+
+import random
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from zkv.checkers.violations import Violation
+from zkv.core import operations
+from zkv.core.namespaces import is_reserved, prefix_of
+from zkv.core.node.storage.split_dict import SplitDict
+from zkv.core.quotas import EVICTIONS, NO_POLICY, Policy
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import shard_of
+from zkv.sim.checks.namespace_counts import check_namespace_counts
+from zkv.sim.checks.one_shard import ShardChecker
+from zkv.sim.cluster import SimCluster
+from zkv.sim.faults.overrides import large_shards
+from zkv.sim.processes import ClientProcess
+from zkv.sim.quotas.cluster import QuotaCluster
+from zkv.sim.quotas.trial import LONG_TTL_MS, QuotaTrial
+from zkv.sim.run import STABLE_MS, SimRun
+from zkv.sim.variants.disk_run import DiskCluster, DiskRun
+from zkv.sim.variants.standby_run import StandbyCluster, StandbyRun
+from zkv.sim.variants.transaction_run import TransactionRun
+
+NAMES: Final = ("cache", "cache.1", "{orders}", "{orders}.1")
+"""The namespaces that get policies. Two of them share a shard, and two names begin with another."""
+BYSTANDER: Final = "blog"
+"""A namespace that never has a policy."""
+TRANSACTION_NAMES: Final = ("shop", "{shop}")
+KEYS: Final = 12
+"""The number of keys in each namespace. Every second one is written with a TTL."""
+QUOTAS_BYTES: Final = (2000, 3000, 5000, 10_000)
+LIMITS_BYTES: Final = (0, 0, 0, 8000, 16_000)
+LENGTHS: Final = (10, 10, 100, 100, 350, 900)
+OPS: Final = (*(operations.PUT,) * 8, operations.DELETE, operations.GET, operations.GETSET, operations.PUT_IF_ABSENT)
+WRITERS: Final = 2
+CALLERS: Final = 2
+LARGE_SHARE: Final = 0.3
+"""The fraction of runs in which some shards count as large and busy."""
+LARGE_NAMES: Final = 3
+LARGE_RUN_SHARDS: Final = 12
+SPLIT: Final = "split tables"
+
+
+class DiskQuotaCluster(QuotaCluster, DiskCluster):
+    """A cluster with quotas and disks."""
+
+
+class StandbyQuotaCluster(QuotaCluster, StandbyCluster):
+    """A cluster with quotas and several managers."""
+
+
+class QuotaRun(SimRun):
+    """A run with quotas. To combine it with another variant, derive a class from both, with this one first."""
+
+    sim: QuotaCluster
+    cluster_class: type[QuotaCluster] = QuotaCluster
+    stable_ms = 100.0
+
+    def __init__(self, seed: int) -> None:
+        rng = self.quota_rng = random.Random(f"{seed} quotas")
+        self._has_large_shards = random.Random(f"{seed} large shards").random() < LARGE_SHARE
+        super().__init__(seed, self.cluster_class)
+        self.workload.pause_ms *= 4  # this variant tests quotas, so fewer other calls suffice
+        if self.sim.settings.memory_limit_bytes:
+            self.workload.counter_keys, self.workload.log_keys = [], []  # an eviction would restart them
+        self.names = rng.sample(NAMES, rng.choice((1, 2, len(NAMES))))
+        """The namespaces whose policies the operator changes."""
+        if self._has_large_shards:
+            self.stable_ms = STABLE_MS
+            self.faults.mean_ms *= 3  # the manager spreads shards only while nothing else moves
+        self._keys: dict[str, list[str]] = {}
+        """By namespace, the keys that the clients use."""
+        self._call_pause_ms = rng.choice((20.0, 50.0))
+        self._command_pause_ms = rng.choice((100.0, 400.0, 1500.0))
+        self.sim.node_observers.append(ShardChecker(self.sim.counters).check_writes)
+
+    def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
+        limit_bytes = self.quota_rng.choice(LIMITS_BYTES)
+        shards = LARGE_RUN_SHARDS if self._has_large_shards else settings.shards
+        return super()._adjust_settings(replace(settings, memory_limit_bytes=limit_bytes, shards=shards))
+
+    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
+        with large_shards() if self._has_large_shards else nullcontext():
+            sim = super().run(fault_phase_ms)
+        tables = (table for node in sim.nodes.values() for table in node.core.state.storage.store.tables)
+        sim.counters[SPLIT] += sum(isinstance(table, SplitDict) for table in tables)
+        return sim
+
+    def _form(self) -> None:
+        super()._form()
+        if self._has_large_shards:
+            self.names = [self.names[0], *self._names_with_one_primary()]
+        for name in sorted({*self.names, BYSTANDER}.difference(TRANSACTION_NAMES)):
+            self._keys[name] = [f"{prefix_of(name)}key{number}" for number in range(KEYS)]
+        self._set_policies(self.names)
+        for number in range(WRITERS):
+            client = ClientProcess(self.sim, f"client-n{number + 1}", subscribed=self.quota_rng.random() < 0.8)
+            self.sim.processes[client.pid] = client
+            self.clients.append(client)
+            for _ in range(CALLERS):
+                self._call_later(client)
+
+    def _names_with_one_primary(self) -> list[str]:
+        """Return namespaces in braces that have different shards, but the same primary if there are enough such."""
+        shards = self.sim.map.shards
+        names = {shard_of(prefix_of(name), len(shards)): name for name in map("{{app{}}}".format, range(100))}
+        nearest = sorted(names, key=lambda shard: (shards[shard].primary != shards[0].primary, shard))
+        return [names[shard] for shard in nearest[:LARGE_NAMES]]
+
+    # --- The operator -------------------------------------------------------------------------------------------------
+
+    def _set_policies(self, names: list[str]) -> None:
+        """Give these namespaces a random policy, one after the other, and then keep changing policies."""
+        rng = self.quota_rng
+        if not self.in_fault_phase:
+            return
+        if not names:
+            pause_ms = rng.expovariate(1 / self._command_pause_ms)
+            self.sim.clock.after(pause_ms, partial(self._set_policies, [rng.choice(self.names)]))
+            return
+        policy = Policy(rng.choice((*QUOTAS_BYTES, None)), rng.choice((*EVICTIONS, "lru", None)))
+        is_removal = rng.random() < 0.15
+        self.sim.set_policy(names[0], NO_POLICY if is_removal else policy, partial(self._set_policies, names[1:]))
+
+    # --- The clients --------------------------------------------------------------------------------------------------
+
+    def _call_later(self, client: ClientProcess) -> None:
+        self.sim.clock.after(self.quota_rng.expovariate(1 / self._call_pause_ms), partial(self._call_now, client))
+
+    def _call_now(self, client: ClientProcess) -> None:
+        """Read or write some keys, which are sometimes in several namespaces."""
+        sim, rng = self.sim, self.quota_rng
+        if not (client.alive and self.in_fault_phase):
+            return
+        if client.paused or sim.clock.now_ms < self.faults.quiet_until_ms:
+            self._call_later(client)
+            return
+        names = rng.sample(sorted(self._keys), rng.choice((1, 1, 1, 2)))
+        keys = rng.sample([key for name in names for key in self._keys[name]], rng.choice((1, 1, 2, 6)))
+        op = rng.choice(OPS)
+        has_values, kind = op in operations.TAKES_VALUE, operations.TABLE[op].effect
+        values: list[Any] = [self._sized_value() if has_values else None for _ in keys]
+        ttls = [LONG_TTL_MS * (int(key[-1]) % 2) for key in keys] if op in operations.TAKES_TTL else None
+        pairs = zip(keys, values, strict=True)
+        recorded = [sim.history.begin(client.pid, kind, key, value, sim.clock.now_ms) for key, value in pairs]
+        context = recorded, partial(self._call_later, client)
+        client.submit(op, keys, values if has_values else None, rng.choice((200.0, 1500.0)), context, ttls=ttls)
+
+    def _sized_value(self) -> str:
+        self.values += 1
+        return f"v{self.values}".ljust(self.quota_rng.choice(LENGTHS), ".")
+
+    # --- Liveness phase -----------------------------------------------------------------------------------------------
+
+    def _all_keys(self) -> list[str]:
+        return [*super()._all_keys(), *(key for keys in self._keys.values() for key in keys)]
+
+    def _check_watchers(self, keys: list[str]) -> None:
+        super()._check_watchers([key for key in keys if not is_reserved(key)])  # the watchers have no namespace
+
+    def _check_silent_failover(self) -> None:
+        """Leave this check to the other variants, because it involves no write."""
+
+    def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
+        """Also check that all nodes have the policies and count their namespaces, and that a quota is exact."""
+        super()._check_healing(client, keys)
+        sim = self.sim
+        if not self._wait_for_manager(lambda: not self._awaited()):
+            raise Violation("no-convergence", f"the policies are not in force at {self._awaited()}")
+        sim.check_policies()
+        for node in sim.nodes.values():
+            if node.alive:
+                check_namespace_counts(node, sim.counters)
+        replicas = [sum(sim.by_boot[boot].alive for boot in shard.replicas) for shard in sim.map.shards]
+        has_limit = sim.settings.memory_limit_bytes and sim.settings.overflow != "disk"
+        names = [name for name in sim.manager.core.state.policies.table.quotas if name in self._keys]
+        if names and min(replicas) >= sim.settings.min_in_sync and not has_limit:
+            QuotaTrial(sim, self._wait, self.quota_rng.choice(names)).run(is_uneven=self.quota_rng.random() < 0.5)
+
+    def _awaited(self) -> list[str]:
+        """Return the unconfirmed commands, and the nodes that lack the manager's table or have not counted yet."""
+        table = self.sim.manager.core.state.policies.table
+        living = [(node.pid, node.core.state) for node in self.sim.nodes.values() if node.alive]
+        return list(self.sim.unconfirmed) + [
+            pid
+            for pid, state in living
+            if state.quotas.table.digest != table.digest
+            or not all(map(state.storage.store.ledger.is_counted, table.policies))
+        ]
+
+
+class DiskQuotaRun(QuotaRun, DiskRun):
+    """A run with quotas and full stops."""
+
+    sim: DiskQuotaCluster
+    cluster_class = DiskQuotaCluster
+    restore_share = 0.0
+
+
+class StandbyQuotaRun(QuotaRun, StandbyRun):
+    """A run with quotas and several managers."""
+
+    sim: StandbyQuotaCluster
+    cluster_class = StandbyQuotaCluster
+
+
+class TransactionQuotaRun(QuotaRun, TransactionRun):
+    """A run in which the namespace of the transactions, collections and queues has a quota too."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.namespace = self.quota_rng.choice(TRANSACTION_NAMES)
+        self.names = [self.namespace, self.namespace, self.names[0]]
+        self._call_pause_ms *= 4
+
+
+def choose_run(seed: int) -> QuotaRun:
+    """Return the run of a seed. A fifth of the seeds have disks, a tenth standby managers, and a fifth transactions."""
+    classes = (QuotaRun, DiskQuotaRun, StandbyQuotaRun, TransactionQuotaRun)
+    return random.Random(f"{seed} variant").choices(classes, (5, 2, 1, 2))[0](seed)
