@@ -9,7 +9,8 @@ If a write does not fit, the primary asks the manager for a larger allowance, an
 applies:
 
 1. If the quota has room for it, the write waits for the manager's answer, or for transactions that have reserved that
-   room. A cache that is nearly full does not wait.
+   room. A cache that is nearly full does not wait. The manager hears of deletes only after their clients have, so the
+   room that has just been freed in this node's backups counts too.
 2. If the namespace evicts, the primary evicts its keys. If there are none here, the write waits for a limited time
    while the other primaries evict theirs.
 3. The write is refused.
@@ -20,13 +21,14 @@ data is uneven would otherwise lose keys until it was even.
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from zkv.core.gateway_keys import is_messages
 from zkv.core.node.collections import pubsub_room
 from zkv.core.node.memory.evictor import EVICTED_AT_ONCE, SEARCH_MS, TRACK_ACCESS_THRESHOLD, WANTED_MS, Evictor
+from zkv.core.node.memory.growth import quota_growth, size_in_memory
 from zkv.core.node.memory.reservations import Reservations
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol import wire
@@ -40,6 +42,8 @@ REQUEST_SHARE: Final = 0.25
 """The fraction of the allowance that one request evicts at most, unless a single write needs more."""
 OTHERS_WAIT_MS: Final = 1000.0
 """How long a write to a cache waits for the manager and the other primaries."""
+FREED_MS: Final = 250.0
+"""For this time, and at most for twice as long, the manager may not have told a primary of room that was freed."""
 RESUME_MS: Final = 5.0
 """Interval between the parts of a search that has found nothing yet."""
 PUBSUB_SHARE: Final = 0.1
@@ -62,6 +66,9 @@ class Quota:
         """Whether the last write that grows has been refused."""
         self._ceiling_bytes = inf
         self._peak_bytes = 0
+        self._account = self.state.storage.store.ledger.accounts[name]
+        self._freed_bytes, self._freed_ms = 0, -inf
+        """The room that was freed in this node's backups during the last period, and the end of that period."""
         self._wanted_bytes = 0
         """The largest growth of the writes that have found no room since `_wanted_since_ms`."""
         self._wanted_since_ms = self._wanted_until_ms = self._searched_ms = -inf
@@ -102,6 +109,15 @@ class Quota:
 
     # --- admission ----------------------------------------------------------------------------------------------------
 
+    def growth(self, shard: int, key: Key, old: Sequence[Any], new: Sequence[Any]) -> int:
+        """Return the growth to admit for replacing the (value, expiry) `old` by `new`.
+
+        That is the whole size of an entry that outgrows the quota, so that nothing is evicted for it in vain.
+        """
+        growth = quota_growth(self.state.storage.store, shard, key, old, new)
+        size = size_in_memory(key, *new) if growth > 0 and old[0] is not None else 0
+        return size if size > self.quota_bytes else growth
+
     def has_room(self, growth: int, holder: bytes | None = None) -> bool:
         """Return whether `admit` would accept writes that grow by at most `growth`, which the caller then executes."""
         if growth <= 0:
@@ -122,7 +138,7 @@ class Quota:
             return wire.OK
         if growth <= self.quota_bytes:
             self._want(growth)
-            is_unused = self.total_bytes + unapplied + growth <= self.quota_bytes
+            is_unused = self._least_total_bytes() + unapplied + growth <= self.quota_bytes
             will_have_victims = unapplied > 0 and self.evictor.policy != "none"
             if is_unused or will_have_victims or self.evictor.has_victims or self._others_may_evict():
                 return wire.BUSY
@@ -160,6 +176,10 @@ class Quota:
         """Return whether popped items may return although other writes have taken their room."""
         most_bytes = max(self.allowed_bytes + PUT_BACK_SHARE * self.quota_bytes, self._peak_bytes)
         return self.evictor.own_bytes + growth <= most_bytes
+
+    def _least_total_bytes(self) -> int:
+        """Return `total_bytes` without the room that has been freed so recently that the manager may not know of it."""
+        return max(self.evictor.own_bytes, self.total_bytes - self._freed_bytes - self._account.freed_bytes)
 
     def _lacking_bytes(self, growth: int, holder: bytes | None = None) -> float:
         """Return by how much a write would exceed the limit."""
@@ -223,6 +243,8 @@ class Quota:
         """Evict keys beyond the allowance, and for the writes that wait. Return the time of the next tick."""
         now_ms, evictor = self.state.now_ms, self.evictor
         self._peak_bytes = max(self._peak_bytes, evictor.own_bytes)
+        if now_ms >= self._freed_ms + FREED_MS:
+            self._freed_bytes, self._freed_ms = self._account.take_freed_bytes(), now_ms
         if self.reservations:
             self.reservations.update()
         if now_ms >= self._wanted_until_ms:

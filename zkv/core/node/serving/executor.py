@@ -27,7 +27,7 @@ from zkv.core.node.entries import (
 )
 from zkv.core.node.execution.validation import limit_details
 from zkv.core.node.memory.expiration import Expiration
-from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD, quota_growth
+from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
 from zkv.core.node.memory.quota import WAITS_FOR_QUOTA, Quota
 from zkv.core.node.replication.groups import Group
@@ -288,7 +288,7 @@ class Executor:
         """Return the outcome of a write, or its refusal if the quota of its key or the node has no room for it."""
         memory, new = self.memory, (outcome.value, outcome.expires_ms)
         if quota := memory.policies.quota_of(key):
-            in_quota = quota_growth(self.state.storage.store, shard, key, old, new)
+            in_quota = quota.growth(shard, key, old, new)
             unapplied = effects.quota_growths.get(quota, 0)
             if refusal := quota.admit(in_quota, unapplied=unapplied):
                 reply.busy_cause = WAITS_FOR_QUOTA
@@ -350,7 +350,7 @@ class Executor:
         for at in positions:
             shard, key, is_append = shards[at], keys[at], request.op_at(at) == operations.APPEND
             old = (b"", expiries[at]) if is_append and store.version(shard, key) else self._stored(shard, key)
-            growths.append(quota_growth(store, shard, key, old, (values[at], expiries[at])))
+            growths.append(quota.growth(shard, key, old, (values[at], expiries[at])))
         quota.evict_for(growths, set(keys))
         return sum(growth for growth in growths if growth > 0)
 

@@ -74,7 +74,7 @@ class LedgerSource(Protocol):
 class Account:
     """The totals of one tracked namespace. Only the `Ledger` changes them. Shards without its keys are not listed."""
 
-    __slots__ = ("bytes", "keys", "own_bytes", "own_keys")
+    __slots__ = ("bytes", "freed_bytes", "keys", "own_bytes", "own_keys")
 
     def __init__(self) -> None:
         self.bytes: dict[int, int] = {}
@@ -84,6 +84,13 @@ class Account:
         self.own_bytes = 0
         self.own_keys = 0
         """The sums of `bytes` and `keys` over the shards that were last passed to `Ledger.set_own_shards`."""
+        self.freed_bytes = 0
+        """How far the size in the other shards is below its peak since the last `take_freed_bytes`."""
+
+    def take_freed_bytes(self) -> int:
+        """Return `freed_bytes`, and begin to measure from the present size."""
+        freed_bytes, self.freed_bytes = self.freed_bytes, 0
+        return freed_bytes
 
 
 class Ledger:
@@ -287,6 +294,8 @@ class Ledger:
         if shard in self._own_shards:
             account.own_bytes += size - former
             account.own_keys += created
+        else:
+            account.freed_bytes = max(0, account.freed_bytes + former - size)
 
     def exchange_key(self, shard: int, key: Key) -> None:
         """Make the list hold this object for its key, so that it does not keep the former object in memory."""
