@@ -91,6 +91,14 @@ def test_memory_and_its_settings_are_those_of_the_nodes(ask):
     assert ask("config", "get", "maxmemory*", "databases") == settings
 
 
+def test_policy_of_the_namespace_is_reported_instead_of_the_clusters(cluster, namespace, ask):
+    cluster.set_namespace(namespace, eviction="none")
+    try:
+        eventually(lambda: info(ask, "memory")["maxmemory_policy"] == "noeviction", "the nodes know the policy")
+    finally:
+        cluster.set_namespace(namespace, eviction="cluster")
+
+
 def test_statistics_count_connections_commands_and_expired_keys(gateway, ask):
     before = info(ask, "stats")
     with RawClient(gateway.port) as other:

@@ -44,6 +44,7 @@ class NodeUsage(NamedTuple):
 
     limit_bytes: int
     eviction: str
+    """The eviction policy of the first of the namespaces that the sender may read."""
     totals: Sequence[int] | None
     """`NodeTotals`, or nil for a user."""
     shards: int

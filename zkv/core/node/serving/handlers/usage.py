@@ -15,6 +15,7 @@ from zkv.core.node.usage.reporter import UsageReporter
 from zkv.core.protocol import wire
 from zkv.core.protocol.usage import NAMESPACES_LIMIT, Keyspace, NodeTotals, NodeUsage
 from zkv.core.protocol.wire import Malformed
+from zkv.core.quotas import NO_POLICY
 
 
 class UsageHandler(RequestHandler):
@@ -65,9 +66,10 @@ class UsageHandler(RequestHandler):
         totals = NodeTotals(
             state.storage.used_bytes, self._reporter.peak_bytes(), state.stats.expired, state.stats.evicted
         )
+        first = next((name for name in namespaces if may_read(prefix, name)), "")
         return NodeUsage(
             limit_bytes=state.storage.limit_bytes,
-            eviction=state.settings.eviction,
+            eviction=state.quotas.policies.get(first, NO_POLICY).eviction or state.settings.eviction,
             totals=None if isinstance(prefix, ConfinedPrefix) else totals,
             shards=0 if census is None else len(self.primary.active),
             keyspaces=[
