@@ -139,7 +139,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 def measure(name: str, eviction: str, workload: str, quota_bytes: int) -> dict[str, Any]:
     """Run one case on a new cluster, and return its figures."""
-    settings = {"heartbeat_ms": HEARTBEAT_MS, "suspect_ms": 5000, "dead_ms": 10_000}
+    settings: dict[str, Any] = {"heartbeat_ms": HEARTBEAT_MS, "suspect_ms": 5000, "dead_ms": 10_000}
     kept, done = {f"kept:{number}": number for number in range(NEIGHBOUR_KEYS)}, Event()
     with (
         LocalCluster(3, 3, memory_limit=LIMIT_PER_QUOTA * quota_bytes, eviction="lru", **settings) as cluster,
