@@ -46,7 +46,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.memory.timed_node import TimedStep
 from experiments.shared.filling import STEP, fill
-from experiments.shared.healing import HEALTHY_S, LOOK_S, wait_healthy
+from experiments.shared.healing import LOOK_S, wait_healthy
 from experiments.shared.record import experiment, record
 from tests.support.load import Load, loaded
 from tests.support.memory_workloads import peak_bytes
@@ -78,6 +78,8 @@ PACE_S: Final = 0.005
 """The pause of the client after each put and get."""
 SETTLE_S: Final = 1.0
 """A phase lasts this much longer than its work, to include the freeing of memory that follows."""
+PHASE_S: Final = 600.0
+"""The longest wait in a phase. On a busy machine, a backfill of a million keys takes minutes."""
 TOMBSTONE_MS: Final = 5000
 LOAD_KEYS: Final = 500
 """The number of keys that each client process writes."""
@@ -141,7 +143,7 @@ class Testbed:
         self._nodes[name].send_signal(signal.SIGUSR1)
         log = self._children.directory / f"{name}.log"
         self._wait(lambda: "was rewritten" in log.read_text(errors="replace"), "rewrite the WAL")
-        wait_healthy(self._link)
+        wait_healthy(self._link, timeout_s=PHASE_S)
 
     def failover(self, kv: Client) -> None:
         self._killed = self._primary()
@@ -152,7 +154,7 @@ class Testbed:
     def restart(self, kv: Client) -> None:
         version = self._link.status()["map_version"]
         self.start_node(self._killed)
-        wait_healthy(self._link, after_map=version)
+        wait_healthy(self._link, after_map=version, timeout_s=PHASE_S)
 
     def drain(self, kv: Client) -> None:
         name = self._primary()
@@ -160,7 +162,7 @@ class Testbed:
         self._wait(lambda: len(self._link.status()["nodes"]) == len(self._nodes), "admit another node")
         self._link.ask("drain", name=name)
         self._wait(lambda: self._nodes[name].poll() is not None, "release the drained node")
-        wait_healthy(self._link)
+        wait_healthy(self._link, timeout_s=PHASE_S)
 
     def quota(self, kv: Client) -> None:
         self._link.ask("namespace-set", name=NAMESPACE, quota_bytes=2 * self._largest("bytes"), eviction="lru")
@@ -226,10 +228,10 @@ class Testbed:
                 self._peak_bytes = max(self._peak_bytes, peak_bytes(pid))
 
     def _wait(self, is_over: Callable[[], bool], goal: str) -> None:
-        deadline_s = time.monotonic() + HEALTHY_S
+        deadline_s = time.monotonic() + PHASE_S
         while not is_over():
             if time.monotonic() > deadline_s:
-                raise click.ClickException(f"the cluster did not {goal} within {HEALTHY_S:g} s")
+                raise click.ClickException(f"the cluster did not {goal} within {PHASE_S:g} s")
             self._note_peak()
             time.sleep(LOOK_S)
 

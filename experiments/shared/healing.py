@@ -12,18 +12,18 @@ LOOK_S: Final = 0.1
 HEALTHY_S: Final = 120.0
 
 
-def wait_healthy(link: AdminLink, *, after_map: int = 0) -> None:
+def wait_healthy(link: AdminLink, *, after_map: int = 0, timeout_s: float = HEALTHY_S) -> None:
     """Wait until every shard has all its replicas and none is moving, under a shard map newer than `after_map`.
 
     `LocalCluster.wait_healthy` returns later, because it also waits until the placement matches the target.
     """
-    deadline_s = time.monotonic() + HEALTHY_S
+    deadline_s = time.monotonic() + timeout_s
     while True:
         status = link.status()
         if status["health"] == "healthy" and status["map_version"] > after_map and not status["moving"]["shards"]:
             return
         if time.monotonic() > deadline_s:
-            raise TimeoutError(f"not healthy after {HEALTHY_S:g} s: {status}")
+            raise TimeoutError(f"not healthy after {timeout_s:g} s: {status}")
         time.sleep(LOOK_S)
 
 
