@@ -75,9 +75,8 @@ def test_exec_of_one_large_command_is_still_one_step(ask, counting):
 
 def test_exec_of_one_command_has_its_error_as_an_element(ask):
     ask("set", "text", "a")
-    (wrong_type,), (no_number,) = (
-        ask.pipeline(transaction(one))[-1] for one in (["sadd", "text", 1], ["incr", "text"])
-    )
+    (wrong_type,) = ask.pipeline(transaction(["sadd", "text", 1]))[-1]
+    (no_number,) = ask.pipeline(transaction(["incr", "text"]))[-1]
     assert (error_of(wrong_type).split()[0], error_of(no_number).split()[0]) == ("WRONGTYPE", "ERR")
 
 
