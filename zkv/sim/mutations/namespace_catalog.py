@@ -10,7 +10,6 @@ from zkv.core.node.memory.evictor import Evictor
 from zkv.core.node.memory.growth import size_in_memory
 from zkv.core.node.memory.quota import Quota
 from zkv.core.node.memory.reservations import Reservations
-from zkv.core.node.serving import executor
 from zkv.core.node.storage.ledger import Ledger
 from zkv.core.node.wal.port import WalPort
 from zkv.core.protocol import wire
@@ -52,7 +51,7 @@ def rule_60_quota_ignored(patch: Patch) -> None:
 @quota_mutation
 def rule_60_overwrites_count_in_full(patch: Patch) -> None:
     """The growth of a write includes the entry that it replaces, so a full namespace refuses writes that shrink."""
-    patch.set(executor, "quota_growth", lambda store, shard, key, old, new: size_in_memory(key, *new))
+    patch.set(Quota, "growth", lambda self, shard, key, old, new: size_in_memory(key, *new))
 
 
 @quota_mutation
