@@ -5,6 +5,9 @@ import pytest
 from tests.scenario.memory.every_write import plain
 from tests.scenario.memory.quota_cluster import QUOTA, SHARDS, VALUE, QuotaCluster
 from zkv.core import operations
+from zkv.core.keys import internal_key
+from zkv.core.node.memory.quota import WAITER_MS
+from zkv.core.quotas import Policy, PolicyTable
 
 
 def test_room_that_a_delete_has_freed_can_be_used_at_once_at_every_primary():
@@ -36,3 +39,30 @@ def test_cache_evicts_nothing_for_a_value_that_outgrows_the_quota(name):
     keys = cluster.put_all([cluster.key(name)], 50 * VALUE) + cluster.write(name, 10)
     assert not cluster.put_all(keys[:1], 120 * VALUE)
     assert cluster.existing(keys) == keys
+
+
+@pytest.mark.parametrize("used_share", [0.5, 1.0])
+def test_first_allowances_leave_room_for_the_bytes_of_other_primaries(used_share):
+    cluster = QuotaCluster(replicas=3)
+    cluster.put_all([cluster.key("shop", 0)], b"v" * int(used_share * QUOTA - 1000))
+    for core in cluster.cores:
+        core.state.quotas.merge(PolicyTable().with_policy("shop", Policy(QUOTA, "none"), 1))
+        while core.state.quotas.provisional:
+            core.state.storage.do_chores()
+            core.quota_link.tick()
+    allowed_bytes = sum(core.state.quotas.allowances["shop"].allowed_bytes for core in cluster.cores)
+    assert cluster.size_of("shop") <= allowed_bytes <= QUOTA
+
+
+@pytest.mark.parametrize(("keys", "waiters"), [(0, 20), (73, 2)])
+def test_few_transactions_wait_for_the_last_room_in_a_quota(keys, waiters):
+    cluster = QuotaCluster()
+    cluster.set_policy("shop")
+    cluster.put_all([cluster.key("shop", 0)], (20 + keys) * VALUE)
+    cluster.advance(600)
+    quota = cluster.cores[0].memory.policies.quotas["shop"]
+    holders = [internal_key(0, number.to_bytes(16, "big")) for number in range(20)]
+    for _ in range(2):  # those that wait keep their places
+        assert [holder for holder in holders if quota.may_wait(1000, holder)] == holders[:waiters]
+    cluster.advance(2 * WAITER_MS)
+    assert quota.may_wait(1000, holders[-1])

@@ -93,9 +93,11 @@ def _admit_to_quota(quota: Quota, growth: int, spared: Sequence[Key], holder: by
         return
     if status == wire.BUSY and holder is not None:
         # Transactions that hold locks or reservations must not wait for each other, and none for itself.
-        if quota.waits_for_reservations(growth, holder):
+        if not quota.may_wait(growth, holder):
+            status = quota.refuse()
+        elif quota.waits_for_reservations(growth, holder):
             raise Failed(wire.CONFLICT)
-        if quota.waits_for_locks(growth):
+        elif quota.waits_for_locks(growth):
             if _has_other_intents(quota.state, holder):
                 raise Failed(wire.CONFLICT)
             status = quota.refuse()

@@ -26,6 +26,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv.core.gateway_keys import is_messages
+from zkv.core.keys import split_internal
 from zkv.core.node.collections import pubsub_room
 from zkv.core.node.memory.evictor import EVICTED_AT_ONCE, SEARCH_MS, TRACK_ACCESS_THRESHOLD, WANTED_MS, Evictor
 from zkv.core.node.memory.growth import quota_growth, size_in_memory
@@ -44,6 +45,9 @@ OTHERS_WAIT_MS: Final = 1000.0
 """How long a write to a cache waits for the manager and the other primaries."""
 FREED_MS: Final = 250.0
 """For this time, and at most for twice as long, the manager may not have told a primary of room that was freed."""
+WAITER_MS: Final = 250.0
+"""A transaction that has not repeated its step for this long no longer waits for room."""
+MAX_WAITERS: Final = 64
 RESUME_MS: Final = 5.0
 """Interval between the parts of a search that has found nothing yet."""
 PUBSUB_SHARE: Final = 0.1
@@ -76,6 +80,8 @@ class Quota:
         """The allowance at the end of the last wait that was in vain."""
         self._spared: Container[Key] = ()
         """The keys of the last request that needed room."""
+        self._waiters: dict[bytes, tuple[int, float]] = {}
+        """Transaction id -> (its growth, the time of its last step), for those that wait for the last of the quota."""
 
     @property
     def quota_bytes(self) -> int:
@@ -149,6 +155,26 @@ class Quota:
         self.has_refused = True
         self.state.quotas.refused[self.name] += 1
         return wire.NO_ROOM
+
+    def may_wait(self, growth: int, holder: bytes) -> bool:
+        """Return whether a transaction that was just told to wait has a chance beside those that wait already.
+
+        A transaction needs room at several primaries at once. If many compete for the last of a quota, the manager
+        moves that room from one to the next, and they time out before any has all of it or is refused.
+        """
+        state, total_bytes = self.state, self.total_bytes
+        if self.evictor.policy != "none" or total_bytes + growth <= NEARLY_FULL * self.quota_bytes:
+            return True
+        transaction, since_ms = split_internal(holder)[1], state.now_ms - WAITER_MS
+        waiters = self._waiters = {name: waiter for name, waiter in self._waiters.items() if waiter[1] > since_ms}
+        if waiters and transaction not in waiters:
+            own_share = len(self.evictor.primary.active) / state.settings.shards
+            wanted_bytes = (growth + sum(size for size, _ in waiters.values())) / own_share  # at all primaries
+            if total_bytes + wanted_bytes > self.quota_bytes:
+                return False
+        if transaction in waiters or len(waiters) < MAX_WAITERS:
+            waiters[transaction] = growth, state.now_ms
+        return True
 
     def waits_for_reservations(self, growth: int, holder: bytes) -> bool:
         """Return whether a write that was just told to wait can get room only once another transaction has aborted."""

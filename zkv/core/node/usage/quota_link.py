@@ -92,12 +92,17 @@ class QuotaLink:
         quotas.allow({name: self._guess(name) for name in sorted(quotas.provisional) if ledger.is_counted(name)})
 
     def _guess(self, name: str) -> Allowance:
-        """Return the allowance without news from the manager: the node's share by shards, or what it already holds."""
+        """Return the allowance without news from the manager: what the node holds, and more up to its share by shards.
+
+        The node's backups show some of the bytes of other primaries. It takes only its share of the room beside those.
+        """
         quota_bytes = self._state.quotas.table.quotas[name]
         if is_one_shard(name):
             return Allowance(quota_bytes)
-        share_bytes = quota_bytes * len(self._own_shards) // self._state.settings.shards
-        return Allowance(max(share_bytes, min(self._used_bytes(name), quota_bytes)))
+        used_bytes, own, shards = self._used_bytes(name), len(self._own_shards), self._state.settings.shards
+        left_bytes = quota_bytes - sum(self._state.storage.store.ledger.accounts[name].bytes.values())
+        room_bytes = min(quota_bytes * own // shards - used_bytes, left_bytes * own // shards)
+        return Allowance(min(used_bytes + max(0, room_bytes), quota_bytes))
 
     @contextmanager
     def following_map(self) -> Iterator[None]:
