@@ -11,10 +11,11 @@ from typing import Final
 import redis
 
 KEYS: Final = [f"jobs:{name}" for name in ("settings", "last id", "waiting", "active", "completed", "events")]
-_PRELUDE: Final = """
+KEPT_EVENTS: Final = 1000
+_PRELUDE: Final = f"""
 local settings, last_id, waiting, active, completed, events = unpack(KEYS)
 local function record(event, id)
-    redis.call('XADD', events, 'MAXLEN', '~', redis.call('HGET', settings, 'events') or 1000, '*', event, id)
+    redis.call('XADD', events, 'MAXLEN', '~', redis.call('HGET', settings, 'events') or {KEPT_EVENTS}, '*', event, id)
 end
 """
 ADD: Final = """
@@ -46,10 +47,14 @@ return 1
 
 
 class LuaQueue:
-    """The queue on one server."""
+    """The queue on one server. Its stream begins full, as it is in a queue that has run for a while."""
 
     def __init__(self, link: redis.Redis) -> None:
         self._add, self._take, self._complete = (link.register_script(_PRELUDE + s) for s in (ADD, TAKE, COMPLETE))
+        with link.pipeline(transaction=False) as pipeline:
+            for _ in range(KEPT_EVENTS - link.xlen(KEYS[-1])):
+                pipeline.xadd(KEYS[-1], {"added": 0})
+            pipeline.execute()
 
     def run_job(self) -> None:
         """Add a job, take it and complete it."""
