@@ -3,14 +3,17 @@
 import asyncio
 import socket
 import struct
+from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from tests.process.support import cluster_of_module, eventually
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread, packed
 from zkv.gateway import limits
+from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import digest_of
 from zkv.runtime.transport.secret import one_line_of, read_secrets
 
@@ -173,6 +176,27 @@ def test_endless_scripts_of_one_user_leave_processes_to_the_others(clients, monk
     assert (running.read(), waiting.read()) == (1, 2)
     monkeypatch.undo()
     clients.gateway.interpreters.idle += pool.idle
+
+
+def test_slow_script_leaves_a_process_to_the_other_scripts_of_its_user(monkeypatch):
+    monkeypatch.setattr(Pool, "_take", AsyncMock(side_effect=AsyncMock))
+    monkeypatch.setattr(Pool, "_take_back", Mock())
+
+    async def count_running():
+        pool, account, running = Pool(), Mock(user="shop"), Counter()
+
+        async def run(digest):
+            async with pool.lend(digest, b"", account):
+                running[digest] += 1
+                await asyncio.Future()
+
+        tasks = [asyncio.create_task(run(digest)) for digest in [b"slow"] * 8 + [b"other"] * 8]
+        await asyncio.sleep(0)
+        for task in tasks:
+            task.cancel()
+        return running
+
+    assert asyncio.run(count_running()) == {b"slow": 3, b"other": 1}
 
 
 @pytest.mark.parametrize(

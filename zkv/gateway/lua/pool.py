@@ -140,7 +140,9 @@ class Pool:
         self._shares: WeakValueDictionary[bytes, asyncio.Semaphore] = WeakValueDictionary()
         """The places that each script may take, so that a slow one leaves some to the others."""
         self._user_shares: WeakValueDictionary[Hashable, asyncio.Semaphore] = WeakValueDictionary()
-        """The same for each user. Its further scripts wait here, and so are not ahead of those of other users."""
+        """The same for each user, and for each script of a user. Its further scripts wait here, and so are not ahead of
+        those of other users.
+        """
 
     @asynccontextmanager
     async def lend(self, digest: bytes, code: bytes, limited: Account | None = None) -> AsyncIterator[Interpreter]:
@@ -148,7 +150,7 @@ class Pool:
         share = self._shares.setdefault(digest, asyncio.Semaphore(limits.PROCESSES_FOR_ONE_SCRIPT))
         async with AsyncExitStack() as stack:
             if limited is not None:
-                await self._enter_share(stack, limited)
+                await self._enter_share(stack, limited, digest)
             try:
                 async with asyncio.timeout(limits.DEADLINE_S):
                     await stack.enter_async_context(share)
@@ -160,11 +162,15 @@ class Pool:
             await interpreter.compile(digest, code)
             yield interpreter
 
-    async def _enter_share(self, stack: AsyncExitStack, account: Account) -> None:
+    async def _enter_share(self, stack: AsyncExitStack, account: Account, digest: bytes) -> None:
         most = share_of(limits.SCRIPT_PROCESSES)
         share = self._user_shares.setdefault(account.user, asyncio.Semaphore(most))
+        script_share = self._user_shares.setdefault(
+            (account.user, digest), asyncio.Semaphore(share_of(limits.PROCESSES_FOR_ONE_SCRIPT))
+        )
         try:
             async with asyncio.timeout(limits.SHARE_WAIT * limits.DEADLINE_S):
+                await stack.enter_async_context(script_share)
                 await stack.enter_async_context(share)
         except TimeoutError:
             raise TimedOut(f"{account.describe_share('Lua processes')} ({most})", outcome_unknown=False) from None
