@@ -40,11 +40,19 @@ A node examines a bounded number of keys per request, so with more shards most p
 """
 SCAN_ID_BITS: Final = 40
 CURSOR_BITS: Final = 52
-"""`keys_page` divides its cursors evenly among the shards, and those of a shard evenly among the hashes of keys."""
+"""`keys_page` divides its cursors evenly among the shards that it reads, and those of a shard among the hashes of keys.
+A random cursor is therefore a random place in the listing.
+"""
 LARGE_SHARD_KEYS: Final = 4096
 """`keys_page` reads at least so many keys of a large shard, because the node may sort that shard for each call."""
-LISTING_IDS: Final = 2**24
-"""The number of scan ids that a cursor of `keys_page` can hold."""
+LISTING_IDS: Final = 2**38
+"""The number of scan ids that a cursor of `keys_page` can hold. A listing that drew the id of another open listing of
+its client would read that one's older copy of the keys.
+"""
+MAX_EMPTY_REQUESTS: Final = 128
+"""While a node sorts a namespace in braces, `keys_page` returns an empty page after so many requests. They take about a
+second on a busy node, whereas a Redis client gives up its SCAN after five.
+"""
 ALL_PREFIXES: Final[tuple[StoredKey, ...]] = ("", b"", MARKER, MARKER_BYTES, TUPLE_PREFIX)
 """The stored prefixes that together select every key exactly once."""
 
@@ -324,10 +332,10 @@ def _keys_page_steps(
     """Read ever longer runs of whole shards, until there are enough keys or a node has done enough for one request."""
     shard_map: ShardMap = yield FetchMap(timeout_s)
     shards = len(shard_map.shards)
-    width = 2**CURSOR_BITS // shards
     only = only_shard(client.namespace, prefix, shards)
     lowest, stop = (0, shards) if only is None else (only, only + 1)
-    first, offset = divmod(max(cursor, lowest * width), width)
+    width = 2**CURSOR_BITS // (stop - lowest)
+    first, offset = divmod(cursor + lowest * width, width)
     found: list[StoredKey] = []
     shard, run = first, 1 + limit // 8
     while not offset and shard < stop and len(found) < limit:
@@ -343,9 +351,9 @@ def _keys_page_steps(
     if shard == first < stop:
         found, offset = yield from _large_shard_steps(client, prefix, shard, width, offset, limit, timeout_s)
         if offset:
-            return found, shard * width + offset
+            return found, (shard - lowest) * width + offset
         shard += 1
-    return found, shard * width if shard < stop else 0
+    return found, (shard - lowest) * width if shard < stop else 0
 
 
 def _large_shard_steps(
@@ -359,21 +367,23 @@ def _large_shard_steps(
 ) -> Generator[Step, Any, tuple[list[StoredKey], int]]:
     """Read a part of a shard that has `width` cursors, from the one at `offset`. Return keys and the next offset or 0.
 
-    A namespace in braces can have millions of keys in its shard, which the node must not sort again for each call. All
-    offsets of such a listing therefore have the same random lowest bits, which serve as the id of its scan.
+    A namespace in braces can have millions of keys in its shard, which the node must not sort again for each call. The
+    lowest bits of the offsets of such a listing are therefore no part of its place, but the random id of its scan.
     """
     ids, scan_id = 1, random.getrandbits(SCAN_ID_BITS)
-    if client.namespace is not None and is_one_shard(client.namespace):
-        ids, scan_id = LISTING_IDS, (offset or scan_id) % LISTING_IDS
-    hashes = -(-(2**64) // width)  # for each cursor
+    if is_continued := is_one_shard(client.namespace):
+        ids, scan_id = LISTING_IDS, (offset or scan_id) % LISTING_IDS or 1
+    hashes = ids * -(-(2**64) // width)  # for each place
     found: list[StoredKey] = []
-    place = offset * hashes
+    place, requests = offset // ids * hashes, 0
     while place is not None and place < 2**64:
-        following = place // hashes - (place // hashes - scan_id) % ids
-        if len(found) >= max(limit, LARGE_SHARD_KEYS) and following > offset:
+        following = place // hashes
+        is_full = len(found) >= max(limit, LARGE_SHARD_KEYS) and following > offset // ids
+        if is_full or (is_continued and not found and requests >= MAX_EMPTY_REQUESTS):
             while found and scan_hash_of(stored_key(client.namespace, found[-1])) >= following * hashes:
                 found.pop()  # the next call returns it
-            return found, following
+            return found, following * ids + scan_id % ids
+        requests += 1
         page = (yield page_plan(client.manager, wire.SCAN_KEYS, prefix, {shard: place}, scan_id, timeout_s))[shard]
         found += page.keys
         place = page.next

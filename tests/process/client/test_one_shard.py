@@ -48,7 +48,7 @@ def asked(shop, monkeypatch):
 
 def test_pages_of_keys_continue_one_scan_and_repeat_no_key(shop, monkeypatch):
     monkeypatch.setattr(scan, "LARGE_SHARD_KEYS", 1)
-    monkeypatch.setattr(scan, "LISTING_IDS", 2**scan.CURSOR_BITS // SHARDS // 100)  # so that cursors go far back
+    monkeypatch.setattr(scan, "LISTING_IDS", 2**scan.CURSOR_BITS // 128)  # so that cursors go far back
     ids, page_plan = set(), scan.page_plan
     monkeypatch.setattr(scan, "page_plan", lambda *arguments: ids.add(arguments[4]) or page_plan(*arguments))
     shop.mput(items := {f"key{number}": number for number in range(5000)})
@@ -59,6 +59,25 @@ def test_pages_of_keys_continue_one_scan_and_repeat_no_key(shop, monkeypatch):
     assert sorted(listed) == sorted(items)
     assert len(ids) == 1
     shop.flush()
+
+
+def test_listing_returns_empty_pages_while_the_node_sorts(shop, monkeypatch):
+    monkeypatch.setattr(scan, "MAX_EMPTY_REQUESTS", 1)
+    shop.mput(items := {f"key{number}": number for number in range(5000)})
+    listed, cursor = shop.keys_page()
+    assert (listed, bool(cursor)) == ([], True)
+    while cursor:
+        page, cursor = shop.keys_page(cursor=cursor)
+        listed += page
+    assert sorted(listed) == sorted(items)
+    shop.flush()
+
+
+def test_evenly_spaced_cursors_lead_to_different_keys(shop):
+    """RANDOMKEY begins at a random cursor, and must be able to reach every key."""
+    shop.mput({f"key{number}": number for number in range(200)})
+    pages = [shop.keys_page(cursor=quarter * 2**scan.CURSOR_BITS // 4) for quarter in range(4)]
+    assert [round(len(keys) / 50) for keys, _ in pages] == [4, 3, 2, 1]
 
 
 def test_listings_ask_only_the_shard_of_the_namespace(shop, asked):
