@@ -80,7 +80,9 @@ def call_of(kv: AsyncClient, workload: Workload) -> Callable[[int], Awaitable[An
 async def flood(manager: str, name: str, workload: Workload, total_bytes: int) -> dict[str, Any]:
     """Try to write `total_bytes`, and return the writer's figures."""
     calls = total_bytes // (workload.entries * (workload.value_bytes + ENTRY_BYTES))
-    numbers, refusals, errors = iter(range(calls)), [], []
+    numbers = iter(range(calls))
+    refusals: list[int] = []
+    errors: list[str] = []
 
     async def write(call: Callable[[int], Awaitable[Any]]) -> None:
         for number in numbers:
