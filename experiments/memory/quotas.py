@@ -81,7 +81,7 @@ async def flood(manager: str, name: str, workload: Workload, total_bytes: int) -
     """Try to write `total_bytes`, and return the writer's figures."""
     calls = total_bytes // (workload.entries * (workload.value_bytes + ENTRY_BYTES))
     numbers = iter(range(calls))
-    refusals: list[int] = []
+    refusals: list[str] = []
     errors: list[str] = []
 
     async def write(call: Callable[[int], Awaitable[Any]]) -> None:
