@@ -66,3 +66,11 @@ def test_few_transactions_wait_for_the_last_room_in_a_quota(keys, waiters):
         assert [holder for holder in holders if quota.may_wait(1000, holder)] == holders[:waiters]
     cluster.advance(2 * WAITER_MS)
     assert quota.may_wait(1000, holders[-1])
+
+
+def test_large_writes_to_a_cache_take_turns_if_they_do_not_fit_together():
+    cluster = QuotaCluster()
+    cluster.set_policy("cache", eviction="lru")
+    keys = [cluster.key("cache", min(core.primary.active)) for core in cluster.cores]
+    assert cluster.put_all(keys, b"v" * (QUOTA * 3 // 5)) == keys
+    assert cluster.size_of("cache") <= QUOTA

@@ -46,7 +46,8 @@ def divide(quota_bytes: int, claims: Sequence[Claim], *, evicts: bool) -> list[i
 def _make_room(quota_bytes: int, claims: Sequence[Claim], held: Sequence[int], needs: Sequence[int]) -> list[int]:
     """Return parts that meet the needs, at the expense of the primaries that have not asked for room.
 
-    If those have too little, the rest comes from the primaries that have more than their share by shards.
+    If those have too little, the rest comes from the primaries that have more than their share by shards. A
+    primary can evict its own keys, but its part must hold its write. Writes that do not fit together take turns.
     """
     fair = _split(quota_bytes, [claim.shards for claim in claims])
     parts = [
@@ -55,7 +56,20 @@ def _make_room(quota_bytes: int, claims: Sequence[Claim], held: Sequence[int], n
     ]
     unasked = [0 if claim.needed_bytes else part for claim, part in zip(claims, parts, strict=True)]
     parts = _reduced(parts, unasked, quota_bytes)
-    return _reduced(parts, [max(0, part - share) for part, share in zip(parts, fair, strict=True)], quota_bytes)
+    least = _largest_that_fit(needs, quota_bytes)
+    for floors in (list(map(max, fair, least)), least):
+        parts = _reduced(parts, [max(0, part - floor) for part, floor in zip(parts, floors, strict=True)], quota_bytes)
+    return parts
+
+
+def _largest_that_fit(needs: Sequence[int], quota_bytes: int) -> list[int]:
+    """Return the needs, with 0 for each that does not fit into the quota beside the larger ones."""
+    chosen = [0] * len(needs)
+    for place in sorted(range(len(needs)), key=needs.__getitem__, reverse=True):
+        if needs[place] <= quota_bytes:
+            chosen[place] = needs[place]
+            quota_bytes -= needs[place]
+    return chosen
 
 
 def _reduced(parts: Sequence[int], spare: Sequence[int], quota_bytes: int) -> list[int]:

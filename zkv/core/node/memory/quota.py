@@ -143,7 +143,7 @@ class Quota:
         if growth <= 0 or self.has_room(unapplied + growth, holder):
             return wire.OK
         if growth <= self.quota_bytes:
-            self._want(growth)
+            self._want(growth, holder)
             is_unused = self._least_total_bytes() + unapplied + growth <= self.quota_bytes
             will_have_victims = unapplied > 0 and self.evictor.policy != "none"
             if is_unused or will_have_victims or self.evictor.has_victims or self._others_may_evict():
@@ -228,14 +228,16 @@ class Quota:
         self._ceiling_bytes = max(allowed_bytes, own_bytes)
         return allowed_bytes
 
-    def _want(self, growth: int) -> None:
+    def _want(self, growth: int, holder: bytes | None) -> None:
         """Make room for a write that does not fit, until it stops being repeated."""
         now_ms = self.state.now_ms
         if not self._wanted_bytes or now_ms >= self._wanted_until_ms:
             self._wanted_bytes, self._wanted_since_ms = 0, now_ms
         self._wanted_bytes, self._wanted_until_ms = max(self._wanted_bytes, growth), now_ms + WANTED_MS
-        self.state.quotas.ask(self.name, growth)
-        if self.evictor.policy != "none":
+        if self.evictor.policy == "none":  # the manager counts what the transaction has reserved as used already
+            self.state.quotas.ask(self.name, growth - (0 if holder is None else self.reservations.reserved_by(holder)))
+        else:  # the manager may expect this primary to evict all that it uses, but a reservation cannot be evicted
+            self.state.quotas.ask(self.name, growth)
             self.state.timer.request()
 
     def _has_waited(self) -> bool:
