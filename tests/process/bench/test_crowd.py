@@ -5,7 +5,7 @@ import time
 import pytest
 
 from zkv.bench.chaos.check import ClusterRecords, check_locks, read_global_records
-from zkv.bench.chaos.crowd.worker import CALLERS, FAILED, SUCCEEDED, CrowdWorker
+from zkv.bench.chaos.crowd.worker import CALLERS, FAILED, NAMESPACE, SUCCEEDED, CrowdWorker
 from zkv.bench.chaos.processes import WorkerJob
 from zkv.core.client.sending import WINDOW
 
@@ -23,5 +23,6 @@ def test_all_calls_of_more_tasks_and_threads_than_the_window_succeed(steady_clus
     assert notes.locks
     assert notes.violations + check_locks(notes.locks) == []
     assert (worker.report.counts[SUCCEEDED], worker.report.counts[FAILED]) == (2 * CALLERS, 0)
-    with cluster.client() as kv:
-        assert kv.keys("crowd:") == []
+    for namespace in (None, NAMESPACE):
+        with cluster.client(namespace=namespace) as kv:
+            assert kv.keys("crowd:") == []

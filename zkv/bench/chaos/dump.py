@@ -17,6 +17,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final
 
+from zkv.bench.chaos.crowd.worker import NAMESPACE as CROWD_NAMESPACE
 from zkv.bench.chaos.gateways import caller
 from zkv.bench.chaos.processes import TIMEOUT_S, Worker
 from zkv.bench.chaos.recorder import group_of, history_value, text_of
@@ -47,7 +48,7 @@ OTHER_LIMIT_BYTES: Final = 24 * 2**20
 
 DumpEntries = dict[Key, tuple[int, Any, int]]
 """Key -> (version, value, expiry). The value of a collection is its kind and length."""
-NAMESPACES: Final = (None, *caller.NAMESPACES)
+NAMESPACES: Final = (None, *caller.NAMESPACES, CROWD_NAMESPACE)
 Dump = dict[str | None, DumpEntries]
 """Each of `NAMESPACES` -> its entries."""
 ALL_PREFIXES: Final[tuple[Key, ...]] = ("", b"", ())

@@ -2,7 +2,7 @@
 
 The callers of a burst start together. They increment a new counter with transactions, atomic batches, `update` and
 `incr`, or they take a lock. Some have short timeouts, and some tasks are cancelled while they wait. The last two bursts
-run when the faults are over, and all their calls must succeed.
+run when the faults are over, and all their calls must succeed. Half of the bursts use a namespace in braces.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import count
 from typing import Any, Final, NamedTuple
 
@@ -28,6 +28,7 @@ KINDS: Final = (*(TRANSACT, BATCH) * 6, UPDATE, INCR, LOCK)
 """Repeated kinds are chosen more often."""
 HURRIED_SHARE: Final = 0.1
 """The fraction of calls that have a short timeout, and also of the tasks that are cancelled."""
+NAMESPACE: Final = "{crowd}"
 LOCK_NAME: Final = "crowd"
 LOCK_TTL_S: Final = 3.0
 CALM_TIMEOUT_S: Final = 3 * TIMEOUT_S
@@ -58,11 +59,15 @@ class CrowdWorker(Worker):
 
     def run(self) -> None:
         """Work until `stopped` is set, and record the violations."""
-        async_kv, pace = AsyncClient(self.job.manager, timeout_s=TIMEOUT_S), RateLimiter(self.job.per_s / CALLERS)
-        with Client(self.job.manager, timeout_s=TIMEOUT_S) as kv, asyncio.Runner() as runner:
+        manager, pace, namespaces = self.job.manager, RateLimiter(self.job.per_s / CALLERS), (None, NAMESPACE)
+        async_clients = [AsyncClient(manager, timeout_s=TIMEOUT_S, namespace=name) for name in namespaces]
+        with ExitStack() as stack, asyncio.Runner() as runner:
+            clients = [stack.enter_context(Client(manager, timeout_s=TIMEOUT_S, namespace=name)) for name in namespaces]
 
             def burst(*, is_calm: bool) -> None:
                 number = next(self._bursts)
+                turn = (number + 1) // 2 % 2
+                kv, async_kv = clients[turn], async_clients[turn]
                 calls = self._plan(f"crowd:{number}", is_calm=is_calm)
                 if number % 2:
                     with ThreadPoolExecutor(CALLERS) as threads:
@@ -81,7 +86,8 @@ class CrowdWorker(Worker):
                 if late := self.report.counts[FAILED] - failed:
                     self.recorder.violation("unavailable", f"{late} of {2 * CALLERS} calls failed after the faults")
             finally:
-                runner.run(async_kv.close())
+                for client in async_clients:
+                    runner.run(client.close())
 
     def _plan(self, counter: str, *, is_calm: bool) -> list[Call]:
         """Choose the calls of a burst. Half of the bursts during the faults have only one kind of call."""
@@ -103,7 +109,7 @@ class CrowdWorker(Worker):
                 lock, asked_ms = kv.lock(LOCK_NAME, LOCK_TTL_S), self.recorder.now_ms()
                 token = lock.acquire(call.timeout_s)
                 try:
-                    with self._holding(lock, token, asked_ms):
+                    with self._holding(kv.namespace, lock, token, asked_ms):
                         kv.get(call.counter)
                 finally:
                     lock.release()
@@ -120,7 +126,7 @@ class CrowdWorker(Worker):
                     lock, asked_ms = kv.lock(LOCK_NAME, LOCK_TTL_S), self.recorder.now_ms()
                     token = await lock.acquire(call.timeout_s)
                     try:
-                        with self._holding(lock, token, asked_ms):
+                        with self._holding(kv.namespace, lock, token, asked_ms):
                             await kv.get(call.counter)
                     finally:
                         await lock.release()
@@ -145,13 +151,14 @@ class CrowdWorker(Worker):
                 self._draws.append(Draw(call.kind, call.receipt, start_ms, self.recorder.now_ms(), outcome, ticket))
 
     @contextmanager
-    def _holding(self, lock: Any, token: int, asked_ms: float) -> Iterator[None]:
+    def _holding(self, namespace: str | None, lock: Any, token: int, asked_ms: float) -> Iterator[None]:
         """Record that the lock is held during the block, for `check_locks`."""
         got_ms = self.recorder.now_ms()
         yield
         now_ms = self.recorder.now_ms()
         held_ms = now_ms if lock.held else got_ms
-        self.recorder.note("lock", name=LOCK_NAME, asked_ms=asked_ms, got_ms=got_ms, held_ms=held_ms, token=token)
+        name = LOCK_NAME if namespace is None else f"{LOCK_NAME} in {namespace}"
+        self.recorder.note("lock", name=name, asked_ms=asked_ms, got_ms=got_ms, held_ms=held_ms, token=token)
 
     # --- Checks -------------------------------------------------------------------------------------------------------
 
