@@ -41,6 +41,11 @@ def is_messages(key: object) -> bool:
     return _begins_with(key, _PACKED_MESSAGES)
 
 
+def is_message_stream(key: object) -> bool:
+    """Like `is_messages`, but not for longer keys that begin alike. Each namespace has only one such key."""
+    return isinstance(key, bytes) and is_messages(key) and split(key)[1] == _PACKED_MESSAGES
+
+
 def is_subscribers(key: object) -> bool:
     """Return whether a stored key is that of a gateway's subscribers."""
     return _begins_with(key, _PACKED_SUBSCRIBERS)

@@ -234,15 +234,38 @@ def test_members_that_are_written_ahead_count_against_the_quota(monkeypatch):
     assert cluster.size_of("{one}") == 0
 
 
-def test_published_messages_displace_few_keys_and_are_accepted_by_a_full_namespace():
-    for eviction in ("none", "lru"):
-        cluster = with_policy("{one}", eviction)
-        messages = with_partition_prefix(pack_tuple(gateway_keys.MESSAGES), prefix_of("{one}").encode())
-        keys = cluster.existing(cluster.write("{one}", 100))
-        publish = verb("stream.add", [(b"", VALUE)], None, 30_000)._replace(key=messages)
-        assert {status for _ in range(40) for status in cluster.writer.send([publish])} == {"OK"}
-        assert cluster.peak_bytes <= 1.1 * QUOTA
-        assert len(cluster.existing(keys)) > 0.85 * len(keys)
+@pytest.mark.parametrize("eviction", ["none", "lru"])
+def test_published_messages_have_their_own_room_and_displace_no_key(eviction):
+    cluster = with_policy("{one}", eviction)
+    messages = with_partition_prefix(pack_tuple(gateway_keys.MESSAGES), prefix_of("{one}").encode())
+    keys = cluster.write("{one}", 40)
+    publish = verb("stream.add", [(b"", 10 * VALUE)], None, 30_000)._replace(key=messages)
+    for _ in range(25):
+        assert cluster.writer.send([publish]) == {"OK"}
+        assert cluster.size_of("{one}") <= cluster.peak_bytes + 1.03 * QUOTA
+    assert cluster.peak_bytes < 0.6 * QUOTA
+    keys += cluster.write("{one}", 30)
+    assert len(cluster.existing(keys)) == 70
+    cluster.write("{one}", 30)
+    assert cluster.writer.send([publish]) == {"OK"}
+
+
+def test_workers_may_exceed_a_full_quota_by_a_quarter_and_producers_may_not():
+    cluster = with_policy("{one}")
+    backlog, taken, unacked, result = (
+        prefix_of("{one}") + name for name in ("celery", "taken", "unacked", "celery-task-meta-1")
+    )
+    cluster.writer.send([push(backlog, 10)])
+    cluster.fill("{one}")
+    cluster.fill("{one}", value=b"")
+    assert cluster.writer.send([push(backlog)]) == {"NO_ROOM"}
+    move = [push(taken), verb("deque.pop", True)._replace(key=backlog)]
+    assert cluster.writer.commit(move) == {"OK"}
+    assert cluster.put_all([result]) == [result]
+    statuses = [status for _ in range(8) for status in cluster.writer.send([push(unacked, 4)])]
+    assert statuses[:4] == ["OK"] * 4
+    assert statuses[-1] == "NO_ROOM"
+    assert cluster.peak_bytes <= 1.25 * QUOTA
 
 
 def test_popped_item_is_put_back_far_over_the_quota_but_further_items_are_not():

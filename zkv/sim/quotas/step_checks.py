@@ -28,7 +28,7 @@ from zkv.sim.processes import NodeProcess
 EVICTED: Final = "entries evicted for a quota"
 EVICTED_BY_FULL_NODE: Final = "entries with a policy evicted by a full node"
 SUMS_CHECKED: Final = "sums of allowances checked"
-PUT_BACKS: Final = "writes that put items back"
+EXEMPT_WRITES: Final = "writes that put items back", "writes of workers beyond an allowance"
 RECOUNT_INTERVAL: Final = 10
 """A node's totals are compared with a recount after one step in so many of those that have applied writes."""
 SHRINKING_MARGIN: Final = 1.02
@@ -41,7 +41,7 @@ class _Before(NamedTuple):
     table: PolicyTable
     map_version: int
     spilled_bytes: int
-    put_backs: int
+    exempt_writes: int
     used_bytes: dict[str, int]
     """By namespace, for those that have a quota and are counted."""
 
@@ -68,8 +68,8 @@ class QuotaChecker:
         quotas, store = node.core.state.quotas, node.core.state.storage.store
         counted = filter(store.ledger.is_counted, quotas.allowances)
         used_bytes = {name: store.ledger.accounts[name].own_bytes for name in counted}
-        put_backs = node.core.state.counters[PUT_BACKS]
-        self._before = _Before(quotas.table, node.core.map.version, store.spilled_bytes, put_backs, used_bytes)
+        exempt_writes = _exempt_writes(node.core)
+        self._before = _Before(quotas.table, node.core.map.version, store.spilled_bytes, exempt_writes, used_bytes)
         self._allowed_bytes = {name: allowance.allowed_bytes for name, allowance in quotas.allowances.items()}
 
     def after_step(self, node: NodeProcess, applied: list[WritesPart]) -> None:
@@ -78,7 +78,7 @@ class QuotaChecker:
             self._had_ttl.update(key for key, at in zip(part.keys, part.expiries or (), strict=False) if at)
             if (part.client, part.batch) == (SYSTEM, wire.EVICT_EVENT):
                 self._check_evictions(node, part)
-        if node.core.state.counters[PUT_BACKS] > self._before.put_backs:
+        if _exempt_writes(node.core) > self._before.exempt_writes:
             self._divided.clear()  # these may exceed the allowance
         elif applied:
             self._check_growth(node, applied)
@@ -139,6 +139,10 @@ class QuotaChecker:
             sim.counters[SUMS_CHECKED] += len(primaries) > 1
         elif self._divided.get(name) == period:
             raise Violation("quota-exceeded", f"{name} has the quota {table.quotas[name]}, but holds {held}")
+
+
+def _exempt_writes(core: Node) -> int:
+    return sum(core.state.counters[name] for name in EXEMPT_WRITES)
 
 
 def _held_bytes(core: Node, name: str) -> int:

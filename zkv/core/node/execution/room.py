@@ -39,7 +39,8 @@ def admit_writes(
     """
     if staging.may_grow:
         for quota, growth in staging.quota_growths(rows).items():
-            _admit_to_quota(quota, growth, spared, holder)
+            if not _admit_for_worker(quota, staging, growth, holder):
+                _admit_to_quota(quota, growth, spared, holder)
         _admit_to_node(memory, staging, rows, spared, holder)
 
 
@@ -66,13 +67,14 @@ def admit_put_back(memory: MemoryLimit, staging: Staging, spared: Sequence[Key])
         _admit_to_node(memory, staging, staging.rows, spared, None)
 
 
-def reserve_in_quotas(
-    memory: MemoryLimit, key: bytes, intent: Intent, growths: dict[Quota, int], spared: Sequence[Key]
-) -> None:
+def reserve_in_quotas(memory: MemoryLimit, key: bytes, intent: Intent, staging: Staging, spared: Sequence[Key]) -> None:
     """Raise `Failed` unless the quotas admit the growth of an intent or postpone that. Record it in either case."""
-    for quota, own_growth in growths.items():
+    for quota, own_growth in staging.quota_growths(intent.rows).items():
         reservations = quota.reservations
         growth = own_growth + reservations.growth_elsewhere(key)
+        if _admit_for_worker(quota, staging, growth, key):
+            reservations.add(key, own_growth)
+            continue
         is_postponed = (
             growth <= quota.quota_bytes
             and _may_postpone(memory, key, intent)
@@ -83,6 +85,10 @@ def reserve_in_quotas(
         elif reservations.postponed_by_others(key) > POSTPONED_SHARE * quota.quota_bytes:
             raise Failed(wire.CONFLICT)
         reservations.add(key, own_growth, is_postponed=is_postponed)
+
+
+def _admit_for_worker(quota: Quota, staging: Staging, growth: int, holder: bytes | None) -> bool:
+    return not quota.has_room(growth, holder) and staging.is_by_worker() and quota.admit_for_worker(growth, holder)
 
 
 def _admit_to_quota(quota: Quota, growth: int, spared: Sequence[Key], holder: bytes | None) -> None:

@@ -16,6 +16,7 @@ from zkv.core.node.execution.validation import is_too_large, limit_details
 from zkv.core.node.memory.growth import ends_collection, quota_growth
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.memory.quota import Quota
+from zkv.core.node.memory.worker_keys import is_worker_key
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.locks import Key
@@ -253,6 +254,11 @@ class Staging:
             added += max(growth, 0)
             net += 0 if has_ended else growth
         return (net, added - max(net, 0)) if self.may_grow else (min(net, 0), 0)
+
+    def is_by_worker(self) -> bool:
+        """Return whether the staged writes move items between collections, or change the bookkeeping of a worker."""
+        moves = self.pops and len({collection.name for collection in self._collections.values()}) > 1
+        return moves or any(map(is_worker_key, self._entries))
 
     def quota_growths(self, rows: Sequence[Row]) -> dict[Quota, int]:
         """Return the growth of staged writes in each quota, including the members that were written ahead."""

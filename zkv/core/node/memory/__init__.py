@@ -9,6 +9,7 @@ Quotas:
 - `policies`: finds the quota and the evictor that are responsible for a key.
 - `quota`: admits, delays or refuses the writes of one namespace, and evicts its keys.
 - `reservations`: keeps room in a quota for the transactions that are not applied yet.
+- `worker_keys`: the keys that workers may write beyond a quota, so that they can drain a backlog.
 
 Eviction:
 

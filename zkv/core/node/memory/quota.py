@@ -2,8 +2,9 @@
 
 Invariant: the primary admits a write that grows only if the namespace's bytes in its shards, its `reservations` and the
 growth together fit into its *allowance*, which is its part of the quota (`zkv.core.quotas`). There are three
-exceptions. A cache that exceeds a lowered allowance may replace keys while it shrinks. Pub/Sub data and items that are
-put back may exceed the allowance by a fixed part of the quota.
+exceptions. A cache that exceeds a lowered allowance may replace keys while it shrinks. The counts of subscribers, items
+that are put back, and the writes of workers may exceed the allowance by a fixed part of the quota. Published messages
+are not among the namespace's bytes, and have a separate room of the size of the quota.
 
 If a write does not fit, the primary asks the manager for a larger allowance, and then does the first of these that
 applies:
@@ -25,7 +26,7 @@ from collections.abc import Container, Sequence
 from math import inf
 from typing import Any, Final
 
-from zkv.core.gateway_keys import is_messages
+from zkv.core.gateway_keys import is_message_stream
 from zkv.core.keys import split_internal
 from zkv.core.node.collections import pubsub_room
 from zkv.core.node.memory.evictor import EVICTED_AT_ONCE, SEARCH_MS, TRACK_ACCESS_THRESHOLD, WANTED_MS, Evictor
@@ -51,9 +52,11 @@ MAX_WAITERS: Final = 64
 RESUME_MS: Final = 5.0
 """Interval between the parts of a search that has found nothing yet."""
 PUBSUB_SHARE: Final = 0.1
-"""The fraction of the quota that published messages may use, even if the namespace is full."""
+"""The fraction of the quota by which the counts of subscribers may exceed the allowance."""
 PUT_BACK_SHARE: Final = 0.25
 """The fraction of the quota by which items that are put back may exceed the allowance."""
+WORKER_SHARE: Final = 0.25
+"""The fraction by which the writes of workers may exceed a quota, so that they can drain the backlog that fills it."""
 WAITS_FOR_QUOTA: Final = "the namespace has used this node's part of its quota, and no room has been made yet"
 """The cause that a reply names when `admit` has returned BUSY."""
 
@@ -188,15 +191,26 @@ class Quota:
 
     def admit_pubsub(self, shard: int, key: Key, growth: int) -> int:
         """Like `admit`, for Pub/Sub data (see `pubsub_room`). Its writes evict nothing, and wait for the trimmer."""
-        size, share = pubsub_room.stored_bytes(self.state, shard, key), PUBSUB_SHARE * self.quota_bytes
-        will_shrink = is_messages(key) and size > pubsub_room.kept_bytes(self.state, key)
-        fits = growth <= 0 or self._lacking_bytes(growth) <= share
-        if fits and not (will_shrink and size + growth > share):
+        if not is_message_stream(key):
+            fits = growth <= 0 or self._lacking_bytes(growth) <= PUBSUB_SHARE * self.quota_bytes
+            return wire.OK if fits else self.refuse()
+        if growth > self.quota_bytes:
+            return self.refuse()
+        size = pubsub_room.stored_bytes(self.state, shard, key)
+        if size + growth <= self.quota_bytes or size <= pubsub_room.kept_bytes(self.state, key):
             return wire.OK
-        if will_shrink and growth <= self.quota_bytes:
-            pubsub_room.hasten_trimmer(self.state, shard, key)
-            return wire.BUSY
-        return self.refuse()
+        pubsub_room.hasten_trimmer(self.state, shard, key)
+        return wire.BUSY
+
+    def admit_for_worker(self, growth: int, holder: bytes | None = None) -> bool:
+        """Return whether a worker's write may exceed the allowance, because the namespace is full and cannot evict."""
+        if (lacking := self._lacking_bytes(growth, holder)) <= 0 or self.evictor.has_victims:
+            return False
+        total_share = (self.total_bytes + self._reserved_by_others(holder) + growth) / self.quota_bytes
+        if lacking > WORKER_SHARE * self.quota_bytes or not NEARLY_FULL < total_share <= 1 + WORKER_SHARE:
+            return False
+        self.state.counters["writes of workers beyond an allowance"] += 1
+        return True
 
     def may_put_back(self, growth: int) -> bool:
         """Return whether popped items may return although other writes have taken their room."""

@@ -30,6 +30,7 @@ from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
 from zkv.core.node.memory.quota import WAITS_FOR_QUOTA, Quota
+from zkv.core.node.memory.worker_keys import is_worker_key
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
@@ -290,7 +291,8 @@ class Executor:
         if quota := memory.policies.quota_of(key):
             in_quota = quota.growth(shard, key, old, new)
             unapplied = effects.quota_growths.get(quota, 0)
-            if refusal := quota.admit(in_quota, unapplied=unapplied):
+            is_exempt = in_quota > 0 and is_worker_key(key) and quota.admit_for_worker(unapplied + in_quota)
+            if not is_exempt and (refusal := quota.admit(in_quota, unapplied=unapplied)):
                 reply.busy_cause = WAITS_FOR_QUOTA
                 return Outcome(refusal)
         if memory.limited:

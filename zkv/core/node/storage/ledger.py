@@ -12,6 +12,7 @@ Invariants, which hold between any two changes of the store:
 1. If `is_listed(namespace)`, its list in a shard has exactly its keys in that shard's table, including tombstones.
 2. If `is_counted(namespace)`, its totals in a shard are the sum of `sizes_of` over its keys, and the number of those
    that exist. Members count with the header that names their generation, so garbage and tombstones do not count.
+   The published messages of gateways count neither as bytes nor as a key (see `collections.pubsub_room`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
+from zkv.core.gateway_keys import is_message_stream
 from zkv.core.keys import INTERNAL_PREFIXES, PARTITION_TYPES, with_partition_prefix
 from zkv.core.namespaces import MARKER, MARKER_BYTES, common_owner, owner_of, prefix_of
 from zkv.core.node.sizes import add_to
@@ -27,6 +29,7 @@ from zkv.core.node.storage.chores import CHANGE_COST, STEP_COST, Chore, Chores, 
 from zkv.core.node.storage.copies import Copier
 from zkv.core.node.storage.split_dict import SPLIT_AT_ONCE_KEYS, LargeDict, SplitDict
 from zkv.core.node.storage.tables import Key, rotate
+from zkv.core.protocol.collections import header_of
 
 LISTED_KEY_BYTES: Final = 48
 """Memory of a key in a list: its slot in a dict, given that half of the slots are free on average."""
@@ -57,6 +60,9 @@ class LedgerSource(Protocol):
 
     def view(self, shard: int) -> Mapping[Key, Any]:
         """Return all entries of a shard."""
+
+    def value(self, shard: int, key: Key) -> Any:
+        """Return the value of a key."""
 
     def sizes_of(self, shard: int, key: Key) -> tuple[int, int]:
         """Return the size of a key in memory and on disk together, and the part on disk."""
@@ -284,7 +290,8 @@ class Ledger:
         keys = self._lists.get(shard, _NO_KEYS).get(namespace)
         if keys is None or (former := keys.get(key)) is None:
             return  # a key that is not listed yet is measured when it is
-        if (size := self._store.whole_size_of(shard, key)) == former:
+        is_exempt = type(key) is bytes and _holds_messages(self._store, shard, key)
+        if (size := 0 if is_exempt else self._store.whole_size_of(shard, key)) == former:
             return
         keys[key] = _SHARED_SIZES[size] if size < len(_SHARED_SIZES) else size
         account = self.accounts[namespace]
@@ -384,6 +391,10 @@ def _starts_of(namespace: str | None) -> dict[type, Any]:
     return {str: prefix_of(namespace), bytes: ((prefix, *tuples) if namespace.isascii() else ()) + INTERNAL_PREFIXES}
 
 
+def _holds_messages(store: LedgerSource, shard: int, key: Key) -> bool:
+    return is_message_stream(key) and header_of(store.value(shard, key)) is not None
+
+
 def _empty_all(lists: list[KeyList]) -> Chore:
     for keys in lists:
         while keys:
@@ -395,5 +406,6 @@ def recount(store: LedgerSource, shard: int) -> dict[str, KeyList]:
     found: dict[str, KeyList] = {}
     for key in store.view(shard):
         if (namespace := owner_of(key)) is not None:
-            found.setdefault(namespace, {})[key] = store.sizes_of(shard, key)[0]
+            is_exempt = _holds_messages(store, shard, key)
+            found.setdefault(namespace, {})[key] = 0 if is_exempt else store.sizes_of(shard, key)[0]
     return found
