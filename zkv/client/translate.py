@@ -199,9 +199,10 @@ def out_of_memory(details: Any, source: int, shard_map: ShardMap) -> OutOfMemory
         return OutOfMemory(text, used_bytes=0, limit_bytes=0, endpoint=shard_map.endpoint_of(source))
     if isinstance(details, list) and len(details) == 3:
         used, quota, namespace = details
+        advice = "write less at once, delete keys," if used else "write less at once,"
         text = (
             f"the namespace {namespace!r} has no room for this write: it uses {used:,} bytes, and its quota is "
-            f"{quota:,}; delete keys, or raise the quota with "
+            f"{quota:,}; {advice} or raise the quota with "
             f"`zkv admin namespace set {shlex.quote(namespace)} --quota SIZE`"
         )
         endpoint = shard_map.endpoint_of(source)
