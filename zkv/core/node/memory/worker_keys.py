@@ -18,7 +18,7 @@ _PATTERNS: Final = (
     r"unacked(_index|_mutex)?$",  # the tasks that the Redis transport has popped
     r"\.pidbox|celeryev\.",  # the queues for control messages and events
     r"celery-task-meta-",  # results
-    r"^rq:(workers?|wip|executions?|clean_registries)\b",
+    r"^rq:(workers?|wip|executions?|clean_\w+|scheduler)\b",
 )
 """The names of Celery may follow a prefix that the application has chosen."""
 _WORKER_KEY: Final = re.compile("|".join(_PATTERNS))
