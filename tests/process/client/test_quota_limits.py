@@ -69,3 +69,15 @@ def test_load_stops_at_the_quota(cluster, tmp_path):
     assert "'target'" in refused.stdout + refused.stderr
     with cluster.client(namespace="target", timeout_s=WAIT_S) as kv:
         assert kv.count() <= QUOTA // len(VALUE)
+
+
+def test_cache_evicts_nothing_for_a_transaction_that_exceeds_the_quota(cluster):
+    cluster.set_namespace("cache", quota=QUOTA, eviction="lru")
+    with cluster.client(namespace="cache", timeout_s=WAIT_S) as kv:
+        kv.mput({f"old{number}": VALUE for number in range(8)})
+        kept = kv.keys()
+        with pytest.raises(OutOfMemory, match="the namespace 'cache'"):
+            kv.mput({f"new{number}": VALUE for number in range(20)}, atomic=True)
+        assert sorted(kv.keys()) == sorted(kept)
+        kv.transact(lambda tx: [tx.put(f"new{number % 4}", VALUE) for number in range(40)])
+        assert kv.mget([f"new{number}" for number in range(4)]) == [VALUE] * 4

@@ -71,13 +71,14 @@ class TransactionAttempt:
         *,
         waits: bool = True,
         heavy: set[int] | None = None,
+        has_quotas: bool = False,
     ) -> None:
         """`left_s` returns the time until the transaction's deadline, and `clock` the time in milliseconds.
 
         Unless it `waits`, the attempt soon gives up at a lock or a silent node that it meets before its decision.
 
         `heavy` collects, over all attempts, the shards that have refused a step as too much work for one request. It is
-        None if the cluster cannot execute a large transaction.
+        None if the cluster cannot execute a large transaction. `has_quotas` says whether it has the feature `quotas`.
         """
         self.transaction = transaction
         self._pid = os.getpid()
@@ -98,7 +99,9 @@ class TransactionAttempt:
         self._map = ShardMap.empty()
         self._waits = waits
         self._heavy = heavy
+        self._has_quotas = has_quotas
         self._grace_ms: int | None = None
+        self._put_bytes: int | None = None
         self._lock_wait_ms = 1
         self._is_locking = False
         """Whether `lock` has begun and not succeeded."""
@@ -212,6 +215,8 @@ class TransactionAttempt:
         home = self._home
         others = {shard: share for shard, share in shares.items() if shard != home}
         self._home_finishes = self._decided.home_finishes()
+        put_bytes = portions.put_bytes(shares) if self._has_quotas else 0
+        self._put_bytes = put_bytes if put_bytes > portions.FITS_ANY_QUOTA_BYTES else None
         if is_large:
             prepared = yield from self._prepare_large(home, shares[home], others)
         else:
@@ -399,9 +404,9 @@ class TransactionAttempt:
         self, op: int, shard: int, share: Share, participants: Sequence[int], staged: int | None
     ) -> steps.TransactionStep:
         reads, ranges, ops = share[:3] if staged is None else _part_of(share, staged)
-        decided = self._decided_in(shard) if op == operations.PREPARE else None
+        decided, put_bytes = (self._decided_in(shard), self._put_bytes) if op == operations.PREPARE else (None, None)
         return steps.TransactionStep(
-            reads, ranges, ops, self._home or 0, participants, self._version, decided, self._grace_ms, staged
+            reads, ranges, ops, self._home or 0, participants, self._version, decided, self._grace_ms, staged, put_bytes
         )
 
     def _has_become_heavy(self, shard: int, reply: OpResult) -> bool:

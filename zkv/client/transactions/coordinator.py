@@ -153,6 +153,7 @@ class Coordinator:
                 self._clock,
                 waits=self._waits,
                 heavy=self._heavy,
+                has_quotas=self._shared.has_feature(features.QUOTAS),
             )
             try:
                 yield from contender.begin_attempt(footprint, attempt, locks_everything=failures >= OPTIMISTIC_ATTEMPTS)

@@ -95,6 +95,11 @@ class TransactionStep(NamedTuple):
     """How much longer than usual the record or intent may stay unchanged, at most `GRACE_MS`."""
     staged: Number | None = None
     """In a step that is sent in parts, the number of its operations that the primary has evaluated."""
+    put_bytes: Number | None = None
+    """In a PREPARE, the size of the values that the transaction puts in all its shards. It needs the feature `quotas`.
+
+    A primary otherwise learns only of its own part, and would evict keys for a transaction that can never fit.
+    """
 
 
 class StepResult(NamedTuple):
@@ -155,7 +160,7 @@ class Intent(NamedTuple):
         return wire.pack(self if self.anchors else self[:-1])
 
 
-CODECS.factories[TransactionStep] = lambda record: with_optional_fields(record, 3)
+CODECS.factories[TransactionStep] = lambda record: with_optional_fields(record, 4)
 CODECS.factories[Op] = as_array
 
 

@@ -67,9 +67,16 @@ def admit_put_back(memory: MemoryLimit, staging: Staging, spared: Sequence[Key])
         _admit_to_node(memory, staging, staging.rows, spared, None)
 
 
-def reserve_in_quotas(memory: MemoryLimit, key: bytes, intent: Intent, staging: Staging, spared: Sequence[Key]) -> None:
-    """Raise `Failed` unless the quotas admit the growth of an intent or postpone that. Record it in either case."""
+def reserve_in_quotas(
+    memory: MemoryLimit, key: bytes, intent: Intent, staging: Staging, spared: Sequence[Key], put_bytes: int
+) -> None:
+    """Raise `Failed` unless the quotas admit the growth of an intent or postpone that. Record it in either case.
+
+    A cache evicts nothing for a transaction whose values in all shards, `put_bytes`, exceed its quota.
+    """
     for quota, own_growth in staging.quota_growths(intent.rows).items():
+        if own_growth > 0 and put_bytes > quota.quota_bytes and quota.evictor.policy != "none":
+            raise Failed(quota.refuse(), [0, quota.details])
         reservations = quota.reservations
         growth = own_growth + reservations.growth_elsewhere(key)
         if _admit_for_worker(quota, staging, growth, key):

@@ -167,7 +167,7 @@ class StepExecutor:
         if op == operations.PREPARE:
             intent = intent._replace(state=PREPARED, rows=rows, anchors=() if own is None else own.intent.anchors)
             packed, growth = intent.packed(), staging.growth(rows)[0]
-            room.reserve_in_quotas(self.memory, key, intent, staging, used)
+            room.reserve_in_quotas(self.memory, key, intent, staging, used, step.put_bytes or 0)
             is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, used)
             stored = key, packed, 0
             result = self.apply(
