@@ -15,7 +15,7 @@ Each namespace with a policy has an evictor of its own, whose hand visits only t
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
@@ -121,14 +121,18 @@ class Evictor:
         victims: dict[tuple[int, Key], None] = {}
         examined, is_lru = limit * CANDIDATES_PER_VICTIM, self.policy == "lru"
         has_pinned, has_others, margin = False, False, quota_margin or 0
-        for shard, key in self._least_used(examined, include_recent) if is_lru else self._soonest_due(examined):
+        size_of = store.size_of_key if quota_margin is None else store.whole_size_of
+        if is_lru:
+            candidates = self._least_used(examined, size_of, include_recent)
+        else:
+            candidates = ((shard, key, size_of(shard, key)) for shard, key in self._soonest_due(examined))
+        for shard, key, size in candidates:
             if store.locks.prevents_eviction(shard, key):
                 has_pinned = True
                 continue
             has_others = True
             if shard not in open_shards or key in spared or (shard, key) in victims:
                 continue
-            size = store.size_of_key(shard, key) if quota_margin is None else store.whole_size_of(shard, key)
             if victims and excess_bytes <= 0 and size > excess_bytes + margin:
                 break
             victims[shard, key] = None
@@ -150,7 +154,7 @@ class Evictor:
         if is_internal(key):
             return False
         entry = self.state.storage.store.entry(shard, key)
-        if is_tombstone(entry) or (not expires_ms_of(entry) and self.policy == "ttl"):
+        if is_tombstone(entry) or (self.policy == "ttl" and not expires_ms_of(entry)):
             return False
         return self._is_responsible_for(key) and not self.protected.includes(shard, key)
 
@@ -179,16 +183,18 @@ class Evictor:
         # The front of the wheel often belongs to other namespaces, so the hand's keys are not a rare last resort.
         yield from under_hand if self.namespace is None else sorted(under_hand, key=lambda row: store.expires_ms(*row))
 
-    def _least_used(self, limit: int, include_recent: bool) -> Iterator[tuple[int, Key]]:
-        """Advance the hand and yield the chosen ones of the unused keys, then all others if `include_recent`."""
-        size_of_key = self.state.storage.store.size_of_key
+    def _least_used(
+        self, limit: int, size_of: Callable[[int, Key], int], include_recent: bool
+    ) -> Iterator[tuple[int, Key, int]]:
+        """Advance the hand and yield (shard, key, size) of the chosen unused keys, then of all if `include_recent`."""
         passed: list[tuple[int, Key]] = []
         for shard, key in self.sweep.advance(limit):
-            if key not in self._recent and key not in self._former and self._bias.chooses(size_of_key(shard, key)):
-                yield shard, key
+            if key not in self._recent and key not in self._former and self._bias.chooses(size := size_of(shard, key)):
+                yield shard, key, size
             elif include_recent:
                 passed.append((shard, key))
-        yield from sorted(passed, key=lambda name: (name[1] in self._recent, name[1] in self._former))
+        for shard, key in sorted(passed, key=lambda name: (name[1] in self._recent, name[1] in self._former)):
+            yield shard, key, size_of(shard, key)
 
     def _rotate_filters(self) -> None:
         """Start a new generation of accessed keys."""

@@ -31,7 +31,10 @@ class SizeBias:
         if self._seen < RECENT_KEYS:
             self._seen += 1
         self._mean += (size - self._mean) / self._seen
-        self._largest = max(size, self._largest * _DECAY)
+        self._largest *= _DECAY
+        if size >= self._largest:
+            self._largest = size
+            return True
         price = min(self._largest, MEANS_PER_VICTIM * self._mean)
         if size >= price:
             return True
