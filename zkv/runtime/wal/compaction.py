@@ -6,7 +6,8 @@ the segment. It starts when the WAL exceeds `SIZE_RATIO` times the live data.
 In the worst case all old segments are live, and must be copied before any space is reclaimed. Compaction therefore
 processes `PACE` bytes for each byte that is written in the meantime. If it falls behind, large requests and batches
 wait for a few steps. Small requests do not, because most of them are reads. After each step, compaction then continues
-until it has made up for the writes among them, so that it falls no further behind.
+until it has made up for the writes among them and those of cleanup. It then works for its usual time, so that it
+catches up even if every step writes.
 """
 
 from __future__ import annotations
@@ -88,9 +89,13 @@ class Compactor:
         most_owed_bytes = self._owed_bytes if self.is_behind else inf
         self._owed_bytes = max(0, self._owed_bytes) + PACE * written_bytes
         began_s = time.monotonic()
+        until_s, is_making_up = began_s + STEP_S, self._owed_bytes > most_owed_bytes
         for _ in self._work:
-            budget_s = LONG_STEP_S if self._owed_bytes > most_owed_bytes else STEP_S
-            if self._owed_bytes <= 0 or time.monotonic() >= began_s + budget_s:
+            now_s = time.monotonic()
+            if is_making_up:
+                until_s = min(now_s + STEP_S, began_s + LONG_STEP_S)
+                is_making_up = self._owed_bytes > most_owed_bytes
+            if self._owed_bytes <= 0 or now_s >= until_s:
                 break
         else:
             self._work, self._owed_bytes = None, 0

@@ -6,6 +6,7 @@ import errno
 import os
 import re
 import shutil
+from collections.abc import Iterator
 from itertools import count, islice
 from pathlib import Path
 from types import SimpleNamespace
@@ -296,6 +297,26 @@ def test_compaction_keeps_up_with_small_writes(tmp_path: Path, monkeypatch: pyte
         sizes.append(wal.size())
     wal.close()
     assert max(sizes) < 2 * node.wal.live_bytes() + writer.SEGMENT_BYTES
+
+
+def test_compaction_catches_up_although_every_step_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Making up for the writes of a step takes longer than `STEP_S`. Batches wait until compaction has caught up."""
+    monkeypatch.setattr(compaction, "time", SimpleNamespace(monotonic=count(0, 0.6 * compaction.STEP_S).__next__))
+    wal, piece_bytes = WalWriter(tmp_path), writer.SEGMENT_BYTES // 100
+    compactor = Compactor(wal, Bench(s="P", t="P").node("P").wal)
+
+    def compact() -> Iterator[None]:
+        while True:
+            compactor._owed_bytes -= compaction.PACE * piece_bytes
+            yield
+
+    compactor._work = compact()
+    compactor.step(20 * piece_bytes, 0.0)
+    assert compactor.is_behind
+    for _ in range(6):
+        compactor.step(3 * piece_bytes, 0.0)
+    wal.close()
+    assert not compactor.is_behind
 
 
 def test_compaction_keeps_damaged_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
