@@ -6,10 +6,12 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.harness import S2, S3, T2, Bench, S, T
+from tests.scenario.harness import S2, S3, T2, Ask, Bench, S, T, apply_event
 from zkv.core import operations
+from zkv.core.node.events import DiskReport
 from zkv.core.node.memory import expiration
 from zkv.core.node.peers import peers, streams
+from zkv.core.node.serving import bulk_puts
 from zkv.core.shardmap import shard_of
 
 
@@ -190,6 +192,39 @@ def test_mass_expiry_waits_for_a_backup_that_lags(monkeypatch: pytest.MonkeyPatc
     bench.heal(slow)
     bench.advance(600)
     assert bench.node("P").state.stats.expired == 100
+
+
+def test_mass_expiry_waits_while_compaction_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1)
+    bench, keys = Bench(s="PB", t="PB"), [f"k{number}" for number in range(100)]
+    bench.put("P", keys, ["v"] * 100, ttls=[100] * 100)
+    apply_event(bench.node("P"), DiskReport(is_compaction_behind=True))
+    bench.advance(1000)
+    assert 1 < bench.node("P").state.stats.expired <= 10
+    apply_event(bench.node("P"), DiskReport())
+    bench.advance(600)
+    assert bench.node("P").state.stats.expired == 100
+
+
+def test_large_puts_with_ttls_take_turns_while_a_backup_lags_behind_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1)
+    monkeypatch.setattr(bulk_puts, "MANY_KEYS", 10)
+    bench = Bench(s="PB", t="PB")
+
+    def put(name: str, count: int, ttl_ms: int) -> Ask:
+        return bench.put("P", [f"{name}{number}" for number in range(count)], ["v"] * count, ttls=[ttl_ms] * count)
+
+    put("old", 500, 100)
+    monkeypatch.setattr(peers, "BACKLOG_BYTES", 100)
+    slow = bench.hold("P", "B", "BATCH")
+    bench.advance(150)
+    asks = [put("first", 20, 60_000), put("second", 20, 60_000), put("small", 10, 60_000), put("lasting", 20, 0)]
+    bench.advance(10)
+    are_executed = [bench.held_by("P", ask.keys[0]) is not None for ask in asks]
+    assert are_executed == [False, False, True, True]
+    bench.heal(slow)
+    bench.advance(10)
+    assert all(set(ask.statuses) == {"OK"} for ask in asks)
 
 
 # --- backups ---------------------------------------------------------------------------------------------------------

@@ -35,6 +35,10 @@ TRACK_ACCESS_THRESHOLD: Final = 0.7
 """Above this fraction of a limit or an allowance, key accesses are recorded. Below it, no eviction is imminent."""
 EVICTED_AT_ONCE: Final = 2048
 """Maximum number of entries evicted for one request."""
+EVICTED_PER_TICK: Final = 512
+"""Maximum number of entries evicted in one tick, and the number beyond which a request evicts none for a margin."""
+MAX_PASSED: Final = MAX_MISSES
+"""The keys that one search passes over before it takes its victims from them."""
 WANTED_MS: Final = 500.0
 """How long a node makes room for a write that it has told to wait."""
 SEARCH_MS: Final = 100.0
@@ -137,7 +141,8 @@ class Evictor:
                 break
             victims[shard, key] = None
             excess_bytes -= size
-            if excess_bytes + margin <= 0 or len(victims) >= limit:
+            most = limit if excess_bytes > 0 else min(limit, EVICTED_PER_TICK)
+            if excess_bytes + margin <= 0 or len(victims) >= most:
                 break
         seen = self._seen_in_vain if state.now_ms < self._searched_ms + SAME_WAIT_MS else 0
         is_in_vain = include_recent and not has_others and (has_pinned or seen > 0)
@@ -193,6 +198,8 @@ class Evictor:
                 yield shard, key, size
             elif include_recent:
                 passed.append((shard, key))
+                if len(passed) >= MAX_PASSED:
+                    break
         for shard, key in sorted(passed, key=lambda name: (name[1] in self._recent, name[1] in self._former)):
             yield shard, key, size_of(shard, key)
 

@@ -31,7 +31,7 @@ RECLAIMED_AT_ONCE: Final = 512
 INTERVAL_MS: Final = 30
 """Interval between a node's reclaim runs, unless the last run left expired entries."""
 BACKLOGGED_MS: Final = 250.0
-"""The further delay of a run while a backup lags. It is limited, because other shards may have other backups."""
+"""The further delay of a run while a backup or compaction lags. It is limited, so that expiry never stops."""
 WINDOW_MS: Final = 5000.0
 """The period that the reported lag covers."""
 
@@ -66,12 +66,14 @@ class Expiration:
 
     @property
     def _resume_ms(self) -> float:
-        """When a run may take what the last one has left: at once, unless a backup lags and no writer waits for it.
+        """When a run may take what the last one has left: at once, unless it would delay the writes of clients.
 
-        A primary deletes faster than its backups apply the deletes, and all other writes would wait behind those.
+        A primary deletes faster than its backups apply the deletes, and than its WAL is compacted. All other writes
+        would wait for those. If writers wait for the run itself, it is not delayed.
         """
         state = self.state
-        must_wait = state.peers.is_backlogged and not state.storage.debts.expiry.is_overdue
+        is_congested = state.peers.is_backlogged or state.wal.is_compaction_behind
+        must_wait = is_congested and not state.storage.debts.expiry.is_overdue
         return self._due_ms + BACKLOGGED_MS if must_wait else state.now_ms
 
     def reclaim(self, *, exactly: bool = False) -> None:

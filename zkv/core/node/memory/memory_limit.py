@@ -28,7 +28,14 @@ from typing import Any, Final
 
 from zkv.core.node.entries import SPILLED, is_large
 from zkv.core.node.memory.eviction_share import Share
-from zkv.core.node.memory.evictor import EVICTED_AT_ONCE, SEARCH_MS, TRACK_ACCESS_THRESHOLD, WANTED_MS, Evictor
+from zkv.core.node.memory.evictor import (
+    EVICTED_AT_ONCE,
+    EVICTED_PER_TICK,
+    SEARCH_MS,
+    TRACK_ACCESS_THRESHOLD,
+    WANTED_MS,
+    Evictor,
+)
 from zkv.core.node.memory.growth import ends_collection, size_in_memory
 from zkv.core.node.memory.policies import Policies
 from zkv.core.node.memory.protected import ProtectedKeys
@@ -68,7 +75,7 @@ class MemoryLimit:
         """The evictor of the keys whose namespace has no policy."""
         self._share = Share(primary)
         self.policies = Policies(self.evictor, self._share)
-        self._wanted_until_ms = self._evicted_ms = self._searched_ms = self._shrunk_ms = -inf
+        self._wanted_until_ms = self._evicted_ms = self._searched_ms = self._shrunk_ms = self._skipped_ms = -inf
         self._final_limit_bytes = 0
         """The limit that `storage.limit_bytes` is approaching, or 0."""
 
@@ -126,9 +133,7 @@ class MemoryLimit:
             if self.state.wal.disk.is_full or not self._will_have_room(growth, unapplied):
                 self.state.stats.refused += 1
                 return wire.NO_ROOM
-            self.state.storage.wanted_bytes = max(self.state.storage.wanted_bytes, growth)
-            self._wanted_until_ms = self.state.now_ms + WANTED_MS
-            self.state.timer.request()
+            self._want(growth)
             return wire.BUSY
         peak = max(growth, 0) + transient
         if transient and self.state.storage.limit_bytes and self._bytes_over(self.max_bytes - peak) > 0:
@@ -145,6 +150,12 @@ class MemoryLimit:
         if growth >= self.state.storage.wanted_bytes:
             self.state.storage.wanted_bytes = 0
         return True
+
+    def _want(self, growth: int) -> None:
+        """Make room for a write that does not fit, until it stops being repeated."""
+        self.state.storage.wanted_bytes = max(self.state.storage.wanted_bytes, growth)
+        self._wanted_until_ms = self.state.now_ms + WANTED_MS
+        self.state.timer.request()
 
     def _will_have_room(self, growth: int, unapplied: int) -> bool:
         if growth > self.max_bytes:
@@ -237,8 +248,23 @@ class MemoryLimit:
                 limit = EVICTED_AT_ONCE if self.policies.has_victims else EVICTED_AT_ONCE // 8
                 self._evict(excess, limit, set(spared), include_recent=True)
 
+    def evicts_in_ticks_for(self, growth: int) -> bool:
+        """Have the next ticks evict for a write, if that is all it lacks. Return whether the write should wait."""
+        if not 0 < growth <= self.reserve_bytes or self._bytes_over(self.max_bytes - growth) <= 0:
+            return False
+        if not self.policies.has_victims:
+            return False
+        self._want(growth)
+        return True
+
+    def skip_tick(self) -> None:
+        """Leave the work of `tick` to the next step, because this one has other work."""
+        self._skipped_ms = self.state.now_ms
+
     def tick(self) -> float:
         """Lower the limit if it is shrinking, and evict entries. Return the time of the next tick."""
+        if self._skipped_ms == self.state.now_ms:
+            return self.state.now_ms
         return min(self._shrink(), self._evict_ahead(), self.policies.tick() if self.policies.quotas else inf)
 
     def _shrink(self) -> float:
@@ -266,7 +292,7 @@ class MemoryLimit:
         elif not wanted and state.peers.is_backlogged:
             return inf  # other writes would wait behind the evictions; an acknowledgement causes the next tick
         elif self.policies.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:
-            self._evict(excess, EVICTED_AT_ONCE // 4, (), include_recent=wanted > 0)
+            self._evict(excess, EVICTED_PER_TICK, (), include_recent=wanted > 0)
             return state.now_ms if self.policies.has_victims else inf
         return inf
 

@@ -29,7 +29,14 @@ from typing import Any, Final
 from zkv.core.gateway_keys import is_message_stream
 from zkv.core.keys import split_internal
 from zkv.core.node.collections import pubsub_room
-from zkv.core.node.memory.evictor import EVICTED_AT_ONCE, SEARCH_MS, TRACK_ACCESS_THRESHOLD, WANTED_MS, Evictor
+from zkv.core.node.memory.evictor import (
+    EVICTED_AT_ONCE,
+    EVICTED_PER_TICK,
+    SEARCH_MS,
+    TRACK_ACCESS_THRESHOLD,
+    WANTED_MS,
+    Evictor,
+)
 from zkv.core.node.memory.growth import quota_growth, size_in_memory
 from zkv.core.node.memory.reservations import Reservations
 from zkv.core.node.storage.locks import Key
@@ -281,6 +288,15 @@ class Quota:
             if not self._expects_allowance(need):
                 self._evict(lacking, EVICTED_AT_ONCE if self.evictor.has_victims else EVICTED_AT_ONCE // 8, spared)
 
+    def evicts_in_ticks_for(self, growth: int) -> bool:
+        """Have the next ticks evict for a write, if that is all it lacks. Return whether the write should wait."""
+        if growth > REQUEST_SHARE * self.allowed_bytes or self.is_exceeded or self._lacking_bytes(growth) <= 0:
+            return False
+        if not self.evictor.has_victims or self._expects_allowance(growth):
+            return False
+        self._want(growth, None)
+        return True
+
     def tick(self) -> float:
         """Evict keys beyond the allowance, and for the writes that wait. Return the time of the next tick."""
         now_ms, evictor = self.state.now_ms, self.evictor
@@ -302,7 +318,7 @@ class Quota:
             return now_ms + RESUME_MS  # other writes would wait behind the evictions
         # The keys that are being written go last, because the other primaries may have keys that are used less.
         spared = self._spared if self._others_may_evict() else ()
-        if self._evict(excess, EVICTED_AT_ONCE // 4, spared, include_recent=is_wanted):
+        if self._evict(excess, EVICTED_PER_TICK, spared, include_recent=is_wanted):
             return now_ms
         return now_ms + RESUME_MS if evictor.has_victims else inf
 

@@ -1,11 +1,12 @@
 """Hold requests that cannot be executed yet, for a short time and up to a memory limit.
 
-A request is deferred in four cases:
+A request is deferred in five cases:
 
 - An earlier write of its client to one of its keys is held (see `order`).
 - Its shard is being taken over. That takes two round trips; a refusal and a retry would cost the client as much and the
   node more.
 - It is a write with early acknowledgement, and a backup still holds a read lease.
+- It is a put of many keys, which makes the primary delete other keys (see `bulk_puts`).
 - It is a scan, and other clients are active. Each scan delays them by a millisecond or two, so scans are spaced out.
 """
 
@@ -86,8 +87,8 @@ class DeferredRequests:
         """Execute the requests other than scans whose wait is over, while the step has time left."""
         waiting, self.waiting = self.waiting, deque()
         for request in waiting:
-            waits = self.state.now_ms < request.until_ms and request.waits(request.shards)
-            if waits or not work_queue.has_time:
+            # The time comes first, because `waits` can give this step more work.
+            if not work_queue.has_time or (self.state.now_ms < request.until_ms and request.waits(request.shards)):
                 self.waiting.append(request)
             else:
                 self._release(request)

@@ -31,6 +31,8 @@ class WalBuffer:
         self.records: list[WalRecord] = []
         """Read-only for other classes."""
         self.disk = DiskStatus()
+        self.is_compaction_behind = False
+        """Whether batches and large requests wait for the compaction of the WAL."""
         self.appends = 0
         """Number of WAL appends so far. Each step that produces records makes one append."""
         self._synced = 0

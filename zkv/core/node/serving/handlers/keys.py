@@ -12,6 +12,7 @@ from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.bulk_puts import BulkPuts
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.base import PrimaryHandler
 from zkv.core.protocol import wire
@@ -24,6 +25,7 @@ class KeyHandler(PrimaryHandler):
         super().__init__(admission)
         self._executor = executor
         self._read_leases = read_leases
+        self._bulk_puts = BulkPuts(admission)
         self._default_ack = wire.ACK_LEVELS[self.state.settings.ack]
 
     def validate(self, request: ClientRequest) -> ClientRequest:
@@ -41,7 +43,7 @@ class KeyHandler(PrimaryHandler):
         return request
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
-        """Execute a request, unless it must wait for the disk, a takeover, a lock or the recall of read leases."""
+        """Execute a request, unless it must wait for the disk, a takeover, a lock, read leases or other large puts."""
         admission = self.admission
         if (
             self.waits_for_values(request)
@@ -58,7 +60,8 @@ class KeyHandler(PrimaryHandler):
             elif request.may_wait and admission.deferred.defer(request.shards, request.arrival, has_readers):
                 self._read_leases.recall(request.shards)
                 return
-        admission.execute(request, reply, self.execute)
+        if not self._bulk_puts.defer(request):
+            admission.execute(request, reply, self.execute)
 
     def waits_for_values(self, request: ClientRequest) -> bool:
         """Queue a request if it needs values that are spilled to disk. Return whether it was queued."""

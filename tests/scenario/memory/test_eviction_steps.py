@@ -1,0 +1,93 @@
+"""No step of a node evicts or examines many keys, whatever the size of the write that needs room."""
+
+import pytest
+
+from tests.scenario.memory.quota_cluster import QuotaCluster
+from zkv.core.client.routing import BATCH_OPS
+from zkv.core.node.memory import evictor, quota
+from zkv.core.node.memory.evictor import Evictor
+from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
+from zkv.core.node.serving import bulk_puts
+from zkv.sim.processes import NodeProcess
+
+NAME, VALUE = "cache", b"v" * 16
+SLICE, ROWS, KEYS = 16, 64, 2000
+"""The slices are made small, so that a put of `ROWS` keys needs several."""
+
+
+class CountingCluster(QuotaCluster):
+    """One node, and the greatest number of keys that one of its steps has evicted."""
+
+    def __init__(self, **settings):
+        self.most_evicted = 0
+        super().__init__(nodes=1, replicas=1, **settings)
+
+    def step_process(self, process):
+        before = process.core.state.stats.evicted if isinstance(process, NodeProcess) else None
+        super().step_process(process)
+        if before is not None:
+            self.most_evicted = max(self.most_evicted, process.core.state.stats.evicted - before)
+
+    def fill_cache(self, limited_by):
+        """Write `KEYS` keys, and limit the namespace or the node to about their size."""
+        keys = self.write(NAME, KEYS, KEYS // 2, value=VALUE)
+        if limited_by == "quota":
+            self.set_policy(NAME, self.size_of(NAME), "lru")
+        else:
+            storage = self.cores[0].state.storage
+            storage.own_limit_bytes = int(storage.used_bytes / WRITE_THRESHOLD)
+            self.cores[0].memory.apply_settings()
+            self.advance(300)
+        return keys
+
+
+@pytest.fixture(autouse=True)
+def small_slices(monkeypatch):
+    for module in ("memory.evictor", "memory.quota", "memory.memory_limit"):
+        monkeypatch.setattr(f"zkv.core.node.{module}.EVICTED_PER_TICK", SLICE)
+    monkeypatch.setattr(bulk_puts, "MANY_KEYS", SLICE)
+
+
+@pytest.mark.parametrize("limited_by", ["quota", "memory limit"])
+def test_put_of_many_new_keys_waits_while_each_step_evicts_a_slice(limited_by):
+    cluster = CountingCluster(eviction="lru")
+    cluster.fill_cache(limited_by)
+    keys = cluster.write(NAME, 10 * ROWS, ROWS, value=VALUE)
+    assert len(cluster.existing(keys)) == 10 * ROWS
+    assert cluster.evicted() >= 9 * ROWS
+    assert cluster.most_evicted <= SLICE
+
+
+def test_put_evicts_for_itself_when_its_wait_ends(monkeypatch):
+    monkeypatch.setattr(bulk_puts, "MAX_WAIT_MS", 0.0)
+    cluster = CountingCluster()
+    cluster.fill_cache("quota")
+    keys = cluster.write(NAME, ROWS, ROWS, value=VALUE)
+    assert len(cluster.existing(keys)) == ROWS
+    assert cluster.most_evicted > SLICE
+
+
+def test_put_that_overwrites_keys_does_not_wait():
+    cluster = CountingCluster()
+    keys = cluster.fill_cache("quota")
+    assert len(cluster.put_all(keys[:BATCH_OPS], VALUE)) == BATCH_OPS
+    assert not cluster.evicted()
+    assert not cluster.cores[0].state.counters["requests deferred"]
+
+
+def test_small_write_evicts_at_most_a_slice_for_the_margin():
+    assert quota.MARGIN * KEYS > 2 * SLICE
+    cluster = CountingCluster()
+    cluster.fill_cache("quota")
+    assert cluster.write(NAME, 1, 1, value=VALUE)
+    assert cluster.evicted() == SLICE
+
+
+def test_search_passes_over_a_limited_number_of_recently_used_keys(monkeypatch):
+    monkeypatch.setattr(evictor, "MAX_PASSED", 100)
+    cluster, examined, is_evictable = CountingCluster(), [], Evictor._is_evictable
+    monkeypatch.setattr(Evictor, "_is_evictable", lambda *args: examined.append(1) or is_evictable(*args))
+    cluster.writer.versions(cluster.fill_cache("quota"))
+    assert cluster.write(NAME, 1, 1, value=VALUE)
+    assert cluster.evicted()
+    assert len(examined) == 100

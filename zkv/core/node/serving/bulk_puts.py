@@ -1,0 +1,112 @@
+"""Pace the puts of many keys that make the primary delete other keys, so that they do not delay other clients.
+
+In a full cache, each new key needs an eviction. While expiry is behind, each key with a TTL needs two deletes (see
+`storage.debts`). Such a request is deferred for two reasons:
+
+1. Evicting a key costs more than writing one, and a step that did both for a thousand keys would be too long. The
+   request therefore waits while ticks evict for it.
+2. The writes of all clients share one stream to each backup, and would wait there behind the puts and the deletes. The
+   request therefore waits until the backups have nearly caught up with the previous one. Small requests pass it.
+
+The wait decides nothing. When it ends, the request is admitted like any other, and evicts whatever it still needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import compress, repeat
+from math import inf
+from typing import Final, NamedTuple
+
+from zkv.core import operations
+from zkv.core.namespaces import common_owner
+from zkv.core.node.entries import is_tombstone
+from zkv.core.node.memory.evictor import EVICTED_PER_TICK
+from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD, size_in_memory
+from zkv.core.node.requests.request import ClientRequest
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.sizes import size_of_all
+
+MANY_KEYS: Final = EVICTED_PER_TICK
+"""A put with at most this many keys is not paced."""
+MAX_WAIT_MS: Final = 2000.0
+"""The longest wait. It includes the turns of the requests that have arrived earlier."""
+
+
+class Growth(NamedTuple):
+    """The size of the new keys of a put."""
+
+    namespace: str | None
+    quota_bytes: int
+    memory_bytes: int
+
+
+class BulkPuts:
+    """Paces the large puts of one node."""
+
+    def __init__(self, admission: Admission) -> None:
+        self.state, self.primary, self.memory = admission.state, admission.primary, admission.memory
+        self._admission = admission
+        self._taken_ms = -inf
+        """The time of the last step that has executed a paced put, or has been left to other frames."""
+        self._counter: int | None = None
+        """The primary's counter after the last paced put and its deletes, or None until the next one needs it."""
+
+    def defer(self, request: ClientRequest) -> bool:
+        """Defer a request if it is a put that must be paced. Return whether it was deferred."""
+        if len(request.keys) <= MANY_KEYS or request.op != operations.PUT or not request.may_wait:
+            return False
+        growth = self._growth_in_full_cache(request)
+        has_deletes = growth is not None or (request.expiries is not None and self.state.storage.debts.expiry.is_behind)
+        if not has_deletes or not self._admission.is_served(request):
+            return False
+        deferred = self._admission.deferred
+        return deferred.defer(request.shards, request.arrival, lambda shards: self._waits(shards, growth), MAX_WAIT_MS)
+
+    def _growth_in_full_cache(self, request: ClientRequest) -> Growth | None:
+        """Return the growth of a put if it has many new keys and may need evictions."""
+        memory, keys, values = self.memory, request.keys, request.values or ()
+        if not (memory.is_active and memory.policies.evicts) or self.state.wal.disk.is_full:
+            return None
+        namespace = common_owner(keys)
+        quota = memory.policies.quotas.get(namespace)
+        bound = size_of_all(values) + size_of_all(keys) + 2 * MAX_ENTRY_OVERHEAD * len(keys)
+        if memory.has_room(bound) and (quota is None or quota.has_room(bound)):
+            return None
+        are_new = map(is_tombstone, self.state.storage.store.entries(request.shards, keys))
+        rows = list(compress(zip(keys, values, request.expiries or repeat(0), strict=False), are_new))
+        if len(rows) <= MANY_KEYS:
+            return None
+        quota_bytes = 0 if quota is None else sum(size_in_memory(*row) for row in rows)
+        return Growth(namespace, quota_bytes, sum(memory.size_of_new(*row) for row in rows) if memory.limited else 0)
+
+    def _waits(self, shards: Sequence[int], growth: Growth | None) -> bool:
+        """Return whether a put must keep waiting. If not, the caller executes it."""
+        if self._taken_ms == self.state.now_ms:
+            return True
+        if self._counter is None:
+            # Frames have queued up behind the previous put and its deletes, so this step is left to them.
+            self._take_step(self.primary.counter)
+            return True
+        if (growth is not None and self._evicts_for(growth)) or self._has_lagging_backup(shards, self._counter):
+            return True
+        self._take_step(None)
+        return False
+
+    def _take_step(self, counter: int | None) -> None:
+        """Keep evictions and further paced puts out of this step. The next one follows at once."""
+        self._taken_ms, self._counter = self.state.now_ms, counter
+        self.memory.skip_tick()
+
+    def _evicts_for(self, growth: Growth) -> bool:
+        quota = self.memory.policies.quotas.get(growth.namespace)  # the quota may be removed during the wait
+        if quota is not None and quota.evicts_in_ticks_for(growth.quota_bytes):
+            return True
+        return self.memory.evicts_in_ticks_for(growth.memory_bytes)
+
+    def _has_lagging_backup(self, shards: Sequence[int], counter: int) -> bool:
+        """Return whether writes up to `counter` are in a backlog. Later writes do not count, so the wait ends."""
+        if not self.state.peers.is_backlogged or counter > self.primary.counter:  # new epochs restart the counter
+            return False
+        groups = (group for group in self.primary.groups if group.pending and group.pending[0][0] <= counter)
+        return any(not group.shards.isdisjoint(shards) for group in groups)
