@@ -74,3 +74,16 @@ def test_large_writes_to_a_cache_take_turns_if_they_do_not_fit_together():
     keys = [cluster.key("cache", min(core.primary.active)) for core in cluster.cores]
     assert cluster.put_all(keys, b"v" * (QUOTA * 3 // 5)) == keys
     assert cluster.size_of("cache") <= QUOTA
+
+
+def test_write_that_is_executed_before_the_next_report_is_not_asked_for_again():
+    """The manager would make the other primaries of a cache evict keys for a write that already has its room."""
+    cluster = QuotaCluster()
+    cluster.set_policy("shop", eviction="lru")
+    core, key = cluster.cores[0], cluster.key("shop", 0)
+    core.memory.policies.quotas["shop"]._want(len(VALUE), None)
+    store = core.state.storage.store
+    store.apply([0], [key], [store.positions[0] + 1], [VALUE])
+    core.quota_link._update_needs()
+    row = core.quota_link._row("shop")
+    assert 0 < row.needed_bytes <= row.used_bytes

@@ -26,8 +26,8 @@ class NodeQuotas:
         """The namespaces whose quota is new, and is allowed in full until the node has counted its bytes."""
         self.reserved_bytes: Callable[[str], int] = lambda namespace: 0
         """Returns the growth of a namespace that has been admitted but is not stored yet. It is reported as used."""
-        self.wanted_bytes: dict[str, int] = {}
-        """By namespace, the largest growth that has not fitted into the allowance since the last report."""
+        self.needed_bytes: dict[str, int] = {}
+        """By namespace, the largest allowance that a write has needed and not found since the last report."""
         self.refused: Counter[str] = Counter()
         """By namespace, the writes that its quota has refused."""
         self.listeners: list[Callable[[], None]] = []
@@ -53,11 +53,17 @@ class NodeQuotas:
             self.allowances.update(allowances)
             self._notify()
 
-    def ask(self, namespace: str, growth_bytes: int) -> None:
-        """Ask the manager for a larger allowance, because a write of this growth does not fit. This is cheap."""
-        if namespace not in self.wanted_bytes:
+    def ask(self, namespace: str, own_bytes: int, growth_bytes: int) -> None:
+        """Ask the manager for a larger allowance, because a write of this growth does not fit beside `own_bytes`.
+
+        The need is computed now. By the next report, the write may have been executed, and would count twice.
+        """
+        if growth_bytes > self.table.quotas[namespace]:
+            return  # no eviction could make enough room
+        if namespace not in self.needed_bytes:
             self._timer.request()
-        self.wanted_bytes[namespace] = max(growth_bytes, self.wanted_bytes.get(namespace, 1))
+        needed_bytes = own_bytes + self.reserved_bytes(namespace) + max(1, growth_bytes)
+        self.needed_bytes[namespace] = max(needed_bytes, self.needed_bytes.get(namespace, 0))
 
     def _notify(self) -> None:
         self._timer.request()

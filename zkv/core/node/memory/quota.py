@@ -256,10 +256,10 @@ class Quota:
             self._wanted_bytes, self._wanted_since_ms = 0, now_ms
         self._wanted_bytes, self._wanted_until_ms = max(self._wanted_bytes, growth), now_ms + WANTED_MS
         if self.evictor.policy == "none":  # the manager counts what the transaction has reserved as used already
-            self.state.quotas.ask(self.name, growth - (0 if holder is None else self.reservations.reserved_by(holder)))
+            growth -= 0 if holder is None else self.reservations.reserved_by(holder)
         else:  # the manager may expect this primary to evict all that it uses, but a reservation cannot be evicted
-            self.state.quotas.ask(self.name, growth)
             self.state.timer.request()
+        self.state.quotas.ask(self.name, self.evictor.own_bytes, growth)
 
     def _has_waited(self) -> bool:
         """Return whether a write has waited for the manager or the other primaries in vain since their last news."""
@@ -284,7 +284,7 @@ class Quota:
         need = int(min(sum(possible), max(*possible, REQUEST_SHARE * self.allowed_bytes)))
         if (lacking := self._lacking_bytes(need, holder)) > 0:
             self._spared = spared
-            self.state.quotas.ask(self.name, need)
+            self.state.quotas.ask(self.name, self.evictor.own_bytes, need)
             if not self._expects_allowance(need):
                 self._evict(lacking, EVICTED_AT_ONCE if self.evictor.has_victims else EVICTED_AT_ONCE // 8, spared)
 

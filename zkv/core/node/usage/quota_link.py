@@ -116,6 +116,7 @@ class QuotaLink:
         self._update_own_shards()
         if self._own_shards != before:
             self._needed.clear()
+            quotas.needed_bytes.clear()
             quotas.allow({name: self._shifted(name, before, size) for name, size in used_bytes.items()})
 
     def _shifted(self, name: str, shards_before: frozenset[int], bytes_before: int) -> Allowance:
@@ -160,7 +161,7 @@ class QuotaLink:
             self._replace_provisional()
         pause_ms = min(REPEAT_MS, max(MIN_PAUSE_MS, PAUSE_PER_MEMBER_MS * len(state.map.members)))
         # Ticks can be frequent, and building the rows takes time for each policy.
-        due_ms = pause_ms + (self._reported_ms if self._has_news or quotas.wanted_bytes else self._examined_ms)
+        due_ms = pause_ms + (self._reported_ms if self._has_news or quotas.needed_bytes else self._examined_ms)
         if state.now_ms < due_ms:
             return due_ms
         self._examined_ms = state.now_ms
@@ -177,12 +178,10 @@ class QuotaLink:
     def _update_needs(self) -> None:
         quotas, now_ms = self._state.quotas, self._state.now_ms
         needed = self._needed = {name: need for name, need in self._needed.items() if now_ms < need[1]}
-        for name, growth_bytes in quotas.wanted_bytes.items():
-            if growth_bytes <= quotas.table.quotas.get(name, 0):  # otherwise no eviction could make enough room
-                needed_bytes = self._used_bytes(name) + growth_bytes
-                if needed_bytes >= needed.get(name, (0, 0.0))[0]:
-                    needed[name] = needed_bytes, now_ms + WANTED_MS
-        quotas.wanted_bytes.clear()
+        for name, needed_bytes in quotas.needed_bytes.items():
+            if name in quotas.allowances and needed_bytes >= needed.get(name, (0, 0.0))[0]:
+                needed[name] = needed_bytes, now_ms + WANTED_MS
+        quotas.needed_bytes.clear()
 
     def _row(self, name: str) -> Usage:
         quotas, ledger = self._state.quotas, self._state.storage.store.ledger
