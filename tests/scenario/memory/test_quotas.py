@@ -220,6 +220,7 @@ def test_prepared_transaction_keeps_its_room_until_it_commits():
 
     cluster.writer.before = write_before_commit
     assert cluster.writer.commit([put(key, 25 * VALUE) for key in keys]) == {"OK"}
+    cluster.advance(600)  # the home finishes the participants after the commit
     assert 0 < statuses.count(wire.OK) < 25
     assert cluster.existing(keys) == keys
     assert cluster.size_of("shop") <= QUOTA
