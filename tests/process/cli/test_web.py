@@ -226,6 +226,8 @@ def test_metrics_are_public_and_page_requires_token(tmp_path: Path) -> None:
             nobody.put("key", 1)
         eventually(lambda: total("zkv_denied_requests_total", user="nobody"), "the refusal is counted")
         eventually(lambda: total("zkv_backup_age_seconds", schedule="launcher"), "the first backup is shown")
+        cluster.set_namespace("shop", quota="1MiB")
+        eventually(lambda: total("zkv_namespace_quota_bytes", namespace="shop") == 2**20, "the quota is shown")
         assert set(re.findall(r"\bzkv_\w+", used)) <= {
             name for sample in samples() for name in (sample.name, sample.name.removesuffix("_sum"))
         }
