@@ -48,7 +48,7 @@ DUMP_RULES = (49,)
 USER_SEEDS = (120, 121, 128, 129)
 """Seeds that cover `USER_COUNTERS`."""
 USER_RULES = (56, 57)
-QUOTA_SEEDS = (1, 2, 4, 17)
+QUOTA_SEEDS = (1, 2, 4, 17, 91)
 """Seeds that cover `QUOTA_COUNTERS`."""
 QUOTA_RULES = (60,)
 EXTRA_SEEDS = range(1000, 1200)

@@ -61,10 +61,14 @@ class _Primary:
     postponed: dict[str, None] = field(default_factory=dict)
     """The namespaces whose grant would have changed meanwhile."""
 
+    def allowed_bytes(self, name: str) -> int:
+        """Return the largest allowance that this primary may have without another grant."""
+        granted_bytes = self.grants[name].allowed_bytes if name in self.unconfirmed else 0
+        return max(self.usage[name].allowed_bytes, granted_bytes)
+
     def held_bytes(self, name: str) -> int:
         """Return the most that a namespace may hold at this primary without another grant."""
-        granted_bytes = self.grants[name].allowed_bytes if name in self.unconfirmed else 0
-        return max(self.usage[name].used_bytes, self.usage[name].allowed_bytes, granted_bytes)
+        return max(self.usage[name].used_bytes, self.allowed_bytes(name))
 
 
 class Allocator:
@@ -227,6 +231,8 @@ class Allocator:
         raises_bytes = max(free_bytes, sum(max(0, part - size) for part, size in zip(parts, held, strict=True)), 1)
         for (boot, usage), part, held_bytes in zip(reports.items(), parts, held, strict=True):
             allowed_bytes = min(part, held_bytes) + max(0, part - held_bytes) * free_bytes // raises_bytes
+            if part < usage.used_bytes:  # it may have shrunk since its report, and must not grow back
+                allowed_bytes = min(allowed_bytes, self._primaries[boot].allowed_bytes(name))
             others_bytes = total_bytes + assumed_bytes - usage.used_bytes
             self._grant(boot, name, _Grant(allowed_bytes, others_bytes, part < usage.used_bytes), tolerance_bytes)
 
