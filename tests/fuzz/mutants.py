@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import copy
 import copyreg
+import functools
 import random
 import struct
+import sys
 import traceback
 from collections import Counter
 from collections.abc import Callable
@@ -83,6 +85,13 @@ LONGEST = 300_000
 FOREIGN_BOOT = 2**50 + 7
 PACKED_ARRAYS = {wire.pack([0] * length)[:1] for length in range(1, 8)}
 """The first bytes of packed steps and calls, whose fields are mutated like those of a body."""
+
+
+@functools.cache
+def _sentinels() -> dict[int, object]:
+    """Return the cores' marker objects by id. They are compared by identity, so a copy of a core must share them."""
+    modules = [module for name, module in sys.modules.items() if name.startswith("zkv.core.")]
+    return {id(value): value for module in modules for value in vars(module).values() if type(value) is object}
 
 
 class FrameMutator:
@@ -196,7 +205,7 @@ class FuzzedCluster(ManagedCluster):
 
     def _fuzz_copy(self, process: SimulatedProcess) -> None:
         try:
-            core = copy.deepcopy(process.core)  # type: ignore[attr-defined]
+            core = copy.deepcopy(process.core, dict(_sentinels()))  # type: ignore[attr-defined]
         except TypeError:
             return  # a scan is in progress, and its iterator cannot be copied
         kind, rng, now_ms = type(process).__name__, self.mutants.rng, process.now_ms()
