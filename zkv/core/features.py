@@ -58,6 +58,10 @@ QUOTAS: Final = "quotas"
 """Nodes keep the table of the policies of namespaces, and enforce it."""
 ONE_SHARD: Final = "one-shard-namespaces"
 """Nodes keep all keys of a namespace in braces in one shard (`zkv.core.shardmap.shard_of`)."""
+GROUPS: Final = "consumer-groups"
+"""Nodes store the consumer groups of streams, execute their verbs, and hold the waits of their workers."""
+JOB_CAUSES: Final = "job-causes"
+"""Nodes store why the last attempt at a job of a queue has failed."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -66,7 +70,9 @@ SUPPORTED: Final = frozenset(
         DRAFTS,
         FULL_COLLECTIONS,
         GATEWAY_CALLS,
+        GROUPS,
         HOME_FINISHES,
+        JOB_CAUSES,
         JOB_LANES,
         KEEP_TTL,
         KIND_AND_VALUE,

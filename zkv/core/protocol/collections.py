@@ -17,6 +17,7 @@ from msgpack import ExtType
 from zkv.core import features
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol import wire
+from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GROUP_NAME_BYTES
 from zkv.core.protocol.streams import MS_BYTES, STREAM_ID_BYTES
 from zkv.core.protocol.wire import Malformed
 
@@ -80,6 +81,10 @@ LAST_LINE: Final = b"L"
 """The line of the jobs that have no attempts left."""
 STATES: Final = ("ready", "delayed", "taken", "dead")
 """The states of a job. Calls name them by their index."""
+CAUSE_BYTES: Final = 4000
+"""Maximum size of the *cause* of a failed attempt. It is bytes that only clients interpret, and empty if unknown."""
+EXPIRED_CAUSE: Final = b"\0"
+"""The cause of an attempt whose claim has expired."""
 
 
 class Header(NamedTuple):
@@ -154,6 +159,14 @@ def _is_id(item: Any) -> bool:
     return type(item) is bytes and len(item) == STREAM_ID_BYTES
 
 
+def _is_group(item: Any) -> bool:
+    return type(item) is bytes and len(item) <= GROUP_NAME_BYTES
+
+
+def _is_cause(item: Any) -> bool:
+    return type(item) is bytes and len(item) <= CAUSE_BYTES
+
+
 def _is_new_id(item: Any) -> bool:
     return type(item) is bytes and len(item) in (0, MS_BYTES, STREAM_ID_BYTES)
 
@@ -198,6 +211,13 @@ _CLAIMS: Final = _many(_row(_is_name, _COUNT))
 _END: Final = _optional(_INDEX)
 _REST: Final = _optional(_row(_between(0, 2**64 - 1), _is_bound, _is_bound))
 _SCORES: Final = _many(_row(_is_name, _is_score))
+_IDS: Final = _many(_is_id, CLAIMS_AT_ONCE)
+_ENTRY_CLAIMS: Final = _many(_row(_is_id, _COUNT), CLAIMS_AT_ONCE)
+_ENTRIES_READ: Final = _between(-1, 2**63 - 1)
+_RUNS: Final = _many(
+    _row(_is_id, _is_id, _is_group, _COUNT, _is_flag, _is_flag, _optional(_MS), _COUNT, _is_cause), CLAIMS_AT_ONCE
+)
+_CLAIM_OPTIONS: Final = _row(_END, _END, _optional(_COUNT), _optional(_is_id), _is_flag, _is_flag)
 _SELECTION: Final = _is_bound, _is_bound, _END, _END, _is_flag
 
 
@@ -225,6 +245,7 @@ class Verb(NamedTuple):
 
 _FULL: Final = features.FULL_COLLECTIONS
 _STREAMS: Final = features.STREAMS
+_GROUPS: Final = features.GROUPS
 VERBS: Final = {
     "hash.get": Verb(HASH, READS, (_is_name,)),
     "hash.mget": Verb(HASH, READS, (_NAMES,), _FULL),
@@ -274,6 +295,32 @@ VERBS: Final = {
     ),
     "stream.restore": Verb(STREAM, GROWS, (_is_id, _is_id, _is_flag, _MS), _STREAMS),
     "stream.trim": Verb(STREAM, CHANGES, (_optional(_COUNT), _is_id), _STREAMS),
+    "stream.info": Verb(STREAM, READS, (), _GROUPS),
+    "stream.delete": Verb(STREAM, CHANGES, (_IDS,), _GROUPS),
+    "stream.set_last": Verb(STREAM, CHANGES, (_is_id, _optional(_COUNT), _is_id), _GROUPS),
+    "stream.keep": Verb(STREAM, GROWS, (_is_flag,), _GROUPS),
+    "group.counts": Verb(STREAM, READS, (_is_group,), _GROUPS),
+    "group.page": Verb(STREAM, READS, (_is_bound,), _GROUPS),
+    "group.dead": Verb(STREAM, READS, (_is_group, _is_bound, _COUNT), _GROUPS),
+    "group.pending": Verb(STREAM, READS, (_is_group, _is_bound), _GROUPS),
+    "group.create": Verb(STREAM, GROWS, (_is_group, _optional(_is_id), _ENTRIES_READ, _is_flag), _GROUPS),
+    "group.put": Verb(STREAM, GROWS, (_is_group, _RUNS, _COUNT), _GROUPS),
+    "group.seek": Verb(STREAM, CHANGES, (_is_group, _optional(_is_id), _ENTRIES_READ), _GROUPS),
+    "group.delete": Verb(STREAM, CHANGES, (_is_group,), _GROUPS),
+    "group.take": Verb(STREAM, CHANGES, (_is_group, _COUNT, _MS, _optional(_COUNT)), _GROUPS),
+    "group.extend": Verb(STREAM, CHANGES, (_is_group, _ENTRY_CLAIMS, _MS, _is_flag), _GROUPS),
+    "group.release": Verb(STREAM, CHANGES, (_is_group, _ENTRY_CLAIMS, _MS, _is_flag, _is_cause), _GROUPS),
+    "group.revive": Verb(STREAM, CHANGES, (_is_group, _ENTRY_CLAIMS), _GROUPS),
+    "group.done": Verb(STREAM, CHANGES, (_is_group, _ENTRY_CLAIMS, _is_flag), _GROUPS),
+    "consumer.page": Verb(STREAM, READS, (_is_group, _is_bound), _GROUPS),
+    "consumer.pending": Verb(STREAM, READS, (_is_group, _optional(_is_group), _is_id, _is_id, _COUNT, _COUNT), _GROUPS),
+    "consumer.create": Verb(STREAM, GROWS, (_is_group, _many(_is_group, BRIEF_ITEMS)), _GROUPS),
+    "consumer.delete": Verb(STREAM, CHANGES, (_is_group, _is_group), _GROUPS),
+    "consumer.read": Verb(STREAM, CHANGES, (_is_group, _is_group, _COUNT, _is_flag), _GROUPS),
+    "consumer.history": Verb(STREAM, CHANGES, (_is_group, _is_group, _is_id, _COUNT), _GROUPS),
+    "consumer.ack": Verb(STREAM, CHANGES, (_is_group, _IDS), _GROUPS),
+    "consumer.claim": Verb(STREAM, CHANGES, (_is_group, _is_group, _IDS, _COUNT, _CLAIM_OPTIONS), _GROUPS),
+    "consumer.sweep": Verb(STREAM, CHANGES, (_is_group, _is_group, _is_id, _COUNT, _COUNT, _COUNT, _is_flag), _GROUPS),
     "queue.counts": Verb(QUEUE, READS),
     "queue.dead": Verb(QUEUE, READS, (_COUNT, _COUNT)),
     "queue.page": Verb(QUEUE, READS, (_is_bound,)),

@@ -41,7 +41,7 @@ class StreamState(NamedTuple):
     last: bytes
     """The highest id that it has had, even if that entry is trimmed."""
     trimmed: bytes
-    """No entry after this id has been removed, from this stream or an earlier one of the same name."""
+    """No entry after this id has been trimmed, from this stream or an earlier one of the same name."""
     origin: bytes
     """The id of the first entry of this generation, or `ZERO_ID` if there has been none."""
     is_exact: bool
@@ -59,6 +59,11 @@ class StreamState(NamedTuple):
     def unpacked(cls, value: bytes) -> Self:
         """Return the state that a stored value holds."""
         return cls._make(_STATE.unpack(value))
+
+    @property
+    def own_last(self) -> bytes:
+        """The highest id of this generation. Any id that it is given in future is higher."""
+        return ZERO_ID if self.origin == ZERO_ID else self.last
 
     @property
     def end(self) -> bytes:

@@ -7,6 +7,10 @@ These modules say what each verb does to a collection. `execution` calls them, a
 - `hashes`, `deques`, `sets`, `sorted_sets`, `queues`, `streams`: the members of each kind, and a function for each
   verb.
 - `job_lines`: the jobs of a work queue, and the lines in which they wait.
+- `claims`: the steps in the life of a claim, which queues and consumer groups share.
+- `group_runs`: the record, the consumers and the pending entries of a stream's consumer group.
+- `groups`, `consumers`: the verbs of a group for Python workers, and those for Redis's commands.
+- `group_losses`: keeps the groups exact while entries leave their stream.
 - `ended_streams`: remembers where the streams that no longer exist have ended.
 - `pubsub_room`: keeps the messages and subscribers of gateways from displacing keys.
 - `slices`: spaces out the work of `memory.garbage` and `execution.trimmer`.

@@ -126,6 +126,11 @@ class Collection:
         return [(prefix + suffix, staged[suffix], 0) for suffix in self._replaced]
 
     @property
+    def has_written(self) -> bool:
+        """Whether the current call has staged a change."""
+        return bool(self._replaced)
+
+    @property
     def work_bytes(self) -> int:
         """An estimate of the current call's work besides `copied_bytes`, as the bytes that could be copied instead."""
         return self._work_bytes if self._order is None else self._work_bytes + ITEM_WORK_BYTES * self._order.visited

@@ -1,12 +1,8 @@
-"""The verbs of a work queue (SAFETY 53). `job_lines` describes how its jobs are stored.
+"""The verbs of a work queue (SAFETY 53). `job_lines` describes how its jobs are stored, and `claims` their lives.
 
 Nothing happens when a job becomes due. Each `take` moves the most urgent due jobs to READY, except those that were on
 their last attempt: a due job in the line LAST is a dead letter. The due time of a job in READY is when it became ready.
 It is 0 if that is unknown, as for the jobs that nodes without the feature `queue-views` have put there.
-
-A *claim* is a number that changes whenever a job is put, taken, released or revived. A worker's call on a job names its
-id and claim, and is skipped if the job has another claim by now. A claim thus outlasts its due time until someone else
-takes or cancels the job.
 """
 
 from __future__ import annotations
@@ -17,7 +13,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv.core.keys import END
-from zkv.core.node.collections import job_lines
+from zkv.core.node.collections import claims, job_lines
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.node.collections.job_lines import DELAYED, LAST, READY, TAKEN, TIMED, Job, due, job_at, not_due, store
 from zkv.core.protocol import wire
@@ -48,30 +44,14 @@ def _claimed(queue: Collection, name: bytes, claim: int) -> Job | None:
     return job if job is not None and job.claim == claim else None
 
 
-def _state(job: Job, now_ms: int) -> str:
-    """Return which of `STATES` a job is in."""
-    if job.line == READY or job.due_ms <= now_ms:
-        return "dead" if job.line == LAST else "ready"
-    return "delayed" if job.line.upper() == DELAYED else "taken"
-
-
 def _next_number(queue: Collection) -> int:
     queue.cursor += 1
     return queue.cursor
 
 
 def _next_claim(queue: Collection) -> int:
-    """Return a new claim. A restore takes the cursor back, so it first catches up with the shard's versions.
-
-    It must not overtake them, because the next generation of the queue starts from a version (SAFETY 53).
-    """
-    queue.cursor = max(queue.cursor, queue.last_version % 2**62)
-    return _next_number(queue)
-
-
-def _ready_now(queue: Collection) -> int:
-    """Return the due time of a job that becomes ready now. Unlike `now_ms`, this works before the time is known."""
-    return queue.fixed_ms or queue.state.cluster_ms
+    queue.cursor = claims.after(queue, queue.cursor)
+    return queue.cursor
 
 
 def _with_values(queue: Collection, jobs: Sequence[tuple[bytes, Job]]) -> list[tuple[bytes, Job, Any]]:
@@ -140,7 +120,14 @@ def get(queue: Collection, name: bytes) -> list[Any] | None:
     if (job := job_lines.find(queue, name)) is None:
         return None
     now_ms, value = queue.now_ms, queue.get(JOB_VALUE + name)
-    return [STATES.index(_state(job, now_ms)), job.claim, value, job.priority, job.tries, _due_in_ms(job, now_ms)]
+    return [
+        STATES.index(claims.state_of(job, now_ms)),
+        job.claim,
+        value,
+        job.priority,
+        job.tries,
+        _due_in_ms(job, now_ms),
+    ]
 
 
 def jobs(queue: Collection, state: int, after: bytes, most: int) -> tuple[list[list[Any]], bytes | None]:
@@ -212,7 +199,7 @@ def put(queue: Collection, jobs: Sequence[tuple[bytes, Any, int, int, int, bool]
             raise CallFailed(wire.TOO_LARGE)
         if JOB_STATE + name not in queue:
             line, number = LAST if is_last else DELAYED if delay_ms else READY, _next_claim(queue)
-            due_ms = queue.now_ms + delay_ms if delay_ms else _ready_now(queue) if line == READY else 0
+            due_ms = queue.now_ms + delay_ms if delay_ms else claims.ready_now(queue) if line == READY else 0
             claim = _next_number(queue) if line == DELAYED else number  # see `Job.is_ready_since_arrival`
             store(queue, name, None, Job(line, priority, number, due_ms, tries, claim))
             queue.put(JOB_VALUE + name, value)
@@ -230,7 +217,7 @@ def cancel(queue: Collection, name: bytes) -> int | None:
     """Remove a job unless it is taken. Return the index in `STATES` that it had, or None if it does not exist."""
     if (job := job_lines.find(queue, name)) is None:
         return None
-    if (state := _state(job, queue.now_ms)) != "taken":
+    if (state := claims.state_of(job, queue.now_ms)) != "taken":
         job_lines.remove(queue, name, job)
     queue.is_unmet = state == "taken"
     return STATES.index(state)
@@ -256,51 +243,45 @@ def take(queue: Collection, most: int, hide_ms: int, max_tries: int | None) -> l
         name, job = job_at(queue, place)
         store(queue, name, job, job._replace(line=READY))
     for name, job, value in _with_values(queue, _next_batch(queue, most, max_tries)):
-        tries, claim = job.tries + 1, _next_claim(queue)
-        line = LAST if max_tries is not None and tries >= max_tries else TAKEN
-        store(queue, name, job, Job(line, job.priority, job.sequence, now_ms + hide_ms, tries, claim))
-        taken.append((name, claim, tries, value))
+        store(queue, name, job, held := claims.taken(job, now_ms + hide_ms, max_tries, _next_claim(queue)))
+        taken.append((name, held.claim, held.tries, value))
     return taken
 
 
-def extend(queue: Collection, claims: Claims, hide_ms: int, at_least: bool) -> list[bool]:
+def extend(queue: Collection, named: Claims, hide_ms: int, at_least: bool) -> list[bool]:
     """Hide claimed jobs for `hide_ms` from now, or with `at_least` not for less than before. Return which were."""
     held = []
-    for name, claim in claims:
+    for name, claim in named:
         if job := _claimed(queue, name, claim):
-            due_ms = max(queue.now_ms + hide_ms, job.due_ms * at_least)
-            store(queue, name, job, job._replace(line=LAST if job.line == LAST else TAKEN, due_ms=due_ms))
+            store(queue, name, job, claims.extended(job, queue.now_ms + hide_ms, at_least=at_least))
         held.append(job is not None)
     return held
 
 
-def release(queue: Collection, claims: Sequence[tuple[bytes, int, int]], is_unused: bool) -> list[bool]:
+def release(queue: Collection, named: Sequence[tuple[bytes, int, int]], is_unused: bool) -> list[bool]:
     """Put claimed jobs back, each after its own delay, and return which were. An unused attempt does not count."""
     held = []
-    for name, claim, delay_ms in claims:
+    for name, claim, delay_ms in named:
         if job := _claimed(queue, name, claim):
-            line = LAST if job.line == LAST and not is_unused else DELAYED if delay_ms else READY
-            due_ms = queue.now_ms + delay_ms if line == DELAYED else _ready_now(queue) if line == READY else 0
-            tries = max(0, job.tries - is_unused)
-            store(queue, name, job, Job(line, job.priority, job.sequence, due_ms, tries, _next_claim(queue)))
+            store(queue, name, job, claims.released(queue, job, delay_ms, _next_claim(queue), is_unused=is_unused))
         held.append(job is not None)
     return held
 
 
-def revive(queue: Collection, claims: Claims) -> list[bool]:
+def revive(queue: Collection, named: Claims) -> list[bool]:
     """Make claimed jobs ready with a fresh set of attempts, and return which were."""
     held = []
-    for name, claim in claims:
+    for name, claim in named:
         if job := _claimed(queue, name, claim):
-            store(queue, name, job, Job(READY, job.priority, job.sequence, _ready_now(queue), 0, _next_claim(queue)))
+            store(queue, name, job, claims.revived(queue, job, _next_claim(queue)))
         held.append(job is not None)
     return held
 
 
-def done(queue: Collection, claims: Claims, is_required: bool) -> list[bool]:
+def done(queue: Collection, named: Claims, is_required: bool) -> list[bool]:
     """Remove claimed jobs, and return which were. If `is_required`, a lost claim fails the call with UNMET."""
     held = []
-    for name, claim in claims:
+    for name, claim in named:
         if job := _claimed(queue, name, claim):
             job_lines.remove(queue, name, job)
         elif is_required:

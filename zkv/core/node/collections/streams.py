@@ -1,4 +1,4 @@
-"""The verbs of a stream. Its members are its state, and for each entry the id with its value (SAFETY 54).
+"""The verbs of a stream. Its members are its state, each entry's id with its value, and its groups (SAFETY 54).
 
 A stream exists for as long as it has its state, even without entries. A missing one behaves like an empty one that ends
 where the last stream of its name has ended. The header's cursor is the cluster time at which the trimmer is due, or 0.
@@ -12,11 +12,13 @@ from typing import Any, Final
 
 from zkv.core.gateway_keys import is_messages
 from zkv.core.keys import END
-from zkv.core.node.collections import ended_streams, pubsub_room
+from zkv.core.node.collections import ended_streams, group_losses, pubsub_room
 from zkv.core.node.collections.collection import FIRST, CallFailed, Collection
+from zkv.core.node.collections.group_runs import entry_ids, summary_of
 from zkv.core.node.sizes import ENTRY_BYTES, size_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import BRIEF_ITEMS
+from zkv.core.protocol.groups import SUMMARY, StreamInfo
 from zkv.core.protocol.streams import (
     ENTRY,
     MAX_ID,
@@ -47,17 +49,35 @@ def state_of(stream: Collection) -> StreamState:
     return StreamState(end, end, ZERO_ID, is_exact, unpack_id(end)[0], 0)
 
 
-def _save(stream: Collection, state: StreamState, *, keeps_due_time: bool = False) -> None:
+def save(stream: Collection, state: StreamState, *, keeps_due_time: bool = False) -> None:
     """Stage the state, and set the time at which the trimmer is due. It does no harm if that is too early."""
     stream.put(STATE, state._replace(clock_ms=max(state.clock_ms, stream.now_ms)).packed())
     if keeps_due_time:
         return
     stream.cursor = 0
-    if state.max_age_ms:
+    if summary_of(stream).has_garbage:
+        stream.cursor = stream.now_ms
+    elif state.max_age_ms and (stream.length or not _outlasts_entries(stream)):
         oldest = _oldest_id(stream) if stream.length else state.last
-        due_ms = unpack_id(oldest)[0] + state.max_age_ms + min(1 + state.max_age_ms // 10, MAX_DELAY_MS)
-        stream.cursor = min(due_ms, _NEVER_MS)
+        stream.cursor = min(unpack_id(oldest)[0] + state.max_age_ms + _delay_ms(state), _NEVER_MS)
     _schedule_by_size(stream, 0)
+
+
+def _delay_ms(state: StreamState) -> int:
+    return min(1 + state.max_age_ms // 10, MAX_DELAY_MS)
+
+
+def _outlasts_entries(stream: Collection) -> bool:
+    """Return whether a stream stays when all its entries are too old, because it has groups or is waiting for some."""
+    summary = summary_of(stream)
+    return summary.groups > 0 or summary.keeps_unhandled
+
+
+def resume_trimming(stream: Collection) -> None:
+    """Make the trimmer due again after a change of a group, if it has stopped at an entry that was not handled."""
+    if not stream.cursor and stream.length and summary_of(stream).keeps_unhandled:
+        state = state_of(stream)
+        stream.cursor = stream.now_ms + _delay_ms(state) if state.max_age_ms else 0
 
 
 def _oldest_id(stream: Collection) -> bytes:
@@ -108,6 +128,15 @@ def has_after(stream: Collection, after: bytes) -> bool:
     return bool(stream.select(ENTRY + after + FIRST, END, 1))
 
 
+def info(stream: Collection) -> StreamInfo | None:
+    """Return the totals of a stream, or None if it does not exist."""
+    if not stream.exists:
+        return None
+    summary, totals = summary_of(stream), (stream.generation, stream.length, state_of(stream).own_last)
+    added = summary.removed + stream.length
+    return StreamInfo(*totals, added, summary.max_deleted, summary.groups, summary.keeps_unhandled)
+
+
 # --- writes -----------------------------------------------------------------------------------------------------------
 
 
@@ -145,33 +174,76 @@ def add(stream: Collection, rows: Sequence[Sequence[Any]], maxlen: int | None, m
     for entry_id, (_, value) in zip(ids, rows, strict=True):
         stream.check_size(b"", value)
         stream.put(ENTRY + entry_id, value)
+    keeps_due_time = stream.length > 0 and max_age_ms in (0, state.max_age_ms)
     stream.length += len(ids)
-    keeps_due_time = state.origin != ZERO_ID and max_age_ms in (0, state.max_age_ms)
     if state.origin == ZERO_ID:
         state = state._replace(origin=ids[0], trimmed=state.trimmed if state.trimmed < ids[0] else ZERO_ID)
     state = state._replace(last=ids[-1], max_age_ms=max_age_ms or state.max_age_ms)
     if maxlen is not None and stream.length > maxlen:
         excess = min(stream.length - maxlen, max(len(ids) + 1, BRIEF_ITEMS))
-        state = _remove(stream, state, stream.select(ENTRY, END, excess))
-    _save(stream, state, keeps_due_time=keeps_due_time)
+        state, _ = _remove_oldest(stream, state, excess)
+    save(stream, state, keeps_due_time=keeps_due_time)
     if is_messages(stream.name):
         stream.added_bytes += sum(ENTRY_BYTES + size_of(value) for _, value in rows)
         _schedule_by_size(stream, stream.added_bytes)
     return ids
 
 
-def _remove(stream: Collection, state: StreamState, oldest: Sequence[bytes]) -> StreamState:
-    stream.delete_items(oldest)
-    return state._replace(trimmed=oldest[-1][len(ENTRY) :], is_exact=True) if oldest else state
+def _remove_oldest(stream: Collection, state: StreamState, most: int) -> tuple[StreamState, bool]:
+    """Remove up to `most` entries. Return the new state, and whether the next entry is kept for a group."""
+    ids = entry_ids(stream, b"", None, most)
+    count, is_kept = group_losses.remove_entries(stream, ids, is_trim=True)
+    return state._replace(trimmed=ids[count - 1], is_exact=True) if count else state, is_kept
 
 
 def trim(stream: Collection, maxlen: int | None, before: bytes, most: int = BRIEF_ITEMS) -> tuple[int, bool]:
     """Remove a page of the entries that are before an id or beyond `maxlen`. Return how many, and if more remain."""
     excess = max(stream.count(ENTRY, ENTRY + before), 0 if maxlen is None else stream.length - maxlen)
-    if oldest := stream.select(ENTRY, END, min(excess, most)):
-        _save(stream, _remove(stream, state_of(stream), oldest))
-    stream.is_partial = excess > most
-    return len(oldest), stream.is_partial
+    if not excess:
+        return 0, False
+    length = stream.length
+    state, is_kept = _remove_oldest(stream, state_of(stream), min(excess, most))
+    if count := length - stream.length:
+        save(stream, state)
+    stream.is_partial = excess > count and not is_kept
+    return count, stream.is_partial
+
+
+def delete(stream: Collection, ids: Sequence[bytes]) -> tuple[int, bool]:
+    """Remove a page of the named entries, even if a group has not handled them. Return how many, and if more remain."""
+    existing = sorted({entry_id for entry_id in ids if ENTRY + entry_id in stream})
+    count, _ = group_losses.remove_entries(stream, existing, is_trim=False)
+    if count:
+        save(stream, state_of(stream))
+    stream.is_partial = count < len(existing)
+    return count, stream.is_partial
+
+
+def keep(stream: Collection, keeps_unhandled: bool) -> None:
+    """Say whether trimming stops at the first entry that some group has not handled. This may create the stream."""
+    if (summary := summary_of(stream)).keeps_unhandled != keeps_unhandled:
+        state = state_of(stream)
+        stream.put(SUMMARY, summary._replace(keeps_unhandled=keeps_unhandled).packed())
+        save(stream, state)
+
+
+def set_last(stream: Collection, last: bytes, added: int | None, max_deleted: bytes) -> str:
+    """Set the last id of a stream, and those of its totals that are given. Return "", or what prevents it."""
+    if not stream.exists:
+        return "missing"
+    state, summary = state_of(stream), summary_of(stream)
+    if last < max(summary.max_deleted, max_deleted):
+        return "below deleted"
+    if has_after(stream, last):
+        return "below entry"
+    if added is not None and added < stream.length:
+        return "too few added"
+    removed = summary.removed if added is None else added - stream.length
+    max_deleted = summary.max_deleted if max_deleted == ZERO_ID else max_deleted
+    stream.put(SUMMARY, summary._replace(removed=removed, max_deleted=max_deleted).packed())
+    origin = last if state.origin == ZERO_ID else state.origin
+    save(stream, state._replace(last=last, trimmed=min(state.trimmed, last), origin=origin))
+    return ""
 
 
 def restore(stream: Collection, last: bytes, trimmed: bytes, is_exact: bool, max_age_ms: int) -> bool:
@@ -181,7 +253,7 @@ def restore(stream: Collection, last: bytes, trimmed: bytes, is_exact: bool, max
     stream.is_unmet = is_behind or trimmed > last or stream.count(ENTRY, ENTRY + trimmed + FIRST) > 0
     if not stream.is_unmet:
         origin = last if state.origin == ZERO_ID else state.origin
-        _save(stream, StreamState(last, trimmed, origin, is_exact, state.clock_ms, max_age_ms))
+        save(stream, StreamState(last, trimmed, origin, is_exact, state.clock_ms, max_age_ms))
     return not stream.is_unmet
 
 
@@ -192,6 +264,13 @@ def expire(stream: Collection, most: int) -> bool:
     """
     state = state_of(stream)
     young = pack_id(max(0, stream.now_ms - state.max_age_ms), 0) if state.max_age_ms else ZERO_ID
-    if state.last < young or not trim(stream, None, max(young, _end_of_surplus(stream, most)), most)[0]:
-        _save(stream, state)
-    return state.last < young
+    if state.last < young and not _outlasts_entries(stream):
+        save(stream, state)
+        return True
+    if has_garbage := summary_of(stream).has_garbage:
+        group_losses.collect_garbage(stream, most)
+    if not trim(stream, None, max(young, _end_of_surplus(stream, most)), most)[0]:
+        save(stream, state)
+        if not has_garbage and stream.count(ENTRY, ENTRY + young):
+            stream.cursor = 0  # a group keeps the oldest entry; see `resume_trimming`
+    return False

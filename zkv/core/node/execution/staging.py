@@ -9,7 +9,7 @@ from zkv.core import operations
 from zkv.core.gateway_keys import is_pubsub
 from zkv.core.keys import anchor_of, is_member, member_prefix, split_member
 from zkv.core.limits import MIB
-from zkv.core.node.collections import deques, hashes, pubsub_room, queues, sets, sorted_sets, streams
+from zkv.core.node.collections import consumers, deques, groups, hashes, pubsub_room, queues, sets, sorted_sets, streams
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.node.entries import SPILLED, Entry, unpack_entry
 from zkv.core.node.execution.validation import is_too_large, limit_details
@@ -41,6 +41,7 @@ def _function_of(verb: str) -> Callable[..., Any]:
     prefix, name = verb.split(".")
     common: dict[str, Callable[[Collection], int]] = {"length": lambda header: header.length, "clear": Collection.clear}
     modules = {"hash": hashes, "deque": deques, "set": sets, "sorted": sorted_sets, "queue": queues, "stream": streams}
+    modules |= {"group": groups, "consumer": consumers}
     return common.get(name) or getattr(modules[prefix], name)
 
 

@@ -28,6 +28,8 @@ ENTRIES_AT_ONCE: Final = 512
 """Maximum number of streams that one step visits, and of entries that it removes."""
 RETRY_MS: Final = 20
 """The delay for a stream that is locked, or whose shard accepts no writes."""
+_OWN_ROWS: Final = 2
+"""Each trim writes the state and the summary of its stream."""
 _EXPIRER: Final = RESOLVER._replace(batch=wire.EXPIRE_EVENT)
 """Watches report the end of a stream as an expiry."""
 
@@ -98,7 +100,7 @@ class StreamTrimmer:
         return header
 
     def _trim(self, shard: int, anchor: bytes, most: int) -> int:
-        """Trim one stream or postpone that, and return the number of entries that were removed."""
+        """Trim one stream or postpone that, and return the number of entries and members of groups that it changed."""
         state, store = self.state, self.state.storage.store
         name, schedule = store.value(shard, anchor), store.collections.trims
         header, expires_ms = self._header(shard, name), store.expires_ms(shard, name)
@@ -115,6 +117,7 @@ class StreamTrimmer:
             state.stats.expired += 1
             state.counters["streams expired"] += 1
             return 0
-        self._steps.apply(RESOLVER, shard, [*stream.changed_rows(), (name, stream.header.packed(), expires_ms)])
+        rows = stream.changed_rows()
+        self._steps.apply(RESOLVER, shard, [*rows, (name, stream.header.packed(), expires_ms)])
         state.counters["entries of streams expired"] += header.length - stream.length
-        return header.length - stream.length
+        return max(header.length - stream.length, len(rows) - _OWN_ROWS)
