@@ -49,6 +49,8 @@ _VARIES: Final = (
     r"(?<=  )\d[\d.,]*(?=\s|$)",  # figures in the columns of a table
     r"={3,}",  # separator lines of pytest
 )
+_PROGRESS: Final = re.compile(r"^starting: (?:\d+ nodes? (?:is|are) replaying|waiting for) .*\n?", re.MULTILINE)
+"""A line of progress, which a command prints only if the machine is slow enough."""
 _MOVES: Final = re.compile(r"\b(?:kill|pause|partition|add|drain)\b")
 """After one of these commands it depends on timing which server has a key."""
 _RESULT: Final = re.compile(r"[^\w\s]|\d|b['\"]|(?:True|False)\b|[A-Z]\w*\(")
@@ -107,6 +109,7 @@ class Comparison:
         return re.fullmatch(r".*".join(pieces), self._masked(printed)) is not None
 
     def _masked(self, text: str) -> str:
+        text = _PROGRESS.sub("", text)
         for pattern in (*_VARIES, *([r"(?<=server)\d+"] if self._moved else [])):
             text = re.sub(pattern, "#", text, flags=re.MULTILINE)
         return " ".join(text.split())
