@@ -199,7 +199,8 @@ def rule_54_garbage_not_consulted(patch: Patch) -> None:
 @transaction_mutation
 def rule_54_trimming_not_recorded(patch: Patch) -> None:
     """A stream does not know up to which id it has been trimmed."""
-    patch.edit(streams, "_remove", "if oldest else state", "if False else state")
+    former = streams._remove_oldest
+    patch.set(streams, "_remove_oldest", lambda stream, state, most: (state, former(stream, state, most)[1]))
 
 
 @transaction_mutation

@@ -10,7 +10,8 @@ from types import ModuleType
 from zkv.client.recipes.queues import stop_counts
 from zkv.client.transactions.footprint import Footprint
 from zkv.core import operations
-from zkv.core.node.collections import deques, hashes, queues, sorted_sets
+from zkv.core.node.collections import claims, deques, hashes, queues, sorted_sets
+from zkv.core.node.collections.collection import Collection
 from zkv.core.node.collections.member_order import MemberOrder
 from zkv.core.node.execution import staging
 from zkv.core.node.serving.handlers import ranges
@@ -107,7 +108,12 @@ def unseen_staged_members_ignore_direction(patch: Patch) -> None:
 @transaction_mutation
 def unseen_unused_attempt_counted(patch: Patch) -> None:
     """A job that is released unused has still used an attempt."""
-    _edit_verb(patch, queues, "queue.release", "job.tries - is_unused", "job.tries")
+    former = claims.released
+
+    def released(owner: Collection, job: claims.J, delay_ms: int, claim: int, *, is_unused: bool) -> claims.J:
+        return former(owner, job, delay_ms, claim, is_unused=is_unused)._replace(tries=job.tries)
+
+    patch.set(claims, "released", released)
 
 
 @transaction_mutation
@@ -119,7 +125,8 @@ def rule_53_every_stop_is_free(patch: Patch) -> None:
 @transaction_mutation
 def unseen_one_attempt_too_many(patch: Patch) -> None:
     """A job becomes a dead letter one attempt later than it should."""
-    _edit_verb(patch, queues, "queue.take", "tries >= max_tries", "tries > max_tries")
+    former = claims.taken
+    patch.set(claims, "taken", lambda job, due_ms, tries, claim: former(job, due_ms, tries and tries + 1, claim))
 
 
 @transaction_mutation
@@ -131,7 +138,8 @@ def unseen_due_jobs_lose_their_priority(patch: Patch) -> None:
 @transaction_mutation
 def unseen_extension_shortens_a_claim(patch: Patch) -> None:
     """An extension that must not shorten a claim does so."""
-    _edit_verb(patch, queues, "queue.extend", "job.due_ms * at_least", "0")
+    former = claims.extended
+    patch.set(claims, "extended", lambda job, due_ms, at_least: former(job, due_ms, at_least=False))
 
 
 @transaction_mutation

@@ -28,6 +28,8 @@ from zkv.core.node.storage.old_jobs import is_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.node.storage.registry import ANCHOR_BYTES
 from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SET, SORTED_SET, STREAM, header_of
+from zkv.core.protocol.groups import SUMMARY
+from zkv.core.protocol.streams import ENTRY
 from zkv.sim.processes import NodeProcess
 
 MEMBERS_PER_ITEM: Final = {HASH: 1, DEQUE: 1, SET: 1, SORTED_SET: 2, QUEUE: 3, STREAM: 1}
@@ -133,11 +135,16 @@ def _check_deques(process: NodeProcess, shard: int, present: list[bytes]) -> Non
 
 
 def garbage_in(process: NodeProcess, shard: int) -> Iterator[str]:
-    """Describe how the members in a node's copy of a shard differ from those that its headers call for."""
+    """Describe how the members in a node's copy of a shard differ from those that its headers call for.
+
+    A stream's summary and groups do not count, because its header does not say how many members they have.
+    """
     table = process.core.state.storage.store.tables[shard]
     present: list[Any] = [key for key, entry in table.items() if not is_tombstone(entry)]
-    found = Counter(split_member(key)[0] for key in present if is_member(key))
-    headers = filter(None, (header_of(unpack_entry(table[key])[1]) for key in present))
+    headers = [header for key in present if (header := header_of(unpack_entry(table[key])[1]))]
+    streams = {header.generation for header in headers if header.kind == STREAM}
+    members = (split_member(key) for key in present if is_member(key))
+    found = Counter(owner for owner, suffix in members if not (owner in streams and SUMMARY <= suffix < ENTRY))
     wanted = {
         header.generation: 1 + (header.kind == STREAM) + header.length * MEMBERS_PER_ITEM[header.kind]
         for header in headers
