@@ -10,7 +10,7 @@ from tests.scenario.transaction_calls import cluster
 from zkv.client.collections.stored_items import QUEUE_START
 from zkv.core import operations
 from zkv.core.epochs import ORIGIN_MS
-from zkv.core.node.collections import collection, queues
+from zkv.core.node.collections import claims, collection, queues
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.serving.handlers import queue_lists
 from zkv.core.protocol.collections import STATES, header_of
@@ -100,7 +100,7 @@ def test_jobs_that_return_to_the_head_do_not_hide_an_older_one(returned, delay_m
 def test_jobs_of_an_earlier_release_have_no_age_and_do_not_hide_later_ones(monkeypatch):
     bench = cluster()
     with monkeypatch.context() as patch:
-        patch.setattr(queues, "_ready_now", lambda _: 0)
+        patch.setattr(claims, "ready_now", lambda _: 0)
         put(bench, *range(100))
     assert (call(bench, "queue.summary"), jobs_in(bench, "ready")[0][4]) == ([100, 0, 0, 0, None], None)
     put(bench, "new")
@@ -120,7 +120,7 @@ def test_search_for_the_oldest_job_is_bounded():
 
 def test_ready_job_is_copied_without_a_delay_when_the_clock_is_behind(monkeypatch):
     bench = cluster()
-    monkeypatch.setattr(queues, "_ready_now", lambda queue: queue.now_ms + 500)
+    monkeypatch.setattr(claims, "ready_now", lambda queue: queue.now_ms + 500)
     put(bench, 1)
     assert (call(bench, "queue.page", b"")[0][0][3], age(bench)) == (0, 0)
 

@@ -26,6 +26,8 @@ class NodeContext:
         """Whether all members understand `SuffixesPart`."""
         self.may_use_job_lanes = False
         """Whether all members would find a job in the lane of its priority."""
+        self.may_store_job_causes = False
+        """Whether all members would remove the cause of a failure together with its job."""
         self.counters: Counter[str] = Counter()
         """How often each of the protocol's less common paths has run. The simulator uses this to measure coverage."""
 

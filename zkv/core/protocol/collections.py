@@ -73,6 +73,8 @@ SCORE: Final = b"M"
 JOB_STATE: Final = b"J"
 JOB_VALUE: Final = b"V"
 """With an id, the suffixes under which a queue stores the state and the value of a job."""
+JOB_CAUSE: Final = b"F"
+"""The same for the cause of its last failure, which most jobs do not have."""
 JOB_FIELDS: Final = Struct("<cbQQQQ")
 """The state of a job: line, priority, sequence number, due time, tries, claim."""
 READY_LINE: Final = b"R"
@@ -218,6 +220,8 @@ _RUNS: Final = _many(
     _row(_is_id, _is_id, _is_group, _COUNT, _is_flag, _is_flag, _optional(_MS), _COUNT, _is_cause), CLAIMS_AT_ONCE
 )
 _CLAIM_OPTIONS: Final = _row(_END, _END, _optional(_COUNT), _optional(_is_id), _is_flag, _is_flag)
+_NEW_JOB: Final = _is_name, _is_value, _between(-MAX_PRIORITY, MAX_PRIORITY), _MS, _between(0, 2**31), _is_flag
+_JOBS_IN_STATE: Final = _between(0, len(STATES) - 1), _is_bound, _COUNT
 _SELECTION: Final = _is_bound, _is_bound, _END, _END, _is_flag
 
 
@@ -246,6 +250,7 @@ class Verb(NamedTuple):
 _FULL: Final = features.FULL_COLLECTIONS
 _STREAMS: Final = features.STREAMS
 _GROUPS: Final = features.GROUPS
+_CAUSES: Final = features.JOB_CAUSES
 VERBS: Final = {
     "hash.get": Verb(HASH, READS, (_is_name,)),
     "hash.mget": Verb(HASH, READS, (_NAMES,), _FULL),
@@ -325,13 +330,9 @@ VERBS: Final = {
     "queue.dead": Verb(QUEUE, READS, (_COUNT, _COUNT)),
     "queue.page": Verb(QUEUE, READS, (_is_bound,)),
     "queue.summary": Verb(QUEUE, READS, feature=features.QUEUE_VIEWS),
-    "queue.jobs": Verb(QUEUE, READS, (_between(0, len(STATES) - 1), _is_bound, _COUNT), feature=features.QUEUE_VIEWS),
+    "queue.jobs": Verb(QUEUE, READS, _JOBS_IN_STATE, feature=features.QUEUE_VIEWS),
     "queue.get": Verb(QUEUE, READS, (_is_name,), feature=features.NAMED_JOBS),
-    "queue.put": Verb(
-        QUEUE,
-        GROWS,
-        (_many(_row(_is_name, _is_value, _between(-MAX_PRIORITY, MAX_PRIORITY), _MS, _between(0, 2**31), _is_flag)),),
-    ),
+    "queue.put": Verb(QUEUE, GROWS, (_many(_row(*_NEW_JOB)),)),
     "queue.add": Verb(
         QUEUE, GROWS, (_is_name, _is_value, _between(-MAX_PRIORITY, MAX_PRIORITY), _MS), feature=features.NAMED_JOBS
     ),
@@ -341,6 +342,15 @@ VERBS: Final = {
     "queue.release": Verb(QUEUE, CHANGES, (_many(_row(_is_name, _COUNT, _MS)), _is_flag)),
     "queue.revive": Verb(QUEUE, CHANGES, (_CLAIMS,)),
     "queue.done": Verb(QUEUE, CHANGES, (_CLAIMS, _is_flag)),
+    "queue.dead_with_causes": Verb(QUEUE, READS, (_COUNT, _COUNT), _CAUSES),
+    "queue.page_with_causes": Verb(QUEUE, READS, (_is_bound,), _CAUSES),
+    "queue.jobs_with_causes": Verb(QUEUE, READS, _JOBS_IN_STATE, _CAUSES),
+    "queue.get_with_cause": Verb(QUEUE, READS, (_is_name,), _CAUSES),
+    "queue.put_with_causes": Verb(QUEUE, GROWS, (_many(_row(*_NEW_JOB, _is_cause), BRIEF_ITEMS),), _CAUSES),
+    "queue.take_with_causes": Verb(QUEUE, CHANGES, (_COUNT, _MS, _optional(_COUNT)), _CAUSES),
+    "queue.release_with_cause": Verb(
+        QUEUE, CHANGES, (_many(_row(_is_name, _COUNT), CLAIMS_AT_ONCE), _MS, _is_flag, _is_cause), _CAUSES
+    ),
 }
 PREFIX_OF: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted", QUEUE: "queue", SET: "set", STREAM: "stream"}
 VERBS.update(

@@ -12,6 +12,7 @@ between the work and its call of `done`, or may be paused past its timeout. A jo
 work_queue      `WorkQueue` and `AsyncWorkQueue`
 operations      the operations that they share
 job             `Job` and its `with` block
+causes          `JobError`, and the bytes in which a failed job stores it
 stops           tells a worker that is stopped from a job that fails
 stop_counts     limits the stops of a job that use no attempt
 waiting         `wait_for_any`

@@ -5,7 +5,7 @@ Members are named here by their *suffix*: their key without the prefix that the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from zkv.core.gateway_keys import ENVELOPE_BYTES, is_messages
@@ -20,6 +20,8 @@ from zkv.core.protocol.streams import STATE
 
 ITEM_WORK_BYTES: Final = 64
 """Handling one item counts as copying this many bytes."""
+MEMBER_OVERHEAD_BYTES: Final = 400
+"""An upper estimate of the memory of a member with a short suffix, besides its value."""
 FIRST: Final = b"\0"
 """The lowest suffix after that of the anchor. Appended to a suffix, it gives the lowest one after that."""
 _RUN_ITEMS: Final = 128
@@ -70,12 +72,15 @@ class Collection:
     """Of a new stream, the one under the same key that earlier calls of the same step have written and deleted."""
     fixed_ms = 0
     """The time of all calls of a step that is evaluated in parts, or 0."""
+    has_spare_room: Callable[[str | bytes, int], bool] | None = None
+    """`MemoryLimit.has_spare_room`, or None for no limit."""
+    _optional_bytes = 0
     _work_bytes = 0
     _order: MemberOrder | None = None
     """Created by the first search that needs it."""
 
     def __init__(self, state: NodeState, shard: int, header: Header, name: str | bytes = "") -> None:
-        """`name` is the key of the collection, which only the verbs of a stream need."""
+        """`name` is the key of the collection, which only `reserve` and the verbs of a stream need."""
         self.kind, self.generation, self.length, self.cursor = header
         self.state, self._store, self.shard = state, state.storage.store, shard
         self.name = name
@@ -212,6 +217,14 @@ class Collection:
             exceeds(value, limit_bytes) and (not is_messages(self.name) or exceeds(value, limit_bytes + ENVELOPE_BYTES))
         ):
             raise CallFailed(wire.TOO_LARGE)
+
+    def reserve(self, count: int, value_bytes: int) -> bool:
+        """Return whether there is room for `count` members that the call can do without, and count them as added."""
+        growth = self._optional_bytes + count * (MEMBER_OVERHEAD_BYTES + value_bytes)
+        if self.has_spare_room is not None and not self.has_spare_room(self.name, growth):
+            return False
+        self._optional_bytes = growth
+        return True
 
     def stored_bytes(self, suffix: bytes) -> int:
         """Return the size of a stored member's value, in memory or on disk."""

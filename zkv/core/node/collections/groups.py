@@ -349,7 +349,12 @@ def extend(group: Group, named: Claims, hide_ms: int, at_least: bool) -> list[bo
 
 @verb
 def release(group: Group, named: Claims, delay_ms: int, is_unused: bool, cause: bytes) -> list[bool]:
-    """Put claimed entries back after a delay, and return which were. An unused attempt keeps the earlier cause."""
+    """Put claimed entries back after a delay, and return which were. An unused attempt keeps the earlier cause.
+
+    If the node or the quota has no room for the cause, the entries are released without one.
+    """
+    if is_unused or (cause and not group.stream.reserve(len(named), len(cause))):
+        cause = b""
 
     def release_run(run: Run) -> Run:
         run = claims.released(group.stream, run, delay_ms, group.new_claim(), is_unused=is_unused)

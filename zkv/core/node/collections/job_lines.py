@@ -1,7 +1,8 @@
 """The jobs of a work queue, and the lines in which they wait.
 
 A job is three members: V + id -> its value, which never changes; J + id -> its `Job`; and its place in a line, -> id.
-There are four lines. READY is ordered by priority and then by arrival, and the others by due time.
+A job that has failed may have a fourth, F + id -> the cause of its last failure. There are four lines. READY is ordered
+by priority and then by arrival, and the others by due time.
 
 DELAYED and TAKEN consist of *lanes*, so that the most urgent of any number of due jobs can be found at once. The *main
 lane* has the letter of its line, and holds the jobs of priority 0. Each other priority has a lane under the same letter
@@ -20,7 +21,15 @@ from typing import Final, NamedTuple
 from zkv.core.keys import END
 from zkv.core.node.collections.collection import Collection
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import JOB_FIELDS, JOB_STATE, JOB_VALUE, LAST_LINE, MAX_PRIORITY, READY_LINE
+from zkv.core.protocol.collections import (
+    JOB_CAUSE,
+    JOB_FIELDS,
+    JOB_STATE,
+    JOB_VALUE,
+    LAST_LINE,
+    MAX_PRIORITY,
+    READY_LINE,
+)
 
 READY: Final = READY_LINE
 DELAYED: Final = b"D"
@@ -63,6 +72,10 @@ class Job(NamedTuple):
         """Whether a ready job has been ready since a known time of arrival. No later arrival has then waited longer."""
         return self.claim == self.sequence and self.due_ms > 0
 
+    def has_expired(self, now_ms: int) -> bool:
+        """Return whether its claim has expired, and it has not been moved since."""
+        return self.line.upper() in (TAKEN, LAST) and 0 < self.due_ms <= now_ms
+
 
 def find(queue: Collection, name: bytes) -> Job | None:
     """Return the job that has an id, or None."""
@@ -86,10 +99,19 @@ def store(queue: Collection, name: bytes, before: Job | None, job: Job) -> None:
     queue.put(job.place, name)
 
 
+def set_cause(queue: Collection, name: bytes, cause: bytes) -> None:
+    """Replace the cause of a job's last failure. If there is no room for the new one, the job has none."""
+    if cause and queue.state.may_store_job_causes and queue.reserve(1, len(cause)):
+        queue.put(JOB_CAUSE + name, cause)
+    elif JOB_CAUSE + name in queue:
+        queue.delete(JOB_CAUSE + name)
+
+
 def remove(queue: Collection, name: bytes, job: Job) -> None:
     """Remove a job from its queue."""
     for suffix in (job.place, JOB_STATE + name, JOB_VALUE + name):
         queue.delete(suffix)
+    set_cause(queue, name, b"")
     queue.length -= 1
 
 

@@ -3,14 +3,18 @@
 Nothing happens when a job becomes due. Each `take` moves the most urgent due jobs to READY, except those that were on
 their last attempt: a due job in the line LAST is a dead letter. The due time of a job in READY is when it became ready.
 It is 0 if that is unknown, as for the jobs that nodes without the feature `queue-views` have put there.
+
+The verbs whose names end with `_with_cause` or `_with_causes` append the cause of the last failure to each job. A cause
+never outlives its job, and never describes an earlier failure than the last, whichever verbs the workers use.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zkv.core.keys import END
 from zkv.core.node.collections import claims, job_lines
@@ -19,7 +23,9 @@ from zkv.core.node.collections.job_lines import DELAYED, LAST, READY, TAKEN, TIM
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import (
     DUE_JOBS,
+    EXPIRED_CAUSE,
     ID_BYTES,
+    JOB_CAUSE,
     JOB_STATE,
     JOB_VALUE,
     MAX_ITEMS,
@@ -35,8 +41,18 @@ MAX_PROBES: Final = 256
 """Once that search has read this many jobs, it reads only the first of each remaining priority."""
 
 Claims = Sequence[tuple[bytes, int]]
-Delivery = tuple[bytes, int, int, Any]
-"""(id, claim, tries, value)"""
+Delivery = tuple[Any, ...]
+"""(id, claim, tries, value), and the cause if the verb returns causes."""
+
+
+class Loaded(NamedTuple):
+    """A job with the members that may have been on disk."""
+
+    name: bytes
+    job: Job
+    value: Any
+    cause: tuple[bytes, ...]
+    """The cause of its last failure as the only item, or no item if the verb returns no causes."""
 
 
 def _claimed(queue: Collection, name: bytes, claim: int) -> Job | None:
@@ -54,14 +70,30 @@ def _next_claim(queue: Collection) -> int:
     return queue.cursor
 
 
-def _with_values(queue: Collection, jobs: Sequence[tuple[bytes, Job]]) -> list[tuple[bytes, Job, Any]]:
-    """Return (id, job, value) for the first jobs whose values fit into a page."""
-    values = queue.values([JOB_VALUE + name for name, _ in jobs])
-    return [(name, job, value) for (name, job), value in zip(jobs, values, strict=False)]
+def _load(queue: Collection, jobs: Sequence[tuple[bytes, Job]], with_causes: bool) -> list[Loaded]:
+    """Return the first jobs that fit into a page, and at least one."""
+    suffixes = []
+    for name, _ in jobs:
+        if with_causes and JOB_CAUSE + name in queue:
+            suffixes.append(JOB_CAUSE + name)  # before the value, so that the page cannot end between the two
+        suffixes.append(JOB_VALUE + name)
+    members, now_ms, loaded = dict(zip(suffixes, queue.values(suffixes), strict=False)), queue.now_ms, []
+    for name, job in jobs:
+        if JOB_VALUE + name not in members:
+            break
+        cause = EXPIRED_CAUSE if job.has_expired(now_ms) else members.get(JOB_CAUSE + name, b"")
+        loaded.append(wire.new_tuple(Loaded, (name, job, members[JOB_VALUE + name], (cause,) if with_causes else ())))
+    return loaded
 
 
-def _deliver(queue: Collection, places: Iterable[bytes]) -> list[tuple[bytes, Job, Any]]:
-    return _with_values(queue, [job_at(queue, place) for place in places])
+def _deliver(queue: Collection, places: Iterable[bytes], with_causes: bool) -> list[Loaded]:
+    return _load(queue, [job_at(queue, place) for place in places], with_causes)
+
+
+def _keep_expiry(queue: Collection, name: bytes, job: Job) -> None:
+    """Store that the claim of a job has expired, if it has, because the job is about to lose its due time."""
+    if job.has_expired(claims.ready_now(queue)):
+        job_lines.set_cause(queue, name, EXPIRED_CAUSE)
 
 
 def _due_in_ms(job: Job, now_ms: int) -> int | None:
@@ -115,22 +147,18 @@ def _ready_times(queue: Collection) -> list[int]:
     return times
 
 
-def get(queue: Collection, name: bytes) -> list[Any] | None:
+def get(queue: Collection, name: bytes, *, with_causes: bool = False) -> list[Any] | None:
     """Return [index in `STATES`, claim, value, priority, tries, time until due as for `jobs`] of a job, or None."""
     if (job := job_lines.find(queue, name)) is None:
         return None
-    now_ms, value = queue.now_ms, queue.get(JOB_VALUE + name)
-    return [
-        STATES.index(claims.state_of(job, now_ms)),
-        job.claim,
-        value,
-        job.priority,
-        job.tries,
-        _due_in_ms(job, now_ms),
-    ]
+    now_ms, (_, _, value, cause) = queue.now_ms, _load(queue, [(name, job)], with_causes)[0]
+    state = STATES.index(claims.state_of(job, now_ms))
+    return [state, job.claim, value, job.priority, job.tries, _due_in_ms(job, now_ms), *cause]
 
 
-def jobs(queue: Collection, state: int, after: bytes, most: int) -> tuple[list[list[Any]], bytes | None]:
+def jobs(
+    queue: Collection, state: int, after: bytes, most: int, *, with_causes: bool = False
+) -> tuple[list[list[Any]], bytes | None]:
     """Return the next jobs in one of `STATES`, and the position of the last, or None if there are no more.
 
     A job is [id, value, priority, tries, milliseconds until its due time or None]. A past due time is negative.
@@ -146,9 +174,11 @@ def jobs(queue: Collection, state: int, after: bytes, most: int) -> tuple[list[l
     for low, high in intervals[first:]:
         start = max(low, after + b"\0") if low[:1] == after[:1] else low
         places += job_lines.select(queue, start, high, most + 1 - len(places))
-    found = _deliver(queue, places[:most])
-    rows = [[name, value, job.priority, job.tries, _due_in_ms(job, now_ms)] for name, job, value in found]
-    return rows, found[-1][1].position if 0 < len(found) < len(places) else None
+    found = _deliver(queue, places[:most], with_causes)
+    rows = [
+        [name, value, job.priority, job.tries, _due_in_ms(job, now_ms), *cause] for name, job, value, cause in found
+    ]
+    return rows, found[-1].job.position if 0 < len(found) < len(places) else None
 
 
 def next_due_ms(queue: Collection) -> float:
@@ -158,21 +188,23 @@ def next_due_ms(queue: Collection) -> float:
     return min(map(job_lines.due_ms_of, places), default=inf)
 
 
-def dead(queue: Collection, skipped: int, most: int) -> list[Delivery]:
+def dead(queue: Collection, skipped: int, most: int, *, with_causes: bool = False) -> list[Delivery]:
     """Return a page of up to `most` dead letters, after the first `skipped`."""
     low, high = due(LAST, queue.now_ms)
     if skipped >= queue.count(low, high):
         return []
     places = queue.select(queue.nth(low, skipped), high, min(most, AT_ONCE))
-    return [(name, job.claim, job.tries, value) for name, job, value in _deliver(queue, places)]
+    return [
+        (name, job.claim, job.tries, value, *cause) for name, job, value, cause in _deliver(queue, places, with_causes)
+    ]
 
 
-def page(queue: Collection, after: bytes) -> tuple[list[list[Any]], bytes | None]:
+def page(queue: Collection, after: bytes, *, with_causes: bool = False) -> tuple[list[list[Any]], bytes | None]:
     """Return the next jobs in the order of the lines, as rows for `put`, and the position of the last, or None."""
     for line in (DELAYED, LAST, READY, TAKEN):
         start = max(line, after + b"\0")
-        if start[:1] == line and (found := _deliver(queue, job_lines.select(queue, start, line + END, AT_ONCE))):
-            now_ms = queue.now_ms
+        if start[:1] == line and (places := job_lines.select(queue, start, line + END, AT_ONCE)):
+            now_ms, found = queue.now_ms, _deliver(queue, places, with_causes)
             rows = [
                 [
                     name,
@@ -181,19 +213,20 @@ def page(queue: Collection, after: bytes) -> tuple[list[list[Any]], bytes | None
                     0 if line == READY else max(0, job.due_ms - now_ms),
                     job.tries,
                     line == LAST,
+                    *cause,
                 ]
-                for name, job, value in found
+                for name, job, value, cause in found
             ]
-            return rows, found[-1][1].position
+            return rows, found[-1].job.position
     return [], None
 
 
 # --- writes -----------------------------------------------------------------------------------------------------------
 
 
-def put(queue: Collection, jobs: Sequence[tuple[bytes, Any, int, int, int, bool]]) -> None:
+def put(queue: Collection, jobs: Sequence[Sequence[Any]]) -> None:
     """Add jobs, each (id, value, priority, delay, tries, whether it has no attempts left). Skip ids that exist."""
-    for name, value, priority, delay_ms, tries, is_last in jobs:
+    for name, value, priority, delay_ms, tries, is_last, *cause in jobs:
         queue.check_size(name, value)
         if len(name) > ID_BYTES:
             raise CallFailed(wire.TOO_LARGE)
@@ -203,6 +236,8 @@ def put(queue: Collection, jobs: Sequence[tuple[bytes, Any, int, int, int, bool]
             claim = _next_number(queue) if line == DELAYED else number  # see `Job.is_ready_since_arrival`
             store(queue, name, None, Job(line, priority, number, due_ms, tries, claim))
             queue.put(JOB_VALUE + name, value)
+            if any(cause):
+                queue.put(JOB_CAUSE + name, cause[0])
             queue.length += 1
 
 
@@ -234,18 +269,26 @@ def _next_batch(queue: Collection, most: int, max_tries: int | None) -> list[tup
     return batch
 
 
-def take(queue: Collection, most: int, hide_ms: int, max_tries: int | None) -> list[Delivery]:
+def take(
+    queue: Collection, most: int, hide_ms: int, max_tries: int | None, *, with_causes: bool = False
+) -> list[Delivery]:
     """Claim a page of up to `most` ready jobs, and hide them for `hide_ms`."""
     now_ms, taken = queue.now_ms, []
     if moving := job_lines.most_urgent(queue, now_ms, DUE_JOBS):
         most = min(most, DUE_JOBS)  # a further job might be less urgent than one that has not been moved
     for place in moving:
         name, job = job_at(queue, place)
+        _keep_expiry(queue, name, job)
         store(queue, name, job, job._replace(line=READY))
-    for name, job, value in _with_values(queue, _next_batch(queue, most, max_tries)):
+    for name, job, value, cause in _load(queue, _next_batch(queue, most, max_tries), with_causes):
         store(queue, name, job, held := claims.taken(job, now_ms + hide_ms, max_tries, _next_claim(queue)))
-        taken.append((name, held.claim, held.tries, value))
+        taken.append((name, held.claim, held.tries, value, *cause))
     return taken
+
+
+def take_with_causes(queue: Collection, most: int, hide_ms: int, max_tries: int | None) -> list[Delivery]:
+    """Do what `take` does, and return the same rows as `group.take`."""
+    return take(queue, most, hide_ms, max_tries, with_causes=True)
 
 
 def extend(queue: Collection, named: Claims, hide_ms: int, at_least: bool) -> list[bool]:
@@ -258,14 +301,26 @@ def extend(queue: Collection, named: Claims, hide_ms: int, at_least: bool) -> li
     return held
 
 
-def release(queue: Collection, named: Sequence[tuple[bytes, int, int]], is_unused: bool) -> list[bool]:
-    """Put claimed jobs back, each after its own delay, and return which were. An unused attempt does not count."""
+def release(
+    queue: Collection, named: Sequence[tuple[bytes, int, int]], is_unused: bool, cause: bytes = b""
+) -> list[bool]:
+    """Put claimed jobs back, each after its own delay, and return which were. An unused attempt does not count.
+
+    An unused attempt also keeps the earlier cause. Otherwise, `cause` replaces it.
+    """
     held = []
     for name, claim, delay_ms in named:
         if job := _claimed(queue, name, claim):
             store(queue, name, job, claims.released(queue, job, delay_ms, _next_claim(queue), is_unused=is_unused))
+            if not is_unused:
+                job_lines.set_cause(queue, name, cause)
         held.append(job is not None)
     return held
+
+
+def release_with_cause(queue: Collection, named: Claims, delay_ms: int, is_unused: bool, cause: bytes) -> list[bool]:
+    """Do what `release` does, with the arguments of `group.release`."""
+    return release(queue, [(name, claim, delay_ms) for name, claim in named], is_unused, cause)
 
 
 def revive(queue: Collection, named: Claims) -> list[bool]:
@@ -273,6 +328,7 @@ def revive(queue: Collection, named: Claims) -> list[bool]:
     held = []
     for name, claim in named:
         if job := _claimed(queue, name, claim):
+            _keep_expiry(queue, name, job)
             store(queue, name, job, claims.revived(queue, job, _next_claim(queue)))
         held.append(job is not None)
     return held
@@ -288,3 +344,10 @@ def done(queue: Collection, named: Claims, is_required: bool) -> list[bool]:
             raise CallFailed(wire.UNMET)
         held.append(job is not None)
     return held
+
+
+get_with_cause: Final = partial(get, with_causes=True)
+jobs_with_causes: Final = partial(jobs, with_causes=True)
+dead_with_causes: Final = partial(dead, with_causes=True)
+page_with_causes: Final = partial(page, with_causes=True)
+put_with_causes: Final = put

@@ -79,6 +79,7 @@ class ManagerFrames:
         self.state.users.on_manager_digest(digest if type(digest) is int else users.UNDECIDED, is_welcome=True)
         self.state.may_send_suffixes = features.APPEND_SUFFIX in self.manager_link.features
         self.state.may_use_job_lanes = features.JOB_LANES in self.manager_link.features
+        self.state.may_store_job_causes = features.JOB_CAUSES in self.manager_link.features
 
     def _on_users(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Merge the manager's table of users, and send the result back if the manager lacks a change (SAFETY 57)."""

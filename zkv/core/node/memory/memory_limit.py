@@ -151,6 +151,20 @@ class MemoryLimit:
             self.state.storage.wanted_bytes = 0
         return True
 
+    def has_spare_room(self, key: Key, growth: int) -> bool:
+        """Return whether a write that is never refused may add optional data to `key`, such as the cause of a failure.
+
+        The data must fit into the node and the quota, unless later ticks can evict other keys for it.
+        """
+        quota = self.policies.quota_of(key)
+        if quota and quota.total_bytes + growth > quota.quota_bytes and not quota.evictor.has_victims:
+            return False
+        if not self.limited or self.state.wal.disk.is_full:
+            return not self.limited
+        return self._bytes_over(self.max_bytes - growth) <= 0 or (
+            growth <= self.reserve_bytes and self.policies.has_victims
+        )
+
     def _want(self, growth: int) -> None:
         """Make room for a write that does not fit, until it stops being repeated."""
         self.state.storage.wanted_bytes = max(self.state.storage.wanted_bytes, growth)

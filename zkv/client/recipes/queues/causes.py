@@ -1,0 +1,95 @@
+"""Convert an exception to the *cause* that a failed job stores, and a cause to a `JobError`.
+
+A cause is the type, the message and the traceback in UTF-8, separated by NUL. It contains no local variables.
+"""
+
+from __future__ import annotations
+
+from traceback import format_exception, format_tb
+from typing import Final, NamedTuple
+
+from zkv.core.protocol.collections import CAUSE_BYTES, EXPIRED_CAUSE
+
+TYPE_BYTES: Final = 200
+MESSAGE_BYTES: Final = 1000
+PART_BYTES: Final = 500
+"""Maximum size of a frame or a message in a traceback, so that a long message does not displace the frames."""
+FRAMES: Final = 40
+"""The number of frames that are formatted for each exception. More would rarely fit."""
+_SEPARATOR: Final = b"\0"
+_ELLIPSIS: Final = b"..."
+
+
+class JobError(NamedTuple):
+    """Why the last failed attempt at a job has failed. `str(error)` returns the type and the message.
+
+    If the job timed out because its worker died or was paused, the type is "ClaimExpired" and there is no traceback.
+    """
+
+    type: str
+    """The name of the exception's class, with its module unless the class is built in."""
+    message: str
+    """The first 1,000 bytes of the exception's message."""
+    traceback: str
+    """The traceback as Python prints it. The start of a long traceback is left out."""
+
+    def __str__(self) -> str:
+        return f"{self.type}: {self.message}" if self.message else self.type
+
+
+EXPIRED: Final = JobError("ClaimExpired", "the worker did not complete or extend the job in time", "")
+
+
+def cause_of(error: BaseException) -> bytes:
+    """Return the cause that describes an exception. It has at most `CAUSE_BYTES`."""
+    head = _start(_type_name(error), TYPE_BYTES) + _SEPARATOR + _start(_message(error), MESSAGE_BYTES) + _SEPARATOR
+    parts = (_start(part.removesuffix("\n"), PART_BYTES) + b"\n" for part in _traceback_parts(error))
+    return head + _end(b"".join(parts), CAUSE_BYTES - len(head))
+
+
+def error_of(cause: bytes) -> JobError | None:
+    """Return the error that a cause describes, or None if it is empty. Any bytes are accepted."""
+    if not cause:
+        return None
+    if cause == EXPIRED_CAUSE:
+        return EXPIRED
+    name, message, traceback, *_ = *cause.decode(errors="replace").split("\0", 2), "", ""
+    return JobError(name, message, traceback)
+
+
+def _type_name(error: BaseException) -> str:
+    kind = type(error)
+    return (
+        kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
+    )
+
+
+def _message(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:  # noqa: BLE001
+        return "<exception str() failed>"
+
+
+def _traceback_parts(error: BaseException) -> list[str]:
+    try:
+        return format_exception(error, limit=-FRAMES)
+    except Exception:  # noqa: BLE001 - an attribute such as `__notes__` has raised
+        return format_tb(error.__traceback__, limit=-FRAMES)
+
+
+def _start(text: str, most_bytes: int) -> bytes:
+    """Encode as much of the start of a text as fits. NUL and surrogates become escape sequences."""
+    data = text[: most_bytes + 1].replace("\0", "\\x00").encode(errors="backslashreplace")
+    return data if len(data) <= most_bytes else _whole_characters(data[: most_bytes - len(_ELLIPSIS)]) + _ELLIPSIS
+
+
+def _end(lines: bytes, most_bytes: int) -> bytes:
+    """Return as many of the last lines as fit."""
+    if len(lines) <= most_bytes:
+        return lines
+    return _ELLIPSIS + b"\n" + lines[len(_ELLIPSIS) - most_bytes :].partition(b"\n")[2]
+
+
+def _whole_characters(data: bytes) -> bytes:
+    return data.decode(errors="ignore").encode()
