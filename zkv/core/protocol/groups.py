@@ -10,7 +10,7 @@ Groups are members of their stream, whose suffixes sort before those of the entr
     SCOPE + number + CONSUMER + name -> `Consumer`
 
 The other members in the scope of a group are indexes of its runs (`zkv.core.node.collections.group_runs`). Only causes
-have values of more than 256 bytes, so nothing else is ever spilled to disk.
+have values of 256 bytes or more, so nothing else is ever spilled to disk.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ RUN: Final = b"P"
 CAUSE: Final = b"F"
 CONSUMER: Final = b"C"
 
-GROUP_NAME_BYTES: Final = 200
-"""Maximum length of the name of a group or a consumer."""
+GROUP_NAME_BYTES: Final = 180
+"""Maximum length of the name of a group or a consumer. A longer name would make a `Run` large enough to be spilled."""
 MAX_GROUPS: Final = 1024
 """Maximum number of groups of one stream. Each removal of entries visits them all."""
 MAX_CONSUMERS: Final = 2**16
