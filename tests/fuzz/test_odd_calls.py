@@ -15,7 +15,8 @@ from zkv.sim.transactions.derived_state import check_derived_state, garbage_in
 
 NUMBERS = [0, 1, 2, -1, 100, -100, 2**31, 2**53 + 1, 2**63 - 1, -(2**63), 2**64 - 1, -0.0, 1.5, 1e308, inf, -inf]
 SCALARS = [None, True, False, "", "x", b"", b"\0", b"a", b"b", END, b"a" * 200, *NUMBERS]
-SCALARS += [bytes(16), END * 16, END * 8, bytes(8), b"\1".rjust(16, b"\0"), b"\1" * 16]  # ids of streams
+IDS = [bytes(16), END * 16, b"\1".rjust(16, b"\0"), b"\1" * 16]
+SCALARS += [*IDS, END * 8, bytes(8)]
 
 
 def argument(rng, check):
@@ -23,7 +24,10 @@ def argument(rng, check):
     for _ in range(3000):
         row = rng.choices(SCALARS, k=rng.choice((2, 3)))
         job = [rng.choice((b"a", b"b", END)), *row[:1], rng.choice((-100, 100)), rng.choice((0, 9)), 0, row[1] is True]
-        if check(candidate := rng.choice((row[0], row, [row], [row, row], [job]))):
+        ids, numbers = rng.choices(IDS, k=2), rng.choices((0, 1, 2**31, 2**63 - 1), k=3)
+        run = [*ids, b"a", numbers[0], row[0] is True, row[1] is False, rng.choice((None, 0, 9)), numbers[1], b"x"]
+        options = [*rng.choices((None, -(2**63), *numbers), k=3), ids[0], True, row[1] is True]
+        if check(candidate := rng.choice((row[0], row, [row], [row, row], [job], ids, [run], options))):
             break
     return candidate
 

@@ -25,14 +25,14 @@ from tests.scenario.access.guarded_node import (
     step,
     stored,
 )
-from tests.scenario.memory.every_write import SIZES, TAKE_ALL, addressed, every_write, plain, verb, verb_of
+from tests.scenario.memory.every_write import SIZES, addressed, every_write, plain, verb, verb_of
 from tests.scenario.requests.test_fast_path import ARGUMENTS, LONG, difference
 from zkv.core import operations as ops
 from zkv.core.keys import END, EPHEMERAL_LIST, TUPLE_PREFIX, partition_prefix
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.access import needs
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.protocol.collections import PREFIX_OF, READS, VERBS
 from zkv.core.protocol.steps import Op, RangeRead, Read, range_digest
 from zkv.core.protocol.usage import NodeUsage
 from zkv.core.protocol.waits import ITEM, KEY, PREFIX
@@ -68,7 +68,7 @@ def examples():
             arguments = [
                 rng.choice([item for item in ARGUMENTS if check(item) and item != LONG]) for check in row.arguments
             ]
-            found[name] = found[name.split(".")[0] + ".clear"]._replace(op=verb(name, *arguments))
+            found[name] = found[PREFIX_OF[row.kind] + ".clear"]._replace(op=verb(name, *arguments))
     return found
 
 
@@ -95,7 +95,9 @@ def plant(world, write, key):
     """Have the owner prepare a key for an example. Return the example's `Op`."""
     for op in write.setup:
         version = world.ask("owner", single(op._replace(key=key))).versions[0]
-    jobs = wire.unpack(world.ask("owner", single(TAKE_ALL._replace(key=key))).values[0]) if write.needs_claims else ()
+    jobs = ()
+    if write.needs_claims:
+        jobs = wire.unpack(world.ask("owner", single(write.take_all._replace(key=key))).values[0])
     return addressed(write, key, version if write.setup else 0, {name: claim for name, claim, *_ in jobs})
 
 

@@ -10,9 +10,10 @@ from zkv.core import operations
 from zkv.core.keys import END
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import Op
-from zkv.core.protocol.streams import MAX_ID, ZERO_ID
+from zkv.core.protocol.streams import MAX_ID, ZERO_ID, pack_id
 
 HOUR_MS = 3_600_000
+GROUP = b"a"
 
 
 class Size(NamedTuple):
@@ -36,7 +37,12 @@ class Write(NamedTuple):
     grows: bool
     """Whether the key needs more memory afterwards, once tombstones have been dropped."""
     needs_claims: bool
-    """Whether the jobs of its queue must be taken after the setup."""
+    """Whether the jobs of its queue or group must be taken after the setup."""
+
+    @property
+    def take_all(self):
+        """The call that takes those jobs."""
+        return TAKE_ENTRIES if verb_of(self.op).startswith("group.") else TAKE_ALL
 
 
 def plain(op, value=None):
@@ -48,6 +54,7 @@ def verb(*call):
 
 
 TAKE_ALL = verb("queue.take", 100, HOUR_MS, None)
+TAKE_ENTRIES = verb("group.take", GROUP, 100, HOUR_MS, None)
 
 
 def verb_of(op):
@@ -60,8 +67,10 @@ def addressed(write, key, version, claims):
     op = write.op._replace(key=key, operand=version if write.op.op in operations.COMPARING else 0)
     if not write.needs_claims:
         return op
-    name, rows, *rest = wire.unpack(op.value)
-    return op._replace(value=wire.pack([name, [(job, claims[job], *more) for job, _, *more in rows], *rest]))
+    call = wire.unpack(op.value)
+    at = next(at for at, argument in enumerate(call) if type(argument) is list)
+    call[at] = [(job, claims[job], *more) for job, _, *more in call[at]]
+    return op._replace(value=wire.pack(call))
 
 
 def _writes(setup, *, growing=(), steady=(), needs_claims=False):
@@ -204,6 +213,46 @@ def _collection_writes(size):
     )
 
 
+def _group_writes(size):
+    ids = [pack_id(1, number) for number in range(size.items)]
+    stream = verb("stream.add", [(entry_id, b"o" * size.item_bytes) for entry_id in ids], None, 0)
+    group, read = verb("group.create", GROUP, ZERO_ID, -1, True), verb("consumer.read", GROUP, b"a", 100, False)
+    claims = [(entry_id, 0) for entry_id in ids]
+
+    yield from _writes([stream], growing=[group, verb("stream.keep", True)])
+    yield from _writes(
+        [stream, group],
+        growing=[
+            verb("group.put", GROUP, [(ids[0], ids[1], b"a", 1, False, True, None, 0, b"")], 0),
+            verb("consumer.create", GROUP, [b"a"]),
+        ],
+        steady=[TAKE_ENTRIES, verb("group.seek", GROUP, None, -1), verb("stream.set_last", MAX_ID, None, ZERO_ID)],
+    )
+    yield from _writes([stream, group, verb("consumer.create", GROUP, [b"a"])], steady=[read])
+    yield from _writes(
+        [stream, group, read],
+        steady=[
+            verb("group.delete", GROUP),
+            verb("stream.delete", ids[:1]),
+            verb("consumer.delete", GROUP, b"a"),
+            verb("consumer.history", GROUP, b"a", ZERO_ID, 100),
+            verb("consumer.ack", GROUP, ids[:2]),
+            verb("consumer.claim", GROUP, b"a", ids[:1], 0, [None, None, None, None, False, False]),
+            verb("consumer.sweep", GROUP, b"a", ZERO_ID, 100, 1000, 0, False),
+        ],
+    )
+    yield from _writes(
+        [stream, group],
+        needs_claims=True,
+        steady=[
+            verb("group.extend", GROUP, claims, 2 * HOUR_MS, False),
+            verb("group.release", GROUP, claims[:1], 0, False, b"the cause"),
+            verb("group.revive", GROUP, claims),
+            verb("group.done", GROUP, claims[:2], True),
+        ],
+    )
+
+
 def every_write(size):
     """Return the examples with values and items of a `Size`."""
-    return [*_plain_writes(size), *_collection_writes(size)]
+    return [*_plain_writes(size), *_collection_writes(size), *_group_writes(size)]

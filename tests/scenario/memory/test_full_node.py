@@ -10,17 +10,7 @@ from itertools import count, permutations, product
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
-from tests.scenario.memory.every_write import (
-    HOUR_MS,
-    MEMBER_BYTES,
-    SIZES,
-    TAKE_ALL,
-    addressed,
-    every_write,
-    plain,
-    verb,
-    verb_of,
-)
+from tests.scenario.memory.every_write import HOUR_MS, MEMBER_BYTES, SIZES, addressed, every_write, plain, verb, verb_of
 from tests.scenario.parts import STATUS_NAMES
 from tests.scenario.transaction_calls import Runner
 from zkv.client.collections.series import execute_series
@@ -213,7 +203,7 @@ class Trial:
             self.create([op._replace(key=key) for op in write.setup])
         if not write.needs_claims:
             return {}
-        _, (jobs,), (status,), _ = self.writer.columns([TAKE_ALL._replace(key=key)])
+        _, (jobs,), (status,), _ = self.writer.columns([write.take_all._replace(key=key)])
         assert status == wire.OK, f"take: {STATUS_NAMES[status]}"
         return {name: claim for name, claim, *_ in wire.unpack(jobs)}
 

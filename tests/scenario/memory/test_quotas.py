@@ -4,7 +4,7 @@ from itertools import cycle
 
 import pytest
 
-from tests.scenario.memory.every_write import HOUR_MS, SIZES, TAKE_ALL, addressed, every_write, plain, verb
+from tests.scenario.memory.every_write import HOUR_MS, SIZES, addressed, every_write, plain, verb
 from tests.scenario.memory.quota_cluster import QUOTA, VALUE, QuotaCluster
 from tests.scenario.memory.test_full_node import FORMS, TRANSACTIONS
 from zkv.client.plans import One
@@ -97,7 +97,9 @@ def test_far_over_a_lowered_quota_exactly_the_writes_that_grow_are_refused(name,
         ops = []
         for key in keys:
             assert not write.setup or writer.commit([op._replace(key=key) for op in write.setup]) == {"OK"}
-            jobs = wire.unpack(writer.columns([TAKE_ALL._replace(key=key)])[1][0]) if write.needs_claims else ()
+            jobs = ()
+            if write.needs_claims:
+                jobs = wire.unpack(writer.columns([write.take_all._replace(key=key)])[1][0])
             ops.append(addressed(write, key, *writer.versions([key]), {job: claim for job, claim, *_ in jobs}))
         cases.append((write, form, ops))
     cluster.set_policy(name, 1000)

@@ -26,7 +26,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, READS, SET, SORTED_SET, STREAM, VERBS
 from zkv.core.protocol.messages import Request, read
 from zkv.core.protocol.steps import Op
-from zkv.core.protocol.streams import MAX_ID, ZERO_ID
+from zkv.core.protocol.streams import MAX_ID, ZERO_ID, pack_id
 
 APART = frozenset(
     ("_handled_bytes", "counters", "_is_requested", "quiet_until_ms", "seen", "arrivals", "timing", "unflushed_bytes")
@@ -146,10 +146,13 @@ def test_steps_on_fast_path_match_general_path(monkeypatch: pytest.MonkeyPatch, 
 
 
 LONG = b"v" * 3000
+FIRST_ID = pack_id(2**50, 0)
 ARGUMENTS = [
     *(None, False, True, 0, 1, 2, -1, 1.5, 1000, b"", b"a", b"b", END, LONG),
     *([b"a"], [b"a", b"b"], [[b"a", 1]], [[b"a", 2], [b"c", 3]], [[b"a", 1, 0]], [[b"b", 2, 0, 5, 0, False]]),
     *(ZERO_ID, MAX_ID, [[b"", 1]]),
+    *([FIRST_ID], [[FIRST_ID, 1]], [None, None, None, None, True, False]),
+    [[MAX_ID, MAX_ID, b"a", 1, False, True, None, 0, b""]],
 ]
 """A call takes each argument from those that its row in `VERBS` accepts, so a new verb is covered too."""
 FILLS = {
@@ -157,7 +160,7 @@ FILLS = {
     DEQUE: ["deque.push", [1, LONG, LONG], False, None],
     SET: ["set.add", [b"a", b"c"]],
     SORTED_SET: ["sorted.update", [(b"a", 1), (b"b", 2.5)]],
-    STREAM: ["stream.add", [(b"", 1), (b"", LONG), (b"", LONG)], None, 60_000],
+    STREAM: ["stream.add", [(FIRST_ID, 1), (b"", LONG), (b"", LONG)], None, 60_000],
     QUEUE: ["queue.put", [(name, LONG, 0, 0, 0, False) for name in (b"a", b"c")]],
 }
 
@@ -193,10 +196,14 @@ def test_every_verb_on_fast_path_matches_general_path(monkeypatch: pytest.Monkey
                 bench.op(operations.AWAIT, "P", [S], None, client="w")
         if condition != "missing":
             call(bench, S, *FILLS[verb.kind])
+        if condition != "missing" and name.startswith(("group.", "consumer.")):
+            call(bench, S, "group.create", b"a", ZERO_ID, -1, True)
+            call(bench, S, "consumer.read", b"a", b"a", 1, False)
         if is_special:
             bench.touch("P", S, 1000)
         draws = ([rng.choice(list(filter(check, ARGUMENTS))) for check in verb.arguments] for _ in range(2000))
-        is_any_enough = condition == "missing" or verb.kind == QUEUE  # the claims of jobs cannot be guessed
+        needs_claims = verb.kind == QUEUE or name in ("group.extend", "group.release", "group.revive", "group.done")
+        is_any_enough = condition == "missing" or needs_claims  # claims cannot be guessed
         arguments = next(drawn for drawn in draws if is_any_enough or meets_items(bench, name, drawn))
         with monkeypatch.context() as patch:
             compared = compare_paths(patch, 1)

@@ -10,7 +10,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Final
 
-from zkv.core.gateway_keys import is_messages
 from zkv.core.keys import END
 from zkv.core.node.collections import claims
 from zkv.core.node.collections.collection import Collection
@@ -41,7 +40,7 @@ def remove_entries(stream: Collection, ids: Sequence[bytes], *, is_trim: bool) -
             for group in groups:
                 _record_loss(group, ids)
     stream.delete_items([ENTRY + entry_id for entry_id in ids])
-    if ids and (summary.groups or not is_messages(stream.name)):
+    if ids and (not is_trim or SUMMARY in stream):
         max_deleted = summary.max_deleted if is_trim else max(summary.max_deleted, ids[-1])
         removed = min(summary.removed + len(ids), 2**63)
         stream.put(SUMMARY, summary._replace(removed=removed, max_deleted=max_deleted).packed())

@@ -177,6 +177,8 @@ def add(stream: Collection, rows: Sequence[Sequence[Any]], maxlen: int | None, m
     keeps_due_time = stream.length > 0 and max_age_ms in (0, state.max_age_ms)
     stream.length += len(ids)
     if state.origin == ZERO_ID:
+        if not is_messages(stream.name):
+            stream.put(SUMMARY, summary_of(stream).packed())  # now, so that a trim on a full node needs no memory
         state = state._replace(origin=ids[0], trimmed=state.trimmed if state.trimmed < ids[0] else ZERO_ID)
     state = state._replace(last=ids[-1], max_age_ms=max_age_ms or state.max_age_ms)
     if maxlen is not None and stream.length > maxlen:
