@@ -6,7 +6,7 @@ from zkv.core import features, operations
 from zkv.core.client.calls import Call
 from zkv.core.client.waits.subscription import ANSWER_MS
 from zkv.core.protocol import wire
-from zkv.core.protocol.waits import Poll
+from zkv.core.protocol.waits import GroupWait, Poll
 from zkv.core.shardmap import shard_of
 
 WAITING, DOUBT, ENDED = "waiting", "in doubt", "ended without a change"
@@ -44,6 +44,12 @@ def await_change(bench, key=S, *, version=None, call=None, pid="a", wait_ms=HOUR
 
 def await_item(bench, *keys, pid="a", wait_ms=HOUR_MS):
     return _start(bench, pid, operations.AWAIT, keys, None, None, [shard_of(key, 2) for key in keys], wait_ms)
+
+
+def await_entry(bench, key, group, *, only_new=False, most=1, pid="a"):
+    """Wait as a worker of a consumer group does."""
+    wanted = GroupWait(group, only_new, most)
+    return _start(bench, pid, operations.AWAIT, [key], [wanted], None, [shard_of(key, 2)], HOUR_MS)
 
 
 def position(bench, at="P", shard="s"):

@@ -6,7 +6,7 @@ has the usual retries and errors. A wait without a wake-up has been confirmed by
 for an answer.
 
 Normally a wait shares one long poll to each node with all others (`zkv.core.client.waits`). A cluster that still runs
-zkv 0.2 gets a request of its own for each item and each watch instead, and refuses a wait for a change.
+zkv 0.2 gets a request of its own for each item and each watch instead, and refuses all other waits.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.waits.subscription import ANSWER_MS
 from zkv.core.protocol import wire
-from zkv.core.protocol.waits import HOLD_MS
+from zkv.core.protocol.collections import BRIEF_ITEMS
+from zkv.core.protocol.waits import HOLD_MS, GroupWait
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import TimedOut
 from zkv.runtime.clock import now_s
@@ -33,9 +34,15 @@ LONGEST_WAIT_S: Final = 600.0
 
 
 class Item(NamedTuple):
-    """The interest in an item of a collection, or in a ready job of a queue. Waiters are woken in turn."""
+    """The interest in an item of a collection, or in a ready job of a queue or a group. Waiters are woken in turn."""
 
     key: StoredKey
+    group: bytes | None = None
+    """The name of a consumer group of the stream. Its waiters are also woken if it is missing."""
+    only_new: bool = False
+    """Whether only the entries that the group has not delivered yet count."""
+    most: int = 1
+    """The number of entries that the caller will ask the group for. No other waiter is woken for these."""
 
 
 class Change(NamedTuple):
@@ -86,7 +93,7 @@ def wait_for(
     wait_s = min(wait_s, LONGEST_WAIT_S)
     shard_map: ShardMap = yield FetchMap(None)
     shards = [shard_of(stored_key(client.namespace, interest.key), len(shard_map.shards)) for interest in interests]
-    if client._shares_waits() or any(isinstance(interest, Change) for interest in interests):
+    if client._shares_waits() or any(map(_details, interests)):
         plan = _shared_plan(client, interests, shards, wait_s)
         (wake_ups,) = [(yield plan)] if alarm is None else (yield from _first_of(client, [plan], shard_map, alarm))
         return wake_ups or [None] * len(interests)
@@ -112,6 +119,11 @@ def wait_through_outage(
     return wake_ups
 
 
+async def wait_in_task(client: Any, interests: Sequence[Interest], wait_s: float = LONGEST_WAIT_S) -> list[bool]:
+    """Run `wait_through_outage` on an `AsyncClient`, and return for each interest whether a request is worth making."""
+    return [wake_up is not None for wake_up in await client._run(wait_through_outage(client, interests, wait_s))]
+
+
 def waiting_watch(client: WaitingClient, watch: Many[Any]) -> Many[Any]:
     """Make a WATCH wait for its events at the least cost, and return it."""
     return _as_shared_wait(watch, LONGEST_WAIT_S) if client._shares_waits() else watch
@@ -130,13 +142,14 @@ def _shared_plan(
             raise call_error(call, client.manager)
         return list(map(_wake_up, *call.columns()[:3]))
 
-    keys, changes = [interest.key for interest in interests], list(map(_awaited_change, interests))
-    return _as_shared_wait(Many(operations.AWAIT, keys, finish, values=changes, shards=shards), wait_s)
+    keys, details = [interest.key for interest in interests], list(map(_details, interests))
+    return _as_shared_wait(Many(operations.AWAIT, keys, finish, values=details, shards=shards), wait_s)
 
 
-def _awaited_change(interest: Interest) -> tuple[int, bytes | None] | None:
+def _details(interest: Interest) -> GroupWait | tuple[int, bytes | None] | None:
     if isinstance(interest, Item):
-        return None
+        most = max(1, min(interest.most, BRIEF_ITEMS))
+        return None if interest.group is None else GroupWait(interest.group, bool(interest.only_new), most)
     return interest.version, None if interest.call is None else wire.pack(interest.call)
 
 

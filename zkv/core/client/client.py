@@ -241,17 +241,14 @@ class ClientCore:
         """Check on peers that owe a reply while calls are pending. Return the time at which the next task is due."""
         liveness, unanswered, now_ms = self.liveness, self.unanswered, self.state.now_ms
         due_ms = [self._fragments.next_wake_ms()]
-        if self.calls:
-            if not self.map.version or self._open.unrouted:  # calls are waiting for the map or for a feature
-                liveness.ping_manager()
-                due_ms.append(liveness.next_manager_ping_ms())
-            if unanswered.unavailable:
-                self.state.tick_due = True
-                if now_ms >= liveness.follower.pulls.next_ms(MANAGER) and unanswered.needs_unavailable_shard(
-                    self.calls
-                ):
-                    liveness.pull_map()  # if the reply still shows the shards unavailable, the operations fail
-                due_ms.append(max(liveness.follower.pulls.next_ms(MANAGER), now_ms + PULL_MS))
+        if self.waits.needs_manager or (self.calls and (not self.map.version or self._open.unrouted)):
+            liveness.ping_manager()  # calls are waiting for the map or for a feature
+            due_ms.append(liveness.next_manager_ping_ms())
+        if self.calls and unanswered.unavailable:
+            self.state.tick_due = True
+            if now_ms >= liveness.follower.pulls.next_ms(MANAGER) and unanswered.needs_unavailable_shard(self.calls):
+                liveness.pull_map()  # if the reply still shows the shards unavailable, the operations fail
+            due_ms.append(max(liveness.follower.pulls.next_ms(MANAGER), now_ms + PULL_MS))
         liveness.report_silent_nodes()
         if self.calls:
             if self.pending_peers.awaited:

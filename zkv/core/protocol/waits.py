@@ -13,11 +13,16 @@ from typing import Any, Final, NamedTuple
 from zkv.core.keys import is_internal
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import READS, VERBS, read_call
+from zkv.core.protocol.groups import GROUP_NAME_BYTES
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import MAX_KEY_BYTES
 
 ITEM: Final = 0
-"""`[id, ITEM, key]` fires with True when it is the client's turn to pop from the collection."""
+"""`[id, ITEM, key]` fires with True when it is the client's turn to pop from the collection.
+
+`[id, ITEM, key, group, only_new, most]` waits for a consumer group of a stream instead, and has the fields of a
+`GroupWait`. It also fires if the group is missing. It needs the feature `consumer-groups`.
+"""
 KEY: Final = 1
 """`[id, KEY, key, version, call or None]` fires when the key changes, with `[version, packed result of the call]`.
 
@@ -37,6 +42,16 @@ MAX_CHANGES: Final = 1024
 MAX_TOKENS: Final = 2**16
 """Maximum number of tokens in one request."""
 MAX_CALL_BYTES: Final = 1024
+
+
+class GroupWait(NamedTuple):
+    """What a worker of a consumer group waits for."""
+
+    group: bytes
+    only_new: bool
+    """Whether only the entries that the group has not delivered yet count."""
+    most: int
+    """The number of entries that the worker will ask for."""
 
 
 class Poll(NamedTuple):
@@ -86,6 +101,8 @@ def _read_interest(row: Any, shards: int) -> list[Any]:
     types = list(map(type, details))
     if kind == ITEM and not types:
         return [name, ITEM, key]
+    if kind == ITEM and types == [bytes, bool, int] and len(details[0]) <= GROUP_NAME_BYTES and details[2] > 0:
+        return [name, ITEM, key, GroupWait(*details)]
     if kind == KEY and types == [int, type(None)]:
         return [name, KEY, key, *details]
     if kind == KEY and types == [int, bytes] and len(details[1]) <= MAX_CALL_BYTES:

@@ -1,8 +1,8 @@
 """Serve the calls whose `ack` is `wire.SHARED_WAIT` through one long poll to each node (SAFETY 55).
 
 Such a call is never sent. Its operations become interests at the primaries of their shards, and it finishes when one of
-them fires. Each value of an AWAIT is None to wait for an item, or `(version, call)` to wait for a change. A WATCH has
-its usual columns.
+them fires. Each value of an AWAIT is None to wait for an item, a `GroupWait` to wait for an entry of a consumer group,
+or `(version, call)` to wait for a change. A WATCH has its usual columns.
 
 The time of a call is over `ANSWER_MS` before its deadline. Invariant: it finishes without a result only when each of
 its nodes has answered a poll that was sent after that time.
@@ -20,7 +20,7 @@ from itertools import count
 from math import inf
 from typing import Any, Final
 
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.client.calls import REFUSED, TIMED_OUT, UNAVAILABLE, Call, Failure
 from zkv.core.client.state import ClientState
 from zkv.core.client.waits.results import (
@@ -35,7 +35,7 @@ from zkv.core.client.waits.results import (
 from zkv.core.client.waits.subscription import ANSWER_MS, UNFIRED, Interest, Marks, Subscription
 from zkv.core.limits import WAITS
 from zkv.core.protocol import wire
-from zkv.core.protocol.waits import FULL, ITEM, KEY, PREFIX, Fired
+from zkv.core.protocol.waits import FULL, ITEM, KEY, PREFIX, Fired, GroupWait
 from zkv.core.shardmap import UP, ShardMap
 
 POLL_TIMEOUT_MS: Final = 12_000.0
@@ -74,6 +74,11 @@ class Waits:
     def is_active(self) -> bool:
         """Whether `step` has anything to do."""
         return bool(self.calls or self._subscriptions or self._map_call)
+
+    @property
+    def needs_manager(self) -> bool:
+        """Whether calls that `step` has seen are waiting for the map or for a feature."""
+        return bool(self._new)
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -255,7 +260,12 @@ class Waits:
             room = WAITS - sum(len(subscription.interests) for subscription in self._subscriptions.values())
             new, self._new = self._new, {}
             for call in new:
-                room -= self._start(call, room)
+                if state.gate.has(features.GROUPS) or not _names_group(call):
+                    room -= self._start(call, room)
+                elif (refusal := state.gate.refusal(call, features.GROUPS)) is not None:
+                    self.fail([call], refusal)
+                else:
+                    self._new[call], state.tick_due = None, True
         elif self._new and self._map_call is None:
             self._map_call = Call(operations.POLL, (), None, state.now_ms, state.now_ms + POLL_TIMEOUT_MS, shards=())
             self._submit(self._map_call)
@@ -320,14 +330,19 @@ class Waits:
         self._doubt(interests)
 
 
+def _names_group(call: Call) -> bool:
+    return GroupWait in map(type, call.values or ())
+
+
 def _interests_of(call: Call, shard_map: ShardMap) -> Iterator[tuple[int, Sequence[Any], Hashable, Sequence[int]]]:
     """Yield the node, the fields, the identity and the positions in `call` of each of its interests."""
     shards, entries = call.shards or (), shard_map.shards
     if call.op == operations.AWAIT:
         for at, key in enumerate(call.keys):
-            change = call.values[at] if call.values else None
-            fields = (ITEM, key) if change is None else (KEY, key, *change)
-            yield entries[shards[at]].primary, fields, None if change is None else fields, (at,)
+            details = (call.values[at] if call.values else None) or ()
+            is_change = bool(details) and type(details) is not GroupWait
+            fields = (KEY if is_change else ITEM, key, *details)
+            yield entries[shards[at]].primary, fields, fields if is_change else None, (at,)
         return
     groups: dict[tuple[int, Any], list[int]] = defaultdict(list)
     for at, (shard, prefix) in enumerate(zip(shards, call.keys, strict=True)):

@@ -344,7 +344,9 @@ def extend(group: Group, named: Claims, hide_ms: int, at_least: bool) -> list[bo
     def extend_run(run: Run) -> Run:
         return claims.extended(run, now_ms + hide_ms, at_least=at_least)._replace(delivered_ms=now_ms)
 
-    return _change(group, named, extend_run)
+    if any(held := _change(group, named, extend_run)) and not at_least:
+        group.stream.put(GROUP + group.name, group.record.packed())  # so that `ItemWaits` notices an earlier due time
+    return held
 
 
 @verb

@@ -11,13 +11,13 @@ from math import inf
 from typing import Any, Final
 
 from zkv.core.gateway_keys import is_messages
-from zkv.core.keys import END
+from zkv.core.keys import END, member_prefix
 from zkv.core.node.collections import ended_streams, group_losses, pubsub_room
 from zkv.core.node.collections.collection import FIRST, CallFailed, Collection
 from zkv.core.node.collections.group_runs import entry_ids, summary_of
 from zkv.core.node.sizes import ENTRY_BYTES, size_of
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import BRIEF_ITEMS
+from zkv.core.protocol.collections import BRIEF_ITEMS, STREAM, Header
 from zkv.core.protocol.groups import SUMMARY, StreamInfo
 from zkv.core.protocol.streams import (
     ENTRY,
@@ -47,6 +47,14 @@ def state_of(stream: Collection) -> StreamState:
     if stream.earlier is not None and (packed := stream.earlier.get(STATE)) is not None:
         end, is_exact = max(end, StreamState.unpacked(packed).end), True
     return StreamState(end, end, ZERO_ID, is_exact, unpack_id(end)[0], 0)
+
+
+def state_key(shard: int, header: Header | None) -> bytes | None:
+    """Return the key under which the state of a stream is stored, or None if the header is not that of a stream.
+
+    Every change of the entries writes the state. The calls of a group's workers do not.
+    """
+    return member_prefix(shard, header.generation) + STATE if header is not None and header.kind == STREAM else None
 
 
 def save(stream: Collection, state: StreamState, *, keeps_due_time: bool = False) -> None:

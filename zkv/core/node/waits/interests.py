@@ -6,13 +6,14 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final
 
-from zkv.core.node.execution.item_waits import ItemWaits
+from zkv.core.node.execution.item_waits import ItemWaits, Topic
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.tick_timer import TickTimer
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.waits import GroupWait
 
 INTEREST_BYTES: Final = 512
 """Memory of an interest, besides its key."""
@@ -113,13 +114,18 @@ class Interest:
 class ItemInterest(Interest):
     """A place in the line of the clients that wait for an item."""
 
-    __slots__ = ("_lines", "_result", "_shard")
+    __slots__ = ("_lines", "_result", "_shard", "_topic")
 
-    def __init__(self, subscription: Subscription, name: int, key: Key, shard: int, lines: ItemWaits) -> None:
+    def __init__(
+        self, subscription: Subscription, row: tuple[int, Key, GroupWait | None], shard: int, lines: ItemWaits
+    ) -> None:
+        name, key, wait = row
         super().__init__(subscription, name, key)
+        self._topic = Topic(key) if wait is None else Topic(key, wait.group, wait.only_new)
+        self.size += 2 * len(self._topic.group or b"")  # the key of the group's record holds the name too
         self._shard, self._lines = shard, lines
         self._result: bool | None = None
-        lines.join(shard, key, self)
+        lines.join(shard, self._topic, self, 1 if wait is None else wait.most)
 
     def __call__(self, status: int, has_item: bool) -> None:
         self._result = True if status == wire.OK else None
@@ -132,4 +138,4 @@ class ItemInterest(Interest):
         return self._result, 0
 
     def remove(self) -> None:
-        self._lines.leave(self.key, self)
+        self._lines.leave(self._topic, self)

@@ -115,7 +115,7 @@ class Subscriptions:
             return
         interest: Interest
         if kind == ITEM:
-            interest = ItemInterest(subscription, name, key, shards[0], self._lines)
+            interest = ItemInterest(subscription, (name, key, details[0] if details else None), shards[0], self._lines)
         elif kind == PREFIX:
             interest = PrefixInterest(subscription, (name, key, details[0], details[1]), self._prefixes)
         else:
@@ -155,6 +155,8 @@ class Subscriptions:
             self._remove(interest)
 
     def _before_write(self, part: WritesPart) -> None:
+        if self._lines.has_groups:  # a plain delete or put can end a group too
+            self._lines.on_writes(part.keys)
         if self._keys.by_key:
             self._keys.before_write(part)
         if self._prefixes.audiences.by_identity:
