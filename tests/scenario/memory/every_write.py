@@ -198,8 +198,14 @@ def _collection_writes(size):
         growing=[
             verb("queue.put", [(name, new, 0, 0, 0, False) for name in more]),
             verb("queue.add", more[0], new, 0, 0),
+            verb("queue.put_with_causes", [(more[0], new, 0, 0, 1, True, b"the cause")]),
         ],
-        steady=[TAKE_ALL, verb("queue.cancel", names[0]), verb("queue.clear")],
+        steady=[
+            TAKE_ALL,
+            verb("queue.take_with_causes", 100, HOUR_MS, None),
+            verb("queue.cancel", names[0]),
+            verb("queue.clear"),
+        ],
     )
     yield from _writes(
         [queue],
@@ -207,6 +213,7 @@ def _collection_writes(size):
         steady=[
             verb("queue.extend", claims, 2 * HOUR_MS, False),
             verb("queue.release", [(*claim, 0) for claim in claims], False),
+            verb("queue.release_with_cause", claims, 0, False, b"the cause"),
             verb("queue.revive", claims),
             verb("queue.done", claims[:2], True),
         ],
