@@ -106,6 +106,11 @@ class RawClient:
 OK = Typed("+", b"OK")
 
 
+def blocked(gateway):
+    """Return the number of a gateway's connections that wait in a blocking command."""
+    return sum(connection.session.is_blocked for connection in list(gateway.connections))
+
+
 def error_of(reply):
     """Return the text of an error, or "" for another reply."""
     return reply.value.decode(errors="replace") if isinstance(reply, Typed) and reply.kind == "-" else ""

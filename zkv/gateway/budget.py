@@ -16,6 +16,11 @@ class ReplyBudget:
     def __init__(self) -> None:
         self._left = limits.UNREAD_BYTES
 
+    @property
+    def spent(self) -> int:
+        """The size of the replies so far."""
+        return limits.UNREAD_BYTES - self._left
+
     def charge(self, reply: Reply) -> Reply:
         """Count a reply and return it. Raises RepliesTooLarge."""
         self._left -= len(reply) if type(reply) is bytes else _size_of(reply)

@@ -46,6 +46,11 @@ def unreadable(value: object) -> CommandError:
     return CommandError(f"WRONGTYPE the key holds a Python {type(value).__name__} where Redis needs text or a number")
 
 
+def is_wrong_type(reply: Reply) -> bool:
+    """Return whether a reply says that a key has another type. That of `unreadable` does not."""
+    return type(reply) is CommandError and str(reply) == WRONG_TYPE
+
+
 def _caused_by(error: ZkvError, text: str) -> CommandError:
     reply = CommandError(text)
     reply.__cause__ = error

@@ -129,12 +129,14 @@ TTL_S: Final = 100 * 366 * 86400
 """The longest time to live, which is that of the client."""
 ATOMIC_ENTRIES: Final = 16 * 1024
 """The items that a command by itself adds or removes at one moment, or half as many of a sorted set."""
+ATOMIC_DELIVERIES: Final = 1024
+"""An XREADGROUP reads several streams at one moment if its COUNT times their number is at most this."""
 COPIED_ENTRIES: Final = 250_000
 """The items that COPY, RENAME or a STORE command writes, or half as many of a sorted set. See `SHARE_NEW_ENTRIES`."""
 SNAPSHOT_S: Final = 30.0
 """The time in which a long SORT must read its keys."""
 POPPED_BYTES: Final = 64 * MIB
-"""A pop that takes several steps ends when its items have this size."""
+"""A pop, an XREADGROUP of new entries or an XAUTOCLAIM that takes several steps ends when its items have this size."""
 DELETED_KEYS: Final = 1000
 """Outside EXEC and scripts, a DEL that is too large for a transaction removes its keys in parts of this size."""
 COMBINED_MEMBERS: Final = 500_000

@@ -49,6 +49,7 @@ CONTAINERS: Final[set[bytes]] = set()
 """The commands whose first argument names a subcommand."""
 NO_KEYS: Final = 0, 0, 0
 ONE_KEY: Final = 1, 1, 1
+SUBCOMMAND_KEY: Final = 2, 2, 1
 TWO_KEYS: Final = 1, 2, 1
 ALL_KEYS: Final = 1, -1, 1
 

@@ -1,13 +1,14 @@
 """A cluster for each module, and a gateway with an empty namespace for each test. Every test runs on both loops."""
 
+from contextlib import ExitStack
 from itertools import count
 
 import pytest
 
 from tests.process.support import cluster_of_module
-from tests.support.gateway import LOOPS, RawClient, gateway_in_thread
+from tests.support.gateway import LOOPS, RawClient, blocked, gateway_in_thread
 from tests.support.processes import Children, free_ports
-from tests.support.services import missing
+from tests.support.services import missing, until
 from zkv.gateway import limits
 
 _NUMBERS = count()
@@ -58,6 +59,20 @@ def gateway(cluster, namespace, monkeypatch):
 def ask(gateway):
     with RawClient(gateway.port) as client:
         yield client
+
+
+@pytest.fixture
+def block(gateway):
+    """Return a function that sends a command on a new connection, and returns that once it is blocked."""
+
+    def start(text):
+        before, client = blocked(gateway), clients.enter_context(RawClient(gateway.port))
+        client.send(*text.split())
+        until(lambda: blocked(gateway) > before, "the gateway has noticed")
+        return client
+
+    with ExitStack() as clients:
+        yield start
 
 
 @pytest.fixture

@@ -5,34 +5,16 @@ from contextlib import ExitStack
 import pytest
 
 from tests.process.support import cluster_of_module
-from tests.support.gateway import RawClient, Typed, error_of, gateway_in_thread
+from tests.support.gateway import RawClient, Typed, blocked, error_of, gateway_in_thread
 from tests.support.services import until
 from zkv.gateway import limits
-from zkv.gateway.commands import streams
 from zkv.gateway.commands.blocking import lines, waits
+from zkv.gateway.commands.streams import reading
 from zkv.gateway.database import Database
 from zkv.gateway.resp.replies import CommandError
 
 pytestmark = pytest.mark.process
 NIL = Typed("*", b"-1")
-
-
-def blocked(gateway):
-    return sum(connection.session.is_blocked for connection in list(gateway.connections))
-
-
-@pytest.fixture
-def block(gateway):
-    """Return a function that sends a command on a new connection, and returns that once it is blocked."""
-
-    def start(text):
-        before, client = blocked(gateway), clients.enter_context(RawClient(gateway.port))
-        client.send(*text.split())
-        until(lambda: blocked(gateway) > before, "the gateway has noticed")
-        return client
-
-    with ExitStack() as clients:
-        yield start
 
 
 @pytest.mark.parametrize(
@@ -143,7 +125,7 @@ def test_command_that_is_not_held_gets_an_error_if_its_timeout_ends_in_an_outage
         return CommandError("TRYAGAIN no reply")
 
     sleep, gateway.holds.mode = waits.sleep, "never"
-    for module in (waits, streams):
+    for module in (waits, reading):
         monkeypatch.setattr(module, "now_s", lambda: 1e9 * (Database.execute is refuse))
         monkeypatch.setattr(module, "sleep", sleep_into_outage)
     assert error_of(ask(*text.split())).startswith("TRYAGAIN")

@@ -94,7 +94,8 @@ class CollectionOperations:
         return after_reading(loops, steps) if loops else steps
 
     def _call_of(self, verb: str, *arguments: Any) -> Sequence[Any]:
-        return f"{self._PREFIX}.{verb}", *arguments
+        """Return a call. A verb with a dot has a prefix of its own."""
+        return verb if "." in verb else f"{self._PREFIX}.{verb}", *arguments
 
     def _plan(self, verb: str, *arguments: Any, convert: Callable[[Any], Any] | None = None) -> Plan[Any]:
         """Return the plan of an operation that is one call. For a client, it is faster than a procedure."""

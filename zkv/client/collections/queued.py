@@ -37,15 +37,15 @@ class QueuedCollection(CollectionOperations, Queueing):
         return cast("_Pipeline", self._owner)
 
     def _call(self, verb: str, *arguments: Any, is_blind: bool = False, is_required: bool = False) -> Procedure[Any]:
-        name = f"{self._PREFIX}.{verb}"
+        call = self._call_of(verb, *arguments)
         return (
             yield One(
                 operations.COLLECTION,
                 self._key,
                 lambda reply, shard_map: result_of(reply, self._key, shard_map),
-                value=wire.pack((name, *arguments)),
+                value=wire.pack(call),
                 operand=ALONE | (REQUIRED if is_required and self._pipeline._is_atomic else 0),
-                ttl_ms=0 if VERBS[name].effect == READS else self._ttl_ms,
+                ttl_ms=0 if VERBS[call[0]].effect == READS else self._ttl_ms,
             )
         )
 

@@ -2,7 +2,7 @@
 
 strings, keys, scans           strings; keys of any kind and their expiry; the commands that visit all keys or elements
 hashes, sets, sorted_sets/     those collections; `members` has what they share
-lists, streams                 those collections
+lists, streams/                those collections
 hyperloglogs, sorting          PFADD, PFCOUNT and PFMERGE; SORT
 pops, blocking/                the pops of lists and sorted sets, and those that wait for an item
 copies                         the writing of a whole collection, for COPY, RENAME and the STORE commands

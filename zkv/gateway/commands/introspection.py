@@ -21,6 +21,8 @@ _KEY_COUNT_AT: Final = {
     **dict.fromkeys(("zdiffstore", "zinterstore", "zunionstore"), 2),
 }
 """The position of the argument that says how many keys follow it."""
+_READ_OPTIONS: Final = {b"block": 2, b"count": 2, b"group": 3, b"noack": 1}
+"""The number of words in each option that may precede the keys of XREAD and XREADGROUP."""
 _INVALID: Final = "ERR Invalid arguments specified for command"
 
 
@@ -48,7 +50,7 @@ def _info(name: bytes) -> Reply:
     if (row := COMMANDS.get(name)) is None:
         return [name, -2, Members(), *NO_KEYS, Members(), Members(), Members(), subcommands]
     flags: list[str] = [flag for flag in _REDIS_FLAGS if flag in row.flags]
-    has_movable_keys = row.name in _KEY_COUNT_AT or row.name in ("xread", "sort", "sort_ro")
+    has_movable_keys = row.name in _KEY_COUNT_AT or row.name in ("xread", "xreadgroup", "sort", "sort_ro")
     if "write" not in row.flags and (row.keys != NO_KEYS or has_movable_keys):
         flags.append("readonly")
     if has_movable_keys:
@@ -71,10 +73,12 @@ def _keys(row: table.Command, request: Sequence[bytes]) -> list[bytes]:
         if not 0 <= (count := integer(request[place], _INVALID)) < len(request) - place:
             raise CommandError(_INVALID)
         return [*request[1 : 1 + row.name.endswith("store")], *request[place + 1 : place + 1 + count]]
-    if row.name == "xread":
-        words = [word.lower() for word in request]
-        rest = request[words.index(b"streams") + 1 :] if b"streams" in words else ()
-        if not rest or len(rest) % 2:
+    if row.name in ("xread", "xreadgroup"):
+        at = 1
+        while at < len(request) and (width := _READ_OPTIONS.get(request[at].lower())):
+            at += width
+        rest = request[at + 1 :]
+        if not rest or len(rest) % 2 or request[at].lower() != b"streams":
             raise CommandError(_INVALID)
         return list(rest[: len(rest) // 2])
     if row.name == "sort":

@@ -19,7 +19,7 @@ from zkv.gateway import limits
 from zkv.gateway.commands.members import text_of
 from zkv.gateway.data import Name
 from zkv.gateway.database import Database, execute_inside
-from zkv.gateway.plans import Call, Calls, Steps
+from zkv.gateway.plans import Alone, Call, Calls, Steps
 from zkv.gateway.resp.replies import Reply
 
 P = TypeVar("P", bound=Call | Calls | Steps)
@@ -68,13 +68,18 @@ def splittable(plan: P, in_steps: Callable[[Database], Awaitable[Reply]], count:
     return replace(plan, alone=alone)
 
 
-def removal(call: Call, count: Count | None = None) -> Call:
-    """Let a call that removes a range of items fall back to the client's method, which removes a page at a time."""
+def page_by_page(call: Call) -> Alone:
+    """Return the function that sends a call through the client's method, which takes one step for each page."""
 
     async def in_steps(database: Database) -> Reply:
         return call.convert(await call.send(database.client))
 
-    return splittable(call, in_steps, count)
+    return in_steps
+
+
+def removal(call: Call, count: Count | None = None) -> Call:
+    """Let a call that removes a range of items fall back to the client's method, which removes a page at a time."""
+    return splittable(call, page_by_page(call), count)
 
 
 def with_items(

@@ -21,7 +21,7 @@ from zkv.core.protocol.groups import CLAIMS_AT_ONCE, CONSUMER, NEVER_MS, NO_CAUS
 from zkv.core.protocol.streams import ENTRY, ZERO_ID
 
 SEEN_MS: Final = 1000
-"""A read that gets nothing records that its consumer was seen at most this often, because that is a write."""
+"""A read of its history records that its consumer was seen at most this often, because that is a write."""
 _MAX_TRIES: Final = 2**63 - 1
 
 
@@ -123,7 +123,8 @@ def delete(group: Group, consumer: bytes) -> tuple[int, bool]:
 def read(group: Group, consumer: bytes, most: int, needs_no_ack: bool) -> tuple[list[bytes], list[Any], bool]:
     """Deliver a page of up to `most` new entries. Return their ids and values, and whether the page was too small."""
     ids, values = deliver_new(group, most, None if needs_no_ack else lambda: _delivered(group, consumer))
-    _see(group, consumer, is_active=bool(ids))
+    if ids:  # as in Redis 7.0, a read that gets nothing writes nothing
+        _see(group, consumer, is_active=True)
     group.stream.is_partial = 0 < len(ids) < most and group.lag > 0
     return ids, values, group.stream.is_partial
 

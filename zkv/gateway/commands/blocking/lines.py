@@ -1,16 +1,17 @@
 """Keep the connections that wait for an item in the order of their arrival.
 
-One task for each key waits on the cluster, and then wakes as many waiters as there are items. A waiter keeps its places
-until it leaves, so the work for one item does not depend on the length of a line.
+One task for each line waits on the cluster, and then wakes as many waiters as there are items. A waiter keeps its
+places until it leaves, so the work for one item does not depend on the length of a line.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Sequence
-from itertools import islice
-from typing import Any, Final
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import accumulate, islice
+from typing import Final, Protocol
 
 from zkv import AsyncClient
 from zkv.errors import TimedOut, Unavailable, WrongType, ZkvError
@@ -20,18 +21,50 @@ RETRY_S: Final = 0.05
 """The pause after the cluster has not answered."""
 _AT_ONCE: Final = 64
 """The waiters that one line wakes together. Those that need a transaction then take turns."""
-_Place = tuple[AsyncClient, str, Name]
-"""The client, its method that opens the collection, and the key."""
-_LINES: Final[dict[_Place, _Line]] = {}
+
+
+class Source(Protocol):
+    """What the waiters of one line wait for. Equal sources share a line."""
+
+    def __hash__(self) -> int: ...
+
+    async def count(self, *, counts_all: bool) -> float:
+        """Wait until there may be items, and return how many. Unless it `counts_all`, 1 may stand for any number."""
+
+
+@dataclass(frozen=True)
+class Items:
+    """The `Source` of the pops from one key. As in Redis, a key of another type has no items."""
+
+    client: AsyncClient
+    kind: str
+    """The method of the client that opens the collection."""
+    key: Name
+
+    async def count(self, *, counts_all: bool) -> float:
+        """Do what `Source.count` describes."""
+        collection = getattr(self.client, self.kind)(self.key)
+        try:
+            if counts_all and (length := await collection.length()):
+                return int(length)
+            await self.client.wait_any([collection])
+        except WrongType:
+            await self.client.wait_for_change(self.key, timeout_s=1.0)  # it may have changed since the failure
+            return 0
+        return 1
+
+
+_LINES: Final[dict[Source, _Line]] = {}
 """A line is here only while it has waiters."""
 
 
 class Waiter:
-    """A command that waits for an item in one of several collections of one kind."""
+    """A command that waits for an item from one of several sources."""
 
-    def __init__(self, client: AsyncClient, kind: str, keys: Sequence[Name], *, takes_several: bool) -> None:
-        self._places = [(client, kind, key) for key in keys]
-        self.takes_several = takes_several
+    def __init__(self, sources: Iterable[Source], takes: float) -> None:
+        self._sources = list(dict.fromkeys(sources))
+        self.takes = takes
+        """How many items a line sets aside for it. If that is infinite, it is never woken together with others."""
         self._has_joined = False
         self._renew()
 
@@ -39,11 +72,12 @@ class Waiter:
         loop = asyncio.get_running_loop()
         self.woken: asyncio.Future[ZkvError | None] = loop.create_future()
         """Done when a pop is worth trying, or with the error that has ended a line's wait."""
+        self.woken_by: Source | None = None
         self.tried: asyncio.Future[None] = loop.create_future()
 
     def is_behind(self) -> bool:
         """Return whether others are asleep on one of its keys, so that a pop now could take their item."""
-        lines = (_LINES[place] for place in self._places if place in _LINES)
+        lines = (_LINES[source] for source in self._sources if source in _LINES)
         return any(not next(reversed(line.waiters)).woken.done() for line in lines)
 
     def wait_in_line(self) -> None:
@@ -52,59 +86,48 @@ class Waiter:
         self._renew()
         if not self._has_joined:
             self._has_joined = True
-            for place in self._places:
-                if place not in _LINES:
-                    _LINES[place] = _Line(*place)
-                _LINES[place].waiters[self] = None
+            for source in self._sources:
+                if source not in _LINES:
+                    _LINES[source] = _Line(source)
+                _LINES[source].waiters[self] = None
 
     def leave(self) -> None:
         """Leave all lines."""
         self.tried.set_result(None)
-        for place in self._places if self._has_joined else ():
-            del _LINES[place].waiters[self]
-            if not _LINES[place].waiters:
-                _LINES.pop(place).task.cancel()
+        for source in self._sources if self._has_joined else ():
+            del _LINES[source].waiters[self]
+            if not _LINES[source].waiters:
+                _LINES.pop(source).task.cancel()
 
 
 class _Line:
-    """The waiters on one key, and the task that wakes them."""
+    """The waiters on one source, and the task that wakes them."""
 
-    def __init__(self, client: AsyncClient, kind: str, key: Name) -> None:
-        self._client, self._collection = client, getattr(client, kind)(key)
+    def __init__(self, source: Source) -> None:
+        self._source = source
         self.waiters: OrderedDict[Waiter, None] = OrderedDict()
         self.task = asyncio.create_task(self._serve())
 
     async def _serve(self) -> None:
         while self.waiters:
             try:
-                number = await _count_items(self._client, self._collection, len(self.waiters) > 1)
+                items = await self._source.count(counts_all=len(self.waiters) > 1)
             except (TimedOut, Unavailable):
                 await asyncio.sleep(RETRY_S)
             except ZkvError as error:
                 await self._wake(len(self.waiters), error)
             else:
-                await self._wake(self._next_together(min(number, _AT_ONCE)), None)
+                await self._wake(self._next_together(items), None)
 
-    def _next_together(self, most: int) -> int:
-        """Return how many waiters to wake. One that takes several items pops alone, or later ones would overtake it."""
-        first = enumerate(islice(self.waiters, most))
-        return next((max(at, 1) for at, waiter in first if waiter.takes_several), most)
+    def _next_together(self, items: float) -> int:
+        """Return how many waiters to wake: the first, and those after it for which there are enough items."""
+        totals = accumulate(waiter.takes for waiter in islice(self.waiters, _AT_ONCE))
+        return max(1, sum(total <= items for total in totals)) if items else 0
 
     async def _wake(self, number: int, error: ZkvError | None) -> None:
         if waiters := list(islice(self.waiters, number)):
             for waiter in waiters:
                 if not waiter.woken.done():
+                    waiter.woken_by = self._source
                     waiter.woken.set_result(error)
             await asyncio.wait([waiter.tried for waiter in waiters])
-
-
-async def _count_items(client: AsyncClient, collection: Any, counts_all: bool) -> int:
-    """Wait until a collection may have items, and return for how many waiters. As in Redis, another type has none."""
-    try:
-        if counts_all and (length := await collection.length()):
-            return int(length)
-        await client.wait_any([collection])
-    except WrongType:
-        await client.wait_for_change(collection.name, timeout_s=1.0)  # it may have changed since the failure
-        return 0
-    return 1

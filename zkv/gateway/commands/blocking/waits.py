@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
-from functools import cache
+from collections.abc import Awaitable, Callable, Sequence
+from functools import cache, partial
 from math import inf
 from typing import Any, Final
 
 from zkv.errors import WrongType, ZkvError
 from zkv.gateway import limits
-from zkv.gateway.commands.blocking.lines import Waiter
+from zkv.gateway.commands.blocking.lines import Items, Waiter
 from zkv.gateway.commands.pops import Pop, first_of
 from zkv.gateway.data import INT_MAX, Name
 from zkv.gateway.plans import Action, Call, Steps
@@ -120,16 +120,31 @@ async def _serve(
     *,
     takes_several: bool = False,
 ) -> Reply:
-    """Repeat the attempts whenever it is their turn. The reply at the timeout is that of a last attempt."""
-    waiter = Waiter(session.database.client, kind, keys, takes_several=takes_several)
+    sources = [Items(session.database.client, kind, key) for key in keys]
+    waiter = Waiter(sources, inf if takes_several else 1)  # a later pop must not get the first of several items
+    attempt, must_fail = partial(_attempt, session, attempts), partial(_has_other_type, session, kind, keys)
+    return await serve_in_turn(session, waiter, attempt, must_fail, until_s)
+
+
+async def serve_in_turn(
+    session: Session,
+    waiter: Waiter,
+    attempt: Callable[[], Awaitable[Reply]],
+    must_fail: Callable[[], Awaitable[bool]],
+    until_s: float,
+) -> Reply:
+    """Repeat an attempt whenever it is the waiter's turn. The reply at the timeout is that of a last attempt.
+
+    A command that arrives behind other waiters makes no attempt before its turn, unless it `must_fail()`.
+    """
     is_due = True
     try:
         if waiter.is_behind():
             waiter.wait_in_line()
-            is_due = await _has_other_type(session, kind, keys)
+            is_due = await must_fail()
         while not session.peer.ended.done():
             if is_due:
-                if _is_final(reply := await _attempt(session, attempts)) or now_s() >= until_s:
+                if _is_final(reply := await attempt()) or now_s() >= until_s:
                     return reply
                 waiter.wait_in_line()
             await sleep(session, waiter.woken, until_s)

@@ -1,0 +1,225 @@
+"""XREADGROUP, which delivers new entries to one consumer of a group, or its pending entries again.
+
+An entry is pending from the write that delivers it. Nothing is undone if the reply is lost, exactly as in Redis.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+from zkv import AsyncClient, AsyncTransaction
+from zkv.client.plans import Procedure
+from zkv.client.polling.interests import LONGEST_WAIT_S, Item
+from zkv.core.protocol.groups import GroupCounts
+from zkv.core.protocol.streams import MAX_ID
+from zkv.errors import WrongType, ZkvError
+from zkv.gateway import limits
+from zkv.gateway.commands.blocking.lines import Waiter
+from zkv.gateway.commands.blocking.waits import deadline_after, is_transient, serve_in_turn
+from zkv.gateway.commands.streams.errors import no_key_or_group
+from zkv.gateway.commands.streams.ids import packed_id
+from zkv.gateway.commands.streams.reading import ReadArguments, by_stream, read_arguments
+from zkv.gateway.commands.streams.verbs import UNLIMITED, Verbs, checked_name, one_verb, paged, refusal_after, run_verbs
+from zkv.gateway.data import Name, all_stored
+from zkv.gateway.database import Database, execute_inside
+from zkv.gateway.failures import is_wrong_type
+from zkv.gateway.plans import Action, Call, Plan, Steps
+from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
+from zkv.gateway.session import Session
+from zkv.gateway.table import NO_KEYS, command
+
+_NEW: Final = MAX_ID
+"""Stands for the id ">". As in Redis, the highest id means the same."""
+_DOLLAR: Final = (
+    "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by "
+    "specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set."
+)
+
+
+@dataclass(frozen=True)
+class _NewEntries:
+    """The `Source` of the consumers that are blocked on one group."""
+
+    client: AsyncClient
+    key: Name
+    group: bytes
+
+    async def lag(self) -> float:
+        """Return the number of new entries. It is infinite without the group, because all waiters must learn that."""
+        try:
+            counts = await run_verbs(self.client, self.key, lambda verbs: verbs.call("group.counts", self.group))
+        except WrongType:
+            return inf
+        return inf if counts is None else GroupCounts(*counts).lag
+
+    async def count(self, *, counts_all: bool) -> float:
+        """Do what `Source.count` describes."""
+        if counts_all and (lag := await self.lag()):
+            return lag
+        interest = Item(self.client.stream(self.key)._key, group=self.group, only_new=True)
+        try:
+            return any(await self.client._run(self.client._wait_for([interest], LONGEST_WAIT_S)))
+        except WrongType:
+            return inf
+
+
+class _GroupRead:
+    """An XREADGROUP."""
+
+    def __init__(self, arguments: ReadArguments) -> None:
+        self._arguments, self._keys = arguments, all_stored(arguments.keys)
+        self._group, self._consumer = map(checked_name, arguments.names)
+        self._count = arguments.count or UNLIMITED
+
+    def plan(self) -> Call | Steps:
+        """Return the plan that reads all streams without waiting."""
+        if len(self._keys) == 1:
+            return self._call(0)
+        return Steps(self._keys, self._read_all, None if self._is_small else self._read_in_steps)
+
+    @property
+    def _is_small(self) -> bool:
+        return self._count * len(self._keys) <= limits.ATOMIC_DELIVERIES
+
+    def _missing(self, at: int) -> CommandError:
+        return no_key_or_group(self._arguments.keys[at], self._group, " in XREADGROUP with GROUP option")
+
+    def _after(self, at: int) -> bytes:
+        if (position := self._arguments.positions[at]) == b"$":
+            raise CommandError(_DOLLAR)
+        return _NEW if position == b">" else packed_id(position)
+
+    def _check(self, at: int) -> Call:
+        """Return the call whose reply is the error that a stream or its id causes, or None."""
+        error = None
+        try:
+            self._after(at)
+        except CommandError as refusal:
+            error = refusal
+        return refusal_after(self._keys[at], ("group.counts", self._group), error, if_missing=self._missing(at))
+
+    def _call(self, at: int) -> Call:
+        """Return the call that reads one stream. Its reply is that of a command with only this stream."""
+        try:
+            after = self._after(at)
+        except CommandError:
+            return self._check(at)
+        deliver = partial(self._deliver, self._arguments.keys[at], after)
+        return paged(self._keys[at], deliver, self._missing(at), is_direct=self._count == 1)
+
+    def _deliver(self, key: bytes, after: bytes, verbs: Verbs) -> Procedure[Reply]:
+        entries = yield from self._read_new(verbs) if after == _NEW else self._read_history(verbs, after)
+        return None if entries is None else by_stream([(key, entries)] if entries or after != _NEW else [])
+
+    def _read_new(self, verbs: Verbs) -> Procedure[list[Reply] | None]:
+        """Return new entries, or None if the group is missing. Those that a reply cannot hold stay for the next."""
+        entries, has_more = list[Reply](), True
+        while has_more and verbs.budget.spent < limits.POPPED_BYTES:
+            call = self._group, self._consumer, self._count - len(entries), self._arguments.needs_no_ack
+            try:
+                result = yield from verbs.call("consumer.read", *call, is_separate=True)
+            except ZkvError as error:
+                if error.outcome_unknown or not (entries and verbs.takes_steps):
+                    raise
+                break  # an error would hide the entries of the earlier steps
+            if result is None:
+                return entries or None
+            ids, values, has_more = result
+            entries += verbs.entries(ids, values)
+        return entries
+
+    def _read_history(self, verbs: Verbs, after: bytes) -> Procedure[list[Reply] | None]:
+        entries, names = list[Reply](), (self._group, self._consumer)
+        while result := (yield from verbs.call("consumer.history", *names, after, self._count - len(entries))):
+            ids, values, has_more = result
+            entries += verbs.entries(ids, values)
+            if not has_more:
+                return entries
+            after = ids[-1]
+        return None
+
+    async def _read_all(self, tx: AsyncTransaction) -> Reply:
+        for at in range(len(self._keys)):
+            if error := await execute_inside(self._check(at), tx):
+                return error
+        return _joined([await execute_inside(self._call(at), tx) for at in range(len(self._keys))])
+
+    async def _read_in_steps(self, database: Database) -> Reply:
+        """Check all streams, and then read them one after the other. A failure ends the command early."""
+        places, replies = range(len(self._keys)), list[Reply]()
+        for error in await database.execute_by_key([self._check(at) for at in places]):
+            if error:
+                return error
+        for at in places:
+            if type(reply := await database.execute(self._call(at))) is CommandError:
+                has_delivered = any(earlier is not NULL_ARRAY for earlier in replies)
+                return _joined(replies) if has_delivered and not str(reply).startswith("UNKNOWN") else reply
+            replies.append(reply)
+        return _joined(replies)
+
+    # --- blocking -----------------------------------------------------------------------------------------------------
+
+    @property
+    def may_block(self) -> bool:
+        """Whether it asks only for new entries. Any other id gets a reply at once."""
+        try:
+            return all(self._after(at) == _NEW for at in range(len(self._keys)))
+        except CommandError:
+            return False
+
+    async def block(self, session: Session, until_s: float) -> Reply:
+        """Read as soon as it is this consumer's turn. The consumers of a group form a line on each stream."""
+        database, is_blocked = session.database, False
+        sources = [_NewEntries(database.client, key, self._group) for key in self._keys]
+        waiter = Waiter(sources, self._count)
+
+        async def attempt() -> Reply:
+            nonlocal is_blocked
+            at = None if waiter.woken_by is None else sources.index(waiter.woken_by)
+            reply = await database.execute(self.plan() if at is None else self._call(at))
+            if is_blocked and (is_wrong_type(reply) or _is_missing(reply)):
+                return await self._unblocked(database, self._keys if at is None else [self._keys[at]])
+            is_blocked |= reply is NULL_ARRAY
+            return reply
+
+        async def must_fail() -> bool:
+            nonlocal is_blocked
+            errors = await database.execute_by_key([self._check(at) for at in range(len(sources))])
+            is_blocked = not any(errors)
+            return any(error and not is_transient(error) for error in errors)
+
+        return await serve_in_turn(session, waiter, attempt, must_fail, until_s)
+
+    async def _unblocked(self, database: Database, keys: Sequence[Name]) -> Reply:
+        """Return the error for a blocked consumer that has lost its group on one of `keys`."""
+        infos = await database.execute_by_key([one_verb(key, ("stream.info",)) for key in keys])
+        if any(info is None or is_wrong_type(info) for info in infos):
+            return CommandError("UNBLOCKED the stream key no longer exists")
+        return CommandError("NOGROUP the consumer group this client was blocked on no longer exists")
+
+
+def _is_missing(reply: Reply) -> bool:
+    return type(reply) is CommandError and str(reply).startswith("NOGROUP")
+
+
+def _joined(replies: Sequence[Any]) -> Reply:
+    """Return the reply for several streams, given that for each."""
+    return by_stream([pair for reply in replies if reply is not NULL_ARRAY for pair in reply.resp3.items()])
+
+
+@command("xreadgroup", "write", "blocking", keys=NO_KEYS)
+def xreadgroup(
+    session: Session, first: bytes, second: bytes, third: bytes, fourth: bytes, fifth: bytes, sixth: bytes, *more: bytes
+) -> Plan:
+    arguments = read_arguments((first, second, third, fourth, fifth, sixth, *more), has_group=True)
+    if not arguments.names:
+        raise CommandError("ERR Missing GROUP option for XREADGROUP")
+    read = _GroupRead(arguments)
+    if arguments.wait_s is None or not read.may_block:
+        return read.plan()
+    until_s = deadline_after(arguments.wait_s)
+    return Action(lambda: read.block(session, until_s()), read.plan())

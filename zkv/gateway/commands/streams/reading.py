@@ -1,0 +1,180 @@
+"""XREAD, and the arguments and the reply that it shares with XREADGROUP."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from zkv import AsyncClient
+from zkv.core.protocol.streams import StreamPage
+from zkv.errors import TimedOut, Unavailable, WrongType
+from zkv.gateway.commands.blocking.lines import RETRY_S
+from zkv.gateway.commands.blocking.waits import abandon, check_keys, checked_wait_s, deadline_after, is_transient, sleep
+from zkv.gateway.commands.streams.entries import shown_entries
+from zkv.gateway.commands.streams.ids import id_text, parsed_id, shown_id
+from zkv.gateway.commands.streams.verbs import Verbs, own_last, run_verbs
+from zkv.gateway.data import Name, all_stored, integer
+from zkv.gateway.failures import SYNTAX, is_wrong_type
+from zkv.gateway.plans import Action, Call, Calls, Plan
+from zkv.gateway.resp.replies import NULL_ARRAY, ByProtocol, CommandError, Reply
+from zkv.gateway.session import Session
+from zkv.gateway.table import NO_KEYS, command
+from zkv.runtime.clock import now_s
+
+
+@dataclass
+class ReadArguments:
+    """The arguments of XREAD or XREADGROUP."""
+
+    keys: Sequence[bytes] = ()
+    positions: Sequence[bytes] = ()
+    count: int | None = None
+    wait_s: float | None = None
+    names: Sequence[bytes] = ()
+    """The group and the consumer."""
+    needs_no_ack: bool = False
+
+
+def read_arguments(words: Sequence[bytes], *, has_group: bool) -> ReadArguments:
+    """Parse the arguments of XREAD or XREADGROUP."""
+    at, arguments = 0, ReadArguments()
+    while (word := b"".join(words[at : at + 1]).lower()) != b"streams" or at + 1 == len(words):
+        if word == b"noack" or (word == b"group" and at + 2 < len(words)):
+            if not has_group:
+                raise CommandError(
+                    f"ERR The {word.decode().upper()} option is only supported by XREADGROUP. You called XREAD instead."
+                )
+            if word == b"noack":
+                at, arguments.needs_no_ack = at + 1, True
+            else:
+                at, arguments.names = at + 3, words[at + 1 : at + 3]
+        elif word not in (b"block", b"count") or at + 1 == len(words):
+            raise CommandError(SYNTAX)
+        elif word == b"block":
+            timeout_ms = integer(words[at + 1], "ERR timeout is not an integer or out of range")
+            at, arguments.wait_s = at + 2, checked_wait_s(timeout_ms)
+        else:
+            at, arguments.count = at + 2, max(0, integer(words[at + 1])) or None
+    number, is_odd = divmod(len(rest := words[at + 1 :]), 2)
+    if is_odd:
+        raise CommandError("ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
+    arguments.keys, arguments.positions = rest[:number], rest[number:]
+    if arguments.wait_s is not None:
+        check_keys(arguments.keys)
+    return arguments
+
+
+def by_stream(found: Sequence[tuple[bytes, Reply]]) -> Reply:
+    """Return the reply for the keys that have a result, each with its entries."""
+    return ByProtocol(list(map(list, found)), dict(found)) if found else NULL_ARRAY
+
+
+class _Read:
+    """An XREAD. Its first successful read replaces each "$" with an id."""
+
+    def __init__(self, arguments: ReadArguments) -> None:
+        self._arguments, self._keys, self._positions = arguments, all_stored(arguments.keys), list(arguments.positions)
+        self._ends: dict[int, bytes] = {}
+        self._is_blocked = False
+        """Whether a read has found nothing. From then on, a key of another type only has no entries, as in Redis."""
+
+    def plan(self) -> Call | Calls:
+        calls = [self._call(at, key) for at, key in enumerate(self._keys)]
+        if len(calls) > 1:
+            return Calls(calls, self._combine)
+        convert, calls[0].convert = calls[0].convert, lambda result: self._combine([convert(result)])
+        return calls[0]
+
+    def _call(self, at: int, key: Name) -> Call:
+        def note_end(end: StreamPage) -> Reply:
+            self._ends[at] = shown_id(own_last(end))
+            return []
+
+        if self._positions[at] == b"$":
+            return Call(key, lambda kv: run_verbs(kv, key, Verbs.end), note_end, is_direct=True, writes=False)
+        try:
+            after = self._after(at)
+        except CommandError as error:  # Redis checks the type first
+            refusal = error
+            return Call(key, lambda kv: kv.stream(key).length(), lambda _: refusal, writes=False)
+        return Call(key, lambda kv: kv.stream(key).read(after, self._arguments.count), shown_entries, writes=False)
+
+    def _after(self, at: int) -> str:
+        if self._positions[at] == b">":
+            raise CommandError(
+                "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
+            )
+        return id_text(parsed_id(self._positions[at]))
+
+    def _is_ignored(self, reply: Reply) -> bool:
+        return self._is_blocked and is_wrong_type(reply)
+
+    def _combine(self, replies: list[Reply]) -> Reply:
+        found = []
+        for key, reply in zip(self._arguments.keys, replies, strict=True):
+            if reply and not self._is_ignored(reply):
+                if type(reply) is CommandError:
+                    return reply
+                found.append((key, reply))
+        return by_stream(found)
+
+    async def block(self, session: Session, until_s: float) -> Reply:
+        """Read as soon as there is an entry. Every reader gets it, so they form no line."""
+        while not session.peer.ended.done():
+            if (outcome := await session.database.execute(self.plan())) is NULL_ARRAY or self._is_ignored(outcome):
+                self._positions = [self._ends.get(at, position) for at, position in enumerate(self._positions)]
+                outcome, self._is_blocked = NULL_ARRAY, True
+            elif not is_transient(outcome) or b"$" in self._positions:  # a later read would skip the entries until then
+                return outcome
+            if now_s() >= until_s:
+                return outcome
+            client = session.database.client
+            waiting = asyncio.create_task(self._wait(client) if outcome is NULL_ARRAY else asyncio.sleep(RETRY_S))
+            try:
+                await sleep(session, waiting, until_s)
+                if waiting.done():
+                    waiting.result()
+            finally:
+                waiting.cancel()
+        return abandon(session)
+
+    async def _wait(self, client: AsyncClient) -> None:
+        streams = [(client.stream(key), self._after(at)) for at, key in enumerate(self._keys)]
+        with suppress(TimedOut, Unavailable):
+            try:
+                await client.wait_any(streams)
+            except WrongType:
+                await _wait_for_each(client, streams)
+
+
+async def _wait_for_each(client: AsyncClient, streams: Sequence[tuple[Any, str]]) -> None:
+    """Wait until one of some streams has an entry after its id, although their keys may hold something else now."""
+
+    async def wait(stream: Any, after: str) -> None:
+        while True:
+            try:
+                await client.wait_any([(stream, after)])
+            except WrongType:
+                await client.wait_for_change(stream.name, timeout_s=1.0)  # it may have changed since the failure
+            else:
+                return
+
+    tasks = [asyncio.create_task(wait(*stream)) for stream in streams]
+    try:
+        await next(asyncio.as_completed(tasks))
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@command("xread", "blocking", keys=NO_KEYS)
+def xread(session: Session, first: bytes, second: bytes, third: bytes, *more: bytes) -> Plan:
+    read = _Read(arguments := read_arguments((first, second, third, *more), has_group=False))
+    if arguments.wait_s is None:
+        return read.plan()
+    until_s = deadline_after(arguments.wait_s)
+    return Action(lambda: read.block(session, until_s()), read.plan())

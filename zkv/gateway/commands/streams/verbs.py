@@ -1,0 +1,120 @@
+"""Make the plans of the commands that call a stream's verbs directly (`zkv.core.protocol.collections.VERBS`).
+
+A verb handles one page. A command is therefore written as a procedure that calls verbs until it is complete, and the
+same procedure runs on a client, in a pipeline and in a transaction. A pipeline refuses a call whose page would be too
+small, without any effect. Outside EXEC and scripts, the command then takes one step for each page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from zkv import AsyncClient
+from zkv.client.plans import Procedure
+from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GROUP_NAME_BYTES
+from zkv.core.protocol.streams import ZERO_ID, StreamPage
+from zkv.gateway.budget import ReplyBudget
+from zkv.gateway.commands.splitting import page_by_page
+from zkv.gateway.commands.streams.entries import delivered_fields
+from zkv.gateway.commands.streams.ids import shown_id
+from zkv.gateway.data import INT_MAX, Name
+from zkv.gateway.database import Database
+from zkv.gateway.plans import Call, Calls
+from zkv.gateway.resp.replies import CommandError, Reply
+
+NO_KEY: Final = "ERR no such key"
+UNLIMITED: Final = INT_MAX
+"""The count of a command that has none."""
+
+
+class Verbs:
+    """The verbs of one stream, for one run of one command."""
+
+    def __init__(self, kv: Any, key: Name) -> None:
+        self.stream = kv.stream(key)
+        self.budget = ReplyBudget()
+        self.takes_steps = isinstance(kv, AsyncClient)
+        """Whether each call takes effect by itself."""
+        self._has_written = False
+
+    def call(self, verb: str, *arguments: Any, is_separate: bool = False) -> Procedure[Any]:
+        """Call a verb. After a write, a failure leaves the command's outcome unknown, unless the call `is_separate`."""
+        steps = self.stream._call(verb, *arguments)
+        result = yield from self.stream._continuing(steps) if self._has_written and not is_separate else steps
+        self._has_written |= VERBS[verb].effect != READS
+        return result
+
+    def parts(self, ids: Sequence[bytes]) -> Iterable[Sequence[bytes]]:
+        """Split ids into those of one call each. There is at least one part."""
+        parts: Iterable[Sequence[bytes]] = self.stream._parts(ids, CLAIMS_AT_ONCE)
+        return parts if ids else [ids]
+
+    def entries(self, ids: Sequence[bytes], values: Sequence[Any]) -> list[Reply]:
+        """Return a page of entries as a reply shows them. Raises RepliesTooLarge if the pages add up to too much."""
+        decode = self.stream._codec.decode
+        shown = [[shown_id(entry), delivered_fields(value, decode)] for entry, value in zip(ids, values, strict=True)]
+        self.budget.charge(shown)
+        return shown
+
+    def end(self) -> Procedure[StreamPage]:
+        """Return the state of the stream, as a page without entries."""
+        return StreamPage(*(yield from self.call("stream.read", ZERO_ID, None, 0, False)))
+
+
+def own_last(page: StreamPage) -> bytes:
+    """Return the last id as Redis knows it. A deleted stream of the same name does not count."""
+    return ZERO_ID if page.origin == ZERO_ID else page.last
+
+
+def run_verbs(kv: Any, key: Name, procedure: Callable[[Verbs], Procedure[Any]]) -> Any:
+    """Run a procedure on a client or in a transaction, or queue it in a pipeline."""
+    verbs = Verbs(kv, key)
+    return verbs.stream._owner._run(procedure(verbs))
+
+
+def paged(
+    key: Name,
+    procedure: Callable[[Verbs], Procedure[Any]],
+    if_missing: Reply = None,
+    *,
+    writes: bool = True,
+    is_direct: bool = False,
+) -> Call:
+    """Return the plan of a procedure that returns its reply, or None for which the reply is `if_missing`."""
+    call = Call(key, lambda kv: run_verbs(kv, key, procedure), lambda reply: if_missing if reply is None else reply)
+    return replace(call, is_direct=is_direct, writes=writes, alone=page_by_page(call))
+
+
+def one_verb(key: Name, call: Sequence[Any], convert: Callable[[Any], Reply] = lambda result: result) -> Call:
+    """Return the plan of `(verb, argument, …)`, which must never need a second page."""
+    writes = VERBS[call[0]].effect != READS
+    return Call(key, lambda kv: run_verbs(kv, key, lambda verbs: verbs.call(*call)), convert, True, writes=writes)
+
+
+def refusal_after(key: Name, lookup: Sequence[Any], error: CommandError | None, *, if_missing: Reply) -> Call:
+    """Return the plan of a command with an invalid argument that Redis parses after it has found the key or group."""
+    return one_verb(key, lookup, lambda found: if_missing if found is None else error)
+
+
+def checked_name(name: bytes) -> bytes:
+    """Return the name of a group or a consumer, or raise CommandError if it is too long."""
+    if len(name) > GROUP_NAME_BYTES:
+        raise CommandError(f"ERR the name of a group or consumer may have {GROUP_NAME_BYTES} bytes, not {len(name):,}")
+    return name
+
+
+def if_stream_exists(call: Call, otherwise: CommandError) -> Calls:
+    """Return the plan of a call on a group whose reply is `otherwise` if the whole stream is missing."""
+    calls = one_verb(call.key, ("stream.info",)), call
+
+    def combine(replies: list[Reply]) -> Reply:
+        return otherwise if replies[0] is None else replies[1]
+
+    async def alone(database: Database) -> Reply:
+        replies = await database.execute_as_batch(calls)
+        return combine(replies or [await page_by_page(part)(database) for part in calls])
+
+    return Calls(calls, combine, alone)
