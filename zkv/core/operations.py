@@ -575,6 +575,8 @@ INCR_INTEGER: Final = add(
 USAGE: Final = add(44, "usage", kind="usage", value=True, result="the node's figures", feature=features.GATEWAY_CALLS)
 SIZE: Final = add(45, "size", kind="usage", result="the key's size", feature=features.GATEWAY_CALLS)
 """Read the memory and the keys of a node, and the memory of one key, for monitoring (`zkv.core.protocol.usage`)."""
+GROUPS: Final = add(46, "groups", kind="queue list", result="a page of consumer groups", feature=features.GROUPS)
+"""List the consumer groups of a shard's streams with their counts, as QUEUES lists its queues."""
 
 
 def label_of(op: int) -> str:

@@ -135,9 +135,8 @@ REQUIRED_COUNTERS: Final = (
     *(
         op_counter(op)
         for op in operations.TABLE
-        if op
-        not in (*limiter_run.OPS, *transaction_run.OPS, *operations.DUMP_CONTROL, operations.RENEW, operations.QUEUES)
-        and operations.TABLE[op].kind != "usage"
+        if op not in (*limiter_run.OPS, *transaction_run.OPS, *operations.DUMP_CONTROL, operations.RENEW)
+        and operations.TABLE[op].kind not in ("usage", "queue list")
     ),
 )
 """Counters that must be nonzero after many seeds. Otherwise the run has not tested what it is meant to test."""

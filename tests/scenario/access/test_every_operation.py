@@ -44,7 +44,7 @@ MARKERS = b"planted", VALUE
 """What the names of all keys, and their values, contain."""
 OUTCOMES = ops.COMMIT, ops.FINISH, ops.ABORT
 """They name no key, so each user may send them, but only for its own transactions."""
-LISTS = (ops.QUEUES, ops.USAGE)
+LISTS = (ops.QUEUES, ops.GROUPS, ops.USAGE)
 """They span all namespaces, and are filtered instead of refused."""
 
 

@@ -24,6 +24,7 @@ QUESTIONS = {
     "survey": Order(ops.SURVEY, [OWN], [wire.pack_u16([0, 1])], [wire.SCAN_ENTRIES], [0]),
     "range": Order(ops.RANGE, [partition_prefix(ROW)], [END], [20]),
     "queues": Order(ops.QUEUES, [""], None, [0], [0]),
+    "groups": Order(ops.GROUPS, [""], None, [0], [0]),
     "size": Order(ops.SIZE, [KEY], None, [0], [0]),
 }
 

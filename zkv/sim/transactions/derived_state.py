@@ -27,8 +27,8 @@ from zkv.core.node.execution.trimmer import RETRY_MS
 from zkv.core.node.storage.old_jobs import is_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.node.storage.registry import ANCHOR_BYTES
-from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SET, SORTED_SET, STREAM, header_of
-from zkv.core.protocol.groups import SUMMARY
+from zkv.core.protocol.collections import DEQUE, HASH, JOB_CAUSE, JOB_STATE, QUEUE, SET, SORTED_SET, STREAM, header_of
+from zkv.core.protocol.groups import GROUP, SCOPE, SUMMARY
 from zkv.core.protocol.streams import ENTRY
 from zkv.sim.processes import NodeProcess
 
@@ -67,24 +67,34 @@ def check_derived_state(process: NodeProcess) -> None:
         size += KEY_BYTES * len(tuples) + sum(map(store.size_of_entry, table, table.values()))
     size += sum(store.size_of_entry(key, entry) for table in store.cleared for key, entry in table.items())
     _compare(process, "size", store.bytes, size + store.ledger.index_bytes)
-    queues = sorted(
-        (shard, header.generation, name)
-        for shard, names in store.collections.anchors.items()
-        for name in names
-        if (header := header_of(unpack_entry(store.tables[shard].get(name, ABSENT))[1])) and header.kind == QUEUE
-    )
-    queue_bytes = sum(store.collections.size_of(shard, name) for shard, _, name in queues)
-    _compare(process, "size of the queues", store.collections.queue_bytes, queue_bytes)
+    _check_lists(process)
     names = [(shard, name) for shard, anchors in store.collections.anchors.items() for name in anchors]
     pubsub_bytes = sum(store.collections.size_of(shard, name) for shard, name in names if is_pubsub(name))
     _compare(process, "size of the Pub/Sub data", store.collections.pubsub_bytes, pubsub_bytes)
-    listed = []
-    for shard in range(len(store.tables)):
-        cursor = 0
-        while found := store.collections.next_queue(shard, cursor):
-            listed.append((shard, *found))
-            cursor = found[0] + 1
-    _compare(process, "list of the queues", listed, queues)
+
+
+def _check_lists(process: NodeProcess) -> None:
+    """Compare the indexes of the queues and of the streams that have groups, and their size, with the tables."""
+    store = process.core.state.storage.store
+    registry, queues, streams = store.collections, [], []
+    for shard, names in registry.anchors.items():
+        for name in names:
+            if header := header_of(unpack_entry(store.tables[shard].get(name, ABSENT))[1]):
+                prefix = member_prefix(shard, header.generation)
+                if header.kind == QUEUE:
+                    queues.append((shard, header.generation, name))
+                elif header.kind == STREAM and registry.members.select(shard, prefix + GROUP, prefix + SCOPE, 1):
+                    streams.append((shard, header.generation, name))
+    queue_bytes = sum(registry.size_of(shard, name) for shard, _, name in queues + streams)
+    _compare(process, "size of the queues", registry.queue_bytes, queue_bytes)
+    for find_next, implied in ((registry.next_queue, queues), (registry.next_stream_with_groups, streams)):
+        listed = []
+        for shard in range(len(store.tables)):
+            cursor = 0
+            while found := find_next(shard, cursor):
+                listed.append((shard, *found))
+                cursor = found[0] + 1
+        _compare(process, "list of the queues or streams", listed, sorted(implied))
 
 
 def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> int:
@@ -137,13 +147,18 @@ def _check_deques(process: NodeProcess, shard: int, present: list[bytes]) -> Non
 def garbage_in(process: NodeProcess, shard: int) -> Iterator[str]:
     """Describe how the members in a node's copy of a shard differ from those that its headers call for.
 
-    A stream's summary and groups do not count, because its header does not say how many members they have.
+    A stream's summary and groups do not count, because its header does not say how many members they have. Nor
+    does the cause of a job that exists.
     """
     table = process.core.state.storage.store.tables[shard]
     present: list[Any] = [key for key, entry in table.items() if not is_tombstone(entry)]
     headers = [header for key in present if (header := header_of(unpack_entry(table[key])[1]))]
     streams = {header.generation for header in headers if header.kind == STREAM}
-    members = (split_member(key) for key in present if is_member(key))
+    queues = {header.generation for header in headers if header.kind == QUEUE}
+    members = {split_member(key) for key in present if is_member(key)}
+    members -= {
+        (owner, JOB_CAUSE + suffix[1:]) for owner, suffix in members if owner in queues and suffix[:1] == JOB_STATE
+    }
     found = Counter(owner for owner, suffix in members if not (owner in streams and SUMMARY <= suffix < ENTRY))
     wanted = {
         header.generation: 1 + (header.kind == STREAM) + header.length * MEMBERS_PER_ITEM[header.kind]

@@ -193,7 +193,7 @@ DECLARATIONS: Final[dict[int, Declaration]] = {
     **_declare(_prefixes, "SURVEY"),
     **_declare(_watches, "WATCH"),
     **_declare(_poll, "POLL"),
-    **_declare(_queue_lists, "QUEUES USAGE"),
+    **_declare(_queue_lists, "QUEUES GROUPS USAGE"),
     **_declare(_dump_control, "BARRIER RELEASE"),
     **_declare(_steps, "ATOMIC LOCK PREPARE"),
     **_declare(_outcomes, "COMMIT FINISH"),

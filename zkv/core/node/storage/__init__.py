@@ -16,6 +16,7 @@ Indexes, which are derived from the tables:
 
 - `ordered_index`: the tuple keys of each shard, in order.
 - `registry`: the members of all collections, the size of each collection, and which generations are garbage.
+- `anchor_index`: the work queues, and the streams that have consumer groups, in order.
 - `ledger`: the keys of each namespace, and the exact size of the namespaces that have a policy.
 - `selections`: reads one namespace's part of a shard through the ledger.
 - `locks`: the locks of open transactions, derived from their records and intents.

@@ -14,26 +14,22 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from zkv.core.gateway_keys import is_pubsub
-from zkv.core.keys import END, anchor_of, member_prefix, split_member
-from zkv.core.namespaces import owner_of
+from zkv.core.keys import anchor_of, member_prefix, split_member
 from zkv.core.node.entries import StoredEntry, header_in, value_of
 from zkv.core.node.sizes import add_to
+from zkv.core.node.storage.anchor_index import AnchorIndex
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, pop_portion
 from zkv.core.node.storage.large_keys import LargeKeys
 from zkv.core.node.storage.ledger import REVIEW_KEYS, Ledger
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.trim_schedule import TrimSchedule
 from zkv.core.protocol.collections import QUEUE, STREAM
+from zkv.core.protocol.groups import GROUP, SCOPE
 
 ANCHOR_BYTES: Final = 480
 """Memory with which one generation is tracked here."""
 
 Key = str | bytes
-
-
-def _with_owner(namespace: str, anchor: bytes = b"") -> bytes:
-    """Return an anchor behind the name of a namespace. No name has a colon, so each namespace has its own range."""
-    return namespace.encode() + b":" + anchor
 
 
 class Registry:
@@ -45,15 +41,15 @@ class Registry:
     __slots__ = (
         "_entry_of",
         "_former",
+        "_grouped",
         "_ledger",
         "_live",
         "_names",
         "_pubsub",
         "_queue_bytes",
-        "_queue_order",
         "_queues",
-        "_queues_by_owner",
         "_sizes",
+        "_streams",
         "anchors",
         "created",
         "garbage",
@@ -82,15 +78,14 @@ class Registry:
         self.garbage_bytes: dict[int, int] = {}
         """Shard -> the size of those generations."""
         self.queue_bytes = 0
-        """The size of all work queues, which cannot be evicted."""
+        """The size of all work queues and streams with consumer groups, which cannot be evicted."""
         self._queue_bytes: defaultdict[int, int] = defaultdict(int)
         """Shard -> its part of that size."""
-        self._queues: defaultdict[int, set[bytes]] = defaultdict(set)
-        """Shard -> the anchors of its work queues."""
-        self._queue_order = OrderedIndex()
-        """The same anchors in order."""
-        self._queues_by_owner = OrderedIndex()
-        """The same anchors in order, each preceded by the namespace of its queue (see `_with_owner`)."""
+        self._queues = AnchorIndex()
+        self._grouped = AnchorIndex()
+        """The live streams that have consumer groups."""
+        self._streams: defaultdict[int, set[bytes]] = defaultdict(set)
+        """Shard -> the anchors of its live streams, except for those of Pub/Sub data."""
         self.pubsub_bytes = 0
         """The size of the messages and subscribers of gateways (`zkv.core.node.collections.pubsub_room`)."""
         self._pubsub: dict[int, set[bytes]] = {}
@@ -154,20 +149,35 @@ class Registry:
 
         If `owners` is given, the queues of other namespaces are skipped, at no cost.
         """
-        if shard not in self._queue_order:
-            return None
-        low = member_prefix(shard, generation)
-        if owners is None:
-            anchors = self._queue_order.select(shard, low, END, 1)
-        else:
-            suffixes = self._queues_by_owner.suffixes
-            anchors = [first for name in owners for first in suffixes(shard, _with_owner(name), low, END, 1, False)]
-        return (split_member(anchor := min(anchors))[0], self._names[shard][anchor]) if anchors else None
+        return self._next_in(self._queues, shard, generation, owners)
 
-    def _index_queue(self, shard: int, name: Key, anchor: bytes, *, exists: bool) -> None:
-        self._queue_order.update(shard, anchor, exists=exists)
-        if (owner := owner_of(name)) is not None:
-            self._queues_by_owner.update(shard, _with_owner(owner, anchor), exists=exists)
+    def next_stream_with_groups(
+        self, shard: int, generation: int, owners: Collection[str] | None = None
+    ) -> tuple[int, Key] | None:
+        """Like `next_queue`, for the streams that have consumer groups."""
+        return self._next_in(self._grouped, shard, generation, owners)
+
+    def _next_in(
+        self, index: AnchorIndex, shard: int, generation: int, owners: Collection[str] | None
+    ) -> tuple[int, Key] | None:
+        anchor = index.first(shard, member_prefix(shard, generation), owners)
+        return None if anchor is None else (split_member(anchor)[0], self._names[shard][anchor])
+
+    def has_groups(self, shard: int, name: Key) -> bool:
+        """Return whether a key holds a stream that has consumer groups."""
+        return self.live_anchor(shard, name) in self._grouped.anchors.get(shard, ())
+
+    def _index(self, index: AnchorIndex, shard: int, name: Key, anchor: bytes, *, exists: bool) -> None:
+        """Make sure that a generation is or is not in `_queues` or `_grouped`, whose members count as `queue_bytes`."""
+        if exists != (anchor in index.anchors.get(shard, ())):
+            index.update(shard, name, anchor, exists=exists)
+            size = self._sizes.get(shard, {}).get(anchor, 0)
+            self._resize_queues(shard, size if exists else -size)
+
+    def _follow_groups(self, shard: int, anchor: bytes) -> None:
+        """Index a live stream if it has the record of a group."""
+        has_groups = bool(self.members.select(shard, anchor + GROUP, anchor + SCOPE, 1))
+        self._index(self._grouped, shard, self._names[shard][anchor], anchor, exists=has_groups)
 
     def update_members(self, shard: int, anchor: bytes, grown_bytes: int, changes: Sequence[tuple[bytes, bool]]) -> int:
         """Record new entries of one generation, which are `grown_bytes` larger. Return the growth of this registry.
@@ -184,6 +194,8 @@ class Registry:
         self._resize(shard, anchor, grown_bytes + overhead)
         if anchors:
             (self._add_anchor if anchors > 0 else self._remove_anchor)(shard, anchor)
+        if changes and anchor in self._streams.get(shard, ()) and min(changes)[0] < anchor + SCOPE:
+            self._follow_groups(shard, anchor)
         if self._ledger.accounts and (name := self._names[shard].get(anchor)) is not None:
             self._ledger.measure(shard, name)
         return overhead
@@ -202,7 +214,7 @@ class Registry:
                 self.large.add(shard, anchor)
         if anchor in self.garbage.get(shard, ()):
             add_to(self.garbage_bytes, shard, grown_bytes)
-        elif anchor in self._queues.get(shard, ()):
+        elif anchor in self._queues.anchors.get(shard, ()) or anchor in self._grouped.anchors.get(shard, ()):
             self._resize_queues(shard, grown_bytes)
         elif anchor in self._pubsub.get(shard, ()):
             self.pubsub_bytes += grown_bytes
@@ -236,22 +248,22 @@ class Registry:
             if header is not None and header.kind == STREAM:
                 self.trims.set(shard, named, header.cursor)
             if header is not None and header.kind == QUEUE:
-                self._queues[shard].add(named)
-                self._index_queue(shard, name, named, exists=True)
-                self._resize_queues(shard, self._sizes[shard][named])
+                self._index(self._queues, shard, name, named, exists=True)
             elif is_pubsub(name):
                 self._pubsub.setdefault(shard, set()).add(named)
                 self.pubsub_bytes += self._sizes[shard][named]
+            elif header is not None and header.kind == STREAM:
+                self._streams[shard].add(named)
+                self._follow_groups(shard, named)
 
     def _end_life(self, shard: int, name: Key) -> None:
         """Remove the live generation of a collection from `_live`."""
         anchor = self._live[shard].pop(name)
         self.trims.set(shard, anchor, 0)
-        if anchor in self._queues.get(shard, ()):
-            self._queues[shard].remove(anchor)
-            self._index_queue(shard, name, anchor, exists=False)
-            self._resize_queues(shard, -self._sizes.get(shard, {}).get(anchor, 0))
-        elif anchor in self._pubsub.get(shard, ()):
+        self._streams[shard].discard(anchor)
+        for index in (self._queues, self._grouped):
+            self._index(index, shard, name, anchor, exists=False)
+        if anchor in self._pubsub.get(shard, ()):
             self._pubsub[shard].remove(anchor)
             self.pubsub_bytes -= self._sizes.get(shard, {}).get(anchor, 0)
 
@@ -297,10 +309,10 @@ class Registry:
         for by_shard in (self.anchors, self._live, self._former, self.garbage, self._sizes, self.spilled):
             if table := by_shard.pop(shard, None):
                 chores.free(table, table.popitem)
-        if queues := self._queues.pop(shard, None):
-            chores.free(queues, queues.pop)
-        self._queue_order.clear(shard, chores)
-        self._queues_by_owner.clear(shard, chores)
+        if streams := self._streams.pop(shard, None):
+            chores.free(streams, streams.pop)
+        self._queues.clear(shard, chores)
+        self._grouped.clear(shard, chores)
         self.queue_bytes -= self._queue_bytes.pop(shard, 0)
         self.garbage_bytes.pop(shard, None)
         return size
