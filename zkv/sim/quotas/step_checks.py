@@ -6,6 +6,8 @@
 3. A primary *holds* its allowance, or the namespace's bytes if those are more. Once all primaries together hold at most
    the quota, they keep doing so until the map, the policies or the manager change. Lost, repeated and late messages
    make no difference.
+
+The writes that SAFETY 60 exempts may break the last two. The third then applies again once the manager knows of them.
 """
 
 from __future__ import annotations
@@ -14,11 +16,13 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from zkv.checkers.violations import Violation
-from zkv.core.keys import is_internal, is_member
+from zkv.core.keys import is_internal, is_member, split_member
 from zkv.core.namespaces import is_one_shard, owner_of
+from zkv.core.node.collections.job_lines import LAST, TAKEN
 from zkv.core.node.node import Node
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
+from zkv.core.protocol.groups import SCOPE
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.quotas import NO_POLICY, Policy, PolicyTable
 from zkv.sim.checks.namespace_counts import check_namespace_counts
@@ -29,6 +33,8 @@ EVICTED: Final = "entries evicted for a quota"
 EVICTED_BY_FULL_NODE: Final = "entries with a policy evicted by a full node"
 SUMS_CHECKED: Final = "sums of allowances checked"
 EXEMPT_WRITES: Final = "writes that put items back", "writes of workers beyond an allowance"
+_CLAIM_SUFFIXES: Final = TAKEN, LAST, TAKEN.lower(), SCOPE
+"""How the members begin that hold the claims of workers."""
 RECOUNT_INTERVAL: Final = 10
 """A node's totals are compared with a recount after one step in so many of those that have applied writes."""
 SHRINKING_MARGIN: Final = 1.02
@@ -42,6 +48,7 @@ class _Before(NamedTuple):
     map_version: int
     spilled_bytes: int
     exempt_writes: int
+    is_taking_over: bool
     used_bytes: dict[str, int]
     """By namespace, for those that have a quota and are counted."""
 
@@ -52,7 +59,7 @@ class QuotaChecker:
     def __init__(self, sim: SimCluster, possible_policies: Callable[[NodeProcess, str], set[Policy] | None]) -> None:
         """`possible_policies` returns the policies that a node may apply to a namespace, or None if it may have any."""
         self._sim, self._possible_policies = sim, possible_policies
-        self._before = _Before(PolicyTable(), 0, 0, 0, {})
+        self._before = _Before(PolicyTable(), 0, 0, 0, False, {})
         self._allowed_bytes: dict[str, int] = {}
         """By namespace, the largest allowance that the node has had during the step."""
         self._evictions: set[tuple[int, int]] = set()
@@ -61,6 +68,8 @@ class QuotaChecker:
         """The keys that have ever been written with a TTL."""
         self._divided: dict[str, object] = {}
         """Namespace -> the manager, map version and policies under which the primaries have held at most its quota."""
+        self._has_exempt_write = False
+        """Whether there has been one. Allowances that the manager had sent before it may still arrive."""
         self._writing_steps = 0
 
     def before_step(self, node: NodeProcess) -> None:
@@ -69,7 +78,8 @@ class QuotaChecker:
         counted = filter(store.ledger.is_counted, quotas.allowances)
         used_bytes = {name: store.ledger.accounts[name].own_bytes for name in counted}
         exempt_writes = _exempt_writes(node.core)
-        self._before = _Before(quotas.table, node.core.map.version, store.spilled_bytes, exempt_writes, used_bytes)
+        setting = quotas.table, node.core.map.version, store.spilled_bytes
+        self._before = _Before(*setting, exempt_writes, bool(node.core.takeovers.running), used_bytes)
         self._allowed_bytes = {name: allowance.allowed_bytes for name, allowance in quotas.allowances.items()}
 
     def after_step(self, node: NodeProcess, applied: list[WritesPart]) -> None:
@@ -78,8 +88,9 @@ class QuotaChecker:
             self._had_ttl.update(key for key, at in zip(part.keys, part.expiries or (), strict=False) if at)
             if (part.client, part.batch) == (SYSTEM, wire.EVICT_EVENT):
                 self._check_evictions(node, part)
-        if _exempt_writes(node.core) > self._before.exempt_writes:
-            self._divided.clear()  # these may exceed the allowance
+        if _exempt_writes(node.core) > self._before.exempt_writes or self._claims_beyond_allowance(node, applied):
+            self._divided.clear()
+            self._has_exempt_write = True
         elif applied:
             self._check_growth(node, applied)
         if applied:
@@ -89,6 +100,16 @@ class QuotaChecker:
         for name, allowance in node.core.state.quotas.allowances.items():
             if allowance.allowed_bytes != self._allowed_bytes.get(name) and not is_one_shard(name):
                 self._check_sum(name)
+
+    def _claims_beyond_allowance(self, node: NodeProcess, applied: list[WritesPart]) -> bool:
+        """Return whether the step has claimed jobs, and a namespace has grown beyond its allowance in it."""
+        written = (key for part in applied for key, value in zip(part.keys, part.values, strict=True) if value)
+        members = (split_member(key)[1] for key in written if isinstance(key, bytes) and is_member(key))
+        accounts = node.core.state.storage.store.ledger.accounts
+        return any(suffix.startswith(_CLAIM_SUFFIXES) for suffix in members) and any(
+            name in accounts and accounts[name].own_bytes > max(size, self._allowed_bytes[name])
+            for name, size in self._before.used_bytes.items()
+        )
 
     def _check_evictions(self, node: NodeProcess, part: WritesPart) -> None:
         settings, is_for_quota = node.core.state.settings, part.watermark == wire.FOR_QUOTA
@@ -110,7 +131,9 @@ class QuotaChecker:
         """Check the writes, except those of an intent. That was admitted earlier, perhaps under another allowance."""
         state, before = node.core.state, self._before
         store, quotas = state.storage.store, state.quotas
-        if (quotas.table, state.map.version, store.spilled_bytes) != before[:3] or node.core.takeovers.running:
+        if (quotas.table, state.map.version, store.spilled_bytes) != before[:3]:
+            return
+        if before.is_taking_over or node.core.takeovers.running:  # the former primary has admitted what that fetches
             return
         if any(is_internal(key) and not is_member(key) for part in applied for key in part.keys):
             return
@@ -135,6 +158,9 @@ class QuotaChecker:
             return
         held = {core.name: _held_bytes(core, name) for core in primaries}
         if sum(held.values()) <= table.quotas[name]:
+            granted = (manager.state.allocator._primaries[boot].held_bytes(name) for boot in boots)
+            if self._has_exempt_write and sum(map(max, granted, held.values())) > table.quotas[name]:
+                return
             self._divided[name] = period
             sim.counters[SUMS_CHECKED] += len(primaries) > 1
         elif self._divided.get(name) == period:
