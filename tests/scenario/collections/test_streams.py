@@ -423,3 +423,57 @@ def test_random_calls_agree_with_a_list(kv, seed):
                 entries = kept
         assert (len(kv.stream()), kv.stream().last_id()) == (len(entries), text(last))
     check_nodes(kv.bench)
+
+
+# --- followers and removed ids ----------------------------------------------------------------------------------------
+
+
+def set_last(kv, ms):
+    assert call(kv.bench, "stream.set_last", pack_id(ms, 0), None, pack_id(0, 0)) == ""
+
+
+def test_follower_skips_deleted_entries(kv):
+    log, follower = kv.stream(), kv.follow("0-0")
+    for ms in range(1, 6):
+        log.add(ms, id=f"{ms}-0")
+    call(kv.bench, "stream.delete", [pack_id(ms, 0) for ms in (1, 3, 5)])
+    assert [kv.poll(follower, 0.1) for _ in range(3)] == [2, 4, None]
+    log.add(6)
+    assert kv.poll(follower, 0.1) == 6
+
+
+@pytest.mark.parametrize("how", ["deleted entry", "raised last id"])
+def test_follower_has_no_gap_if_its_stream_ends_at_an_id_without_an_entry(kv, how):
+    log, follower = kv.stream(), kv.follow("0-0")
+    log.add(1, id="1-0")
+    assert kv.poll(follower) == 1
+    if how == "deleted entry":
+        log.add(2, id="2-0")
+        call(kv.bench, "stream.delete", [pack_id(2, 0)])
+    else:
+        set_last(kv, 2)
+    assert kv.poll(follower, 0.1) is None
+    kv.bench.delete("P", C)
+    log.add(3)
+    assert kv.poll(follower, 0.1) == 3
+
+
+def test_follower_waits_on_when_the_last_id_rises_and_falls_above_its_position(kv):
+    log, follower = kv.stream(), kv.follow("0-0")
+    log.add(1, id="1-0")
+    assert kv.poll(follower) == 1
+    for ms in (100, 1):
+        set_last(kv, ms)
+        before = len(kv.bench.trace)
+        assert kv.poll(follower, 0.5) is None
+        assert sum(line.endswith("-> P REQUEST") for line in kv.bench.trace[before:]) <= 5
+    log.add(2, id="2-0")
+    assert kv.poll(follower, 0.1) == 2
+
+
+def test_rule_54_follower_reports_a_last_id_that_falls_below_its_position(kv):
+    kv.stream().add(1, id="1-0")
+    set_last(kv, 100)
+    follower = kv.follow()
+    set_last(kv, 1)
+    assert isinstance(kv.poll(follower, 0.1), EntriesLost)

@@ -67,8 +67,8 @@ class FirstOperations(CollectionCalls):
             if (left_s := until_s - now_s()) <= 0:
                 return None
             interests = [
-                Item(handle._key) if handle._IS_POPPED else Change(handle._key, version)
-                for handle, (version, _) in zip(handles, found, strict=True)
+                Item(handle._key) if handle._IS_POPPED else Change(handle._key, version, call)
+                for handle, call, (version, _) in zip(handles, calls, found, strict=True)
             ]
             yield from self._wait_for(interests, left_s)
 

@@ -1,8 +1,8 @@
 """Follow a stream: deliver each of its entries once and in order, or report that some are lost (SAFETY 54).
 
 A follower keeps only its *position*, the id up to which it has delivered entries. It reads the page after that, and
-then waits for the stream's version to change. The result of that wait is the next page. Followers of one process with
-the same position make the same wait, which is sent once.
+then waits for the stream to change. The result of that wait is the next page. Followers of one process with the same
+position make the same wait, which is sent once. The calls of a consumer group's workers do not end the wait.
 
 A follower is implemented as procedures (see `zkv.client.plans`). An interrupt or a cancellation may make it fetch a
 page twice, but it delivers each entry only once.
@@ -217,17 +217,17 @@ class FollowerOperations:
         position, self._is_in_doubt = self._position, True
         if self._has_gone_back(position, page):
             if self._has_history or (self._seen is not None and self._seen.page.origin != ZERO_ID):
-                raise self._lost(page, "the stream was restored, or deleted and given lower ids")
+                raise self._lost(page, "the stream was restored, or given lower ids")
             self._position, self._seen = page.trimmed, None  # the missing stream has begun with a low explicit id
             return
-        if position < page.trimmed:
+        if position < page.trimmed and not self._was_caught_up_at(page.trimmed):
             if page.is_exact:
                 raise self._lost(page, "they were trimmed or deleted before it read them")
             is_from_zero = position == ZERO_ID and self._seen is None  # it does not ask for streams that are forgotten
             is_continuous = is_continuous and not self._has_vanished_early(page)
             if not (is_continuous or is_from_zero or self._was_caught_up_after(page.trimmed)):
                 raise self._lost(page, "the stream may have vanished since then, with entries that it has not read")
-            self._position = page.trimmed
+        self._position = max(position, page.trimmed)
         self._ready = deque(zip(page.ids, page.values, strict=True))
         self._seen = _Seen(page._replace(ids=(), values=()), version, observed_s, observed_s)
         self._is_in_doubt = False
@@ -245,6 +245,11 @@ class FollowerOperations:
         if self._seen is None or (before := self._seen.page).origin == ZERO_ID:
             return False
         return page.now_ms < unpack_id(before.last)[0] + before.max_age_ms
+
+    def _was_caught_up_at(self, last: bytes) -> bool:
+        """Return whether the follower had all entries when the stream had this last id, which no entry need have."""
+        before = None if self._seen is None else self._seen.page
+        return before is not None and not before.has_more and before.origin != ZERO_ID and before.last == last
 
     def _was_caught_up_after(self, entry_id: bytes) -> bool:
         """Return whether the follower had all entries at a moment that was later than the time in an id."""

@@ -29,6 +29,8 @@ KEY: Final = 1
 A read of a missing stream also fires if a stream has ended after the id from which it reads. Without a call, the
 version of a missing key may be `~tombstone`, so that it also fires if the key has a later tombstone. A node of zkv 0.3
 fires such an interest at once.
+
+A call that reads the entries of a stream does not fire for a write that only changes the claims of a consumer group.
 """
 PREFIX: Final = 2
 """`[id, PREFIX, prefix, shards, tokens]` fires with `[[shard, token, events or None], …]`, as a WATCH would reply."""

@@ -131,9 +131,9 @@ def read(stream: Collection, after: bytes, before: bytes | None, limit: int, rev
     return StreamPage(ids, values, has_more, *state[:4], state.max_age_ms, stream.fixed_ms or stream.state.cluster_ms)
 
 
-def has_after(stream: Collection, after: bytes) -> bool:
-    """Return whether the stream has an entry after an id."""
-    return bool(stream.select(ENTRY + after + FIRST, END, 1))
+def has_after(stream: Collection, after: bytes, before: bytes | None = None) -> bool:
+    """Return whether the stream has an entry after an id, and before another if that is given."""
+    return bool(stream.select(ENTRY + after + FIRST, END if before is None else ENTRY + before, 1))
 
 
 def info(stream: Collection) -> StreamInfo | None:

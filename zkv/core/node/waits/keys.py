@@ -2,14 +2,19 @@
 
 The call is evaluated when the key has changed, and its result is sent once that state is committed. It therefore needs
 no lease: the reply does not claim that there is no newer state.
+
+Every call of a consumer group's workers changes the version of its stream. A *reader*, whose call reads the entries of
+a stream, ignores these changes. Invariant: it fires for every write that changes the state of its stream or ends it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.node.collections import ended_streams
+from zkv.core.node.collections import ended_streams, streams
+from zkv.core.node.collections.collection import Collection
 from zkv.core.node.entries import StoredEntry, version_of
 from zkv.core.node.execution.staging import Failed, Staging
 from zkv.core.node.execution.step_executor import StepExecutor
@@ -17,7 +22,7 @@ from zkv.core.node.storage.locks import Key
 from zkv.core.node.waits.interests import UNCOMMITTED, Interest, Subscription
 from zkv.core.node.waits.watch import BYTES_PER_WORK, Watches
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import read_call
+from zkv.core.protocol.collections import header_of, read_call
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import Op
 
@@ -40,6 +45,10 @@ def is_deleted_after(tombstone: StoredEntry, version: int) -> bool:
     return version_of(tombstone) > version
 
 
+def _is_reader(call: bytes | None) -> bool:
+    return call is not None and read_call(call)[0] in ("stream.read", "stream.has_after")
+
+
 class KeyInterests:
     """The interests of all clients in single keys."""
 
@@ -47,15 +56,36 @@ class KeyInterests:
         self.state, self.watches = steps.state, watches
         self._steps = steps
         self.by_key: dict[Key, dict[KeyInterest, None]] = {}
+        self.readers: dict[Key, dict[KeyInterest, None]] = {}
+        """The readers of streams, which are not in `by_key`."""
         self.results: dict[tuple[Key, int, bytes], bytes | None] = {}
         """(key, version, call) -> its result in the current step, so that it is evaluated once for all clients."""
 
     def before_write(self, part: WritesPart) -> None:
         """Wake the interests in the keys of `part`."""
         for key in self.by_key.keys() & part.keys:
-            for interest in self.by_key.pop(key):
-                interest.changed_ms = self.state.now_ms
-                interest.subscription.wake(interest)
+            self._wake(self.by_key.pop(key))
+        if self.readers and (keys := self.readers.keys() & part.keys):
+            rows = dict(zip(part.keys, zip(part.shards, part.values, strict=True), strict=True))
+            for key in filter(keys.__contains__, rows):
+                if not self._leaves_entries(key, rows):
+                    self._wake(self.readers.pop(key))
+
+    def _wake(self, interests: Iterable[KeyInterest]) -> None:
+        for interest in interests:
+            interest.changed_ms = self.state.now_ms
+            interest.subscription.wake(interest)
+
+    def _leaves_entries(self, key: Key, rows: Mapping[Key, tuple[int, Any]]) -> bool:
+        """Return whether a stream keeps its entries and its state in a write. `rows` maps keys to (shard, value)."""
+        store, (shard, value) = self.state.storage.store, rows[key]
+        state_key = streams.state_key(shard, header_of(value))
+        return (
+            state_key is not None
+            and state_key not in rows
+            and state_key == streams.state_key(shard, header_of(store.value(shard, key)))
+            and store.version(shard, state_key) <= store.version(shard, key)  # an earlier part may have written it
+        )
 
     def read(self, shard: int, key: Key, call: bytes | None) -> tuple[int, bytes | None] | None:
         """Return the version of a key and the packed result of `call`, or None if that needs an ordinary request."""
@@ -73,11 +103,26 @@ class KeyInterests:
         if version < 0 and call is None:
             return bool(store.version(shard, key)) or is_deleted_after(store.entry(shard, key), ~version)
         if version != store.version(shard, key):
-            return True
+            return call is None or not self._has_nothing_to_read(shard, key, version, call)
         if version or call is None:
             return False
         verb, *arguments = read_call(call)
         return bool(verb == "stream.read" and ended_streams.end_of(store, shard, key)[0] > arguments[0])
+
+    def _has_nothing_to_read(self, shard: int, key: Key, version: int, call: bytes) -> bool:
+        """Return whether a call is that of a reader, finds no entry, and only workers have written since `version`."""
+        store = self.state.storage.store
+        header, present = header_of(store.value(shard, key)), store.version(shard, key)
+        if (
+            header is None
+            or (state_key := streams.state_key(shard, header)) is None
+            or not store.version(shard, state_key) <= version <= present
+            or wire.epoch_of(version) != wire.epoch_of(present)  # the shard may have been restored from a backup
+            or not _is_reader(call)
+        ):
+            return False
+        _, after, *others = read_call(call)
+        return not streams.has_after(Collection(self.state, shard, header), after, *others[:1])
 
     def _evaluate(self, shard: int, key: Key, call: bytes) -> bytes | None:
         steps = self._steps
@@ -94,7 +139,7 @@ class KeyInterests:
 class KeyInterest(Interest):
     """Waits until a key no longer has a version."""
 
-    __slots__ = ("_call", "_index", "_position", "_result", "_shard", "changed_ms")
+    __slots__ = ("_by_key", "_call", "_index", "_position", "_result", "_shard", "changed_ms")
 
     def __init__(
         self, subscription: Subscription, row: tuple[int, Key, int, bytes | None], shard: int, index: KeyInterests
@@ -103,6 +148,7 @@ class KeyInterest(Interest):
         super().__init__(subscription, name, key)
         self.size += len(self._call or b"")
         self._shard, self._index = shard, index
+        self._by_key = index.readers if _is_reader(self._call) else index.by_key
         self._position: int | None = None
         """The position of the shard at which `_result` was read, or None if it has not been."""
         self._result: tuple[int, bytes | None] | None = None
@@ -112,7 +158,7 @@ class KeyInterest(Interest):
         if self.is_lost or index.has_changed(shard, key, version, self._call):
             subscription.wake(self)
         else:
-            index.by_key.setdefault(key, {})[self] = None
+            self._by_key.setdefault(key, {})[self] = None
 
     def is_in(self, shard_bits: int) -> bool:
         return bool(shard_bits >> self._shard & 1)
@@ -127,8 +173,8 @@ class KeyInterest(Interest):
         return self._result if is_committed else UNCOMMITTED, len(self._result[1] or b"") if self._result else 0
 
     def remove(self) -> None:
-        others = self._index.by_key.get(self.key)
+        others = self._by_key.get(self.key)
         if others is not None:
             others.pop(self, None)
             if not others:
-                del self._index.by_key[self.key]
+                del self._by_key[self.key]

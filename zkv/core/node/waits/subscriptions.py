@@ -157,7 +157,7 @@ class Subscriptions:
     def _before_write(self, part: WritesPart) -> None:
         if self._lines.has_groups:  # a plain delete or put can end a group too
             self._lines.on_writes(part.keys)
-        if self._keys.by_key:
+        if self._keys.by_key or self._keys.readers:
             self._keys.before_write(part)
         if self._prefixes.audiences.by_identity:
             self._writes += 1
