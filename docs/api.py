@@ -37,6 +37,7 @@ CLASSES: Final = {
     "Batches and transactions": ("Pipeline", "Handle", "Transaction"),
     "Collections": ("Hash", "Deque", "Set", "SortedSet"),
     "Streams": ("Stream", "Follower", "StreamId"),
+    "Consumer groups": ("Group", "TransactionGroup"),
     "Coordination": ("Lock", "Watch", "Mirror"),
     "Work queues": ("WorkQueue", "Job", "TransactionQueue"),
     "Testing": ("LocalCluster",),
@@ -72,6 +73,7 @@ NOTES: Final = {
     "Transaction": "See [the guide to transactions](../guide/transactions.md).",
     "Hash": "See [the guide to collections](../guide/collections.md), which also covers deques, sets and sorted sets.",
     "Stream": "See [the guide to streams](../guide/streams.md).",
+    "Group": "See [the guide to consumer groups](../guide/groups.md).",
     "Lock": "See [the guide to locks](../guide/locks.md).",
     "Watch": "See [the guide to watching and waiting](../guide/watching.md).",
     "WorkQueue": "See [the guide to work queues](../guide/queues.md).",
@@ -159,10 +161,10 @@ def _class(name: str) -> list[str]:
 
 def _fields(cls: type) -> str:
     """Format the fields of a named tuple. Their docstrings exist only in the source."""
-    (definition,) = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
-    assert isinstance(definition, ast.ClassDef)
+    classes = [base for base in reversed(cls.__mro__) if hasattr(base, "_fields")]
+    definitions: list[Any] = [ast.parse(textwrap.dedent(inspect.getsource(base))).body[0] for base in classes]
     rows = []
-    for node, following in pairwise([*definition.body, None]):
+    for node, following in pairwise([*(node for definition in definitions for node in definition.body), None]):
         if isinstance(node, ast.AnnAssign):
             about = ast.literal_eval(following.value) if isinstance(following, ast.Expr) else ""
             rows.append((f"`{ast.unparse(node.target)}`", f"`{ast.unparse(node.annotation)}`", markup.inline(about)))

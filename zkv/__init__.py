@@ -43,9 +43,10 @@ if TYPE_CHECKING:
     from zkv.client.plans import Handle
     from zkv.client.recipes.locks import AsyncLock, Lock
     from zkv.client.recipes.mirrors import AsyncMirror, Mirror
-    from zkv.client.recipes.queues import AsyncWorkQueue, Job, JobStatus, WorkQueue
+    from zkv.client.recipes.queues import AsyncWorkQueue, Job, JobError, JobStatus, WorkQueue
     from zkv.client.recipes.queues.transactional import AsyncTransactionQueue, TransactionQueue
     from zkv.client.streams.followers import AsyncFollower, Follower
+    from zkv.client.streams.groups import AsyncGroup, AsyncTransactionGroup, Group, TransactionGroup
     from zkv.client.streams.ids import StreamEntry, StreamId
     from zkv.client.streams.stream import AsyncStream, Stream
     from zkv.client.transactions.interface import AsyncTransaction, Transaction
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
         ClosedError,
         ConditionFailed,
         EntriesLost,
+        GroupDeleted,
         LaunchError,
         LockLost,
         ManagerUnreachable,
@@ -104,6 +106,11 @@ __all__ = [
     "StreamEntry",
     "StreamId",
     "EntriesLost",
+    "Group",
+    "AsyncGroup",
+    "TransactionGroup",
+    "AsyncTransactionGroup",
+    "GroupDeleted",
     "Lock",
     "AsyncLock",
     "Watch",
@@ -111,6 +118,7 @@ __all__ = [
     "WorkQueue",
     "AsyncWorkQueue",
     "Job",
+    "JobError",
     "JobStatus",
     "TransactionQueue",
     "AsyncTransactionQueue",
@@ -158,10 +166,11 @@ _MODULES = {
     **dict.fromkeys(("AsyncSortedSet", "SortedSet"), "zkv.client.collections.sorted_sets"),
     **dict.fromkeys(("AsyncStream", "Stream"), "zkv.client.streams.stream"),
     **dict.fromkeys(("AsyncFollower", "Follower"), "zkv.client.streams.followers"),
+    **dict.fromkeys(("AsyncGroup", "AsyncTransactionGroup", "Group", "TransactionGroup"), "zkv.client.streams.groups"),
     **dict.fromkeys(("StreamEntry", "StreamId"), "zkv.client.streams.ids"),
     **dict.fromkeys(("AsyncLock", "Lock"), "zkv.client.recipes.locks"),
     **dict.fromkeys(("AsyncWatch", "Watch"), "zkv.client.watch"),
-    **dict.fromkeys(("AsyncWorkQueue", "Job", "JobStatus", "WorkQueue"), "zkv.client.recipes.queues"),
+    **dict.fromkeys(("AsyncWorkQueue", "Job", "JobError", "JobStatus", "WorkQueue"), "zkv.client.recipes.queues"),
     **dict.fromkeys(("AsyncTransactionQueue", "TransactionQueue"), "zkv.client.recipes.queues.transactional"),
     **dict.fromkeys(("AsyncPipeline", "Pipeline"), "zkv.client.pipelines"),
     **dict.fromkeys(("AsyncMirror", "Mirror"), "zkv.client.recipes.mirrors"),

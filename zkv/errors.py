@@ -17,6 +17,7 @@
     ├── ConditionFailed                a condition in an atomic pipeline did not hold; nothing was changed
     ├── WatchLost                      the cluster no longer has the events that a watch missed
     ├── EntriesLost                    entries of a stream were removed before a follower read them
+    ├── GroupDeleted                   a consumer group was deleted while a worker was using it
     ├── LockLost                       another client may hold the lock now
     ├── LaunchError                    a cluster could not be started or changed
     ├── ProtocolError                  a peer sent an invalid message
@@ -40,6 +41,7 @@ __all__ = [
     "ClosedError",
     "ConditionFailed",
     "EntriesLost",
+    "GroupDeleted",
     "LaunchError",
     "LockLost",
     "ManagerUnreachable",
@@ -194,6 +196,10 @@ class EntriesLost(ZkvError):
     """
 
     resume_after = "0-0"
+
+
+class GroupDeleted(ZkvError):
+    """A consumer group was deleted while a worker was using it. `Stream.group` creates a new group of that name."""
 
 
 class LockLost(ZkvError):

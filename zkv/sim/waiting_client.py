@@ -22,5 +22,8 @@ class WaitingOwner(WaitOperations, CollectionCalls):
     def __init__(self, process: ClientProcess, *, shares_waits: bool) -> None:
         self.process, self.may_share_waits = process, shares_waits
 
+    def _knows_feature(self, name: str) -> bool:
+        return self.process.core.state.gate.has(name)
+
     def _shares_waits(self) -> bool:
         return self.may_share_waits and self.process.core.state.gate.has(features.SHARED_WAITS)

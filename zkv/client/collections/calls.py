@@ -106,6 +106,10 @@ class CollectionCalls:
     namespace: str | None
     timeout_s: float
 
+    def _knows_feature(self, name: str) -> bool:
+        """Return whether the cluster is known to have enabled a feature."""
+        return False
+
     def _shares_waits(self) -> bool:
         """Return whether the cluster is known to serve all waits through one long poll to each node."""
         return False

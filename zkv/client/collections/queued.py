@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, NoReturn, Protocol, TypeVar, cast
 
 from zkv.client.collections.base import CollectionOperations, Undo, bind, parts_of, unless_empty
 from zkv.client.collections.calls import result_of, too_large_for_pipeline
@@ -83,6 +83,10 @@ class QueuedSortedSet(QueuedCollection, SortedSetOperations):
 
 class QueuedStream(QueuedCollection, StreamOperations):
     """The methods of a `Stream` in a pipeline."""
+
+    def group(self, name: str, **options: Any) -> NoReturn:
+        """Raise UsageError, because the calls of a group cannot be queued."""
+        raise UsageError(f"a pipeline cannot use the group {name!r}: open it through the client, or in a transaction")
 
 
 bind(QueuedHash, QueuedSet, QueuedSortedSet, QueuedStream)

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from zkv.client.arguments import checked_ttl_ms
 from zkv.client.collections.base import CollectionOperations, CollectionOwner, bind, checked_wait_s
 from zkv.client.collections.calls import CollectionCalls, versioned_call_plan
 from zkv.client.collections.elements import checked_count
-from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
+from zkv.client.plans import Awaiting, Blocking, FullClient, Plan, Procedure, Step, operation
 from zkv.client.polling.interests import Change
 from zkv.client.results import Key
 from zkv.client.streams.followers import AsyncFollower, Follower, FollowerOperations
+from zkv.client.streams.groups import UNAWAITED, AsyncGroup, AsyncTransactionGroup, Group, TransactionGroup, counts_of
 from zkv.client.streams.ids import StreamEntry, StreamId, id_text, packed_id, packed_new_id
 from zkv.core.durations import Duration
 from zkv.core.protocol.collections import BRIEF_ITEMS
+from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GroupCounts
 from zkv.core.protocol.streams import ZERO_ID, StreamPage
 from zkv.errors import UsageError
 from zkv.runtime.clock import now_s
@@ -60,7 +62,7 @@ class StreamOperations(CollectionOperations):
         ('5-0', '5-1')
         """
         rows = [(packed_new_id(id), self._codec.encode(value))]
-        if isinstance(self._owner, CollectionCalls):
+        if isinstance(self._owner, CollectionCalls) and not UNAWAITED:
             return self._plan("add", rows, self.maxlen, self._max_age_ms, convert=lambda ids: self._added(ids)[0])
         return self._add_one(rows)
 
@@ -90,6 +92,9 @@ class StreamOperations(CollectionOperations):
         """Add (packed id, encoded value) rows. Return their ids, or None if a transaction has buffered them."""
         is_blind = not any(wanted for wanted, _ in rows)
         ids: list[StreamId] = []
+        for reference in UNAWAITED.copy():
+            if (group := reference()) and group._is_of(self._owner, self._key):
+                yield from group._open_steps()
         for part in self._parts(rows, BRIEF_ITEMS // 2):
             steps = self._add_part(part, is_blind=is_blind)
             ids += yield from self._continuing(steps) if ids else steps
@@ -204,6 +209,61 @@ class StreamOperations(CollectionOperations):
             total += removed
         return int(total)
 
+    @operation
+    def discard(self, *ids: str) -> Generator[Step, Any, int]:
+        """Remove the entries with the given ids, and return how many of them existed.
+
+        Unlike `trim`, this also removes entries that `keep_unhandled` would keep. A group that has not handled such an
+        entry counts it as trimmed. Followers skip the entry without an error.
+
+        >>> first, second = kv.stream("chat").add_many("ab")
+        >>> kv.stream("chat").discard(second, "5-0")
+        1
+        """
+        total = 0
+        for part in self._parts(list(map(packed_id, ids)), CLAIMS_AT_ONCE):
+            has_more = True
+            while has_more:
+                call = self._call("delete", part)
+                removed, has_more = yield from self._continuing(call) if total else call
+                total += removed
+        return total
+
+    @operation
+    def keep_unhandled(self, keep: bool = True) -> Generator[Step, Any, None]:
+        """Make all trimming stop at the first entry that some group has not handled. `keep=False` undoes this.
+
+        The setting is stored with the stream, so it applies to the `maxlen`, `max_age_s` and `trim` of every client.
+
+        >>> orders = kv.stream("orders", maxlen=1)
+        >>> orders.keep_unhandled()
+        >>> billing = orders.group("billing")
+        >>> ids = orders.add_many("abc")
+        >>> len(orders)
+        3
+        """
+        if type(keep) is not bool:
+            raise UsageError(f"keep must be True or False, not {short(keep)}")
+        yield from self._call("keep", keep, is_blind=True)
+
+    @operation
+    def groups(self) -> Generator[Step, Any, dict[str, dict[str, int]]]:
+        """Return a dict that maps the name of each consumer group to its `Group.counts`. This only reads.
+
+        >>> billing = kv.stream("orders").group("billing")
+        >>> kv.stream("orders").groups()
+        {'billing': {'ready': 0, 'delayed': 0, 'taken': 0, 'dead': 0, 'lag': 0, 'trimmed': 0}}
+        """
+        found: list[GroupCounts] = []
+        has_more = True
+        while has_more:
+            rows, has_more = (yield from self._call("group.page", found[-1].name + b"\0" if found else b"")) or (
+                (),
+                False,
+            )
+            found += map(GroupCounts._make, rows)
+        return {group.name.decode(errors="surrogateescape"): counts_of(group) for group in found}
+
     def _follower(self, front_end: type[F], after: str | None, *, from_start: bool) -> F:
         if not isinstance(self._owner, CollectionCalls):
             raise UsageError("a transaction cannot follow a stream: use read(), or follow it through the client")
@@ -236,6 +296,35 @@ class Stream(StreamOperations, Blocking):
         follower._begin()
         return follower
 
+    def group(
+        self,
+        name: str,
+        *,
+        from_start: bool = False,
+        hide_s: Duration = 30.0,
+        tries: int | None = 5,
+        backoff_s: Duration = 0.0,
+    ) -> Group:
+        """Return the consumer group called `name`, and create it if it does not exist. See docs/guide/groups.md.
+
+        A new group gets the entries that are added after this call. If `from_start` is true, it also gets those that
+        the stream has now. An existing group continues where it is. `hide_s`, `tries` and `backoff_s` are as for
+        `Client.queue`.
+
+        In a transaction, this method creates nothing, and returns a `TransactionGroup`.
+
+        >>> billing = kv.stream("orders").group("billing")
+        >>> added = kv.stream("orders").add({"total": 30})
+        >>> with billing.take() as job:
+        ...     job.value
+        {'total': 30}
+        """
+        if not isinstance(self._owner, CollectionCalls):
+            return cast(Group, TransactionGroup(self._owner, self._key, name))
+        group = Group(cast(FullClient, self._owner), self._key, name, from_start, hide_s, tries, backoff_s)
+        self._owner._run(group._open_steps())
+        return group
+
     def __len__(self) -> int:
         return self.length()
 
@@ -244,7 +333,7 @@ class Stream(StreamOperations, Blocking):
 
 
 class AsyncStream(StreamOperations, Awaiting):
-    """A `Stream` whose methods are coroutines, except for `follow`. `async for` yields the entries that it has now."""
+    """A `Stream` whose methods are coroutines, except `follow` and `group`. `async for` yields its present entries."""
 
     def follow(self, after: str | None = None, *, from_start: bool = False) -> AsyncFollower:
         """Return an `AsyncFollower`, which yields the entries of the stream as they are added.
@@ -260,6 +349,34 @@ class AsyncStream(StreamOperations, Awaiting):
         'hello'
         """
         return self._follower(AsyncFollower, after, from_start=from_start)
+
+    def group(
+        self,
+        name: str,
+        *,
+        from_start: bool = False,
+        hide_s: Duration = 30.0,
+        tries: int | None = 5,
+        backoff_s: Duration = 0.0,
+    ) -> AsyncGroup:
+        """Return the `AsyncGroup` called `name`. Await the result to create the group if it does not exist.
+
+        The arguments are those of `Stream.group`. In a transaction, this method creates nothing, and returns an
+        `AsyncTransactionGroup`.
+
+        >>> async def main():
+        ...     async with AsyncClient(cluster.manager) as kv:
+        ...         billing = await kv.stream("orders").group("billing")
+        ...         await kv.stream("orders").add({"total": 30})
+        ...         async with await billing.take() as job:
+        ...             return job.value
+        >>> asyncio.run(main())
+        {'total': 30}
+        """
+        if not isinstance(self._owner, CollectionCalls):
+            return cast(AsyncGroup, AsyncTransactionGroup(self._owner, self._key, name))
+        group = AsyncGroup(cast(FullClient, self._owner), self._key, name, from_start, hide_s, tries, backoff_s)
+        return group._expect_await()
 
     async def __aiter__(self) -> AsyncIterator[StreamEntry]:
         for entry in await self._owner._run(self._read()):

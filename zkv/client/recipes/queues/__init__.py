@@ -11,6 +11,7 @@ between the work and its call of `done`, or may be paused past its timeout. A jo
 
 work_queue      `WorkQueue` and `AsyncWorkQueue`
 operations      the operations that they share
+worker          takes, completes and releases jobs, for queues and for the consumer groups of streams
 job             `Job` and its `with` block
 causes          `JobError`, and the bytes in which a failed job stores it
 stops           tells a worker that is stopped from a job that fails
@@ -26,9 +27,10 @@ old_format      jobs in the format of zkv 0.1, which a cluster without collectio
 migration       moves such jobs into the collection
 """
 
+from zkv.client.recipes.queues.causes import JobError
 from zkv.client.recipes.queues.fanout import put_to_all
 from zkv.client.recipes.queues.job import Job, JobStatus
 from zkv.client.recipes.queues.waiting import wait_for_any
 from zkv.client.recipes.queues.work_queue import AsyncWorkQueue, WorkQueue
 
-__all__ = ["AsyncWorkQueue", "Job", "JobStatus", "WorkQueue", "put_to_all", "wait_for_any"]
+__all__ = ["AsyncWorkQueue", "Job", "JobError", "JobStatus", "WorkQueue", "put_to_all", "wait_for_any"]

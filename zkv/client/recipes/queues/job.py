@@ -10,19 +10,19 @@ from zkv.client.plans import Awaiting, Blocking, Pause, Protected, Step
 from zkv.client.recipes.background import RETRY_S, repeat
 from zkv.client.recipes.blocks import WithBlock, tracked_exit
 from zkv.client.recipes.forks import this_process
-from zkv.client.recipes.queues.layout import is_chosen_id
+from zkv.client.recipes.queues.causes import JobError, error_of
 from zkv.client.recipes.queues.migration import MISSING_VALUE
 from zkv.client.recipes.queues.old_format import OldJob
 from zkv.client.recipes.queues.stops import is_stop
+from zkv.client.results import StoredKey
+from zkv.core.key_names import name_of
 from zkv.core.protocol.collections import STATES
 from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 from zkv.values import Encoding
 
 
-class JobStatus(NamedTuple):
-    """The state of a job, as `WorkQueue.get` returns it."""
-
+class _JobFields(NamedTuple):
     id: str
     """The id that `put` has returned."""
     value: Any
@@ -37,13 +37,28 @@ class JobStatus(NamedTuple):
     """The seconds until a delayed job becomes ready, or until a taken job times out. 0 in the other states."""
 
 
+class JobStatus(_JobFields):
+    """The state of a job, as `WorkQueue.get` returns it.
+
+    It is a named tuple of six fields. `error` is a further attribute, which is not unpacked or compared.
+    """
+
+    error: JobError | None = None
+    """Why the last failed attempt has failed, as for `Job.error`."""
+
+    def __repr__(self) -> str:
+        return super().__repr__() if self.error is None else f"{super().__repr__()[:-1]}, error={self.error!r})"
+
+
 def status_of(codec: Encoding, job_id: str, found: Sequence[Any] | None) -> JobStatus | None:
-    """Convert the result of the verb `queue.get`."""
+    """Convert the result of the verb `queue.get` or `queue.get_with_cause`."""
     if found is None:
         return None
-    index, _, stored, priority, tries, due_in_ms = found
+    index, _, stored, priority, tries, due_in_ms, *cause = found
     due_in_s = due_in_ms / 1000 if STATES[index] in ("delayed", "taken") else 0.0
-    return JobStatus(job_id, _decoded(codec, job_id, stored), STATES[index], priority, tries, due_in_s)
+    status = JobStatus(job_id, _decoded(codec, job_id, stored), STATES[index], priority, tries, due_in_s)
+    status.error = error_of(*cause) if cause else None
+    return status
 
 
 def _decoded(codec: Encoding, job_id: str, stored: Any) -> Any:
@@ -52,15 +67,29 @@ def _decoded(codec: Encoding, job_id: str, stored: Any) -> Any:
     return codec.decode(stored)
 
 
-class Job:
-    """A job that was taken from a queue.
+class JobSource(NamedTuple):
+    """The queue or group that a job came from."""
 
-    The attribute `id` is the str that `put` has returned, and is the same in every attempt. The attribute `tries` is
-    the number of attempts, including this one.
+    name: str
+    stream: StoredKey | None = None
+    """The key of a group's stream."""
+
+    def __str__(self) -> str:
+        if self.stream is None:
+            return f"queue {self.name!r}"
+        return f"group {self.name!r} of {name_of(self.stream).describe()}"
+
+
+class Job:
+    """A job that was taken from a work queue or from a consumer group.
+
+    The attribute `id` is the str that the queue's `put` or the stream's `add` has returned, and is the same in every
+    attempt. The attribute `tries` is the number of attempts, including this one.
 
     Inside a `with` or `async with` block, the job is extended automatically and stays hidden from other workers. If the
     block ends normally, the job is completed. If the block raises an exception, the job is released for another
-    attempt. The exception then propagates, so a worker's loop must catch it outside the block.
+    attempt, and keeps the exception as its `error`. The exception then propagates, so a worker's loop must catch it
+    outside the block.
 
     The attempt does not count if the block ends because the worker is being stopped: by Ctrl-C, a cancellation, a
     handler of SIGTERM, or `sys.exit(0)`. After five such stops of one job, each further stop counts as a failure.
@@ -77,11 +106,22 @@ class Job:
 
     __slots__ = (
         *("_block", "_claim", "_due_s", "_is_held", "_may_be_committed", "_queue", "_stop_extending", "_stored"),
-        *("_value", "id", "tries"),
+        *("_cause", "_stored_id", "_value", "id", "tries"),
     )
 
-    def __init__(self, queue: Any, name: str, claim: int | OldJob, tries: int, stored: Any, due_s: float) -> None:
+    def __init__(
+        self,
+        queue: Any,
+        name: str,
+        claim: int | OldJob,
+        tries: int,
+        stored: Any,
+        due_s: float,
+        cause: bytes = b"",
+        stored_id: bytes = b"",
+    ) -> None:
         self.id, self.tries = name, tries
+        self._stored_id, self._cause = stored_id or name.encode(), cause
         self._queue, self._claim, self._stored = queue, claim, stored
         self._due_s = due_s
         """The local time until which the job is certainly hidden."""
@@ -92,7 +132,7 @@ class Job:
 
     @property
     def value(self) -> Any:
-        """The value that was put into the queue.
+        """The value that was put into the queue, or added to the stream.
 
         It is decoded on first access, so a value that cannot be decoded raises inside the `with` block and counts as a
         failed attempt. Raises ZkvError if the value has been evicted or deleted.
@@ -105,15 +145,32 @@ class Job:
             self._value = _decoded(self._queue._client._codec, self.id, self._stored)
         return self._value
 
+    @property
+    def error(self) -> JobError | None:
+        """A `JobError` that tells why the last failed attempt at this job has failed.
+
+        It is None if no attempt has failed, or if the job was last released without an `error`.
+
+        >>> jobs = kv.queue("jobs")
+        >>> name = jobs.put(7)
+        >>> released = jobs.release(jobs.take(), error=KeyError("price"))
+        >>> print(jobs.take().error)
+        KeyError: 'price'
+        """
+        return error_of(self._cause)
+
     def __repr__(self) -> str:
-        return f"<Job {self.id} of {self._queue.name!r}, attempt {self.tries}>"
+        source = self._queue._source
+        return f"<Job {self.id} of {repr(source.name) if source.stream is None else source}, attempt {self.tries}>"
 
     def _is_overdue(self, front_end: type, how: str) -> bool:
         if not isinstance(self._queue, front_end):
-            raise UsageError(f"a job of this queue must be used with `{how}`")
+            raise UsageError(f"a job of the {self._queue._source} must be used with `{how}`")
         return self._is_held and self._due_s <= now_s()
 
     def _lost_error(self) -> LockLost:
+        if self._queue._source.stream is not None:
+            return LockLost(f"{self} timed out and was taken by another worker, or its group was deleted")
         return LockLost(f"{self} timed out, and was cancelled or taken by another worker")
 
     def _start_extending(self) -> Self:
@@ -130,16 +187,16 @@ class Job:
             raise
         return self
 
-    def _exit_steps(self, *, failed: bool, is_stopped: bool) -> Generator[Step, Any, None]:
+    def _exit_steps(self, error: BaseException | None, *, is_stopped: bool) -> Generator[Step, Any, None]:
         if self._block.process != this_process():
             return
         self._stop_extending()
-        if failed:
+        if error is not None:
             with suppress(ZkvError):  # the job is delivered again when it times out
-                yield from self._queue._abandon_steps(self, is_stopped=is_stopped)
+                yield from self._queue._abandon_steps(self, error, is_stopped=is_stopped)
             return
         yield from self._complete_steps()
-        if type(self._claim) is int and is_chosen_id(self.id):
+        if self._queue._may_reuse_id(self):
             yield from self._queue._stops.forget([self.id])
 
     def _complete_steps(self) -> Generator[Step, Any, None]:
@@ -168,7 +225,7 @@ class Job:
     @tracked_exit
     def __exit__(self, kind: object, error: BaseException | None = None, *_: object) -> None:
         self._block.has_ended = True
-        self._queue._client._run(Protected(self._exit_steps(failed=kind is not None, is_stopped=is_stop(error))))
+        self._queue._client._run(Protected(self._exit_steps(_raised(kind, error), is_stopped=is_stop(error))))
 
     async def __aenter__(self) -> Self:
         if self._is_overdue(Awaiting, "with") and not await self._queue.extend(self):
@@ -177,14 +234,25 @@ class Job:
 
     async def __aexit__(self, kind: object, error: BaseException | None = None, *_: object) -> None:
         self._block.has_ended = True
-        await self._queue._client._run(Protected(self._exit_steps(failed=kind is not None, is_stopped=is_stop(error))))
+        await self._queue._client._run(Protected(self._exit_steps(_raised(kind, error), is_stopped=is_stop(error))))
 
 
-def checked_jobs(jobs: Sequence[Job], name: str, namespace: str | None) -> list[Job]:
-    """Return the jobs without repetitions. Raise UsageError unless all were taken from this queue."""
+def _raised(kind: object, error: BaseException | None) -> BaseException | None:
+    """Return the exception that has ended a block. A program that calls `__exit__` itself may pass only its class."""
+    return error if error is not None or kind is None else Exception()
+
+
+def checked_jobs(jobs: Sequence[Job], source: JobSource, namespace: str | None) -> list[Job]:
+    """Return the jobs without repetitions. Raise UsageError unless all were taken from `source`."""
+    checked = None
     for job in jobs:
-        if not isinstance(job, Job) or job._queue.name != name:
-            raise UsageError(f"pass jobs taken from the queue {name!r} as separate arguments: done(job), done(*jobs)")
-        if (its := job._queue._client.namespace) != namespace:
-            raise UsageError(f"{job} is in the namespace {its!r}: pass it to the queue that it came from")
+        if not isinstance(job, Job):
+            raise UsageError(f"pass jobs taken from the {source} as separate arguments: done(job), done(*jobs)")
+        if job._queue is checked:
+            continue
+        checked = job._queue
+        if checked._source != source:
+            raise UsageError(f"{job} was not taken from the {source}: pass it to the {checked._source}")
+        if (its := checked._client.namespace) != namespace:
+            raise UsageError(f"{job} is in the namespace {its!r}: pass it to the {source} that it came from")
     return list(dict.fromkeys(jobs))

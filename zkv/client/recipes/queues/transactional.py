@@ -10,8 +10,9 @@ from typing import Any
 
 from zkv.client.collections.base import bind, parts_of
 from zkv.client.plans import Awaiting, Blocking, Step, operation
-from zkv.client.recipes.queues.job import Job, JobStatus, checked_jobs, status_of
+from zkv.client.recipes.queues.job import Job, JobSource, JobStatus, checked_jobs, status_of
 from zkv.client.recipes.queues.layout import QueueKeys, checked_id, named_row, new_rows
+from zkv.client.recipes.queues.operations import has_causes
 from zkv.core.durations import Duration
 from zkv.core.protocol.collections import STATES
 from zkv.errors import Unsupported
@@ -59,7 +60,9 @@ class TransactionQueueOperations:
 
         >>> kv.transact(lambda tx: tx.queue("jobs").get("missing"))
         """
-        return status_of(self._owner._codec, id, (yield from self._evaluate("get", checked_id(id))))
+        name = checked_id(id)
+        verb = "get_with_cause" if (yield from has_causes(self._owner._client)) else "get"
+        return status_of(self._owner._codec, id, (yield from self._evaluate(verb, name)))
 
     @operation
     def cancel(self, id: str) -> Generator[Step, Any, bool]:
@@ -100,12 +103,12 @@ class TransactionQueueOperations:
         >>> with kv.queue("jobs").take() as job:
         ...     total, _ = kv.transact(lambda tx: (tx.incr("total", job.value), tx.queue("jobs").done(job)))
         """
-        checked = checked_jobs(jobs, self.name, self._owner._client.namespace)
+        checked = checked_jobs(jobs, JobSource(self.name), self._owner._client.namespace)
         for job in checked:
             if type(job._claim) is not int:
                 raise Unsupported(f"{job} is stored in the format of zkv 0.1: complete it outside the transaction")
             job._may_be_committed = True
-        yield from self._call("done", [(job.id.encode(), job._claim) for job in checked], True)
+        yield from self._call("done", [(job._stored_id, job._claim) for job in checked], True)
 
     def _put_steps(self, values: Iterable[Any], delay_s: Duration, priority: int) -> Generator[Step, Any, list[str]]:
         rows = new_rows(self._owner._codec, values, delay_s, priority)

@@ -1,0 +1,246 @@
+"""The life cycle of consumer groups, and their streams. `recipes/test_queues_and_groups.py` tests their jobs."""
+
+import asyncio
+import gc
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+from tests.process.support import STEADY, WAIT_S
+from zkv import (
+    AsyncClient,
+    GroupDeleted,
+    LocalCluster,
+    LockLost,
+    OutOfMemory,
+    StreamId,
+    TooLarge,
+    UsageError,
+    WrongType,
+)
+from zkv.client.streams.groups import UNAWAITED
+from zkv.core.protocol.groups import GROUP_NAME_BYTES, MAX_GROUPS
+
+pytestmark = pytest.mark.process
+LONG_S = 600
+
+
+@pytest.fixture(scope="module")
+def shared(nothing_is_left):
+    with LocalCluster(1, 1, shards=4, **STEADY) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(shared):
+    with shared.client(timeout_s=WAIT_S) as client:
+        yield client
+        client.flush()
+
+
+def values(group):
+    return [job.value for job in group.take_many(100, 0)]
+
+
+def counts(group):
+    return {name: count for name, count in group.counts().items() if count}
+
+
+@pytest.mark.parametrize("namespace", [None, "shop"])
+@pytest.mark.parametrize("key", ["events", b"\xff", ("events", 7)])
+def test_each_group_starts_when_it_is_first_opened(shared, namespace, key):
+    with shared.client(timeout_s=WAIT_S, namespace=namespace) as kv:
+        events = kv.stream(key)
+        events.add("old")
+        late, whole = events.group("late"), events.group("whole", from_start=True)
+        added = events.add("new")
+        assert values(whole) == ["old", "new"]
+        job = events.group("late", from_start=True).take(0)
+        assert (job.id, type(job.id), job.value) == (added, StreamId, "new")
+        assert repr(job) == f"<Job {added} of group 'late' of {key!r}, attempt 1>"
+        kv.transact(lambda tx: tx.stream(key).group("late").done(job))
+        assert (counts(late), counts(whole)) == ({}, {"taken": 2})
+        kv.delete(key)
+
+
+# --- missing groups ---------------------------------------------------------------------------------------------------
+
+
+def test_group_of_a_replaced_stream_gets_all_its_entries_and_old_jobs_are_lost(kv):
+    events = kv.stream("events")
+    group = events.group("g")
+    events.add("old", id="5-0")
+    old = group.take()
+    kv.delete("events")
+    events.add_many("ab", ids=["5-0", "6-0"])
+    assert (group.done(old), values(group), group.done(old)) == (0, ["a", "b"], 0)
+
+
+def test_waiting_workers_follow_a_stream_that_is_replaced(kv):
+    events = kv.stream("events")
+    group = events.group("g")
+    with ThreadPoolExecutor(8) as pool:
+        takes = [pool.submit(group.take, WAIT_S) for _ in range(8)]
+        for _ in range(5):
+            kv.delete("events")
+        events.add_many(range(8))
+        assert sorted(take.result().value for take in takes) == list(range(8))
+
+
+def test_deleted_group_stays_deleted(kv):
+    events = kv.stream("events")
+    group = events.group("g")
+    events.add_many([1, 2])
+    job, other = group.take_many(2)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(group.take, WAIT_S)
+        assert (events.group("g").delete(), group.delete()) == (True, False)
+        for call in (waiting.result, group.take, group.counts, group.dead):
+            with pytest.raises(GroupDeleted, match="group 'g' of 'events' was deleted"):
+                call()
+    with pytest.raises(LockLost):
+        kv.transact(lambda tx: (tx.put("effect", 1), tx.stream("events").group("g").done(job)))
+    with pytest.raises(LockLost, match="group was deleted"), other:
+        pass
+    assert (events.groups(), len(events), kv.keys()) == ({}, 2, ["events"])
+    events.group("g", from_start=True)
+    assert values(group) == [1, 2]
+
+
+def test_group_that_another_worker_has_created_again_can_be_deleted_for_good(kv):
+    events = kv.stream("events")
+    first, second = events.group("g"), events.group("g")
+    kv.delete("events")
+    assert first.take(0) is second.take(0) is None
+    first.delete()
+    for group in (first, second):
+        with pytest.raises(GroupDeleted):
+            group.take(0)
+
+
+def test_transaction_and_pipeline_create_no_group(kv):
+    kv.transact(lambda tx: tx.stream("events").group("g").done())
+    with pytest.raises(UsageError, match="outside the transaction"):
+        kv.transact(lambda tx: tx.stream("events").group("g").take())
+    with pytest.raises(UsageError, match="a pipeline cannot"):
+        kv.pipeline().stream("events").group("g")
+    assert (kv.stream("events").groups(), kv.keys()) == ({}, [])
+
+
+# --- asyncio ----------------------------------------------------------------------------------------------------------
+
+
+def test_async_group_is_created_when_awaited_entered_or_used_and_before_its_client_adds(shared, kv):
+    async def main():
+        async with AsyncClient(shared.manager, timeout_s=WAIT_S) as client:
+            events = client.stream("events")
+            forgotten, deleted, used = events.group("forgotten"), events.group("deleted"), events.group("used")
+            await events.group("awaited")
+            async with events.group("entered"):
+                assert (await used.take(0), await deleted.delete()) == (None, False)
+            assert list(await events.groups()) == ["awaited", "entered", "used"]
+            await events.add("first")
+            assert ((await forgotten.take(0)).value, len(await events.groups()), UNAWAITED) == ("first", 4, set())
+
+    asyncio.run(main())
+
+
+def test_async_group_that_is_never_awaited_warns(shared):
+    async def main():
+        async with AsyncClient(shared.manager) as client:
+            with pytest.warns(RuntimeWarning, match="group 'g' of 'events' was never awaited"):  # noqa: PT031
+                client.stream("events").group("g")
+                gc.collect(0)
+
+    asyncio.run(main())
+    assert not UNAWAITED
+
+
+# --- trimming ---------------------------------------------------------------------------------------------------------
+
+
+def test_trimmed_entries_are_counted_unless_the_stream_keeps_them(kv):
+    events = kv.stream("events", maxlen=2)
+    group = events.group("g", hide_s=LONG_S)
+    events.add_many("abc")
+    assert counts(group) == {"ready": 2, "lag": 2, "trimmed": 1}
+    events.keep_unhandled()
+    events.add_many("de")
+    first, _ = group.take_many(2)
+    assert (events.trim(0), group.done(first), events.trim(0)) == (0, 1, 1)
+    assert counts(group) == {"ready": 2, "lag": 2, "taken": 1, "trimmed": 1}
+    events.keep_unhandled(False)
+    assert (events.trim(0), counts(group)) == (3, {"taken": 1, "trimmed": 3})
+    with pytest.raises(UsageError, match="True or False"):
+        events.keep_unhandled("no")
+
+
+def test_discard_removes_any_number_of_kept_entries(kv):
+    events = kv.stream("events")
+    events.keep_unhandled()
+    group, ids = events.group("g"), events.add_many(range(1000))
+    with pytest.raises(UsageError):
+        events.discard(ids[0], "next")
+    assert (events.discard(), events.discard(*ids[1:], ids[1], "1-1")) == (0, 999)
+    assert (counts(group), values(group)) == ({"ready": 1, "lag": 1, "trimmed": 999}, [0])
+
+
+def test_transactions_and_pipelines_keep_discard_and_list(kv):
+    def calls(owner, entry_id):
+        events = owner.stream("events")
+        return events.keep_unhandled(), events.discard(entry_id), events.groups()
+
+    group, ids = kv.stream("events").group("g"), kv.stream("events").add_many("abc")
+    assert kv.transact(calls, ids[0]) == (None, 1, {"g": group.counts()})
+    with kv.pipeline() as pipeline:
+        handles = calls(pipeline, ids[1])
+    assert [handle.result() for handle in handles] == [None, 1, {"g": group.counts()}]
+    assert (kv.stream("events").trim(0), group.counts()["trimmed"]) == (0, 2)
+
+
+# --- limits -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", [None, b"g", "\ud800", "é" * (GROUP_NAME_BYTES // 2 + 1)])
+def test_invalid_name_is_refused(kv, name):
+    with pytest.raises(UsageError, match="name of a group"):
+        kv.stream("events").group(name)
+
+
+def test_key_of_another_kind_has_no_groups(kv):
+    group = kv.stream("events").group("g")
+    kv.put("events", 1)
+    for call in (group.take, kv.stream("events").groups, lambda: kv.stream("events").group("g")):
+        with pytest.raises(WrongType):
+            call()
+
+
+@pytest.mark.slow
+def test_all_groups_are_listed_and_one_more_is_refused(kv):
+    events, names = kv.stream("events"), [f"{number:0{GROUP_NAME_BYTES}}" for number in range(MAX_GROUPS)]
+    for name in names:
+        events.group(name)
+    with pytest.raises(TooLarge, match="already has 1,024 groups"):
+        events.group("more")
+    assert list(events.groups()) == names
+
+
+def test_worker_can_start_and_fail_on_a_full_node():
+    with (
+        LocalCluster(1, 1, shards=4, memory_limit=100_000, **STEADY) as cluster,
+        cluster.client(timeout_s=WAIT_S) as kv,
+    ):
+        events = kv.stream("events")
+        events.group("g")
+        for size in (1000, 1):
+            with suppress(OutOfMemory):
+                while True:
+                    events.add(bytes(size))
+        with pytest.raises(OutOfMemory):
+            events.group("new")
+        group = events.group("g")
+        with pytest.raises(KeyError), group.take():
+            raise KeyError("x" * 1000)
+        assert group.take().tries == 2
+        assert group.delete()
