@@ -48,6 +48,18 @@ def check_named_jobs(jobs, version):
             jobs.put(1, id="a")
 
 
+def check_groups_and_causes(kv):
+    """Groups are refused, and a job that fails is released without its cause."""
+    events, jobs = kv.stream("events"), kv.queue("failing", tries=1)
+    for call in (lambda: events.group("g"), events.groups, events.keep_unhandled, lambda: events.discard("5-0")):
+        with pytest.raises(Unsupported):
+            call()
+    jobs.put(1)
+    with pytest.raises(KeyError), jobs.take(WAIT_S):
+        raise KeyError
+    assert [(job.value, job.error) for job in jobs.dead()] == [(1, None)]
+
+
 @pytest.mark.parametrize("commit", UPGRADABLE)
 def test_queues_of_an_earlier_release_are_shown_and_revived(commit):
     if not is_available(commit):
@@ -73,6 +85,7 @@ def test_queues_of_an_earlier_release_are_shown_and_revived(commit):
             monitor = QueueMonitor(kv)
             monitor.poll()
             check_named_jobs(kv.queue("named"), UPGRADABLE[commit])
+            check_groups_and_causes(kv)
         assert [summary[:4] for summary in monitor.view.queues.values()] == [(3, 1, 1, 0)]
 
 

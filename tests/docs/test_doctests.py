@@ -38,6 +38,8 @@ CLASSES: Final = (
     Map,
     WorkQueue,
     TransactionQueue,
+    zkv.Group,
+    zkv.TransactionGroup,
     Job,
     Mirror,
     CallReport,

@@ -23,6 +23,8 @@ def use_client(kv: zkv.Client) -> None:
     assert_type(kv.hash("user"), zkv.Hash)
     assert_type(kv.deque("events"), zkv.Deque)
     assert_type(kv.sorted_set("scores"), zkv.SortedSet)
+    group = assert_type(kv.stream("orders").group("billing"), zkv.Group)
+    assert_type(next(group).error, zkv.JobError | None)
 
 
 async def use_async_client(kv: zkv.AsyncClient) -> None:
@@ -38,6 +40,8 @@ async def use_async_client(kv: zkv.AsyncClient) -> None:
     assert_type(kv.hash("user"), zkv.AsyncHash)
     assert_type(kv.deque("events"), zkv.AsyncDeque)
     assert_type(kv.sorted_set("scores"), zkv.AsyncSortedSet)
+    group = assert_type(await kv.stream("orders").group("billing"), zkv.AsyncGroup)
+    assert_type(await group.counts(), dict[str, int])
 
 
 def use_transactions(tx: zkv.Transaction, async_tx: zkv.AsyncTransaction) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from tests.process.support import STEADY, WAIT_S
 from zkv import (
+    AccessDenied,
     AsyncClient,
     GroupDeleted,
     LocalCluster,
@@ -28,7 +29,7 @@ LONG_S = 600
 
 @pytest.fixture(scope="module")
 def shared(nothing_is_left):
-    with LocalCluster(1, 1, shards=4, **STEADY) as cluster:
+    with LocalCluster(1, 1, shards=4, secure=True, **STEADY) as cluster:
         yield cluster
 
 
@@ -62,6 +63,22 @@ def test_each_group_starts_when_it_is_first_opened(shared, namespace, key):
         kv.transact(lambda tx: tx.stream(key).group("late").done(job))
         assert (counts(late), counts(whole)) == ({}, {"taken": 2})
         kv.delete(key)
+
+
+def test_user_that_may_only_read_sees_groups_and_changes_none(shared):
+    secret = shared.add_user("auditor", read="books")
+    with (
+        shared.client(timeout_s=WAIT_S, namespace="books") as owner,
+        shared.client(timeout_s=WAIT_S, namespace="books", secret=secret) as auditor,
+    ):
+        expected = owner.stream("events").group("g").counts()
+        events = auditor.stream("events")
+        group = events.group("g")
+        assert (events.groups(), group.counts(), group.dead()) == ({"g": expected}, expected, [])
+        for call in (group.take, group.delete, events.keep_unhandled, lambda: events.group("new")):
+            with pytest.raises(AccessDenied):
+                call()
+        owner.flush()
 
 
 # --- missing groups ---------------------------------------------------------------------------------------------------
@@ -133,7 +150,7 @@ def test_transaction_and_pipeline_create_no_group(kv):
 
 def test_async_group_is_created_when_awaited_entered_or_used_and_before_its_client_adds(shared, kv):
     async def main():
-        async with AsyncClient(shared.manager, timeout_s=WAIT_S) as client:
+        async with AsyncClient(shared.manager, secret=shared.secret, timeout_s=WAIT_S) as client:
             events = client.stream("events")
             forgotten, deleted, used = events.group("forgotten"), events.group("deleted"), events.group("used")
             await events.group("awaited")
@@ -148,7 +165,7 @@ def test_async_group_is_created_when_awaited_entered_or_used_and_before_its_clie
 
 def test_async_group_that_is_never_awaited_warns(shared):
     async def main():
-        async with AsyncClient(shared.manager) as client:
+        async with AsyncClient(shared.manager, secret=shared.secret) as client:
             with pytest.warns(RuntimeWarning, match="group 'g' of 'events' was never awaited"):  # noqa: PT031
                 client.stream("events").group("g")
                 gc.collect(0)
@@ -226,6 +243,7 @@ def test_all_groups_are_listed_and_one_more_is_refused(kv):
     assert list(events.groups()) == names
 
 
+@pytest.mark.slow
 def test_worker_can_start_and_fail_on_a_full_node():
     with (
         LocalCluster(1, 1, shards=4, memory_limit=100_000, **STEADY) as cluster,
