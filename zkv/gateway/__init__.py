@@ -24,6 +24,7 @@ usage          asks the nodes for their memory and keys
 statistics     the counters of INFO
 subscriber_counts  shares the numbers of subscribers with the other gateways
 cursors        the cursors of HSCAN, SSCAN and ZSCAN
+dollars        keeps XREAD with the id "$" from missing an entry
 reporter       tells the manager that the gateway is running
 patterns       glob patterns
 data           converts between the bytes of Redis and the values of zkv

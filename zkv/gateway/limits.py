@@ -123,6 +123,8 @@ SCRIPT_OVERHEAD_BYTES: Final = 1 * KIB
 """What a script costs in those caches and in the cluster, besides its source."""
 BLOCKING_KEYS: Final = 1024
 """The keys on which one command waits."""
+POLL_GAP_S: Final = 0.1
+"""How soon after its timeout an XREAD with "$" can be continued. The timeouts of Redis can be this late."""
 TRIMMED_ENTRIES: Final = 1024
 """What XADD or XTRIM removes at most with `~` and without LIMIT."""
 TTL_S: Final = 100 * 366 * 86400

@@ -19,6 +19,7 @@ from zkv.gateway.certificates import Certificate, tls_context
 from zkv.gateway.commands import MODULES
 from zkv.gateway.connection import Connection
 from zkv.gateway.cursors import Cursors
+from zkv.gateway.dollars import Dollars
 from zkv.gateway.holds import HoldMode, Holds
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
@@ -68,6 +69,7 @@ class Gateway:
         self.scripts, self.interpreters = ScriptStore(), Pool()
         self.subscriptions = Subscriptions(self.accounts.open_accounts, self.has_several_users)
         self.cursors = Cursors()
+        self.dollars = Dollars()
         self._reporter = Reporter(manager, namespace, self.accounts.open_accounts, lambda: len(self.connections))
         self.holds = Holds(hold)
         self.statistics = Statistics()

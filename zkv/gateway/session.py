@@ -15,6 +15,7 @@ from zkv.gateway.accounts import Account, Accounts
 from zkv.gateway.cursors import Cursors
 from zkv.gateway.data import Name
 from zkv.gateway.database import Database, is_final
+from zkv.gateway.dollars import Dollars
 from zkv.gateway.failures import NO_AUTH, outage_of, reply_to
 from zkv.gateway.holds import Dropped, Holds, is_silent, run_held
 from zkv.gateway.lua.pool import Pool
@@ -59,6 +60,7 @@ class Host(Protocol):
     orders_by_key: bool
     subscriptions: Subscriptions
     cursors: Cursors
+    dollars: Dollars
     scripts: ScriptStore
     interpreters: Pool
     accounts: Accounts
@@ -94,6 +96,8 @@ class Session:
         """Whether the cluster could not check the last password. A client may ignore that, and send its SELECT."""
         self.login_from_s = now_s()
         """When the time for AUTH began."""
+        self.commands = 0
+        """The number of commands that it has sent."""
         self.protocol = 2
         self.database_number = 0
         self.name = b""
@@ -180,6 +184,7 @@ class Session:
         try:
             command = table.find(request)
             self._check_allowed(command)
+            self.commands += 1
             self.host.statistics.commands += 1
             is_held = self._must_hold(command, request)
             if self.queued is not None and "unqueued" not in command.flags:

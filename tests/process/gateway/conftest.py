@@ -65,10 +65,10 @@ def ask(gateway):
 def block(gateway):
     """Return a function that sends a command on a new connection, and returns that once it is blocked."""
 
-    def start(text):
+    def start(text, *, waits=True):
         before, client = blocked(gateway), clients.enter_context(RawClient(gateway.port))
         client.send(*text.split())
-        until(lambda: blocked(gateway) > before, "the gateway has noticed")
+        until(lambda: not waits or blocked(gateway) > before, "the gateway has noticed")
         return client
 
     with ExitStack() as clients:

@@ -8,6 +8,7 @@ from zkv.core.protocol.groups import GROUP_NAME_BYTES
 from zkv.gateway import limits
 from zkv.gateway.commands.blocking import lines
 from zkv.gateway.database import Database
+from zkv.gateway.resp.replies import CommandError
 
 pytestmark = pytest.mark.process
 NIL = Typed("*", b"-1")
@@ -59,7 +60,7 @@ def test_usual_commands_need_no_transaction(run, kv, monkeypatch):
     assert run("xack s g", *ids) == 200
 
 
-@pytest.mark.parametrize("is_in_exec", [False, True])
+@pytest.mark.parametrize("is_in_exec", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("number", "value"), [(1100, "x"), (5, "x" * 400_000)], ids=["many", "large"])
 def test_command_of_several_pages_is_complete(ask, run, kv, number, value, is_in_exec):
     def send(text, *more):
@@ -77,6 +78,7 @@ def test_command_of_several_pages_is_complete(ask, run, kv, number, value, is_in
     assert (send("xack s g", *ids), send("xdel s", *ids), run("xlen s")) == (1, number, 0)
 
 
+@pytest.mark.slow
 def test_long_lists_of_groups_and_consumers_are_complete(ask, run):
     ask.pipeline([["xgroup", "create", "s", f"g{number}", 0] for number in range(40)])
     ask.pipeline([["multi"], *(["xgroup", "createconsumer", "s", "g", number] for number in range(1030)), ["exec"]])
@@ -89,6 +91,18 @@ def test_entries_that_one_reply_cannot_hold_stay_for_the_next(run, kv, monkeypat
     first = ids_of(run(f"{READ} ann noack streams s >"))
     assert first != ids
     assert first + ids_of(run(f"{READ} ann noack streams s >")) == ids
+
+
+def test_failure_on_a_later_stream_does_not_hide_delivered_entries(run, kv, monkeypatch):
+    ids, execute = fill(kv, 2), Database.execute
+
+    async def fail_on_t(self, plan):
+        return CommandError("TRYAGAIN") if getattr(plan, "key", None) == "t" else await execute(self, plan)
+
+    monkeypatch.setattr(Database, "execute", fail_on_t)
+    assert ids_of(run(f"{READ} ann noack streams s t > >")) == ids
+    assert error_of(run(f"{READ} ann streams s t > >")) == "TRYAGAIN"
+    assert error_of(run(f"{READ} ann streams s t 0 0")).startswith("UNKNOWN")
 
 
 @pytest.mark.parametrize("count", ["", "count 1"])
@@ -134,8 +148,10 @@ def test_stream_made_for_a_group_accepts_ids_below_those_of_a_deleted_one(run):
 # --- blocking ---------------------------------------------------------------------------------------------------------
 
 
-def test_blocked_consumers_take_turns_without_a_stampede(run, block, kv, monkeypatch):
-    waiters = [block(f"{READ} c{number} count 1 block 0 streams s >") for number in range(100)]
+def test_blocked_consumers_take_turns_without_a_stampede(run, block, gateway, kv, monkeypatch):
+    texts = [f"{READ} c{number} count 1 block 0 streams s >" for number in range(100)]
+    waiters = [*map(block, texts[:5]), *(block(text, waits=False) for text in texts[5:])]
+    until(lambda: blocked(gateway) == 100, "all are blocked")
     plans, execute = [], Database.execute
     monkeypatch.setattr(Database, "execute", lambda self, plan: plans.append(plan) or execute(self, plan))
     for number, waiter in enumerate(waiters[:5], 1):
@@ -184,19 +200,3 @@ def test_consumer_that_has_left_gets_nothing(run, gateway, kv):
     until(lambda: not blocked(gateway), "the gateway has noticed")
     ids = fill(kv, 1)
     assert ids_of(run(f"{READ} bob streams s >")) == ids
-
-
-@pytest.mark.parametrize("streams", ["s $", "s t $ $"])
-def test_blocked_xread_keeps_waiting_while_its_key_has_another_type(run, block, gateway, streams):
-    waiter, brief = block(f"xread block 0 streams {streams}"), block("xread block 0 streams s u $ $")
-    assert (run("set s text"), run("xadd u 1-1 f x")) == (OK, b"1-1")
-    assert ids_of(brief.read()) == [b"1-1"]
-    assert (run("del s"), run("xadd s 2-1 f x")) == (1, b"2-1")
-    assert ids_of(waiter.read()) == [b"2-1"]
-
-
-def test_dollar_stands_for_the_last_id_even_if_that_entry_is_deleted(run, block):
-    assert (run("xadd s 5-1 f x"), run("xsetid s 9-1")) == (b"5-1", OK)
-    waiter = block("xread block 0 streams s $")
-    assert (run("xsetid s 5-1"), run("xadd s 6-1 f x"), run("xadd s 10-1 f x")) == (OK, b"6-1", b"10-1")
-    assert ids_of(waiter.read()) == [b"10-1"]

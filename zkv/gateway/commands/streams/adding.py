@@ -143,16 +143,22 @@ def xadd(session: Session, key: bytes, first: bytes, second: bytes, third: bytes
     if allowed is not None and allowed.stop == 1:
         raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
     value = unique if len(unique := dict(fields)) == len(fields) else list(map(list, fields))
+    dollars = session.host.dollars.at((session.database_number, name))
+
+    def announce(entry_id: str) -> bytes:
+        for dollar in dollars:
+            dollar.note_entry(parsed_id(entry_id.encode()))
+        return entry_id.encode()
 
     async def add(tx: AsyncTransaction) -> Reply:
-        """Choose the id here, because a script needs it before the commit."""
+        """Choose the id here, because a script or a reader of "$" needs it before the commit."""
         stream = tx.stream(name)
         end = await run_verbs(tx, name, Verbs.end)
         if not options.creates and await tx.kind(name) is None:
             return None
         last = int.from_bytes(end.last if allowed is None else own_last(end))
         await stream.add(value, id=(chosen := id_text(_next_id(last, allowed))))
-        return chosen.encode()
+        return announce(chosen)
 
     async def run(tx: AsyncTransaction) -> Reply:
         if (added := await add(tx)) is not None and options.trims:
@@ -167,9 +173,9 @@ def xadd(session: Session, key: bytes, first: bytes, second: bytes, third: bytes
 
     # `add` itself trims only a page, which is enough for an approximate length.
     is_simple = not options.trims or (options.is_approximate and options.minid is None and options.limit is None)
-    if allowed is None and options.creates and is_simple:
+    if allowed is None and options.creates and is_simple and all(dollar.next_command for dollar in dollars):
         maxlen = options.maxlen
-        return Call(name, lambda kv: kv.stream(name, maxlen).add(value), str.encode, is_direct=True, procedure=run)
+        return Call(name, lambda kv: kv.stream(name, maxlen).add(value), announce, is_direct=True, procedure=run)
     plan = Steps([name], run)
     return splittable(plan, in_steps, partial(options.backlog, name)) if options.may_be_long else plan
 

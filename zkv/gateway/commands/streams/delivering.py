@@ -12,13 +12,15 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncClient, AsyncTransaction
+from zkv.client.arguments import checked_key
 from zkv.client.plans import Procedure
-from zkv.client.polling.interests import LONGEST_WAIT_S, Item
+from zkv.client.polling.interests import Item, wait_in_task
 from zkv.core.protocol.groups import GroupCounts
 from zkv.core.protocol.streams import MAX_ID
 from zkv.errors import WrongType, ZkvError
 from zkv.gateway import limits
-from zkv.gateway.commands.blocking.lines import Waiter
+from zkv.gateway.budget import ReplyBudget
+from zkv.gateway.commands.blocking.lines import Source, Waiter
 from zkv.gateway.commands.blocking.waits import deadline_after, is_transient, serve_in_turn
 from zkv.gateway.commands.streams.errors import no_key_or_group
 from zkv.gateway.commands.streams.ids import packed_id
@@ -60,11 +62,7 @@ class _NewEntries:
         """Do what `Source.count` describes."""
         if counts_all and (lag := await self.lag()):
             return lag
-        interest = Item(self.client.stream(self.key)._key, group=self.group, only_new=True)
-        try:
-            return any(await self.client._run(self.client._wait_for([interest], LONGEST_WAIT_S)))
-        except WrongType:
-            return inf
+        return any(await wait_in_task(self.client, [Item(checked_key(self.key), self.group, only_new=True)]))
 
 
 class _GroupRead:
@@ -149,15 +147,24 @@ class _GroupRead:
         return _joined([await execute_inside(self._call(at), tx) for at in range(len(self._keys))])
 
     async def _read_in_steps(self, database: Database) -> Reply:
-        """Check all streams, and then read them one after the other. A failure ends the command early."""
-        places, replies = range(len(self._keys)), list[Reply]()
+        """Check all streams, and then read them one after the other.
+
+        After a failure or many bytes, the new entries of the further streams are left for the next command.
+        """
+        places, replies, budget = range(len(self._keys)), list[Reply](), ReplyBudget()
         for error in await database.execute_by_key([self._check(at) for at in places]):
             if error:
                 return error
         for at in places:
-            if type(reply := await database.execute(self._call(at))) is CommandError:
-                has_delivered = any(earlier is not NULL_ARRAY for earlier in replies)
-                return _joined(replies) if has_delivered and not str(reply).startswith("UNKNOWN") else reply
+            if self._after(at) == _NEW and budget.spent >= limits.POPPED_BYTES // 2:
+                continue
+            reply = budget.charge(await database.execute(self._call(at)))
+            if type(reply) is CommandError:
+                if str(reply).startswith("UNKNOWN") or _joined(replies) is NULL_ARRAY:
+                    return reply
+                if any(self._after(later) != _NEW for later in places[at:]):
+                    return CommandError(f"UNKNOWN the command has read only its first streams: {reply}")
+                break
             replies.append(reply)
         return _joined(replies)
 
@@ -174,7 +181,7 @@ class _GroupRead:
     async def block(self, session: Session, until_s: float) -> Reply:
         """Read as soon as it is this consumer's turn. The consumers of a group form a line on each stream."""
         database, is_blocked = session.database, False
-        sources = [_NewEntries(database.client, key, self._group) for key in self._keys]
+        sources: list[Source] = [_NewEntries(database.client, key, self._group) for key in self._keys]
         waiter = Waiter(sources, self._count)
 
         async def attempt() -> Reply:

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from zkv.client.plans import Procedure
+from zkv.core.protocol.streams import MAX_ID, ZERO_ID
 from zkv.gateway.commands.streams.errors import bad_subcommand, no_group
-from zkv.gateway.commands.streams.ids import interval_bound, packed, packed_id
+from zkv.gateway.commands.streams.ids import packed_id
 from zkv.gateway.commands.streams.verbs import Verbs, checked_name, if_stream_exists, one_verb, paged, refusal_after
 from zkv.gateway.data import integer, stored
 from zkv.gateway.plans import Call, Plan
@@ -19,6 +20,7 @@ _NO_STREAM: Final = (
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option "
     "to create an empty stream automatically."
 )
+_SPECIAL_IDS: Final = {b"$": None, b"-": ZERO_ID, b"+": MAX_ID}
 _HELP: Final = """\
 XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
 CREATE <key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]
@@ -79,10 +81,7 @@ def xgroup_setid(session: Session, key: bytes, group: bytes, after: bytes, *opti
     try:
         if len(options) > 2:
             raise bad_subcommand("XGROUP", "SETID")
-        if after in (b"-", b"+"):
-            position = packed(interval_bound(after, is_start=True))
-        else:
-            position = None if after == b"$" else packed_id(after)
+        position = _SPECIAL_IDS[after] if after in _SPECIAL_IDS else packed_id(after)
     except CommandError as error:
         return _on_stream(refusal_after(name, ("group.counts", group), error, if_missing=missing))
     call = "group.seek", group, position, entries_read

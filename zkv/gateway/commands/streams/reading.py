@@ -14,9 +14,10 @@ from zkv.errors import TimedOut, Unavailable, WrongType
 from zkv.gateway.commands.blocking.lines import RETRY_S
 from zkv.gateway.commands.blocking.waits import abandon, check_keys, checked_wait_s, deadline_after, is_transient, sleep
 from zkv.gateway.commands.streams.entries import shown_entries
-from zkv.gateway.commands.streams.ids import id_text, parsed_id, shown_id
+from zkv.gateway.commands.streams.ids import id_text, parsed_id
 from zkv.gateway.commands.streams.verbs import Verbs, own_last, run_verbs
 from zkv.gateway.data import Name, all_stored, integer
+from zkv.gateway.dollars import Place
 from zkv.gateway.failures import SYNTAX, is_wrong_type
 from zkv.gateway.plans import Action, Call, Calls, Plan
 from zkv.gateway.resp.replies import NULL_ARRAY, ByProtocol, CommandError, Reply
@@ -77,7 +78,8 @@ class _Read:
 
     def __init__(self, arguments: ReadArguments) -> None:
         self._arguments, self._keys, self._positions = arguments, all_stored(arguments.keys), list(arguments.positions)
-        self._ends: dict[int, bytes] = {}
+        self._ends: dict[int, int] = {}
+        """The last id of each stream whose position is "$"."""
         self._is_blocked = False
         """Whether a read has found nothing. From then on, a key of another type only has no entries, as in Redis."""
 
@@ -90,7 +92,7 @@ class _Read:
 
     def _call(self, at: int, key: Name) -> Call:
         def note_end(end: StreamPage) -> Reply:
-            self._ends[at] = shown_id(own_last(end))
+            self._ends[at] = int.from_bytes(own_last(end))
             return []
 
         if self._positions[at] == b"$":
@@ -123,11 +125,40 @@ class _Read:
 
     async def block(self, session: Session, until_s: float) -> Reply:
         """Read as soon as there is an entry. Every reader gets it, so they form no line."""
+        positions = enumerate(self._arguments.positions)
+        places = {at: (session.database_number, self._keys[at]) for at, position in positions if position == b"$"}
+        is_due = True
+        if b"$" in self._positions:
+            if (outcome := await self._resolve(session, places)) is not NULL_ARRAY:
+                return outcome  # even a transient error, because a later read would skip the entries until then
+            is_due = any(parsed_id(self._positions[at]) < end for at, end in self._ends.items())
+        if (outcome := await self._follow(session, until_s, is_due=is_due)) is NULL_ARRAY:
+            for at, place in places.items():
+                session.host.dollars.pause(place, session.id, session.commands, parsed_id(self._positions[at]))
+        return outcome
+
+    async def _resolve(self, session: Session, places: dict[int, Place]) -> Reply:
+        """Make the first read. If it finds nothing, replace each "$" with an id."""
+        registry = session.host.dollars
+        dollars = {place: registry.begin(place, session.id, session.commands) for place in set(places.values())}
+        try:
+            outcome = await session.database.execute(self.plan())
+        finally:
+            for place, dollar in dollars.items():
+                registry.end(place, session.id, dollar)
+        if outcome is NULL_ARRAY:
+            self._is_blocked = True
+            for at, place in places.items():
+                self._positions[at] = id_text(min(self._ends[at], dollars[place].at_most)).encode()
+        return outcome
+
+    async def _follow(self, session: Session, until_s: float, *, is_due: bool) -> Reply:
+        """Wait and read in turn, but read first if that `is_due`. The reply at the timeout is that of a last read."""
         while not session.peer.ended.done():
-            if (outcome := await session.database.execute(self.plan())) is NULL_ARRAY or self._is_ignored(outcome):
-                self._positions = [self._ends.get(at, position) for at, position in enumerate(self._positions)]
-                outcome, self._is_blocked = NULL_ARRAY, True
-            elif not is_transient(outcome) or b"$" in self._positions:  # a later read would skip the entries until then
+            outcome = await session.database.execute(self.plan()) if is_due else NULL_ARRAY
+            if outcome is NULL_ARRAY or self._is_ignored(outcome):
+                outcome, self._is_blocked, is_due = NULL_ARRAY, True, True
+            elif not is_transient(outcome):
                 return outcome
             if now_s() >= until_s:
                 return outcome
