@@ -12,6 +12,7 @@ load_batches   verifies a dump and splits it into batches of puts (pure)
 preview        finds out what a load would do to a running cluster
 loading        sends those batches through a client
 sorting        assembles the collections of a dump from their members
+dumped_streams converts the members of a stream and its groups to the items of a copy
 rebuilding     writes collections through their calls
 scratch        the temporary database of loads and imports
 tally          counts a command's writes by outcome

@@ -17,8 +17,9 @@ collection is one entry, whose value is its header, and members in separate bloc
 Format 3 adds sets and streams. An upgrade block precedes the first of them, so that zkv 0.2 asks for a newer release
 instead of reporting damage. The reader also accepts them in format 2, which is how zkv 0.2 dumps a newer cluster.
 
-Format 4 adds the keys of one-shard namespaces, whose shards zkv 0.3 cannot compute. An upgrade block precedes the first
-of them, and the reader also accepts them in the earlier formats, for the same reasons.
+Format 4 adds the keys of one-shard namespaces, whose shards zkv 0.3 cannot compute, and consumer groups, which it would
+drop or take for entries. An upgrade block precedes the first such key, or the summary of the first such stream. The
+reader also accepts both in the earlier formats, for the same reasons.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from zkv.core.keys import PREFIX, any_special, is_member, is_tuple, pack_tuple, 
 from zkv.core.namespaces import any_tagged
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import KIND_NAMES, SET, STREAM, header_of, is_header
+from zkv.core.protocol.groups import SUMMARY, SUMMARY_BYTES, StreamSummary
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import UsageError
 from zkv.values import check_keys
@@ -281,12 +283,20 @@ class DumpWriter:
 
 def _format_for(page: Entries, has_special_keys: bool) -> int:
     """Return the lowest format that can hold a page."""
-    if any_tagged(page.keys):
+    if any_tagged(page.keys) or (has_special_keys and any(map(_announces_groups, page.keys, page.values))):
         return FORMAT
     if not has_headers(page.values):
         return FORMAT_WITHOUT_SETS if has_special_keys else FORMAT_WITHOUT_TUPLES
     has_new_kinds = any(header.kind in (SET, STREAM) for header in filter(None, map(header_of, page.values)))
     return FORMAT_WITHOUT_TAGS if has_new_kinds else FORMAT_WITHOUT_SETS
+
+
+def _announces_groups(key: str | bytes, value: Any) -> bool:
+    """Return whether an entry is the summary of a stream that has groups, or that keeps entries for them."""
+    if not (isinstance(key, bytes) and key.endswith(SUMMARY) and is_member(key) and split_member(key)[1] == SUMMARY):
+        return False
+    summary = StreamSummary.unpacked(value if type(value) is bytes and len(value) == SUMMARY_BYTES else None)
+    return summary.groups > 0 or summary.keeps_unhandled or summary.has_garbage
 
 
 def _split_members(page: Entries) -> tuple[Entries, Members]:

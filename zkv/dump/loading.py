@@ -136,9 +136,9 @@ def check_limits(
             if not 0 < copy.expires_ms <= now_ms:
                 _check_size(settings, "key", stored_size(copy.key), copy.key)
                 envelope_bytes = ENVELOPE_BYTES if is_messages(copy.key) else 0
-                for name, value, *_ in copy.items:
-                    item_limits.check(copy.key, copy.kind, len(name))
-                    _check_size(settings, "value", stored_size(value) - envelope_bytes, copy.key, "an item")
+                for item in copy.items:
+                    item_limits.check(copy.key, copy.kind, item)
+                    _check_size(settings, "value", stored_size(item[1]) - envelope_bytes, copy.key, "an item")
             selected += 1
             show(selected + batches.skipped, contents.keys)
     return selected

@@ -9,20 +9,33 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zkv.client.collections.calls import call_plan, result_of
-from zkv.client.collections.stored_items import Item, adding_call, replies_of
+from zkv.client.collections.stored_items import JOB_LENGTH, Item, adding_call, replies_of
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import Many
-from zkv.client.streams.copies import writing_calls
+from zkv.client.streams.copies import has_failed, needs_groups, writing_calls
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
 from zkv.core.namespaces import split
-from zkv.core.protocol.collections import HASH, KIND_NAMES, MAX_ITEMS, NAME_BYTES, PAGE_BYTES, PREFIX_OF, SET, STREAM
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import (
+    HASH,
+    KIND_NAMES,
+    MAX_ITEMS,
+    NAME_BYTES,
+    PAGE_BYTES,
+    PREFIX_OF,
+    QUEUE,
+    SET,
+    STREAM,
+    verb_of,
+)
 from zkv.core.shardmap import ShardMap
 from zkv.dump.load_batches import Loaded, stored_size
 from zkv.dump.tally import WriteCounts, WriteTally
@@ -34,6 +47,11 @@ if TYPE_CHECKING:
 CALL_ITEMS: Final = MAX_ITEMS // 4
 """Maximum number of items in one call, which other clients of the node may have to wait for."""
 CLEANUP_TIMEOUT_S: Final = 1.0
+_SETS: Final = ("set.length",)
+_GROUPS: Final = ("stream.info",)
+_CAUSES: Final = "queue.dead_with_causes", 0, 0
+"""Reads that need the same feature as sets and streams, as consumer groups, and as the causes of jobs."""
+_UPGRADE: Final = "upgrade all processes of the cluster (`zkv status` shows their versions)"
 
 
 class Copy(NamedTuple):
@@ -60,35 +78,50 @@ def require_collections(kv: Client, namespace: str | None, kind: int = HASH) -> 
 
     The test reads a key of `namespace`, or of the client's own, because a user may have no access to any other.
     """
+    _probe(kv, namespace, (f"{PREFIX_OF[kind]}.length",))
+
+
+def _probe(kv: Client, namespace: str | None, call: Sequence[Any]) -> None:
     with suppress(WrongType):
-        kv._run(call_plan(stored_key(None if kv.namespace else namespace, ""), (f"{PREFIX_OF[kind]}.length",)))
+        kv._run(call_plan(stored_key(None if kv.namespace else namespace, ""), call))
+
+
+def _supports(kv: Client, key: str | bytes, call: Sequence[Any]) -> bool:
+    """Return whether the cluster has the feature that a read needs. It is tried in the namespace of `key`."""
+    try:
+        _probe(kv, split(key)[0], call)
+    except Unsupported:
+        return False
+    return True
 
 
 class ItemLimits:
-    """Checks before the first write that a cluster can store the kinds of collections and the names of their items.
+    """Checks before the first write that a cluster can store the kinds of collections and their items.
 
-    Nodes of zkv 0.2 have no sets or streams, and apply the limit for keys to fields and members. If that matters, the
-    cluster is asked through `open_client`. Without it, the nodes are assumed to be of this release.
+    Nodes of zkv 0.2 have no sets or streams, and apply the limit for keys to fields and members. Nodes of zkv 0.3 have
+    no consumer groups. If that matters, the cluster is asked through `open_client`. Without it, the nodes are assumed
+    to be of this release.
     """
 
     def __init__(self, key_limit_bytes: int, open_client: Callable[[], Client] | None) -> None:
         self._key_limit_bytes = key_limit_bytes
         self._open_client = open_client
-        """None once the cluster has been asked."""
-        self._has_sets = True
+        self._supported: dict[Sequence[Any], bool] = {}
 
-    def check(self, key: str | bytes, kind: int, name_bytes: int) -> None:
-        """Raise Unsupported or TooLarge if the cluster would refuse an item whose packed name has this size."""
-        upgrade = "upgrade all processes of the cluster (`zkv status` shows their versions)"
-        if kind in (SET, STREAM) and not self._is_current(key):
+    def check(self, key: str | bytes, kind: int, item: Item) -> None:
+        """Raise Unsupported or TooLarge if the cluster would refuse an item for its kind or the size of its name."""
+        if kind in (SET, STREAM) and not self._supports(key, _SETS):
             what = f"the entry {name_of(key).describe()} is a {KIND_NAMES[kind]}"
-            raise Unsupported(f"{what}, which needs zkv 0.3: {upgrade}")
+            raise Unsupported(f"{what}, which needs zkv 0.3: {_UPGRADE}")
         if kind == STREAM:  # its ids have a fixed size
+            if needs_groups(item) and not self._supports(key, _GROUPS):
+                what = f"the stream {name_of(key).describe()} uses consumer groups"
+                raise Unsupported(f"{what}, which need zkv 0.4: {_UPGRADE}")
             return
-        if name_bytes > NAME_BYTES:
+        if (name_bytes := len(item[0])) > NAME_BYTES:
             limit, advice = NAME_BYTES, "shorten it"
-        elif name_bytes > self._key_limit_bytes and not self._is_current(key):
-            limit, advice = self._key_limit_bytes, upgrade
+        elif name_bytes > self._key_limit_bytes and not self._supports(key, _SETS):
+            limit, advice = self._key_limit_bytes, _UPGRADE
         else:
             return
         raise TooLarge(
@@ -96,29 +129,18 @@ class ItemLimits:
             f"{limit:,}: {advice}"
         )
 
-    def _is_current(self, key: str | bytes) -> bool:
-        if open_client := self._open_client:
-            self._open_client = None
-            try:
-                with open_client() as kv:
-                    require_collections(kv, split(key)[0], SET)
-            except Unsupported:
-                self._has_sets = False
-        return self._has_sets
-
-
-def _calls(copy: Copy) -> Iterator[tuple[bytes, int]]:
-    """Yield each call with its number of items."""
-    if copy.kind == STREAM:
-        return writing_calls(copy.items, _parts)
-    return ((adding_call(copy.kind, part), len(part)) for part in _parts(copy.items))
+    def _supports(self, key: str | bytes, call: Sequence[Any]) -> bool:
+        if self._open_client is not None and call not in self._supported:
+            with self._open_client() as kv:
+                self._supported[call] = _supports(kv, key, call)
+        return self._supported.get(call, True)
 
 
 def _parts(items: Iterable[Item]) -> Iterator[list[Item]]:
     part: list[Item] = []
     size = 0
     for item in items:
-        length = len(item[0]) + stored_size(item[1])
+        length = len(item[0]) + stored_size(item[1]) + sum(map(len, item[JOB_LENGTH:]))
         if part and (len(part) == CALL_ITEMS or size + length > PAGE_BYTES):
             yield part
             part, size = [], 0
@@ -136,6 +158,7 @@ class Rebuilder:
         self._kv, self._now_ms, self._tally = kv, now_ms, tally
         self._if_absent, self._timeout_s = if_absent, timeout_s
         self._supported_kinds: set[int] = set()
+        self._supported: dict[Sequence[Any], bool] = {}
 
     def write(self, copies: Iterable[Copy]) -> Iterator[Loaded]:
         """Write the collections, and yield the outcome of each group of them. Raises ZkvError."""
@@ -149,7 +172,7 @@ class Rebuilder:
             if copy.kind not in self._supported_kinds:
                 require_collections(self._kv, split(copy.key)[0], copy.kind)  # before its key is deleted
                 self._supported_kinds.add(copy.kind)
-            calls, first, is_full = _calls(copy), [], False
+            calls, first, is_full = self._calls(copy), [], False
             while not is_full and (call := next(calls, None)):  # so only the last of a group can be large
                 first.append(call)
                 items, size = items + call[1], size + len(call[0])
@@ -160,6 +183,21 @@ class Rebuilder:
                 group, items, size = [], 0, 0
         if group:
             yield self._write_group(group)
+
+    def _calls(self, copy: Copy) -> Iterator[tuple[bytes, int]]:
+        """Yield each call with its number of items. A cluster of zkv 0.3 gets no totals of streams and no causes."""
+        if copy.kind == STREAM:
+            calls = writing_calls(copy.items, _parts, partial(self._supports, copy.key, _GROUPS))
+            return ((wire.pack(call), count) for call, count in calls)
+        items = copy.items
+        if copy.kind == QUEUE:
+            items = (job if len(job) == JOB_LENGTH or self._supports(copy.key, _CAUSES) else job[:-1] for job in items)
+        return ((adding_call(copy.kind, part), len(part)) for part in _parts(items))
+
+    def _supports(self, key: str | bytes, call: Sequence[Any]) -> bool:
+        if call not in self._supported:
+            self._supported[call] = _supports(self._kv, key, call)
+        return self._supported[call]
 
     def _write_group(self, group: list[_Begun]) -> Loaded:
         kept = len(group)
@@ -206,11 +244,12 @@ class Rebuilder:
         def finish(call: Call, shard_map: ShardMap) -> list[OpResult]:
             replies = replies_of(call, self._kv.manager)
             if op == operations.COLLECTION:
-                for collection, reply in zip(group, replies, strict=True):
-                    if not result_of(reply, collection.key, shard_map) and collection.kind == STREAM:
+                for collection, value, reply in zip(group, options["values"], replies, strict=True):
+                    result = result_of(reply, collection.key, shard_map)
+                    if collection.kind == STREAM and has_failed(verb_of(value), result):
                         raise ZkvError(
-                            f"another client added an entry to the stream {name_of(collection.key).describe()} while "
-                            "it was being copied: stop its writers, and repeat the command"
+                            f"another client changed the stream {name_of(collection.key).describe()} while it was "
+                            "being copied: stop its writers, and repeat the command"
                         )
             return replies
 

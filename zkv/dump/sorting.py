@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import takewhile
 from typing import Any, Final
 
 import msgpack
 
 from zkv.client.collections.stored_items import Item
-from zkv.client.streams.copies import Bounds
 from zkv.core.key_names import name_of
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import (
     DEQUE,
+    EXPIRED_CAUSE,
+    JOB_CAUSE,
     JOB_FIELDS,
     JOB_STATE,
     JOB_VALUE,
@@ -24,13 +27,15 @@ from zkv.core.protocol.collections import (
     SCORE,
     SORTED_SET,
     STREAM,
+    TAKEN_LINE,
     Header,
 )
-from zkv.core.protocol.streams import ENTRY, STATE, STATE_BYTES, STREAM_ID_BYTES, StreamState
+from zkv.core.protocol.streams import ENTRY
+from zkv.dump.dumped_streams import DumpedStream
 from zkv.dump.format import BadDump, Members
 from zkv.dump.rebuilding import Copy
 
-_MEMBERS: Final = "SELECT suffix, value FROM members WHERE owner = ? ORDER BY suffix"
+_MEMBERS: Final = "SELECT suffix, value FROM members WHERE owner = ? AND suffix >= ? ORDER BY suffix"
 _VALUE: Final = "SELECT value FROM members WHERE owner = ? AND suffix = ?"
 _JOBS: Final = "SELECT id, state FROM jobs WHERE owner = ? ORDER BY sequence"
 
@@ -63,35 +68,38 @@ class SortedCollections:
             key = msgpack.unpackb(packed)
             items = self._jobs(owner) if kind == QUEUE else self._items(owner, kind)
             items = _complete(key, items, int(length))
-            yield Copy(key, kind, int(expires_ms), self._with_bounds(owner, key, items) if kind == STREAM else items)
+            if kind == STREAM:
+                stream = DumpedStream(key, int(length), partial(self._members, owner), self._now_ms)
+                items = stream.around(items)
+            yield Copy(key, kind, int(expires_ms), items)
+
+    def _members(self, owner: str, start: bytes) -> Iterator[tuple[bytes, Any]]:
+        """Yield the rest of each suffix that begins with `start`, in order, with its value."""
+        rows = self._db.execute(_MEMBERS, (owner, start))
+        for suffix, value in takewhile(lambda row: row[0].startswith(start), rows):
+            yield suffix[len(start) :], msgpack.unpackb(value)
+
+    def _value(self, owner: str, suffix: bytes) -> Any:
+        row = self._db.execute(_VALUE, (owner, suffix)).fetchone()
+        return row and msgpack.unpackb(row[0])
 
     def _items(self, owner: str, kind: int) -> Iterator[Item]:
-        start = {SORTED_SET: len(SCORE), STREAM: len(ENTRY)}.get(kind, 0)
-        for suffix, value in self._db.execute(_MEMBERS, (owner,)):
-            if kind != STREAM or len(suffix) == start + STREAM_ID_BYTES:
-                yield b"" if kind == DEQUE else suffix[start:], msgpack.unpackb(value)
-
-    def _with_bounds(self, owner: str, key: Any, entries: Iterator[Item]) -> Iterator[Item]:
-        """Yield the items of a stream."""
-        row = self._db.execute(_VALUE, (owner, STATE)).fetchone()
-        if type(packed := row and msgpack.unpackb(row[0])) is not bytes or len(packed) != STATE_BYTES:
-            raise BadDump(f"the dump is damaged: it lacks the state of the stream {name_of(key).describe()}")
-        state = StreamState.unpacked(packed)
-        yield Bounds(state.last, state.trimmed, state.is_exact, state.max_age_ms).item()
-        yield from entries
+        members = self._members(owner, {SORTED_SET: SCORE, STREAM: ENTRY}.get(kind, b""))
+        return ((b"", value) for _, value in members) if kind == DEQUE else members
 
     def _jobs(self, owner: str) -> Iterator[Item]:
         """Yield the jobs in their order of arrival. A job that was taken becomes ready when its claim would end."""
-        states = "SELECT suffix, value FROM members WHERE owner = ? AND suffix > ? AND suffix < ?"
-        for suffix, packed in self._db.execute(states, (owner, JOB_STATE, bytes([JOB_STATE[0] + 1]))):
-            if type(state := msgpack.unpackb(packed)) is bytes and len(state) == JOB_FIELDS.size:
-                row = owner, JOB_FIELDS.unpack(state)[2].to_bytes(8), suffix[len(JOB_STATE) :], state
+        for name, state in self._members(owner, JOB_STATE):
+            if type(state) is bytes and len(state) == JOB_FIELDS.size:
+                row = owner, JOB_FIELDS.unpack(state)[2].to_bytes(8), name, state
                 self._db.execute("REPLACE INTO jobs VALUES (?, ?, ?, ?)", row)
         for name, state in self._db.execute(_JOBS, (owner,)):
             line, priority, _, due_ms, tries, _ = JOB_FIELDS.unpack(state)
             delay_ms = 0 if line == READY_LINE else min(max(0, due_ms - self._now_ms()), TTL_LIMIT_MS)
-            for (value,) in self._db.execute(_VALUE, (owner, JOB_VALUE + name)):
-                yield name, msgpack.unpackb(value), priority, delay_ms, tries, line == LAST_LINE
+            is_taken = line.upper() in (TAKEN_LINE, LAST_LINE) and due_ms > 0
+            cause = EXPIRED_CAUSE if is_taken and not delay_ms else self._value(owner, JOB_CAUSE + name)
+            if (value := self._value(owner, JOB_VALUE + name)) is not None:
+                yield name, value, priority, delay_ms, tries, line == LAST_LINE, *[cause] * bool(cause)
 
 
 def _complete(key: Any, items: Iterator[Item], length: int) -> Iterator[Item]:

@@ -6,12 +6,10 @@ from typing import Any, Final
 
 from zkv.client.collections.elements import checked_number, packed_element, unpacked_element
 from zkv.client.collections.stored_items import Item
-from zkv.client.streams.copies import Bounds
 from zkv.client.streams.ids import id_text, packed_id
-from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol.collections import DEQUE, HASH, ID_BYTES, MAX_PRIORITY, QUEUE, SET, SORTED_SET, STREAM
-from zkv.core.protocol.streams import ZERO_ID
 from zkv.errors import UsageError
+from zkv.transfer.json_states import cause_from_json, cause_to_json, flag_in, ms_in, number_in
 from zkv.transfer.json_types import from_json, to_json
 from zkv.values.codes import short
 from zkv.values.keys import utf8_length
@@ -25,9 +23,7 @@ _TYPED_FIELDS: Final = {
     STREAM: ("id", "value"),
 }
 """The required fields of an item. Each may have a second field that names its type."""
-_JOB_FIELDS: Final = ("priority", "delay", "tries", "last_try")
-STREAM_FIELDS: Final = ("last_id", "trimmed_id", "maybe_trimmed", "max_age")
-"""The fields of a line that hold the `Bounds` of a stream."""
+_JOB_FIELDS: Final = ("priority", "delay", "tries", "last_try", "error")
 
 
 def _type_field(name: str) -> str:
@@ -47,7 +43,8 @@ def item_to_json(kind: int, item: Item) -> dict[str, Any]:
             fields[_type_field(field)] = type_name
     if job:
         job[1] /= 1000
-        fields |= {field: field_value for field, field_value in zip(_JOB_FIELDS, job, strict=True) if field_value}
+        job[4:] = map(cause_to_json, job[4:])
+        fields |= {field: field_value for field, field_value in zip(_JOB_FIELDS, job, strict=False) if field_value}
     return fields
 
 
@@ -76,24 +73,6 @@ def item_from_json(kind: int, fields: Any) -> Item:
     return b"" if kind == DEQUE else packed_element(plain("field"), "field"), value
 
 
-def bounds_to_json(bounds: Bounds) -> dict[str, Any]:
-    """Return the fields that describe a stream besides its entries."""
-    trimmed = bounds.trimmed != ZERO_ID and str(id_text(bounds.trimmed))
-    values = str(id_text(bounds.last)), trimmed, trimmed and not bounds.is_exact, bounds.max_age_ms / 1000
-    return {name: value for name, value in zip(STREAM_FIELDS, values, strict=True) if value}
-
-
-def bounds_from_json(fields: dict[str, Any]) -> Bounds:
-    """Return the bounds in the fields of a line. Raises UsageError."""
-    last, trimmed = (packed_id(fields.get(name, "0-0"), name) for name in ("last_id", "trimmed_id"))
-    if type(is_bound := fields.get("maybe_trimmed", False)) is not bool:
-        raise UsageError(f"maybe_trimmed is {short(is_bound)}: give true or false")
-    age, most = fields.get("max_age"), TTL_LIMIT_MS // 1000
-    if age is not None and (type(age) not in (int, float) or not 0.001 <= age <= most):
-        raise UsageError(f"max_age is {short(age)}: give a number of seconds from 0.001 to {most}, or leave it out")
-    return Bounds(last, trimmed, not is_bound, round(1000 * (age or 0)))
-
-
 def _job_id(name: Any) -> bytes:
     length = utf8_length(name, "id") if isinstance(name, str) else len(name) if isinstance(name, bytes) else 0
     if not 0 < length <= ID_BYTES:
@@ -101,14 +80,8 @@ def _job_id(name: Any) -> bytes:
     return name.encode() if isinstance(name, str) else bytes(name)
 
 
-def _job_state(fields: dict[str, Any]) -> tuple[int, int, int, bool]:
-    def number(name: str, low: int, high: int, *types: type) -> Any:
-        if type(value := fields.get(name, 0)) not in types or not low <= value <= high:
-            what = "a number" if float in types else "an integer"
-            raise UsageError(f"the field {name} of a job is {short(value)}: give {what} from {low} to {high}")
-        return value
-
-    if type(is_last := fields.get("last_try", False)) is not bool:
-        raise UsageError(f"the field last_try of a job is {short(is_last)}: give true or false")
-    delay_ms = round(1000 * number("delay", 0, TTL_LIMIT_MS // 1000, int, float))
-    return number("priority", -MAX_PRIORITY, MAX_PRIORITY, int), delay_ms, number("tries", 0, 2**31, int), is_last
+def _job_state(fields: dict[str, Any]) -> tuple[Any, ...]:
+    priority = number_in(fields, "priority", "a job", -MAX_PRIORITY, MAX_PRIORITY)
+    delay_ms, tries = ms_in(fields, "delay", "a job"), number_in(fields, "tries", "a job", 0, 2**31)
+    cause = cause_from_json(fields.get("error"))
+    return priority, delay_ms, tries, flag_in(fields, "last_try", "a job"), *[cause] * bool(cause)

@@ -9,14 +9,22 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from zkv.client.recipes.queues.layout import QueueKeys, queue_name
-from zkv.client.streams.copies import Bounds
+from zkv.client.streams.copies import Bounds, GroupPart
 from zkv.core.locations import checked_namespace
 from zkv.core.protocol.collections import KIND_NAMES, QUEUE, STREAM
 from zkv.core.text import CONTROLS
 from zkv.errors import UsageError
 from zkv.text.tuple_keys import key_to_json, parse_tuple, tuple_from_json
-from zkv.transfer.json_items import STREAM_FIELDS, bounds_from_json, bounds_to_json, item_from_json, item_to_json
+from zkv.transfer.json_items import item_from_json, item_to_json
 from zkv.transfer.json_objects import JsonObject, located, objects_of_arrays, objects_of_lines
+from zkv.transfer.json_streams import (
+    BOUNDS_FIELDS,
+    STREAM_FIELDS,
+    bounds_from_json,
+    bounds_to_json,
+    group_to_json,
+    groups_from_json,
+)
 from zkv.transfer.json_types import from_json, to_json
 from zkv.transfer.records import BadInput, CollectionPart, ReadOptions, Record, ttl_to_ms
 from zkv.transfer.text_input import Line, TextInput
@@ -58,6 +66,8 @@ def _part_to_json(part: CollectionPart) -> dict[str, Any]:
     items = part.items
     if part.kind == STREAM and (bounds := Bounds.of(items[0])):
         fields, items = fields | bounds_to_json(bounds), items[1:]
+    if part.kind == STREAM and (groups := list(filter(None, map(GroupPart.of, items)))):
+        fields["groups"], items = list(map(group_to_json, groups)), [item for item in items if item[0]]
     return fields | {"items": [item_to_json(part.kind, item) for item in items]}
 
 
@@ -75,8 +85,9 @@ def _part_from_json(fields: dict[str, Any]) -> CollectionPart:
     if type(number) is not int or number < 1 or type(has_more) is not bool:
         raise UsageError(f"part is {short(number)} and more is {short(has_more)}: give a number from 1 and a boolean")
     stored = [item_from_json(_KINDS[name], item) for item in items]
-    if is_stream and (number == 1 or any(field in fields for field in STREAM_FIELDS)):
+    if is_stream and (number == 1 or any(field in fields for field in BOUNDS_FIELDS)):
         stored.insert(0, bounds_from_json(fields).item())
+    stored += [group.item() for group in groups_from_json(fields.get("groups", []))]
     if not stored:
         raise UsageError(f"part {number} has no items: give at least one")
     return CollectionPart(_KINDS[name], stored, number, has_more)

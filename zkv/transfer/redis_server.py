@@ -46,8 +46,8 @@ class RedisServer:
     def ask(self, commands: Sequence[Command]) -> list[Any]:
         """Send commands of the form (method of redis-py, key, …) in one round trip, and return their replies.
 
-        A reply is None if the key has another type or XINFO misses it, and a PermissionError if the user may not read
-        that key. MEMORY USAGE gives None for any error, because many providers disable it.
+        A reply is None if the key has another type or XINFO misses it or its group, and a PermissionError if the user
+        may not read that key. MEMORY USAGE gives None for any error, because many providers disable it.
         """
         pipeline = self._client.pipeline(transaction=False)
         for method, *arguments in commands:
@@ -56,7 +56,7 @@ class RedisServer:
         for index, reply in enumerate(replies):
             if not isinstance(reply, Exception):
                 continue
-            if re.search("WRONGTYPE|no such key", str(reply)) or commands[index][0] == "memory_usage":
+            if re.search("WRONGTYPE|NOGROUP|no such key", str(reply)) or commands[index][0] == "memory_usage":
                 replies[index] = None
             elif "permissions to access" in str(reply):
                 replies[index] = PermissionError()

@@ -5,7 +5,8 @@ given. Strings and small collections are read in batches, each with one command,
 large collection is read in pages. It is then read again, because only a comparison shows a read-only user that it has
 changed.
 
-A stream keeps its ids, and the fields of an entry become a dict. It is read once, up to its last id at the start.
+A stream keeps its ids, and the fields of an entry become a dict. It is read once, up to its last id at the start, and
+then its groups are read.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from zkv.client.collections.base import parts_of
 from zkv.client.collections.elements import packed_element
 from zkv.client.collections.stored_items import Item
 from zkv.client.streams.copies import Bounds, id_beside
-from zkv.client.streams.ids import id_text, packed_id
+from zkv.client.streams.ids import id_text
 from zkv.core.key_names import KeyName
 from zkv.core.protocol.collections import DEQUE, HASH, SET, SORTED_SET, STREAM
 from zkv.core.protocol.streams import ZERO_ID
@@ -29,6 +30,7 @@ from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.dump.load_batches import BATCH_BYTES
 from zkv.text.render import counted
 from zkv.transfer.records import Record, in_parts
+from zkv.transfer.redis_groups import group_pages, stream_id
 from zkv.transfer.redis_server import Command, RedisServer, connect, without_credentials
 from zkv.values import TYPED
 
@@ -66,7 +68,6 @@ _TYPES: Final = {
 _REMARKS: Final = {
     "changed": "changed while they were read, so items may be missing or repeated",
     "field TTLs": "have fields with TTLs of their own, which were copied without them and will not expire",
-    "groups": "are streams with consumer groups, which were not copied, nor were their pending entries",
     "repeated fields": "have entries in which a field repeats, which were stored as lists of pairs instead of dicts",
     "long TTL": "have a TTL of over 100 years, which was shortened to that",
 }
@@ -228,8 +229,6 @@ class RedisSource:
             elif ttl_ms == -2 or entries is None or info is None:
                 self.skipped["vanished"] += 1
             else:
-                if info["groups"]:
-                    self._remark("groups", key)
                 parts = (
                     list(part) for page in self._stream_pages(key, entries, info, count) for part in parts_of(page)
                 )
@@ -237,18 +236,20 @@ class RedisSource:
 
     def _stream_pages(self, key: _Key, entries: list[Any], info: dict[str, Any], count: int) -> Iterator[list[Item]]:
         """Yield the items of a stream, given its first entries and the reply to the XINFO that followed them."""
-        last, remarks = _stream_id(info["last-generated-id"]), set[str]()
-        items = self._entries(entries, remarks)
-        yield [_first_bounds(items, info).item(), *items]
+        last, remarks = stream_id(info["last-generated-id"]), set[str]()
+        items, first_info, after = self._entries(entries, remarks), info, ZERO_ID
+        yield [_with_totals(_first_bounds(items, info), info).item(), *items]
         while items and (after := items[-1][0]) < last:
             entries, info = self._server.ask(_stream_commands(key, after, count))
             items = self._entries(entries, remarks) if isinstance(entries, list) else []
             oldest = info["first-entry"] if isinstance(info, dict) else None
-            if oldest and _stream_id(oldest[0]) <= after:
+            if oldest and stream_id(oldest[0]) <= after:
                 yield items
             else:  # trimming may have overtaken the copy
                 remarks.add("changed")
                 yield [Bounds(last, id_beside(items[0][0], -1) if items else last, is_exact=False).item(), *items]
+        if first_info["groups"]:
+            yield from group_pages(self._server, key.name, first_info, max(after, last))
         for kind in sorted(remarks):
             self._remark(kind, key)
 
@@ -260,7 +261,7 @@ class RedisSource:
             pairs = [(self._decode(field), self._decode(value)) for field, value in raw]
             if has_repeats := len(fields := dict(pairs)) < len(pairs):
                 remarks.add("repeated fields")
-            items.append((_stream_id(entry_id), TYPED.encode(list(map(list, pairs)) if has_repeats else fields)))
+            items.append((stream_id(entry_id), TYPED.encode(list(map(list, pairs)) if has_repeats else fields)))
         return items
 
     def _find_field_ttls(self, hashes: Sequence[tuple[_Key, Sequence[bytes]]]) -> bool:
@@ -352,10 +353,6 @@ def _page_items(key: _Key) -> int:
     return max(1, min(PAGE_ITEMS, BATCH_BYTES * key.length // max(key.size, 1)))
 
 
-def _stream_id(text: bytes) -> bytes:
-    return packed_id(text.decode())
-
-
 def _stream_commands(key: _Key, after: bytes, count: int) -> list[Command]:
     """Return the commands that read the entries after an id, and then the state of their stream."""
     return [("xrange", key.name, str(id_text(id_beside(after, 1))), "+", count), ("xinfo_stream", key.name)]
@@ -367,13 +364,19 @@ def _first_bounds(entries: Sequence[Item], info: dict[str, Any]) -> Bounds:
     Redis does not record how far it has trimmed. Since 7.0, it tells whether it has removed any entry, and the highest
     id that XDEL has removed.
     """
-    last, added = _stream_id(info["last-generated-id"]), info.get("entries-added")
+    last, added = stream_id(info["last-generated-id"]), info.get("entries-added")
     if not entries:
         return Bounds(last, last)
     if added == info["length"]:
         return Bounds(last)
-    is_exact = added is not None and _stream_id(info["max-deleted-entry-id"]) < entries[0][0]
+    is_exact = added is not None and stream_id(info["max-deleted-entry-id"]) < entries[0][0]
     return Bounds(last, id_beside(entries[0][0], -1), is_exact)
+
+
+def _with_totals(bounds: Bounds, info: dict[str, Any]) -> Bounds:
+    """Add the totals that Redis has reported since 7.0."""
+    added, max_deleted = info.get("entries-added", 0), stream_id(info.get("max-deleted-entry-id", b"0-0"))
+    return bounds._replace(added=added if added > info["length"] else 0, max_deleted=max_deleted)
 
 
 def _raw_items(key: _Key, reply: Any) -> list[RawItem]:

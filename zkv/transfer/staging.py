@@ -14,18 +14,16 @@ import msgpack
 
 from zkv.client.arguments import TTL_LIMIT_S, checked_key
 from zkv.client.namespaces import stored_key, user_key
-from zkv.client.streams.copies import Bounds
-from zkv.client.streams.ids import id_text
 from zkv.core.namespaces import is_reserved, split
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import STREAM
-from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.settings import MAX_KEY_BYTES, MAX_VALUE_BYTES, ClusterSettings
 from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, LoadBatch, stored_size
 from zkv.dump.rebuilding import Copy, ItemLimits
 from zkv.dump.selection import is_coordination_entry
 from zkv.errors import TooLarge, UsageError
 from zkv.transfer.records import BadInput, CollectionPart, Record, starts_key
+from zkv.transfer.stream_parts import StreamParts
 
 if TYPE_CHECKING:
     from zkv.client import Client
@@ -62,8 +60,7 @@ class ImportStaging:
         """Whether the collection that is being added is kept, rather than skipped as a duplicate."""
         self._is_skipping = False
         """Whether `add_or_skip` has left out the latest key."""
-        self._passed_id = ZERO_ID
-        """The id that the next entry of the current stream must exceed."""
+        self._streams = StreamParts(db)
         db.execute("CREATE TABLE records (key BLOB UNIQUE, value BLOB, expires_ms INT, ttl_ms INT, kind INT, line INT)")
         db.execute("CREATE TABLE parts (key BLOB, number INT, has_more INT, items BLOB, UNIQUE (key, number))")
 
@@ -77,13 +74,15 @@ class ImportStaging:
             self._add_key(record, (packed, wire.pack(value), record.expires_ms, record.ttl_ms, 0, record.line))
             return
         if value.kind == STREAM:
-            self._check_ids(record, value)
+            value = self._streams.checked(record, value)
         if value.number == 1:
             row = packed, None, record.expires_ms, record.ttl_ms, value.kind, record.line
             self._keeps_parts = self._add_key(record, row)
         if self._keeps_parts:
             part = packed, value.number, value.has_more, wire.pack(value.items)
             self._db.execute("INSERT INTO parts VALUES (?, ?, ?, ?)", part)
+            if value.kind == STREAM and not value.has_more:
+                self._streams.keep_as(packed)
 
     def add_or_skip(self, record: Record) -> BadInput | None:
         """Like `add`, but leave out a key that cannot be stored, with all its parts. Return the reason, once."""
@@ -137,20 +136,6 @@ class ImportStaging:
             raise BadInput(f"{cause}: {advice}", record.line)
         self._unfinished = record if part and part.has_more else None
 
-    def _check_ids(self, record: Record, part: CollectionPart) -> None:
-        """Raise BadInput unless the ids of a stream increase from its trimmed position."""
-        passed = ZERO_ID if part.number == 1 else self._passed_id
-        for item in part.items:
-            bounds = Bounds.of(item)
-            if not bounds and item[0] <= passed:
-                raise BadInput(
-                    f"the id {id_text(item[0])} in the stream {record.name} is not greater than {id_text(passed)}: "
-                    "give the entries increasing ids that exceed trimmed_id",
-                    record.line,
-                )
-            passed = max(passed, bounds.trimmed if bounds else item[0])
-        self._passed_id = passed
-
     def records(self) -> Iterator[Record]:
         """Yield the records."""
         for record, packed, kind in self._select("TRUE"):
@@ -163,7 +148,8 @@ class ImportStaging:
         """Yield the collections for writing. A TTL starts when its collection is yielded."""
         for record, packed, kind in self._select("kind"):
             items = (item for part in self._parts(packed, kind) for item in part.items)
-            yield Copy(_stored_key(record), kind, self._expiry(record), items)
+            ordered = self._streams.in_order(packed, items) if kind == STREAM else items
+            yield Copy(_stored_key(record), kind, self._expiry(record), ordered)
 
     def _select(self, condition: str) -> Iterator[tuple[Record, bytes, int]]:
         """Yield (record, packed key, kind of collection or 0). The record of a collection has no meaningful value."""
@@ -205,7 +191,8 @@ class ImportStaging:
         sizes = [("the key", "key", stored_size(key))]
         if isinstance(record.value, CollectionPart):
             try:
-                self._item_limits.check(key, record.value.kind, max(len(item[0]) for item in record.value.items))
+                for item in record.value.items:
+                    self._item_limits.check(key, record.value.kind, item)
             except TooLarge as error:
                 raise BadInput(str(error), record.line) from None
             sizes.append(("an item", "value", max(stored_size(item[1]) for item in record.value.items)))

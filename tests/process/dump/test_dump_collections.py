@@ -35,7 +35,8 @@ def test_load_rebuilds_collections_with_each_option(steady_cluster, monkeypatch)
     data = file.getvalue()
     summary = verify(io.BytesIO(data))
     members = sum(len(block.values) for _, block in Reader(io.BytesIO(data)) if isinstance(block, Members))
-    assert members == sum(len(items) for _, items in before.values() if items != 1) + len(before[JOBS][1])
+    summaries = 2  # one for each stream
+    assert members == sum(len(items) for _, items in before.values() if items != 1) + len(before[JOBS][1]) + summaries
     assert count(io.BytesIO(data), summary).keys == check_limits(io.BytesIO(data), summary, ClusterSettings(), now_ms())
     with pytest.raises(TooLarge):
         check_limits(io.BytesIO(data), summary, ClusterSettings(value_limit_bytes=50_000), now_ms())
@@ -56,11 +57,11 @@ def test_load_rebuilds_collections_with_each_option(steady_cluster, monkeypatch)
         assert kv.ttl("long") == pytest.approx(1000, abs=100)
         assert run(lambda: now_ms() + 2_000_000, selection=Selection("long")).expired == 1
 
-        def fail_after_first(copy, calls=rebuilding._calls):
-            yield next(calls(copy))
+        def fail_after_first(self, copy, calls=rebuilding.Rebuilder._calls):
+            yield next(calls(self, copy))
             raise TimedOut("no reply")
 
-        monkeypatch.setattr(rebuilding, "_calls", fail_after_first)
+        monkeypatch.setattr(rebuilding.Rebuilder, "_calls", fail_after_first)
         with pytest.raises(TimedOut):
             run(selection=Selection("long"))
         assert not kv.exists("long")

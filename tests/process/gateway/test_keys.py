@@ -5,6 +5,7 @@ import time
 import pytest
 
 from tests.support.gateway import OK, error_of
+from tests.support.grouped_streams import caller, fill_groups, state_of
 
 pytestmark = pytest.mark.process
 ITEMS = range(1100)
@@ -33,6 +34,13 @@ def test_copy_and_rename_keep_items_and_expiry(ask, kv, kind):
     assert [ask("copy", "old", "copy"), ask("copy", "old", "new"), ask("rename", "old", "new")] == [1, 0, OK]
     assert (READ[kind](kv, "copy"), READ[kind](kv, "new"), kv.count()) == (before, before, 2)
     assert (ask("type", "new").value.decode(), 0 < kv.ttl("new") <= 1000, kv.ttl("copy") > 0) == (kind, True, True)
+
+
+def test_copy_and_rename_keep_the_groups_of_a_stream(ask, kv):
+    fill_groups(caller(kv, "old"))
+    before = state_of(caller(kv, "old"))
+    assert [ask("copy", "old", "copy"), ask("rename", "old", "new")] == [1, OK]
+    assert state_of(caller(kv, "copy")) == state_of(caller(kv, "new")) == before
 
 
 def test_empty_stream_is_renamed_with_its_last_id(ask, kv):

@@ -157,7 +157,7 @@ def test_invalid_stream_is_refused_before_the_first_write(fields, kv, run):
 
 
 @needs_redis
-def test_redis_streams_keep_ids_and_fields_and_report_their_groups(kv, run, source):  # noqa: F811
+def test_redis_streams_keep_ids_and_fields(kv, run, source):  # noqa: F811
     source.execute_command("ACL", "SETUSER", "reader", *READER, "~*")
     for number in range(1, 6):
         source.xadd("s", {"n": number, b"\xff": b"\xfe"}, id=f"{number}-0")
@@ -170,7 +170,7 @@ def test_redis_streams_keep_ids_and_fields_and_report_their_groups(kv, run, sour
     assert (first_after(kv.stream("s"), "1-0"), kv.ttl("s")) == (f"2-{2**64 - 1}", pytest.approx(1000, abs=100))
     assert first_after(kv.stream("repeats"), "0-0") == [["a", "1"], ["a", "2"]]
     assert (kv.stream("repeats").last_id(), kv.kind("empty")) == (f"{FUTURE}-0", "stream")
-    assert [sum(words in note for note in report["notes"]) for words in ("consumer groups", "repeats")] == [1, 1]
+    assert sum("repeats" in note for note in report["notes"]) == 1
 
 
 @needs_redis

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.collections.calls import result_of
 from zkv.client.plans import Many
 from zkv.client.results import StoredKey
-from zkv.client.streams.copies import stream_pages
+from zkv.client.streams.copies import pages_of, read_stream
 from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
@@ -26,13 +26,15 @@ if TYPE_CHECKING:
 Item = tuple[Any, ...]
 """Of a hash, (packed field, value). Of a deque, (b"", value). Of a sorted set, (packed member, score). Of a set,
 (packed member, True). Of a queue, (id, value, priority, delay in milliseconds, tries, whether it has no attempts
-left). Of a stream, see `zkv.client.streams.copies`."""
+left), and then the cause of its last failure if it has one. Of a stream, see `zkv.client.streams.copies`."""
 _Page = tuple[list[Item], Any]
 """Items, and the cursor of the next page or None. The first page has the cursor None too."""
 
 QUEUE_START: Final = b"\0"
 """A position before every job. The empty one would make nodes take the reader for an export of zkv 0.2."""
 _ADDING_VERBS: Final = {HASH: "hash.update", SORTED_SET: "sorted.update", QUEUE: "queue.put"}
+JOB_LENGTH: Final = 6
+"""The number of fields of a job that has no cause."""
 
 
 def adding_call(kind: int, items: Sequence[Item]) -> bytes:
@@ -41,6 +43,8 @@ def adding_call(kind: int, items: Sequence[Item]) -> bytes:
         return wire.pack(("deque.push", [value for _, value in items], False, None))
     if kind == SET:
         return wire.pack(("set.add", [member for member, _ in items]))
+    if kind == QUEUE and any(len(job) > JOB_LENGTH for job in items):
+        return wire.pack(("queue.put_with_causes", [(*job, b"")[: JOB_LENGTH + 1] for job in items]))
     return wire.pack((_ADDING_VERBS[kind], items))
 
 
@@ -57,13 +61,15 @@ class ItemPages:
         self._version: int | None = None
         self._is_stable = False
         """Whether a deque is read by position instead of by index, and a sorted set by member instead of by score."""
+        self._has_causes = True
+        """False once the cluster has turned out to lack the feature `JOB_CAUSES`."""
         self.has_changed = False
         """Whether the collection was written between two pages, so that the items are not those of one moment."""
 
     def __iter__(self) -> Iterator[list[Item]]:
         try:
             if self._kind == STREAM:
-                yield from filter(None, stream_pages(self._call, partial(setattr, self, "has_changed", True)))
+                yield from pages_of(read_stream(always_counts_added=False), self._call_stream)
                 return
             items, cursor = self._first_page()
             while True:
@@ -115,8 +121,26 @@ class ItemPages:
             places, remaining = self._call(verb, cursor or b"", END, None, stop, False)
             items = [(place[NUMBER_BYTES:], unpack_elements(place[:NUMBER_BYTES])[0]) for place in places]
             return items, places[-1][skipped:] + b"\0" if remaining else None
-        jobs, cursor = self._call("queue.page", cursor or QUEUE_START)
-        return list(map(tuple, jobs)), cursor
+        jobs, cursor = self._job_page(cursor or QUEUE_START)
+        return [tuple(job if job[-1] else job[:JOB_LENGTH]) for job in jobs], cursor
+
+    def _job_page(self, after: bytes) -> Any:
+        if self._has_causes:
+            with suppress(Unsupported):
+                return self._call("queue.page_with_causes", after)
+            self._has_causes = False
+        return self._call("queue.page", after)
+
+    def _call_stream(self, verb: str, *arguments: Any) -> Any:
+        """Execute a call of `read_stream`."""
+        try:
+            return self._call(verb, *arguments)
+        except WrongType:
+            self.has_changed = True
+        except Unsupported:
+            if verb != "stream.info":
+                raise
+        return None
 
     def _call(self, *call: Any) -> Any:
         def finish(done: Call, shard_map: ShardMap) -> Any:

@@ -1,40 +1,85 @@
-"""Read and write a whole stream in stored form, for the tools that copy collections (SAFETY 54).
+"""Read and write a whole stream in stored form, for the tools that copy collections (SAFETY 54, 62).
 
-The items of a copy are (packed id, value) pairs and `Bounds`. The first item is always a `Bounds`, so even an empty
-stream has one. A further one says that the entries up to its `trimmed` were removed while the original was being read.
-A copy therefore never has a gap that its followers would not be told of.
+The items of a copy are (packed id, value) pairs, `Bounds` and `GroupPart`s. The first item is always a `Bounds`, so
+even an empty stream has one. A further one says that the entries up to its `trimmed` were removed while the original
+was being read. A copy therefore never has a gap that its followers would not be told of.
+
+The groups of a live stream are read after its entries, and the position of each before its pending entries. An entry
+that a group has not handled is therefore after that position, or pending, or counted as trimmed. If a worker takes it
+meanwhile, it can be both after the position and pending, and the copy may deliver it twice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import groupby
-from typing import Any, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
-from zkv.core.protocol import wire
 from zkv.core.protocol.collections import BRIEF_ITEMS
+from zkv.core.protocol.groups import CLAIMS_AT_ONCE, ConsumerPage, GroupCounts, PendingRun, StreamInfo
 from zkv.core.protocol.streams import MAX_ID, STREAM_ID_BYTES, ZERO_ID, StreamPage
-from zkv.errors import WrongType
 
 Item = tuple[Any, ...]
+Call = tuple[Any, ...]
+"""(verb, argument, …)"""
+_BOUNDS: Final = b"", b""
+_GROUP_PART: Final = b"", b"group"
+"""What the items that are no entries have in place of an id and a value."""
 
 
 class Bounds(NamedTuple):
-    """What a copy keeps of a `StreamState`. `last` may be lower than the id of an entry, which then counts instead."""
+    """What a copy keeps of a `StreamState` and a `StreamSummary`.
+
+    `last` may be lower than the id of an entry, and `added` than the number of entries. The entries then count instead.
+    """
 
     last: bytes = ZERO_ID
     trimmed: bytes = ZERO_ID
     is_exact: bool = True
     max_age_ms: int = 0
+    added: int = 0
+    max_deleted: bytes = ZERO_ID
+    keeps_unhandled: bool = False
 
     def item(self) -> Item:
-        """Return the bounds as an item, whose name and value are empty."""
-        return b"", b"", *self
+        """Return the bounds as an item."""
+        return *_BOUNDS, *self
 
     @classmethod
     def of(cls, item: Item) -> Self | None:
-        """Return the bounds that an item holds, or None if it is an entry."""
-        return None if item[0] else cls(*item[2:])
+        """Return the bounds that an item holds, or None if it is another item."""
+        return cls(*item[2:]) if item[:2] == _BOUNDS else None
+
+    def merged(self, later: Bounds) -> Bounds:
+        """Return the bounds of a copy that has both."""
+        merged = Bounds._make(map(max, self, later))
+        return merged._replace(is_exact=later.is_exact, max_age_ms=later.max_age_ms or self.max_age_ms)
+
+
+class GroupPart(NamedTuple):
+    """A consumer group, or a part of a large one. Only the first part has a `position`, and the others add to it."""
+
+    name: bytes
+    position: bytes | None = None
+    entries_read: int = -1
+    trimmed: int = 0
+    consumers: Sequence[bytes] = ()
+    pending: Sequence[PendingRun] = ()
+    """They follow the entries that they name."""
+
+    def item(self) -> Item:
+        """Return the part as an item."""
+        return *_GROUP_PART, *self
+
+    @classmethod
+    def of(cls, item: Item) -> Self | None:
+        """Return the part that an item holds, or None if it is another item."""
+        return cls._make((*item[2:-1], list(map(PendingRun._make, item[-1])))) if item[:2] == _GROUP_PART else None
+
+
+def needs_groups(item: Item) -> bool:
+    """Return whether only a cluster with the feature `GROUPS` can store an item of a stream."""
+    return bounds.keeps_unhandled if (bounds := Bounds.of(item)) else not item[0]
 
 
 def id_beside(packed: bytes, distance: int) -> bytes:
@@ -42,47 +87,153 @@ def id_beside(packed: bytes, distance: int) -> bytes:
     return min(max(int.from_bytes(packed) + distance, 0), int.from_bytes(MAX_ID)).to_bytes(STREAM_ID_BYTES)
 
 
-def stream_pages(call: Callable[..., Any], on_overwrite: Callable[[], object]) -> Iterator[list[Item]]:
-    """Yield the items of a stream in pages, without the entries that are added meanwhile. `call` executes a verb."""
-    page = first = StreamPage(*call("stream.read", ZERO_ID, None, BRIEF_ITEMS, False))
-    bounds = Bounds(first.last, first.trimmed, first.is_exact, first.max_age_ms)
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+Reading = Generator[Call | list[Item], Any, None]
+"""Yields pages of items, which are lists, and calls. It must be sent the result of each call, or None if the key holds
+no stream or the cluster lacks the verb."""
+
+
+def read_stream(*, always_counts_added: bool = True) -> Reading:
+    """Read a stream with its groups, without the entries that are added meanwhile.
+
+    Without `always_counts_added`, a stream that uses nothing newer than zkv 0.3 has no `Bounds.added`.
+    """
+    if (result := (yield "stream.read", ZERO_ID, None, BRIEF_ITEMS, False)) is None:
+        return
+    page = first = StreamPage(*result)
+    ends = (ZERO_ID, ZERO_ID, True) if first.origin == ZERO_ID else (first.last, first.trimmed, first.is_exact)
+    bounds, has_groups = Bounds(*ends, first.max_age_ms), False
+    if result := (yield ("stream.info",)):
+        info = StreamInfo(*result)
+        has_groups, max_deleted = info.groups > 0, min(info.max_deleted, bounds.last)
+        is_counted = always_counts_added or has_groups or info.keeps_unhandled or max_deleted != ZERO_ID
+        added = info.added if is_counted and info.added > info.length else 0
+        bounds = bounds._replace(added=added, max_deleted=max_deleted, keeps_unhandled=info.keeps_unhandled)
     yield [bounds.item(), *zip(page.ids, page.values, strict=True)]
     end = None if first.last == MAX_ID else id_beside(first.last, 1)
     while page.has_more:
         after = page.ids[-1]
-        try:
-            page = StreamPage(*call("stream.read", after, end, BRIEF_ITEMS, False))
-        except WrongType:
-            on_overwrite()
-            page = page._replace(origin=ZERO_ID)
-        if page.origin != first.origin:  # the stream has been deleted
-            yield [bounds._replace(trimmed=first.last, is_exact=True).item()]
+        result = yield "stream.read", after, end, BRIEF_ITEMS, False
+        if result is None or (page := StreamPage(*result)).origin != first.origin:  # the stream has been deleted
+            yield [_gap(bounds, bounds.last)]
             return
-        gap = [bounds._replace(trimmed=page.trimmed, is_exact=True).item()] if page.trimmed > after else []
+        gap = [_gap(bounds, page.trimmed)] if page.trimmed > after else []
         yield [*gap, *zip(page.ids, page.values, strict=True)]
+    if has_groups:
+        yield from _read_groups(bounds)
+
+
+def _gap(bounds: Bounds, trimmed: bytes) -> Item:
+    return bounds._replace(trimmed=trimmed, is_exact=True).item()
+
+
+def _read_groups(bounds: Bounds) -> Reading:
+    # The groups have counted the entries that were trimmed since they were read, so the copy must drop those too.
+    result = yield "stream.read", MAX_ID, None, 0, False
+    if result and (trimmed := min(StreamPage(*result).trimmed, bounds.last)) > bounds.trimmed:
+        yield [_gap(bounds, trimmed)]
+    low, has_more = b"", True
+    while has_more:
+        rows, has_more = (yield "group.page", low) or ((), False)
+        for counts in map(GroupCounts._make, rows):
+            yield from _read_group(counts, bounds.last)
+            low = counts.name + b"\0"
+
+
+def _read_group(counts: GroupCounts, last: bytes) -> Reading:
+    """Read one group of a stream whose copy ends with the id `last`."""
+    name, position = counts.name, counts.position
+    if position > last and (info := (yield ("stream.info",))) and position <= StreamInfo(*info).last:
+        position = last  # it has passed entries that the copy does not have
+    part, low, has_more = GroupPart(name, position, counts.entries_read), b"", counts.consumers > 0
+    while has_more and (result := (yield "consumer.page", name, low)):
+        page = ConsumerPage(*result)
+        part = part._replace(consumers=[row[0] for row in page.consumers])
+        if has_more := page.has_more:
+            yield [part.item()]
+            part, low = GroupPart(name), part.consumers[-1] + b"\0"
+    low, has_more = b"", counts.pending > 0
+    while has_more:
+        rows, has_more = (yield "group.pending", name, low) or ((), False)
+        part = part._replace(pending=[run for run in map(PendingRun._make, rows) if run.first <= last])
+        if has_more := has_more and len(part.pending) == len(rows):
+            yield [part.item()]
+            part, low = GroupPart(name), part.pending[-1].last + b"\0"
+    if counts.pending and (result := (yield "group.counts", name)):  # some may have been dropped as trimmed meanwhile
+        counts = GroupCounts(*result)
+    yield [part._replace(trimmed=_trimmed_and_not_pending(counts)).item()]
+
+
+def _trimmed_and_not_pending(counts: GroupCounts) -> int:
+    """Return `GroupRecord.trimmed`. The five states together hold those entries, the lag and the pending ones."""
+    return counts.ready + counts.delayed + counts.taken + counts.dead + counts.trimmed - counts.lag - counts.pending
+
+
+def pages_of(reading: Reading, call: Callable[..., Any]) -> Iterator[list[Item]]:
+    """Yield the pages of a `Reading`, whose calls `call` executes."""
+    result = None
+    while True:
+        try:
+            step = reading.send(result)
+        except StopIteration:
+            return
+        result = None if isinstance(step, list) else call(*step)
+        if step and isinstance(step, list):
+            yield step
+
+
+# --- writing ----------------------------------------------------------------------------------------------------------
 
 
 def writing_calls(
-    items: Iterable[Item], in_parts: Callable[[Iterable[Item]], Iterable[list[Item]]]
-) -> Iterator[tuple[bytes, int]]:
-    """Yield the calls that create a stream, each with its number of items. A call that fails returns None or False.
+    items: Iterable[Item],
+    in_parts: Callable[[Iterable[Item]], Iterable[Sequence[Item]]],
+    stores_totals: Callable[[], bool] = lambda: True,
+) -> Iterator[tuple[Call, int]]:
+    """Yield the calls that create a stream, each with its number of items. `has_failed` interprets their results.
+
+    Only the first of `items` may be a `Bounds`. `stores_totals` tells whether the cluster can store its totals.
 
     The trimmed position is written before the entries, so that a follower that starts meanwhile is told of a gap. The
     maximum age is written last, so that the unfinished stream does not expire.
     """
-    bounds, newest, length = Bounds(), ZERO_ID, 0
+    items = iter(items)
+    bounds = Bounds.of(next(items))
+    assert bounds is not None
+    newest, length = bounds.trimmed, 0
+    yield ("stream.restore", newest, bounds.trimmed, bounds.is_exact, 0), 1
     for is_entry, run in groupby(items, lambda item: bool(item[0])):
         if is_entry:
             for part in in_parts(run):
                 newest, length = part[-1][0], length + len(part)
-                yield wire.pack(("stream.add", part, None, 0)), len(part)
-            continue
-        for given in filter(None, map(Bounds.of, run)):
-            last, trimmed = max(given.last, bounds.last), max(given.trimmed, bounds.trimmed)
-            bounds = Bounds(last, trimmed, given.is_exact, given.max_age_ms or bounds.max_age_ms)
-        for _ in range(0, length, BRIEF_ITEMS):
-            yield wire.pack(("stream.trim", None, id_beside(bounds.trimmed, 1))), BRIEF_ITEMS
-        newest, length = max(newest, bounds.trimmed), length * (newest > bounds.trimmed)
-        yield wire.pack(("stream.restore", *bounds._replace(last=newest, max_age_ms=0))), 1
-    if bounds.last > newest or bounds.max_age_ms:
-        yield wire.pack(("stream.restore", *bounds._replace(last=max(newest, bounds.last)))), 1
+                yield ("stream.add", part, None, 0), len(part)
+        else:
+            for group in filter(None, map(GroupPart.of, run)):
+                yield from _group_calls(group)
+    last = max(newest, bounds.last, bounds.max_deleted)
+    if bounds.keeps_unhandled:
+        yield ("stream.keep", True), 1
+    if last > newest or bounds.max_age_ms:
+        yield ("stream.restore", last, bounds.trimmed, bounds.is_exact, bounds.max_age_ms), 1
+    if (bounds.added > length or bounds.max_deleted != ZERO_ID) and stores_totals():
+        yield ("stream.set_last", last, max(bounds.added, length), bounds.max_deleted), 1
+
+
+def _group_calls(part: GroupPart) -> Iterator[tuple[Call, int]]:
+    if part.position is not None:
+        yield ("group.create", part.name, part.position, part.entries_read, True), 1
+        yield ("group.seek", part.name, part.position, part.entries_read), 1  # a worker may have created it first
+    for start in range(0, len(part.consumers), BRIEF_ITEMS):
+        yield ("consumer.create", part.name, names := part.consumers[start : start + BRIEF_ITEMS]), len(names)
+    for start in range(0, len(part.pending), CLAIMS_AT_ONCE):
+        yield ("group.put", part.name, runs := part.pending[start : start + CLAIMS_AT_ONCE], 0), 4 * len(runs)
+    if part.trimmed:
+        yield ("group.put", part.name, (), part.trimmed), 1
+
+
+def has_failed(verb: str, result: Any) -> bool:
+    """Return whether the result of one of the `writing_calls` shows that another client has changed the copy."""
+    if verb in ("stream.keep", "stream.set_last"):
+        return bool(result)
+    return result is None or result is False

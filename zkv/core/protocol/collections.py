@@ -17,7 +17,7 @@ from msgpack import ExtType
 from zkv.core import features
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol import wire
-from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GROUP_NAME_BYTES
+from zkv.core.protocol.groups import CLAIM_EXPIRED, CLAIMS_AT_ONCE, GROUP_NAME_BYTES, NEVER_MS, PendingRun, Run
 from zkv.core.protocol.streams import MS_BYTES, STREAM_ID_BYTES
 from zkv.core.protocol.wire import Malformed
 
@@ -79,6 +79,9 @@ JOB_FIELDS: Final = Struct("<cbQQQQ")
 """The state of a job: line, priority, sequence number, due time, tries, claim."""
 READY_LINE: Final = b"R"
 """The line of the jobs that a worker can take. Their due time is when they became ready, or 0 if that is unknown."""
+DELAYED_LINE: Final = b"D"
+TAKEN_LINE: Final = b"T"
+"""The lines of the jobs that are ready at their due time, because their delay or their claim then ends."""
 LAST_LINE: Final = b"L"
 """The line of the jobs that have no attempts left."""
 STATES: Final = ("ready", "delayed", "taken", "dead")
@@ -128,6 +131,22 @@ def is_text_or_number(value: Any) -> bool:
 def is_delivered_alone(attempt: int, max_tries: int | None) -> bool:
     """Return whether an attempt at a job gets a batch of its own: it is the last, and an earlier one has failed."""
     return max_tries is not None and attempt >= max(2, max_tries)
+
+
+def portable_run(run: Run, cause: bytes, now_ms: int) -> PendingRun:
+    """Return a run and its stored cause in the form that `group.put` accepts."""
+    due_in_ms = 0 if run.line == READY_LINE else min(max(0, run.due_ms - now_ms), TTL_LIMIT_MS)
+    return PendingRun(
+        run.first,
+        run.last,
+        run.consumer,
+        run.tries,
+        is_last=run.line == LAST_LINE,
+        is_taken=run.line not in (READY_LINE, DELAYED_LINE) and run.due_ms > 0,
+        due_in_ms=None if run.due_ms == NEVER_MS else due_in_ms,
+        idle_ms=max(0, now_ms - run.delivered_ms),
+        cause=EXPIRED_CAUSE if run.cause == CLAIM_EXPIRED else cause,
+    )
 
 
 # --- calls ------------------------------------------------------------------------------------------------------------

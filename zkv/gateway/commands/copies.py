@@ -7,11 +7,18 @@ than a transaction that changes an existing collection (`zkv.core.node.execution
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.errors import TooLarge
+from zkv.client.arguments import checked_key
+from zkv.client.collections.base import parts_of
+from zkv.client.plans import Procedure
+from zkv.client.results import StoredKey
+from zkv.client.streams.copies import GroupPart, Item, read_stream, writing_calls
+from zkv.core.protocol.collections import BRIEF_ITEMS
+from zkv.errors import TooLarge, Unsupported
 from zkv.gateway import limits
 from zkv.gateway.data import Name
 from zkv.gateway.failures import CommandTooLarge
@@ -61,9 +68,41 @@ async def _copy_collection(tx: AsyncTransaction, kind: str, source: Name, target
     collection = opened(tx, kind, source)
     if await collection.length() > (most := _most_items(kind)):
         raise TooLarge(f"it has more than {most:,} items")
-    await _replace(tx, kind, target, items := await _all_items(collection, kind))
-    if kind == "stream" and not items:  # an empty stream still exists, and knows its last id
-        await tx.stream(target, maxlen=0).add(b"", id=await collection.last_id())
+    if kind == "stream":
+        items = await tx._run(_stream_items(tx, checked_key(source)))
+        await tx.delete(target)
+        await tx._run(_write_stream(tx, checked_key(target), items))
+    else:
+        await _replace(tx, kind, target, await _all_items(collection, kind))
+
+
+def _stream_items(tx: AsyncTransaction, key: StoredKey) -> Procedure[list[Item]]:
+    """Return the items of a stream with its groups (`zkv.client.streams.copies`)."""
+    reading, items, members, result = read_stream(), list[Item](), 0, None
+    while members <= limits.COPIED_ENTRIES:
+        try:
+            step, result = reading.send(result), None
+        except StopIteration:
+            return items
+        if isinstance(step, list):
+            items += step
+            members += sum(map(_members_of, step))
+        else:
+            with suppress(Unsupported):  # a cluster of zkv 0.3 has no groups
+                result = yield from tx._call_collection(key, step)
+    raise TooLarge(f"it has more than {limits.COPIED_ENTRIES:,} items, including those of its groups")
+
+
+def _members_of(item: Item) -> int:
+    """Return about how many entries of the store an item of a stream needs. A run is also in three indexes."""
+    if part := GroupPart.of(item):
+        return 1 + len(part.consumers) + 4 * len(part.pending)
+    return bool(item[0])
+
+
+def _write_stream(tx: AsyncTransaction, key: StoredKey, items: Sequence[Item]) -> Procedure[None]:
+    for call, _ in writing_calls(items, lambda entries: parts_of(list(entries), BRIEF_ITEMS)):
+        yield from tx._call_collection(key, call, is_blind=call[0] != "stream.add")  # see `binding_write`
 
 
 def _most_items(kind: str) -> int:
@@ -76,13 +115,10 @@ async def _all_items(collection: Any, kind: str) -> list[Any]:
         return list(await collection.get(slice(None)))
     if kind == "hash":
         return list((await collection.copy()).items())
-    return list(await getattr(collection, {"set": "copy", "sorted set": "range_by_rank", "stream": "read"}[kind])())
+    return list(await (collection.copy() if kind == "set" else collection.range_by_rank()))
 
 
 async def _replace(tx: AsyncTransaction, kind: str, key: Name, items: Sequence[Any]) -> None:
     await tx.delete(key)
     collection = opened(tx, kind, key)
-    if kind != "stream":
-        await (collection.extend if kind == "deque" else collection.update)(items)
-    elif items:
-        await collection.add_many([entry.value for entry in items], ids=[entry.id for entry in items])
+    await (collection.extend if kind == "deque" else collection.update)(items)

@@ -13,6 +13,7 @@ from zkv.core.node.storage.registry import Key
 from zkv.core.protocol.collections import (
     DEQUE,
     HASH,
+    JOB_CAUSE,
     JOB_STATE,
     JOB_VALUE,
     QUEUE,
@@ -22,16 +23,20 @@ from zkv.core.protocol.collections import (
     STREAM,
     header_of,
 )
+from zkv.core.protocol.groups import CAUSE, CONSUMER, GROUP, NUMBER_BYTES, RUN, SCOPE, SUMMARY
+from zkv.core.protocol.streams import ENTRY, STATE
 
 _NEEDED: Final = {
     HASH: (b"",),
     DEQUE: (b"",),
     SET: (b"",),
     SORTED_SET: (SCORE,),
-    QUEUE: (JOB_STATE, JOB_VALUE),
-    STREAM: (b"",),
+    QUEUE: (JOB_STATE, JOB_VALUE, JOB_CAUSE),
+    STREAM: (STATE, SUMMARY, GROUP, SCOPE, ENTRY),
 }
 """Kind -> how the suffixes of its needed members begin. A load derives the other members from these."""
+_NEEDED_IN_SCOPE: Final = RUN, CAUSE, CONSUMER
+"""The same within the scope of a consumer group."""
 
 
 class DumpedMembers:
@@ -70,5 +75,8 @@ class DumpedMembers:
         name = unpack_entry(self._table.get(key[: len(key) - len(suffix)], ABSENT))[1]
         header = header_of(unpack_entry(self._table.get(name, ABSENT))[1]) if suffix else None
         if header is None or header.generation != generation or not suffix.startswith(_NEEDED[header.kind]):
+            return False
+        is_in_scope = header.kind == STREAM and suffix.startswith(SCOPE)
+        if is_in_scope and not suffix.startswith(_NEEDED_IN_SCOPE, len(SCOPE) + NUMBER_BYTES):
             return False
         return self._selects is None or self._selects(name)

@@ -30,7 +30,7 @@ from zkv.core.node.collections.group_runs import (
 )
 from zkv.core.node.collections.job_lines import DELAYED, LAST, READY, TAKEN, TIMED
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import BRIEF_ITEMS, EXPIRED_CAUSE, PAGE_BYTES, is_delivered_alone
+from zkv.core.protocol.collections import BRIEF_ITEMS, EXPIRED_CAUSE, PAGE_BYTES, is_delivered_alone, portable_run
 from zkv.core.protocol.groups import (
     CAUSE_IS_STORED,
     CLAIM_EXPIRED,
@@ -146,15 +146,6 @@ def pending(group: Group, low: bytes) -> tuple[list[PendingRun], bool]:
     group.stream.is_partial = len(runs) > CLAIMS_AT_ONCE
     group.load_causes(runs := runs[:CLAIMS_AT_ONCE])
     return [portable_run(run, group.cause_of(run), now_ms) for run in runs], group.stream.is_partial
-
-
-def portable_run(run: Run, cause: bytes, now_ms: int) -> PendingRun:
-    """Return a run in the form that `put` accepts."""
-    due_in_ms = None if run.due_ms == NEVER_MS else 0 if run.line == READY else max(0, run.due_ms - now_ms)
-    is_taken, idle_ms = run.line not in (READY, DELAYED) and run.due_ms > 0, max(0, now_ms - run.delivered_ms)
-    return PendingRun(
-        run.first, run.last, run.consumer, run.tries, run.line == LAST, is_taken, due_in_ms, idle_ms, cause
-    )
 
 
 # --- whole groups -----------------------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from zkv.core.keys import END
 from zkv.core.node.collections.collection import Collection
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import (
+    DELAYED_LINE,
     JOB_CAUSE,
     JOB_FIELDS,
     JOB_STATE,
@@ -29,11 +30,12 @@ from zkv.core.protocol.collections import (
     LAST_LINE,
     MAX_PRIORITY,
     READY_LINE,
+    TAKEN_LINE,
 )
 
 READY: Final = READY_LINE
-DELAYED: Final = b"D"
-TAKEN: Final = b"T"
+DELAYED: Final = DELAYED_LINE
+TAKEN: Final = TAKEN_LINE
 LAST: Final = LAST_LINE
 TIMED: Final = DELAYED, TAKEN
 """The lines whose jobs become ready by themselves."""

@@ -1,0 +1,183 @@
+"""Consumer groups and the causes of failures survive dumps, exports and imports from Redis."""
+
+import json
+
+import pytest
+
+from tests.process.transfer.test_copied_streams import add_numbers, after_call, cluster, kv, run, tools  # noqa: F401
+from tests.process.transfer.test_redis_import import READER, source, url_of  # noqa: F401
+from tests.process.transfer.test_transfer import needs_redis
+from tests.support.collections import JOBS
+from tests.support.grouped_streams import CAUSE, HOUR_MS, PYTHON, caller, claims_of, entry, fill_groups, state_of
+from zkv.client.collections.stored_items import ItemPages
+from zkv.core.protocol.collections import EXPIRED_CAUSE
+from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GROUP_NAME_BYTES, GroupCounts, StreamInfo
+from zkv.core.protocol.streams import ZERO_ID
+from zkv.dump.rebuilding import Rebuilder
+from zkv.transfer import redis_server
+
+# ruff: noqa: F811
+pytestmark = pytest.mark.process
+
+
+def counts_of(kv, group=b"g"):
+    return GroupCounts(*caller(kv)("group.counts", group))
+
+
+def test_copy_has_the_same_groups_and_voids_earlier_claims(kv, tools):
+    held = fill_groups(do := caller(kv))
+    before = state_of(do)
+    tools[0]()
+    tools[1]()
+    assert state_of(do) == before
+    assert not any(do("group.done", PYTHON, held, False))
+    assert [row[0] for row in do("group.take", PYTHON, 6, HOUR_MS, 5)] == list(map(entry, (*range(49, 54), 209)))
+
+
+def test_copy_of_a_stream_that_never_had_an_entry_accepts_any_id(kv, tools):
+    kv.stream("s").add("of an earlier stream"), kv.delete("s")
+    (do := caller(kv))("group.create", b"g", None, -1, True)
+    tools[0](), tools[1]()
+    assert StreamInfo(*do("stream.info")).last == ZERO_ID
+    add_numbers(kv.stream("s"), [1])
+    assert counts_of(kv).ready == 1
+
+
+def test_groups_of_several_pages_are_copied(kv, tools):
+    add_numbers(kv.stream("s"), range(1, CLAIMS_AT_ONCE + 45))
+    for number in range(34):
+        (do := caller(kv))("group.create", b"%d" % number, entry(number), -1, False)
+    do("consumer.create", b"0", [b"%d" % number for number in range(1024)])
+    for _ in range(2):
+        do("group.release", b"0", claims_of(do("group.take", b"0", 150, HOUR_MS, 1)), 0, False, CAUSE)
+    before = do("group.page", b""), do("group.page", b"8")
+    tools[0](), tools[1]()
+    assert (do("group.page", b""), do("group.page", b"8")) == before
+    assert counts_of(kv, b"0")[1:9] == (0, 0, 0, 300, 0, 0, 300, 1025)
+
+
+def test_jobs_keep_their_causes(kv, tools):
+    do = caller(kv, JOBS)
+    causes = {b"none": b"", b"failed": CAUSE, b"expired": EXPIRED_CAUSE}
+    do("queue.put_with_causes", [[name, 1, 0, 0, 5, True, cause] for name, cause in causes.items()])
+    do("queue.put", [[b"abandoned", 1, 0, 0, 0, False]]), do("queue.take", 1, 0, 1)
+    tools[0](), tools[1]()
+    assert {row[0]: row[-1] for row in do("queue.dead_with_causes", 0, 9)} == causes | {b"abandoned": EXPIRED_CAUSE}
+
+
+def test_worker_that_runs_during_a_copy_gets_only_what_the_group_had_not_handled(kv, tools, monkeypatch):
+    add_numbers(kv.stream("s"), range(1, 1201))
+    (do := caller(kv))("group.create", b"g", entry(1190), -1, False)
+    tools[0]()
+    taken = []
+
+    def work():
+        do("group.create", b"g", ZERO_ID, -1, True)
+        taken.extend(row[3] for row in do("group.take", b"g", 100, HOUR_MS, 5))
+
+    after_call(monkeypatch, Rebuilder, "_send_next_calls", work)
+    tools[1]()
+    assert taken == list(range(1191, 1201))
+
+
+@pytest.mark.parametrize("calls", range(1, 9))
+def test_export_of_a_busy_stream_delivers_or_counts_each_unhandled_entry(calls, kv, run, monkeypatch):
+    """After one of the export's calls, a worker takes entries, and a trim removes some that it holds and some more."""
+    add_numbers(stream := kv.stream("s"), range(1, 1101))
+    (do := caller(kv))("group.create", b"g", ZERO_ID, -1, False)
+    do("group.take", b"g", 10, 0, 5)
+    steps = iter(range(1, 99))
+
+    def change():
+        if next(steps) == calls:
+            do("group.take", b"g", 20, 0, 5), stream.trim(before="51-0"), do("group.take", b"g", 30, 0, 5)
+
+    with monkeypatch.context() as patch:
+        after_call(patch, ItemPages, "_call", change)
+        exported = run("client", "export").stdout
+    run("client", "import", "-", stdin=exported)
+    delivered = set()
+    while rows := do("group.take", b"g", 1000, HOUR_MS, 5):
+        delivered.update(row[3] for row in rows)
+    lost = set(range(1, 1101)) - delivered
+    assert lost <= set(range(1, 51))
+    assert len(lost) <= counts_of(kv).trimmed <= 50
+
+
+def test_run_of_any_length_is_imported(kv, run):
+    pending = [{"id": "1-0", "last_id": "300-0", "tries": 5, "last_try": True, "error": {"type": "KeyError"}}]
+    line = {"key": "s", "collection": "stream", "groups": [{"name": "g", "position": "300-0", "pending": pending}]}
+    line["items"] = [{"id": f"{number}-0", "value": number} for number in range(1, 301)]
+    run("client", "import", "-", stdin=json.dumps(line))
+    assert counts_of(kv).dead == 300
+
+
+def group(**fields):
+    return {"groups": [{"name": "g", "position": "0-0"} | fields]}
+
+
+@pytest.mark.parametrize(
+    ("fields", "words"),
+    [
+        ({"groups": {"g": "0-0"}}, "give an array"),
+        ({"groups": [{"name": "g"}]}, "has no position"),
+        ({"groups": group()["groups"] * 2}, "a position twice"),
+        ({"keep_unhandled": "yes"}, "true or false"),
+        (group(name="g" * (GROUP_NAME_BYTES + 1)), "shorten it"),
+        (group(name=5), "in quotes"),
+        (group(position="$"), "position must be"),
+        (group(lag=1), "'lag' of a group"),
+        (group(trimmed=-1), "give an integer"),
+        (group(pending=[{"id": "2-0"}, {"id": "1-0"}]), "order of their ids"),
+        (group(pending=[{"id": "2-0", "last_id": "1-0"}]), "lower last_id"),
+        (group(pending=[{"id": "1-0", "delay": 1, "no_timeout": True}]), "both"),
+        (group(pending=[{"id": "1-0", "error": "failed"}]), "write an object"),
+    ],
+)
+def test_invalid_group_is_refused_before_the_first_write(fields, words, kv, run):
+    lines = {"key": "plain", "value": 1}, {"key": "s", "collection": "stream", "items": []} | fields
+    message = run("client", "import", "-", stdin="\n".join(map(json.dumps, lines)), status=2).stderr
+    assert ("line 2" in message, words in message, kv.count()) == (True, True, 0), message
+
+
+def fill_redis(source, count):
+    with source.pipeline() as pipeline:
+        for number in range(1, count + 1):
+            pipeline.xadd("s", {"n": number}, id=f"{number}-0")
+        pipeline.execute()
+
+
+@needs_redis
+def test_groups_of_redis_keep_their_consumers_and_pending_entries(kv, run, source):
+    source.execute_command("ACL", "SETUSER", "reader", *READER, "~*")
+    fill_redis(source, 400)
+    for name, count in (("g", 300), ("slow", 2)):
+        source.xgroup_create("s", name, "0"), source.xreadgroup(name, "ada", {"s": ">"}, count=count)
+    source.xgroup_createconsumer("s", "g", b"\xff"), source.xack("s", "g", "20-0")
+    source.xclaim("s", "g", "bob", 0, ["30-0"], idle=HOUR_MS, retrycount=7)
+    source.xtrim("s", 395, approximate=False), source.xdel("s", "100-0")
+    source.xgroup_create("long", "g" * (GROUP_NAME_BYTES + 1), mkstream=True)
+    assert "shorten it" in run("client", "import", url_of(source, "reader")).stdout
+    state = state_of(caller(kv))
+    counts, consumers, pending = state[b"g"]
+    assert (counts.position, counts.entries_read, counts.lag, counts.taken) == (entry(300), 300, 100, 299)
+    assert consumers == [[b"ada", 298], [b"bob", 1], [b"\xff", 0]]
+    assert pending[28] == (entry(30), None, b"bob", 7, False, True, None, 1, b"")
+    assert (state["info"].added, state["info"].max_deleted, state[b"slow"][0].trimmed) == (400, entry(100), 4)
+
+
+@needs_redis
+def test_entries_that_redis_trims_during_the_import_are_counted(kv, run, source, monkeypatch):
+    fill_redis(source, 20)
+    source.xtrim("s", 18, approximate=False), source.xgroup_create("s", "g", "0")
+    ask = redis_server.RedisServer.ask
+
+    def ask_and_trim(self, commands):
+        replies = ask(self, commands)
+        if commands and commands[0][0] == "xrange":
+            source.xtrim("s", 10, approximate=False)
+        return replies
+
+    monkeypatch.setattr(redis_server.RedisServer, "ask", ask_and_trim)
+    run("client", "import", url_of(source))
+    assert (counts_of(kv).ready, counts_of(kv).trimmed) == (10, 8)
