@@ -4,6 +4,7 @@ import pytest
 
 from tests.support.gateway import OK, RawClient, Typed, blocked, error_of
 from tests.support.services import until
+from zkv import LockLost
 from zkv.core.protocol.groups import GROUP_NAME_BYTES
 from zkv.gateway import limits
 from zkv.gateway.commands.blocking import lines
@@ -121,6 +122,28 @@ def test_script_reads_and_acknowledges_in_another_database(ask, run):
     """
     assert (run("select 3"), ask("eval", script, 1, "s")) == (OK, [1, 1, 0])
     assert (run("xlen s"), run("select 0"), run("xlen s")) == (1, OK, 0)
+
+
+def test_consumer_takes_an_entry_away_from_a_python_worker(run, kv):
+    first, second = fill(kv, 2)
+    group = kv.stream("s").group("g", tries=1)
+    held, failed = group.take(), group.take()
+    group.release(failed)
+    assert (run("xpending s g")[3], group.counts()["dead"]) == ([[b"zkv", b"2"]], 1)
+    assert run("xautoclaim s g ann 0 0 justid")[1] == [first, second]
+    with pytest.raises(LockLost):
+        kv.transact(lambda tx: tx.stream("s").group("g").done(held))
+    assert (group.take(timeout_s=0), group.counts()["taken"]) == (None, 2)
+
+
+@pytest.mark.parametrize("trim", ["xtrim s maxlen 0", "xtrim s minid ~ 9 limit 4", "xadd s maxlen 1 9-1 f x"])
+def test_trim_passes_over_holes_and_stops_at_an_unhandled_entry(run, kv, trim):
+    ids = fill(kv, 5)
+    kv.stream("s").keep_unhandled()
+    run(f"{READ} ann count 4 streams s >")
+    assert (run("xack s g 1-1 3-1"), run("xdel s 2-1")) == (2, 1)
+    assert not error_of(run(trim))
+    assert [entry[0] for entry in run("xrange s - 5")] == ids[3:]
 
 
 def test_entry_that_redis_has_no_form_for_does_not_hide_the_others(run, kv):

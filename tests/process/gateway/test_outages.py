@@ -29,6 +29,7 @@ EXCHANGES = {
     "blpop empty 0.01": [NIL],
     "brpop empty full 0.01": [[b"full", b"item"]],
     "xread block 10 streams stream $": [NIL],
+    "xgroup create orders g $ mkstream, xreadgroup group g ann block 10 streams orders >": [OK, NIL],
     "select 1, publish other hello": [OK, 1],
     "subscribe news": [[b"subscribe", b"news", 1]],
 }

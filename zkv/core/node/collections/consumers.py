@@ -148,7 +148,7 @@ def history(group: Group, consumer: bytes, after: bytes, most: int) -> tuple[lis
 
 @verb
 def ack(group: Group, ids: Sequence[bytes]) -> int:
-    """Complete pending entries, whoever holds them, and return their number."""
+    """Complete pending entries of any consumer, and return their number."""
     selections = _selections(group, ids)
     for selection in selections:
         group.change(selection, lambda _: None)
