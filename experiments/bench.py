@@ -35,6 +35,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "transactions": [("speed/transactions.py", 300)],
     "contention": [("speed/contention.py", 1500)],
     "waiting": [("speed/waiting.py", 600)],
+    "idle_workers": [("speed/idle_workers.py", 400)],
     "collections": [("speed/collection_costs.py", 600), ("speed/collection_sizes.py", 600)],
     "celery": [("frameworks/celery_tasks.py --part speed", 200), ("frameworks/celery_tasks.py --part faults", 500)],
     "gateway": [("gateway/speed.py", 600), ("gateway/faults.py", 2400)],

@@ -32,6 +32,7 @@ USED: Final = (
     "contention",
     "collections",
     "waiting",
+    "idle_workers",
     "celery",
     "gateway",
     "gateway_workers",
@@ -324,6 +325,22 @@ def silent_waits() -> str:
         for line in lines_of("waiting", part="silent")
     ]
     return table(["waits", "client, % of a core", "three nodes, % of a core", "relative time of a put"], rows)
+
+
+def idle_workers() -> str:
+    rows = [
+        [
+            line["waiters"],
+            f"{line['streams']:,}",
+            *(number(line["ms_per_s"][name] / 10) for name in ("client", "nodes")),
+            number(line["requests_per_s"]),
+            *(number(max(0, line["added_kb"][name]) / 1024) for name in ("client", "nodes")),
+            number(line["manager_wakeups_per_s"]),
+        ]
+        for line in recorded("idle_workers")
+    ]
+    load = ["client, % of a core", "three nodes, % of a core", "requests per second"]
+    return table(["waiters", "streams", *load, "client, MiB", "three nodes, MiB", "manager's wake-ups"], rows)
 
 
 def delivery() -> str:
@@ -677,6 +694,7 @@ def page() -> str:
         overload,
         collections,
         silent_waits,
+        idle_workers,
         delivery,
         late_events,
         celery,
