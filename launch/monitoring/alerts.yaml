@@ -87,6 +87,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "The queue {{ $labels.queue }} has {{ $value }} dead letters. See zkv queue dead."}
+      - alert: ZkvGroupDeadLetters
+        expr: zkv_group_dead_letters > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The group {{ $labels.group }} of {{ $labels.stream }} has dead letters. See zkv queue."}
+      - alert: ZkvGroupLosesEntries
+        expr: delta(zkv_group_trimmed_entries{stream!=""}[15m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.stream }} has removed entries that {{ $labels.group }} had not handled."}
       - alert: ZkvBackupOverdue
         expr: zkv_backup_overdue == 1
         for: 5m

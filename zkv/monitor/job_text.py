@@ -9,6 +9,7 @@ from typing import Any, Final
 from zkv.client.recipes.queues.inspection import JobInfo
 from zkv.client.recipes.queues.listing import QueueSummary
 from zkv.client.recipes.queues.migration import MISSING_VALUE
+from zkv.client.results import Key
 from zkv.core.protocol import wire
 from zkv.errors import ZkvError
 from zkv.monitor.summaries import format_duration
@@ -54,6 +55,32 @@ def value_preview(job: JobInfo, chars: int) -> str:
             text = as_text(job_value(job))
     except (ZkvError, RecursionError) as error:
         text = as_text(f"({error})")
+    return _shortened(text, chars)
+
+
+def error_preview(job: JobInfo, chars: int) -> str:
+    """Return the type and message of a job's last error as one printable line of at most `chars` characters, or ""."""
+    return "" if job.error is None else _shortened(as_text(str(job.error)), chars)
+
+
+def error_report(job: JobInfo) -> str:
+    """Return the type, message and traceback of a job's last error as printable lines, or ""."""
+    if (error := job.error) is None:
+        return ""
+    lines = error.traceback.rstrip("\n").split("\n") if error.traceback else []
+    if not error.traceback.endswith(f"{error}\n"):  # the traceback has shortened it, or ends with something else
+        lines = [str(error), *lines]
+    return "\n".join(map(as_text, lines))
+
+
+def key_label(key: Key) -> str:
+    """Return the key of a stream or the name of a group as valid Unicode, for the web page and the metrics."""
+    if isinstance(key, tuple):
+        return repr(key)
+    return (key.encode(errors="surrogateescape") if isinstance(key, str) else key).decode(errors="backslashreplace")
+
+
+def _shortened(text: str, chars: int) -> str:
     return text if len(text) <= chars else text[: chars - 1] + "…"
 
 

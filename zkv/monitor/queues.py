@@ -1,4 +1,4 @@
-"""Poll the queues of a cluster for the web page and the metrics.
+"""Poll the queues and consumer groups of a cluster for the web page and the metrics.
 
 One monitor serves all visitors and scrapes. A poll asks the nodes' indexes of queues, and does not end idle mode. Only
 a scan of the keys finds jobs in the format of zkv 0.1, and the queues of nodes that have no such index. The monitor
@@ -16,6 +16,8 @@ from typing import Final
 
 from zkv.client import Client
 from zkv.client.recipes.queues.listing import (
+    GroupId,
+    GroupSummary,
     Listing,
     QueueId,
     QueueSummary,
@@ -31,7 +33,7 @@ from zkv.runtime.clock import now_s
 
 POLL_S: Final = 2.0
 QUEUE_PAUSE_S: Final = 0.005
-"""The pause between polls is longer by this for each queue, which is about 50 times the work of a node for it."""
+"""Each queue or group adds this to the pause between polls, which is about 50 times the work of a node for it."""
 SCAN_PAUSE_S: Final = 5.0
 SCAN_PAUSE_FACTOR: Final = 50
 """The pause after a scan is at least this multiple of its duration."""
@@ -42,13 +44,15 @@ MAX_EMPTY: Final = 200
 
 @dataclass(frozen=True)
 class QueuesView:
-    """The queues of all namespaces at the last poll."""
+    """The queues and consumer groups of all namespaces at the last poll."""
 
     queues: Mapping[QueueId, QueueSummary] = field(default_factory=dict)
     """In the order of their ids."""
     with_old_jobs: Collection[QueueId] = ()
     problem: str = "connecting to the cluster"
     """Why queues may be missing, or "" if the poll was complete."""
+    groups: Mapping[GroupId, GroupSummary] = field(default_factory=dict)
+    """In the order of their ids."""
 
 
 class QueueMonitor:
@@ -68,7 +72,7 @@ class QueueMonitor:
         """Poll until the process exits."""
         while True:
             self.poll()
-            time.sleep(POLL_S + QUEUE_PAUSE_S * len(self.view.queues))
+            time.sleep(POLL_S + QUEUE_PAUSE_S * (len(self.view.queues) + len(self.view.groups)))
 
     def poll(self) -> None:
         """Read the queues, and publish them as `view`."""
@@ -83,7 +87,7 @@ class QueueMonitor:
         queues = merged(listing.queues, self._scanned.old_jobs)
         if listing.error is None:  # otherwise, a missing queue need not be empty
             queues = merged(queues, dict.fromkeys(self._emptied(queues), QueueSummary()))
-        self.view = QueuesView(queues, self._scanned.old_jobs.keys(), str(listing.error or ""))
+        self.view = QueuesView(queues, self._scanned.old_jobs.keys(), str(listing.error or ""), listing.groups)
 
     def _scan_if_needed(self, listing: Listing | None) -> None:
         if (

@@ -9,7 +9,8 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from zkv.client.recipes.queues.listing import QueueId, QueueSummary
+from zkv.client.recipes.queues.listing import GroupSummary, QueueId, QueueSummary
+from zkv.monitor.job_text import key_label
 from zkv.monitor.queues import QueuesView
 
 LABELLED_QUEUES: Final = 200
@@ -21,6 +22,17 @@ _COUNTS: Final = (
     ("delayed_jobs", "delayed", "Jobs whose delay has not ended."),
     ("taken_jobs", "taken", "Jobs that workers hold."),
     ("dead_letters", "dead", "Jobs that have used all their attempts."),
+)
+LABELLED_GROUPS: Final = 200
+OTHER_GROUPS: Final = "", "", ""
+"""The labels of all groups beyond the `LABELLED_GROUPS` that have the most unhandled entries together."""
+_GROUP_COUNTS: Final = (
+    ("backlog_entries", "ready", "Entries that are ready and wait for a worker of the group."),
+    ("lag_entries", "lag", "Ready entries that no worker of the group has taken yet."),
+    ("delayed_entries", "delayed", "Entries that wait for another attempt until their delay ends."),
+    ("taken_entries", "taken", "Entries that workers of the group hold."),
+    ("dead_letters", "dead", "Entries that have used all their attempts in the group."),
+    ("trimmed_entries", "trimmed", "Entries that were removed from the stream before the group had handled them."),
 )
 
 
@@ -48,3 +60,17 @@ class QueueMetrics(Collector):
             if row.oldest_ready_ms is not None or not row.ready:
                 family.add_metric(queue, (row.oldest_ready_ms or 0) / 1000)
         yield family
+        yield from self._groups()
+
+    def _groups(self) -> Iterator[Metric]:
+        by_size = sorted(self._view.groups.items(), key=lambda item: -item[1].jobs - item[1].trimmed)
+        yield GaugeMetricFamily("zkv_groups", "Consumer groups of streams.", len(by_size))
+        labelled: dict[tuple[str, ...], GroupSummary] = {OTHER_GROUPS: GroupSummary()}
+        for rank, (group, row) in enumerate(by_size):
+            labels = tuple(map(key_label, group)) if rank < LABELLED_GROUPS else OTHER_GROUPS
+            labelled[labels] = row.plus(labelled.get(labels, GroupSummary()))  # two keys may have the same label
+        for name, field, text in _GROUP_COUNTS:
+            family = GaugeMetricFamily(f"zkv_group_{name}", text, labels=["namespace", "stream", "group"])
+            for labels, row in labelled.items():
+                family.add_metric(labels, getattr(row, field))
+            yield family

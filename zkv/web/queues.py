@@ -1,7 +1,8 @@
-"""The section of the work queues: their counts, and the jobs of the selected one with their states.
+"""The section of the work queues and consumer groups: their counts, and the jobs of the selected one with their states.
 
-The counts come from the shared `QueueMonitor`. Jobs are read only while a visitor has selected their queue. Names, ids
-and values go only into labels, which the browser shows as text.
+The counts come from the shared `QueueMonitor`. Jobs are read only while a visitor has selected their queue. Of a
+group, only the dead letters are shown. Names, ids, values and errors go only into labels, which the browser shows as
+text.
 """
 
 from __future__ import annotations
@@ -18,12 +19,13 @@ from nicegui import background_tasks, ui
 from zkv.client import Client
 from zkv.client.recipes.queues.inspection import QueueInspector
 from zkv.client.recipes.queues.layout import queue_name
-from zkv.client.recipes.queues.listing import QueueId
+from zkv.client.recipes.queues.listing import GroupId, GroupSummary, QueueId, QueueSummary
 from zkv.client.results import Key
+from zkv.client.streams.inspection import GroupInspector
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import STATES
 from zkv.errors import ZkvError
-from zkv.monitor.job_text import age_text, time_text, value_preview
+from zkv.monitor.job_text import age_text, error_preview, error_report, key_label, time_text, value_preview
 from zkv.monitor.queues import QueueMonitor, QueuesView
 from zkv.web.widgets import button, choice, html, line, run_blocking, section
 
@@ -44,6 +46,7 @@ OLD_JOBS_S: Final = 10.0
 ALL_STATES: Final = "all"
 
 K = TypeVar("K", bound=Hashable)
+Source = QueueId | GroupId
 
 
 class JobsPage(NamedTuple):
@@ -54,10 +57,26 @@ class JobsPage(NamedTuple):
     note: str
     has_more: bool = False
     size: int = 0
+    reports: Mapping[str, str] = {}
+    """Id -> the traceback of the job's last failure, or an empty string."""
 
 
-def _printable(text: str) -> str:
+def _printable(key: Key) -> str:
+    text = key_label(key)
     return text if text.isprintable() and text == text.strip() else repr(text)
+
+
+def _title(source: Source) -> str:
+    stream = f" of {_printable(source.stream)}" if isinstance(source, GroupId) else ""
+    return _printable(source.name) + stream + f" in {_printable(source.namespace)}" * bool(source.namespace)
+
+
+def _cells(source: Source, row: QueueSummary | GroupSummary) -> tuple[str, ...]:
+    name, namespace = _printable(source.name), _printable(source.namespace)
+    if isinstance(row, QueueSummary):
+        return name, namespace, *(f"{count:,}" for count in row[:4]), age_text(row)
+    assert isinstance(source, GroupId)
+    return name or "''", _printable(source.stream), namespace, *(f"{count:,}" for count in row)
 
 
 class _Table(Generic[K]):
@@ -100,14 +119,19 @@ class QueuesSection:
         self._kv, self._monitor, self._allow_changes = kv, monitor, allow_changes
         self._view: QueuesView | None = None
         self._page = 0
-        self._selected: QueueId | None = None
+        self._selected: Source | None = None
+        self._reports: Mapping[str, str] = {}
+        self._reported: str | None = None
+        """The id of the job whose traceback is shown."""
         self._most = PAGE_JOBS
         self._follower: asyncio.Task[None] | None = None
         with section("Queues") as heading:
             with heading:
                 self._filter = ui.input("Queue or namespace", on_change=self._show).props("dense outlined")
-            head = ("Queue", "Namespace", *map(str.capitalize, STATES), "Oldest ready")
+            head: Sequence[str] = ("Queue", "Namespace", *map(str.capitalize, STATES), "Oldest ready")
             self._queues = _Table("counts", head, self._add_queue_cell)
+            head = ("Group", "Stream", "Namespace", *map(str.capitalize, GroupSummary._fields))
+            self._groups = _Table("groups", head, self._add_queue_cell)
             with line():
                 self._position = ui.label().classes("total details")
                 self._previous = button("Previous queues", partial(self._turn, -1))
@@ -116,15 +140,16 @@ class QueuesSection:
                 self._note = ui.label().classes("total details")
                 self._state = choice("State", [ALL_STATES, *STATES]).on_value_change(self._follow_anew)
                 self._more = button("More jobs", self._show_more)
-            head = ("Job", "State", "Time", "Tries", "Priority", "Value", *[""] * allow_changes)
+            head = ("Job", "State", "Time", "Tries", "Priority", "Value", "Error", *[""] * allow_changes)
             self._jobs = _Table("jobs", head, self._add_job_cell)
+            self._report = ui.label().classes("value scroll traceback")
         self._controls.visible = False
         self._show()
         ui.timer(TICK_S, self._refresh)
 
     # --- queues -------------------------------------------------------------------------------------------------------
 
-    def _add_queue_cell(self, queue: QueueId, column: int) -> ui.label:
+    def _add_queue_cell(self, queue: Source, column: int) -> ui.label:
         if column > 0:
             return ui.label()
         with ui.element("button").on("click", partial(self._select, queue)) as link:
@@ -142,19 +167,20 @@ class QueuesSection:
     def _show(self) -> None:
         view = self._view = self._monitor.view
         wanted = (self._filter.value or "").lower()
+        everything: list[tuple[Source, QueueSummary | GroupSummary]] = [*view.queues.items(), *view.groups.items()]
         queues = [
             (queue, row)
-            for queue, row in view.queues.items()
-            if self._kv.namespace in (None, queue.namespace) and any(wanted in part.lower() for part in queue)
+            for queue, row in everything
+            if self._kv.namespace in (None, queue.namespace)
+            and any(wanted in key_label(part).lower() for part in queue)
         ]
         self._page = max(0, min(self._page, (len(queues) - 1) // PAGE_QUEUES))
         first = self._page * PAGE_QUEUES
-        rows = {
-            queue: (_printable(queue.name), _printable(queue.namespace), *(f"{n:,}" for n in row[:4]), age_text(row))
-            for queue, row in queues[first : first + PAGE_QUEUES]
-        }
-        self._queues.show(rows, self._selected)
-        where = f"queues {first + 1} to {first + len(rows)} of {len(queues):,}; select one to see its jobs"
+        rows = {queue: _cells(queue, row) for queue, row in queues[first : first + PAGE_QUEUES]}
+        for table, kind in ((self._queues, QueueId), (self._groups, GroupId)):
+            table.show({queue: cells for queue, cells in rows.items() if isinstance(queue, kind)}, self._selected)
+        kinds = "queues and groups" if any(isinstance(queue, GroupId) for queue, _ in queues) else "queues"
+        where = f"{kinds} {first + 1} to {first + len(rows)} of {len(queues):,}; select one to see its jobs"
         nothing = "no such queue has jobs" if wanted else "no queue has jobs"
         self._position.text = f"the list is incomplete: {view.problem}" if view.problem else where if rows else nothing
         self._previous.visible = self._next.visible = len(queues) > PAGE_QUEUES
@@ -165,14 +191,20 @@ class QueuesSection:
     def _add_job_cell(self, job_id: str, column: int) -> ui.label:
         if column < 6:
             return ui.label().classes("text" if column in (0, 5) else "")
-        with ui.element("button").on("click", partial(self._revive, job_id)) as link:
-            label = ui.label()
+        action = self._show_report if column == 6 else self._revive
+        with ui.element("button").on("click", partial(action, job_id)) as link:
+            label = ui.label().classes("text" if column == 6 else "")
         link.bind_visibility_from(label, "text", bool)
         return label
 
-    def _select(self, queue: QueueId) -> None:
+    def _show_report(self, job_id: str | None) -> None:
+        self._reported, self._report.text = job_id, self._reports.get(job_id or "", "")
+
+    def _select(self, queue: Source) -> None:
         self._selected, self._most, self._controls.visible = queue, PAGE_JOBS, True
+        self._state.visible = isinstance(queue, QueueId)
         self._jobs.show({})
+        self._show_report(None)
         self._note.text = _printable(queue.name)
         self._show()
         self._follow_anew()
@@ -187,9 +219,9 @@ class QueuesSection:
         if self._selected is not None:
             self._follower = background_tasks.create(self._follow(self._selected))
 
-    async def _follow(self, queue: QueueId) -> None:
-        states = STATES if self._state.value == ALL_STATES else [self._state.value]
-        name = _printable(queue.name) + f" in {_printable(queue.namespace)}" * bool(queue.namespace)
+    async def _follow(self, queue: Source) -> None:
+        state = "dead" if isinstance(queue, GroupId) else self._state.value
+        states, name = STATES if state == ALL_STATES else [state], _title(queue)
         while True:
             try:
                 page = await asyncio.to_thread(self._read, queue, states, self._most)
@@ -198,39 +230,47 @@ class QueuesSection:
             if self._note.is_deleted:
                 return
             self._jobs.show(page.rows)
+            self._reports = page.reports
+            self._show_report(self._reported)
             self._note.text, self._more.visible = f"{name}: {page.note}", page.has_more and self._most < MAX_JOBS
             has_old_jobs = queue in self._monitor.view.with_old_jobs
             await asyncio.sleep(FOLLOW_S + page.size / BYTES_PER_S + OLD_JOBS_S * has_old_jobs)
 
     @contextmanager
-    def _inspect(self, queue: QueueId) -> Iterator[tuple[Client, QueueInspector]]:
+    def _inspect(self, queue: Source) -> Iterator[QueueInspector | GroupInspector]:
         # The new client shares the connection of the page's client.
         with Client(
             self._kv.manager, self._kv.timeout_s, secret=self._kv._secret, namespace=queue.namespace or None
         ) as kv:
-            yield kv, QueueInspector(kv, queue.name, with_old_jobs=queue in self._monitor.view.with_old_jobs)
+            if isinstance(queue, GroupId):
+                yield GroupInspector(kv, queue.stream, queue.name)
+            else:
+                yield QueueInspector(kv, queue.name, with_old_jobs=queue in self._monitor.view.with_old_jobs)
 
-    def _read(self, queue: QueueId, states: Sequence[str], most: int) -> JobsPage:
+    def _read(self, queue: Source, states: Sequence[str], most: int) -> JobsPage:
         rows: dict[str, Sequence[str]] = {}
-        size = 0
-        with self._inspect(queue) as (_, inspector):
+        size, reports = 0, {}
+        with self._inspect(queue) as inspector:
             summary = inspector.summary()
             for state in states:
                 limit = size + STATE_BYTES
                 for job in islice(inspector.jobs(state, most), most if getattr(summary, state) else 0):
                     cells = _printable(job.id), state, time_text(job), str(job.tries), str(job.priority)
                     action = ["Revive" * (state == "dead")] * self._allow_changes
-                    rows[job.id] = (*cells, value_preview(job, VALUE_CHARS), *action)
-                    if (size := size + len(wire.pack(job.stored))) > limit:
+                    rows[job.id] = (*cells, value_preview(job, VALUE_CHARS), error_preview(job, VALUE_CHARS), *action)
+                    reports[job.id] = error_report(job)
+                    if (size := size + len(wire.pack(job.stored)) + len(job.cause)) > limit:
                         break
         counts = [getattr(summary, state) for state in states]
         note = f"{len(rows):,} of {sum(counts):,} jobs" if rows else "no such jobs" if summary.jobs else "no jobs"
-        return JobsPage(rows, note, max(counts) > most, size)
+        if isinstance(queue, GroupId):
+            note = f"{len(rows):,} of {summary.dead:,} dead letters" if rows else "no dead letters"
+        return JobsPage(rows, note, max(counts) > most, size, reports)
 
     async def _revive(self, job_id: str) -> None:
-        def revive(queue: QueueId) -> int:
-            with self._inspect(queue) as (kv, inspector):
-                return kv.queue(queue.name).revive(*inspector.dead_letters({job_id}))
+        def revive(queue: Source) -> int:
+            with self._inspect(queue) as inspector:
+                return inspector.source.revive(*inspector.dead_letters({job_id}))
 
         if await run_blocking(revive, self._selected) == 0:
             ui.notify("The job is no longer a dead letter. Nothing was changed.", type="warning", position="center")

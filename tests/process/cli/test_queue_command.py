@@ -14,6 +14,7 @@ from tests.support.wording import check_wording
 from zkv import OutOfMemory
 from zkv.client.recipes.queues import listing
 from zkv.codecs import PickleCodec
+from zkv.core.node.collections.groups import COUNTED_AT_ONCE
 from zkv.core.protocol.collections import STATES
 
 pytestmark = pytest.mark.process
@@ -125,6 +126,85 @@ def test_many_dead_letters_are_shown_and_revived(queue, shop):
     check_wording(queue("dead", "mail").stderr)
 
 
+def test_cause_of_a_failure_is_shown_as_text(queue, kv):
+    jobs = kv.queue("mail", tries=1)
+    jobs.put("order", id="failed")
+    with suppress(RuntimeError), jobs.take():
+        raise RuntimeError(CONTROLS)
+    jobs.put("order", id="new")
+    assert [row["last_error"] and row["last_error"]["message"] for row in queue.json("jobs", "mail")] == [
+        None,
+        CONTROLS,
+    ]
+    assert queue.json("show", "mail", "failed")[0]["last_error"] == jobs.dead()[0].error._asdict()
+    listed, shown = queue("dead", "mail").stdout, queue("show", "mail", "failed").stdout
+    assert listed.splitlines()[1].endswith(r"RuntimeError: a:%\x1b[2J\n\x9b")
+    assert "    raise RuntimeError(CONTROLS)" in shown.splitlines()
+    assert all(line.isprintable() for line in shown.split("\n"))
+    assert "ERROR" not in queue("show", "mail", "new").stdout
+
+
+def test_discard_removes_only_dead_letters(queue, kv):
+    jobs = kv.queue("mail", tries=1)
+    first, *_ = jobs.put_many(range(300))
+    jobs.release(*jobs.take_many(300))
+    ready = jobs.put("ready")
+    (result,) = queue.json("discard", "mail", first, ready, status=1)
+    assert (result["discarded"], result["missing"]) == (1, [ready])
+    assert queue.json("discard", "mail", "--all")[0]["discarded"] == 299
+    assert jobs.counts() == {"ready": 1, "delayed": 0, "taken": 0, "dead": 0}
+
+
+def test_groups_are_listed_with_their_counts(queue, kv, shop):
+    kv.queue("mail").put(1)
+    kv.stream("without groups").add(1)
+    names = [f"g{number:02}" for number in range(COUNTED_AT_ONCE + 1)]
+    for name in names:
+        shop.stream(("orders", 1)).group(name)
+    shop.stream(("orders", 1), maxlen=2).add_many(range(5))
+    kv.stream(CONTROLS).group(CONTROLS)
+    mail, odd, *rows = queue.json()
+    assert mail.keys() < odd.keys()
+    assert (odd["stream"], odd["group"], odd["namespace"], odd["lag"]) == (CONTROLS, CONTROLS, None, 0)
+    assert [(row["group"], row["ready"], row["lag"], row["trimmed"]) for row in rows] == [(n, 2, 2, 3) for n in names]
+    assert all(line.isprintable() for line in queue().stdout.split("\n"))
+    assert queue.json("--namespace", "shop") == rows
+    stream = "--namespace", "shop", "--tuple", "('orders', 1)"
+    assert queue.json("counts", *stream, "--group", "g00") == rows[:1]
+
+    def run_stream(*arguments):
+        return invoke("client", "stream", *arguments, "--json", **queue.variables)
+
+    assert [run_stream("delete-group", *stream, "g00").exit_code for _ in range(2)] == [0, 1]
+    assert list(map(json.loads, run_stream("groups", *stream).stdout.splitlines())) == rows[1:]
+
+
+def test_dead_letters_of_a_group_are_shown_revived_and_discarded(queue, kv):
+    orders, named = kv.stream("orders"), ("orders", "--group", "billing")
+    billing, other = orders.group("billing", tries=1, hide_s=3600), orders.group("other")
+    *dead, taken, ready = orders.add_many(range(302))
+    billing.release(*billing.take_many(300), error=KeyError("price"))
+    billing.take()
+    rows = queue.json("dead", *named, "--all")
+    assert [(row["id"], row["last_error"]["type"]) for row in rows] == [(name, "KeyError") for name in dead]
+    assert queue.json("show", *named, dead[1]) == rows[1:2]
+    assert queue.json("revive", *named, dead[0])[0]["revived"] == 1
+    assert queue.json("discard", *named, "--all")[0]["discarded"] == 299
+    shown = [queue.json("show", *named, name)[0] for name in (dead[0], taken, ready)]
+    assert [(row["state"], row["value"]) for row in shown] == [("ready", 0), ("taken", 300), ("ready", 301)]
+    for name in (dead[1], "0-0", "1-1"):
+        queue("show", *named, name, status=1)
+    assert (billing.counts()["ready"], billing.counts()["dead"], other.counts()["lag"]) == (2, 0, 302)
+    check_wording(queue("dead", *named).stderr)
+
+
+@pytest.mark.parametrize("line", ["counts", "dead", "show 1-1", "revive --all", "discard 1-1"])
+def test_missing_group_is_reported_and_not_created(queue, kv, line):
+    name, *others = line.split()
+    check_wording(queue(name, "orders", *others, "--group", "billing", status=1).stderr)
+    assert (queue.json(name, "orders", *others, "--group", "billing", status=1)[0]["ok"], kv.count()) == (False, 0)
+
+
 def test_put_takes_types_delay_and_priority(queue, kv):
     queue("put", "mail", "low", "--priority", "-5")
     queue("put", "mail", "later", "--delay", "600")
@@ -138,7 +218,16 @@ def test_put_takes_types_delay_and_priority(queue, kv):
 
 @pytest.mark.parametrize(
     "line",
-    ["mail", "revive mail", "revive mail id --all", "put mail x --type int", "put mail x --delay nan", "counts "],
+    [
+        "mail",
+        "discard mail",
+        "dead mail --tuple",
+        "revive mail",
+        "revive mail id --all",
+        "put mail x --type int",
+        "put mail x --delay nan",
+        "counts ",
+    ],
 )
 def test_wrong_usage_changes_nothing(queue, kv, line):
     assert (queue(*line.split(" "), status=2).stdout, kv.count()) == ("", 0)

@@ -13,21 +13,21 @@ from tests.support.browser import browsing
 from tests.support.queues import jobs_in_each_state, put_old_jobs
 from zkv.client.recipes.queues import listing
 from zkv.client.recipes.queues.layout import new_rows
-from zkv.client.recipes.queues.listing import QueueId, QueueSummary
+from zkv.client.recipes.queues.listing import GroupId, GroupSummary, QueueId, QueueSummary
 from zkv.core.namespaces import prefix_of
 from zkv.core.protocol.collections import STATES
 from zkv.monitor import queues as monitoring
 from zkv.monitor.queues import QueueMonitor, QueuesView
-from zkv.web.queue_metrics import LABELLED_QUEUES, QueueMetrics
+from zkv.web.queue_metrics import LABELLED_GROUPS, LABELLED_QUEUES, QueueMetrics
 
 pytestmark = pytest.mark.process
 MARKUP = "<img src=x onerror=alert(1)>\" title='{{ 1 }}' \\"
 NAMESPACE = "<img src=y onerror=alert(2)>"
 
 
-def samples(text, name):
+def samples(text, name, labels=("namespace", "queue")):
     return {
-        (sample.labels.get("namespace"), sample.labels.get("queue")): sample.value
+        tuple(map(sample.labels.get, labels)): sample.value
         for family in text_string_to_metric_families(text)
         for sample in family.samples
         if sample.name == name
@@ -94,6 +94,22 @@ def test_page_and_metrics_show_queues_and_jobs_as_text(steady_cluster):
 
             section.get_by_label("Queue or namespace").fill("SHO")
             eventually(lambda: queues.count() == 1, "the list is filtered")
+
+            group = shop.stream(MARKUP).group("billing", tries=1)
+            shop.stream(MARKUP).add_many(["lamp", "desk"])
+            group.release(group.take(), error=ValueError(MARKUP))
+            press("billing")
+            press(f"ValueError: {MARKUP}")
+            section.locator(".traceback", has_text=MARKUP).wait_for()
+            cells, counts = section.locator(".groups tbody td").all_text_contents, ["1", "0", "0", "1", "1", "0"]
+            eventually(lambda: cells() == ["billing", MARKUP, "shop", *counts], "the group's counts are shown")
+            lags = samples(fetch(cluster, "/metrics")[1], "zkv_group_lag_entries", ("namespace", "stream", "group"))
+            assert lags["shop", MARKUP, "billing"] == 1
+            press("Revive")
+            eventually(lambda: group.counts()["ready"] == 2, "the entry is revived")
+
+            press(MARKUP)
+            jobs.nth(3).wait_for()
             page.set_viewport_size({"width": 360, "height": 740})
             page.wait_for_function("document.documentElement.scrollWidth <= 360")
             shop.queue(MARKUP).clear()
@@ -118,6 +134,15 @@ def test_page_of_a_namespace_has_only_its_queues_and_no_button_that_revives(stea
                 assert (page.get_by_text("Revive").count(), errors) == (0, [])
         finally:
             web.terminate()
+
+
+def test_metrics_of_groups_have_a_bounded_number_of_distinct_labels():
+    groups = {GroupId("", "orders", f"g{n}"): GroupSummary(ready=n, lag=n) for n in range(1, LABELLED_GROUPS + 2)}
+    groups |= {GroupId("", stream, "\udcff"): GroupSummary(lag=1, trimmed=999) for stream in (("a",), "('a',)")}
+    text = generate_latest(QueueMetrics(QueuesView(groups=groups))).decode()
+    lags = samples(text, "zkv_group_lag_entries", ("stream", "group"))
+    assert len(lags) == text.count("\nzkv_group_lag_entries") == LABELLED_GROUPS
+    assert (lags["", ""], lags["orders", "g4"], lags["('a',)", "\\xff"]) == (1 + 2 + 3, 4, 2)
 
 
 def test_metrics_have_a_bounded_number_of_labels():

@@ -11,6 +11,7 @@ items        runs a row of these tables
 scans        operations on a prefix: keys, scan, count, watch
 flush        deletes the keys with a prefix, and can save them first
 lock         runs the command of `lock` and renews its lock
-queue        queue list, counts, jobs, dead, revive, put
+queue        queue list, counts, jobs, dead, show, revive, discard, put, cancel
+queue_output prints queues, consumer groups and their jobs
 transfer     export, import
 """

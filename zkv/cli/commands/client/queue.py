@@ -1,16 +1,24 @@
-"""`zkv queue`: list the work queues, show their jobs, and put, cancel or revive jobs."""
+"""`zkv queue`: list the work queues and consumer groups, show their jobs, and put, cancel, revive or discard jobs."""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, NoReturn
 
 import click
 
+from zkv.cli.commands.client.queue_output import (
+    group_fields,
+    job_fields,
+    job_row,
+    jobs_table,
+    print_groups,
+    print_queues,
+)
 from zkv.cli.common.client_context import (
     ClientContext,
     common_options,
@@ -19,40 +27,41 @@ from zkv.cli.common.client_context import (
     operation,
     read_value,
     truncated_repr,
+    tuple_option,
     type_option,
 )
 from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, CommandGroup, FiniteRange
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
 from zkv.core.protocol.collections import MAX_PRIORITY, STATES
-from zkv.errors import AccessDenied, ZkvError
+from zkv.errors import AccessDenied, GroupDeleted, ZkvError
 from zkv.text.key_lines import key_text
-from zkv.text.render import as_json, counted, table
+from zkv.text.render import as_json, counted
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from zkv.client import Client
-    from zkv.client.recipes.queues.inspection import JobInfo
-    from zkv.client.recipes.queues.listing import QueueId, QueueSummary, Summaries
+    from zkv.client.recipes.queues.inspection import QueueInspector
+    from zkv.client.streams.inspection import GroupInspector
 
-VALUE_CHARS: Final = 100
 TABLE_ROWS: Final = 1000
 """A longer list of jobs is printed as several tables, so that it need not fit into memory."""
 SUGGESTIONS: Final = 3
-JOB_COLUMNS: Final = "ID", "STATE", "TIME", "TRIES", "PRIORITY", "VALUE"
 
 EPILOG = """\
 Examples:
 
-  zkv-client queue                               list the queues of all namespaces, with their counts
+  zkv-client queue                               list the queues and consumer groups, with their counts
   zkv-client queue counts mail --json            {"queue": "mail", "namespace": null, "ready": 3, ...}
   zkv-client queue jobs mail                     print the jobs and their states
   zkv-client queue dead mail                     print the jobs that have used all their attempts
   zkv-client queue revive mail --all             make them ready again
+  zkv-client queue discard mail --all            remove them
+  zkv-client queue dead orders --group billing   print those of a consumer group of the stream orders
   zkv-client queue put mail ada@example.com      add a job
   zkv-client queue cancel mail cart:7            remove the job that has this id
 
-Only `revive`, `put` and `cancel` change anything. Celery's queue NAME is called kombu.NAME here.
+Only `revive`, `discard`, `put` and `cancel` change anything. Celery's queue NAME is called kombu.NAME here.
 """
 
 
@@ -71,9 +80,9 @@ class _QueueCommands(CommandGroup):
 @click.group(cls=_QueueCommands, epilog=EPILOG, invoke_without_command=True, params=common_options())
 @click.pass_context
 def queue(ctx: click.Context, /, **options: Any) -> None:
-    """Inspect work queues, and add, cancel or revive jobs.
+    """Inspect work queues and consumer groups, and change their jobs.
 
-    Without a command, list the queues.
+    Without a command, list the queues and groups.
     """
     if ctx.invoked_subcommand is None:
         _list(ClientContext(ctx, options), must_scan=False)
@@ -82,12 +91,15 @@ def queue(ctx: click.Context, /, **options: Any) -> None:
 
 
 @operation("""\
-  zkv-client queue list                          list the queues of all namespaces
+  zkv-client queue list                          list the queues and groups of all namespaces
   zkv-client queue list --namespace shop         list those of one namespace
-  zkv-client queue list --json                   print one object per queue
+  zkv-client queue list --json                   print one object per queue or group
 
 A queue exists only while it has jobs. OLDEST READY is the longest time for which a job has been ready: since it was
 put, released or revived, or since its delay or its worker's time ended.
+
+For a consumer group, LAG is the number of ready entries that no worker has taken yet. TRIMMED is the number of entries
+that were removed from the stream before the group had handled them.
 """)
 @click.option(
     "--scan",
@@ -96,7 +108,7 @@ put, released or revived, or since its delay or its worker's time ended.
     help="Read the names of all keys to find the jobs that zkv 0.1 has put. A small cluster is always scanned.",
 )
 def list_(ctx: click.Context, /, must_scan: bool, **options: Any) -> None:
-    """List the queues, with their counts by state."""
+    """List the queues and consumer groups, with their counts by state."""
     _list(ClientContext(ctx, options), must_scan=must_scan)
 
 
@@ -115,7 +127,11 @@ def _list(context: ClientContext, *, must_scan: bool) -> None:
         found = found or listing.Listing(listing.count_collections(kv, scanned.collections))
         queues = listing.merged(found.queues, scanned.old_jobs)
         shown = {name: summary for name, summary in queues.items() if namespace in (None, name.namespace)}
-        _print_summaries(context, shown)
+        groups = {name: summary for name, summary in found.groups.items() if namespace in (None, name.namespace)}
+        print_queues(context, shown)
+        if shown and groups and not context.json:
+            echo("")
+        print_groups(context, groups)
         if found.error is not None:
             echo("the list is incomplete", err=True)
             raise found.error
@@ -123,35 +139,8 @@ def _list(context: ClientContext, *, must_scan: bool) -> None:
             has_old_clock = not scans and listing.has_old_clock(kv, namespace or "")
         if has_old_clock:
             echo(as_typed("jobs that zkv 0.1 has put are not included: `zkv queue list --scan` finds them"), err=True)
-        elif not shown:
+        elif not (shown or groups):
             echo("no queue has jobs", err=True)
-
-
-def _print_summaries(context: ClientContext, queues: Summaries) -> None:
-    from zkv.monitor.job_text import age_text
-
-    if context.json:
-        for name, summary in queues.items():
-            echo(as_json(_summary_fields(name, summary)))
-    elif queues:
-        rows = [
-            (key_text(name), namespace or "-", *row[:4], age_text(row)) for (namespace, name), row in queues.items()
-        ]
-        echo(table(("QUEUE", "NAMESPACE", *map(str.upper, STATES), "OLDEST READY"), rows))
-
-
-def _summary_fields(name: QueueId, summary: QueueSummary) -> dict[str, Any]:
-    by_state = dict(zip(STATES, summary, strict=False))
-    age_s = _seconds(summary.oldest_ready_ms)
-    return {"queue": name.name, "namespace": name.namespace or None, **by_state, "oldest_ready_s": age_s}
-
-
-def _seconds(time_ms: int | None) -> float | None:
-    return None if time_ms is None else time_ms / 1000
-
-
-def _about(context: ClientContext, name: str) -> dict[str, Any]:
-    return {"queue": name, "namespace": context.location.namespace}
 
 
 def _note_no_jobs(context: ClientContext, kv: Client, name: str) -> None:
@@ -174,6 +163,52 @@ def _note_no_jobs(context: ClientContext, kv: Client, name: str) -> None:
 
 
 _queue_argument = click.argument("name", metavar="QUEUE")
+
+
+def _group_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    text = "Use the consumer group NAME instead of a queue. QUEUE is then the key of its stream."
+    return click.option("--group", metavar="NAME", help=text)(tuple_option(command))
+
+
+class _Source:
+    """The queue or the consumer group that a command names."""
+
+    def __init__(self, ctx: click.Context, name: str, options: dict[str, Any]) -> None:
+        self.context = context = ClientContext(ctx, options)
+        self.name, self.group = name, options.get("group")
+        if self.group is None and context.of_tuples:
+            raise click.UsageError("--tuple needs --group, because the name of a queue is text")
+        self.stream = name if self.group is None else context.key(name)
+        self.fields: dict[str, Any] = {"queue": name} if self.group is None else group_fields(self.stream, self.group)
+        """The JSON fields that name it."""
+
+    @property
+    def about(self) -> dict[str, Any]:
+        return self.fields | {"namespace": self.context.location.namespace}
+
+    def __str__(self) -> str:
+        return ("" if self.group is None else f"the group {key_text(self.group)} of ") + key_text(self.stream)
+
+    @contextmanager
+    def inspect(self, kv: Client) -> Iterator[QueueInspector | GroupInspector]:
+        """Yield its inspector. Exit if it is a group that does not exist."""
+        from zkv.client.recipes.queues.inspection import QueueInspector
+        from zkv.client.streams.inspection import GroupInspector
+
+        try:
+            yield QueueInspector(kv, self.name) if self.group is None else GroupInspector(kv, self.stream, self.group)
+        except GroupDeleted as error:
+            self.context.show_error(error, **self.fields)
+            echo(f"{self} does not exist: {as_typed('`zkv queue` lists the groups')}", err=True)
+            exit_missing()
+
+    def note_if_empty(self, kv: Client, inspector: QueueInspector | GroupInspector) -> bool:
+        """If it is a queue without jobs, report that on stderr and return True."""
+        if is_empty := self.group is None and not inspector.summary().jobs:
+            _note_no_jobs(self.context, kv, self.name)
+        return is_empty
+
+
 _limit_option = click.option(
     "--limit", type=click.IntRange(min=0), default=100, show_default=True, metavar="N", help="Print at most N jobs."
 )
@@ -183,21 +218,26 @@ _all_option = click.option("--all", "is_unlimited", is_flag=True, help="Print al
 @operation("""\
   zkv-client queue counts mail
   zkv-client queue counts kombu.celery --json    the default queue of Celery
+  zkv-client queue counts orders --group billing
 
-For a queue that is empty or has never existed, the command prints counts of 0 and exits with status 0.
+For a queue that is empty or has never existed, the command prints counts of 0 and exits with status 0. For a group
+that does not exist, it exits with status 1.
 """)
 @_queue_argument
+@_group_options
 def counts(ctx: click.Context, /, name: str, **options: Any) -> None:
     """Print the number of QUEUE's jobs in each state."""
-    from zkv.client.recipes.queues.inspection import QueueInspector
-    from zkv.client.recipes.queues.listing import QueueId
+    from zkv.client.recipes.queues.listing import GroupId, GroupSummary, QueueId
 
-    context = ClientContext(ctx, options)
-    with context.client(queue=name) as kv:
-        summary = QueueInspector(kv, name).summary()
-        _print_summaries(context, {QueueId(context.location.namespace or "", name): summary})
-        if not summary.jobs:
-            _note_no_jobs(context, kv, name)
+    source = _Source(ctx, name, options)
+    with source.context.client(**source.fields) as kv, source.inspect(kv) as inspector:
+        summary, namespace = inspector.summary(), kv.namespace or ""
+        if isinstance(summary, GroupSummary):
+            print_groups(source.context, {GroupId(namespace, source.stream, options["group"]): summary})
+        else:
+            print_queues(source.context, {QueueId(namespace, name): summary})
+            if not summary.jobs:
+                _note_no_jobs(source.context, kv, name)
 
 
 @operation("""\
@@ -213,14 +253,18 @@ A job that changes its state while the command runs may be missed, or printed in
 @_all_option
 def jobs(ctx: click.Context, /, name: str, state: str | None, limit: int, is_unlimited: bool, **options: Any) -> None:
     """Print the jobs of QUEUE, without taking them."""
-    _show_jobs(ClientContext(ctx, options), name, [state] if state else STATES, None if is_unlimited else limit)
+    _show_jobs(_Source(ctx, name, options), [state] if state else STATES, None if is_unlimited else limit)
 
 
 @operation("""\
   zkv-client queue dead mail
-  zkv-client queue dead mail --all --json        print one object per job, with its whole value
+  zkv-client queue dead mail --all --json        print one object per job, with its whole value and error
+  zkv-client queue dead orders --group billing
+
+ERROR is the cause of the last failure. `zkv queue show` prints its traceback.
 """)
 @_queue_argument
+@_group_options
 @_limit_option
 @_all_option
 def dead(ctx: click.Context, /, name: str, limit: int, is_unlimited: bool, **options: Any) -> None:
@@ -228,93 +272,104 @@ def dead(ctx: click.Context, /, name: str, limit: int, is_unlimited: bool, **opt
 
     A dead letter is a job that has used all its attempts.
     """
-    _show_jobs(ClientContext(ctx, options), name, ["dead"], None if is_unlimited else limit)
+    _show_jobs(_Source(ctx, name, options), ["dead"], None if is_unlimited else limit)
 
 
-def _show_jobs(context: ClientContext, name: str, states: Sequence[str], limit: int | None) -> None:
-    from zkv.client.recipes.queues.inspection import PAGE_JOBS, QueueInspector
+def _show_jobs(source: _Source, states: Sequence[str], limit: int | None) -> None:
+    from zkv.client.recipes.queues.inspection import PAGE_JOBS
 
-    with context.client(queue=name) as kv:
-        inspector = QueueInspector(kv, name)
+    with source.context.client(**source.fields) as kv, source.inspect(kv) as inspector:
         summary, printed = inspector.summary(), 0
         found = islice(chain.from_iterable(inspector.jobs(state, limit or PAGE_JOBS) for state in states), limit)
-        if context.json:
+        if source.context.json:
             for job in found:
-                echo(as_json(_about(context, name) | _job_fields(job)))
+                echo(as_json(source.about | job_fields(job)))
                 printed += 1
         else:
-            rows = map(_job_row, found)
+            rows = map(job_row, found)
             while part := list(islice(rows, TABLE_ROWS)):
-                echo(table(JOB_COLUMNS, part))
+                echo(jobs_table(part))
                 printed += len(part)
         total = sum(getattr(summary, state) for state in states)
         if printed == limit and total > printed:
             echo(f"{counted(total - printed, 'more job')} not shown: repeat the command with --all", err=True)
-        elif not printed and not summary.jobs:
-            _note_no_jobs(context, kv, name)
-        elif not printed:
-            echo(f"the queue {key_text(name)} has no {states[0]} jobs", err=True)
+        elif not printed and not source.note_if_empty(kv, inspector):
+            echo(f"{'the queue ' if source.group is None else ''}{source} has no {states[0]} jobs", err=True)
 
 
-def _job_row(job: JobInfo) -> tuple[Any, ...]:
-    from zkv.monitor.job_text import time_text, value_preview
-
-    return key_text(job.id), job.state, time_text(job), job.tries, job.priority, value_preview(job, VALUE_CHARS)
-
-
-def _job_fields(job: JobInfo) -> dict[str, Any]:
-    from zkv.monitor.job_text import job_value
-
-    fields: dict[str, Any] = {"id": job.id, "state": job.state, "tries": job.tries, "priority": job.priority}
-    is_past, due_in_ms = job.state in ("ready", "dead"), job.due_in_ms
-    fields["age_s"] = _seconds(max(0, -due_in_ms)) if is_past and due_in_ms is not None else None
-    fields["due_in_s"] = None if is_past else _seconds(due_in_ms)
-    try:
-        return fields | {"value": job_value(job)}
-    except ZkvError as error:
-        return fields | {"value_error": str(error)}
+_ids_argument = click.argument("ids", nargs=-1, metavar="[ID]...")
 
 
 @operation("""\
   zkv-client queue revive mail 5f0c9b1e77a2d4c3b8e6f001
   zkv-client queue revive mail --all
+  zkv-client queue revive orders --group billing --all
 
 Exit status 1 if an ID is not that of a dead letter; the others are revived nevertheless. If the command fails, it
 reports how many it has revived, and can be repeated.
 """)
 @_queue_argument
-@click.argument("ids", nargs=-1, metavar="[ID]...")
+@_ids_argument
+@_group_options
 @click.option("--all", "takes_all", is_flag=True, help="Revive all dead letters of the queue.")
 def revive(ctx: click.Context, /, name: str, ids: tuple[str, ...], takes_all: bool, **options: Any) -> None:
     """Make dead letters of QUEUE ready again.
 
     Each gets a fresh set of attempts.
     """
+    _change_dead_letters(_Source(ctx, name, options), ids, "revive", "revived", takes_all=takes_all)
+
+
+@operation("""\
+  zkv-client queue discard mail 5f0c9b1e77a2d4c3b8e6f001
+  zkv-client queue discard mail --all
+  zkv-client queue discard orders --group billing 1700000000000-0
+
+Exit status 1 if an ID is not that of a dead letter; the others are discarded nevertheless. If the command fails, it
+reports how many it has discarded, and can be repeated.
+""")
+@_queue_argument
+@_ids_argument
+@_group_options
+@click.option("--all", "takes_all", is_flag=True, help="Discard all dead letters of the queue.")
+def discard(ctx: click.Context, /, name: str, ids: tuple[str, ...], takes_all: bool, **options: Any) -> None:
+    """Remove dead letters from QUEUE.
+
+    With --group, the entries count as handled by that group, and they stay in the stream.
+    """
+    _change_dead_letters(_Source(ctx, name, options), ids, "discard", "discarded", takes_all=takes_all)
+
+
+def _change_dead_letters(source: _Source, ids: Sequence[str], verb: str, participle: str, *, takes_all: bool) -> None:
+    """Revive or discard the dead letters that have the given ids, or all."""
     if takes_all == bool(ids):
         raise click.UsageError("give either the IDs that `zkv queue dead QUEUE` prints, or --all")
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
-    from zkv.client.recipes.queues.inspection import PAGE_JOBS, QueueInspector
+    from zkv.client.recipes.queues.inspection import PAGE_JOBS
     from zkv.dump.tally import WriteCounts, WriteTally
 
-    context = ClientContext(ctx, options)
-    tally = WriteTally()
-    report = partial(describe_tally, tally, "job", "revived", "repeat the command to revive the rest")
-    with report_on_failure(report, json=context.json, about=[{"queue": name}]), context.open() as kv:
-        inspector = QueueInspector(kv, name)
+    context, tally = source.context, WriteTally()
+    report = partial(describe_tally, tally, "job", participle, f"repeat the command to {verb} the rest")
+    with (
+        report_on_failure(report, json=context.json, about=[source.fields]),
+        context.open() as kv,
+        source.inspect(kv) as inspector,
+    ):
+        change = inspector.source.revive if verb == "revive" else inspector.source.done
         letters = inspector.dead_letters(set(ids) or None)
         tally.total = len(letters)
         for start in range(0, len(letters), PAGE_JOBS):
             part = letters[start : start + PAGE_JOBS]
             with tally.sending(len(part)):
-                count = kv.queue(name).revive(*part)
+                count = change(*part)
             tally.end(len(part), WriteCounts(count, skipped=len(part) - count))  # another client has changed these
-        revived, missing = tally.counts.done, sorted(set(ids) - {job.id for job in letters})
-        text = f"{counted(revived, 'job')} revived"
-        context.show(text, **_about(context, name), ok=not missing, revived=revived, missing=missing)
-        if not letters and not inspector.summary().jobs:
-            _note_no_jobs(context, kv, name)
+        changed, missing = tally.counts.done, sorted(set(ids) - {job.id for job in letters})
+        fields = {"ok": not missing, participle: changed, "missing": missing}
+        context.show(f"{counted(changed, 'job')} {participle}", **source.about, **fields)
+        if not letters:
+            source.note_if_empty(kv, inspector)
     if missing:
-        echo(f"not among the dead letters of {key_text(name)}: {', '.join(map(key_text, missing))}", err=True)
+        echo(f"not among the dead letters of {source}: {', '.join(map(key_text, missing))}", err=True)
         exit_missing()
 
 
@@ -351,42 +406,48 @@ def put(ctx: click.Context, /, name: str, value: str, kind: str, job_id: str | N
     If VALUE is -, it is read from standard input.
     """
     schedule = {"delay_s": options.pop("delay_s"), "priority": options.pop("priority")}
-    context = ClientContext(ctx, options)
-    parsed = read_value(value, kind)
+    source = _Source(ctx, name, options)
+    context, parsed = source.context, read_value(value, kind)
     with context.client(queue=name) as kv:
         if job_id is None:
             job_id = kv.queue(name).put(parsed, **schedule)
         elif not kv.queue(name).add(parsed, id=job_id, **schedule):
-            _refuse(context, name, job_id, "exists already", EXIT_CONDITION)
-    context.show(key_text(job_id), **_about(context, name), ok=True, id=job_id)
+            _refuse(source, job_id, "exists already", EXIT_CONDITION)
+    context.show(key_text(job_id), **source.about, ok=True, id=job_id)
 
 
-def _refuse(context: ClientContext, name: str, job_id: str, why: str, status: int) -> NoReturn:
+def _refuse(source: _Source, job_id: str, why: str, status: int) -> NoReturn:
     """Report that the state of a job keeps a command from doing anything, and exit."""
-    if context.json:
-        echo(as_json(_about(context, name) | {"ok": False, "id": job_id}))
-    echo(f"the job {key_text(job_id)} of {key_text(name)} {why}", err=True)
+    if source.context.json:
+        echo(as_json(source.about | {"ok": False, "id": job_id}))
+    echo(f"the job {key_text(job_id)} of {source} {why}", err=True)
     raise click.exceptions.Exit(status)
 
 
 @operation("""\
   zkv-client queue show mail cart:7
   zkv-client queue show mail cart:7 --json       print its whole value
+  zkv-client queue show orders 1700000000000-0 --group billing
 
-Exit status 1 if the job does not exist.
+If the job has failed before, the command also prints the traceback of its last failure. Exit status 1 if the job does
+not exist.
 """)
 @_queue_argument
 @click.argument("job_id", metavar="ID")
+@_group_options
 def show(ctx: click.Context, /, name: str, job_id: str, **options: Any) -> None:
     """Print one job of QUEUE, without taking it."""
-    from zkv.client.recipes.queues.inspection import QueueInspector
+    from zkv.monitor.job_text import error_report
 
-    context = ClientContext(ctx, options)
-    with context.client(queue=name) as kv:
-        job = QueueInspector(kv, name).job(job_id)
+    source = _Source(ctx, name, options)
+    with source.context.client(**source.fields) as kv, source.inspect(kv) as inspector:
+        job = inspector.job(job_id)
     if job is None:
-        _refuse(context, name, job_id, "does not exist", EXIT_MISSING)
-    echo(as_json(_about(context, name) | _job_fields(job)) if context.json else table(JOB_COLUMNS, [_job_row(job)]))
+        _refuse(source, job_id, "does not exist", EXIT_MISSING)
+    if source.context.json:
+        echo(as_json(source.about | job_fields(job)))
+    else:
+        echo("\n\n".join(filter(None, (jobs_table([job_row(job)]), error_report(job)))))
 
 
 @operation("""\
@@ -398,16 +459,16 @@ Exit status 1 if the job does not exist, and 5 if a worker holds it.
 @click.argument("job_id", metavar="ID")
 def cancel(ctx: click.Context, /, name: str, job_id: str, **options: Any) -> None:
     """Remove a waiting job or a dead letter from QUEUE."""
-    context = ClientContext(ctx, options)
-    with context.client(queue=name) as kv:
+    source = _Source(ctx, name, options)
+    with source.context.client(queue=name) as kv:
         state = kv._run(kv.queue(name)._cancel_steps(job_id))
     if state is None:
-        _refuse(context, name, job_id, "does not exist", EXIT_MISSING)
+        _refuse(source, job_id, "does not exist", EXIT_MISSING)
     if state == "taken":
-        _refuse(context, name, job_id, "was not cancelled, because a worker holds it", EXIT_CONDITION)
-    context.show(f"{state} job cancelled", **_about(context, name), ok=True, id=job_id, state=state)
+        _refuse(source, job_id, "was not cancelled, because a worker holds it", EXIT_CONDITION)
+    source.context.show(f"{state} job cancelled", **source.about, ok=True, id=job_id, state=state)
 
 
 list_.name = "list"
-for _command in (list_, counts, jobs, dead, show, revive, put, cancel):
+for _command in (list_, counts, jobs, dead, show, revive, discard, put, cancel):
     queue.add_command(_command)

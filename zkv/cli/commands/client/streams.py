@@ -1,4 +1,4 @@
-"""`zkv stream`: the commands that add, read, follow and trim the entries of a stream."""
+"""`zkv stream`: the commands that add, read, follow and trim a stream's entries, and list and delete its groups."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any, Final
 import click
 
 from zkv.cli.commands.client.items import ItemCall, Row, command_group, count_option, flag, parameter, several
+from zkv.cli.commands.client.queue_output import print_groups
 from zkv.cli.common.client_context import type_option
 from zkv.cli.common.output import echo
 from zkv.errors import EntriesLost
@@ -20,8 +21,8 @@ _PIPE_CHECK_S: Final = 1.0
 _PAGE_ENTRIES: Final = 1024
 _NAMES: Final = ("id", "value")
 _STATUSES: Final = """\
-Exit status: 6 KEY holds something else; 7 entries were removed before `follow` read them. A missing KEY counts as
-empty. A VALUE of - is read from standard input.
+Exit status: 1 the group does not exist; 6 KEY holds something else; 7 entries were removed before `follow` read them.
+A missing KEY counts as empty. A VALUE of - is read from standard input.
 """
 
 
@@ -95,6 +96,21 @@ def _trim(stream: Any, call: ItemCall) -> None:
     call.done(removed=stream.trim(call["maxlen"], before=call["before"]))
 
 
+def _list_groups(stream: Any, call: ItemCall) -> None:
+    from zkv.client.recipes.queues.listing import GroupId, GroupSummary
+
+    namespace, groups = call.kv.namespace or "", stream.groups()
+    print_groups(call.context, {GroupId(namespace, call.key, name): GroupSummary(**groups[name]) for name in groups})
+
+
+def _delete_group(_: Any, call: ItemCall) -> None:
+    from zkv.client.streams.inspection import GroupInspector
+
+    if not GroupInspector(call.kv, call.key, call["group"]).source.delete():
+        call.missing(f"no group {key_text(call['group'])}", group=call["group"])
+    call.done(group=call["group"])
+
+
 _AFTER: Final = _id_option("--after", "Print only the entries after this id.")
 _LIMIT: Final = count_option("--limit", "Print at most N entries, and then exit.")
 _MAXLEN: Final = count_option("--maxlen", "Remove the entries beyond the newest N.")
@@ -146,12 +162,24 @@ COMMAND: Final = command_group(
         (_MAXLEN, _id_option("--before", "Remove the entries before this id.")),
     ),
     Row("length", "Print the number of entries.", lambda stream, call: call.number(length=len(stream))),
+    Row(
+        "groups",
+        "Print the counts of the stream's consumer groups.\n\n`zkv queue` shows and changes their dead letters.",
+        _list_groups,
+    ),
+    Row(
+        "delete-group",
+        "Delete the consumer group GROUP. The stream keeps its entries.",
+        _delete_group,
+        (click.Argument(["group"]),),
+    ),
     epilog="""\
   zkv-client stream add chat hello --max-age 3600     1700000000000-0
   zkv-client stream follow chat --after 1700000000000-0
   zkv-client stream follow chat --from-start --json | jq .value
   zkv-client stream read chat --reverse --limit 10
   zkv-client stream trim chat --maxlen 1000
+  zkv-client stream groups orders
 """,
     statuses=_STATUSES,
 )

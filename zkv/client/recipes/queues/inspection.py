@@ -12,6 +12,7 @@ from functools import cached_property
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zkv.client.recipes.queues.causes import JobError, error_of
 from zkv.client.recipes.queues.job import Job
 from zkv.client.recipes.queues.layout import checked_id
 from zkv.client.recipes.queues.listing import QueueSummary, summarize_old
@@ -41,6 +42,12 @@ class JobInfo(NamedTuple):
     tries: int
     due_in_ms: int | None
     """The time until a delay or a claim ends. For a ready or dead job, minus its age. None if unknown."""
+    cause: bytes = b""
+
+    @property
+    def error(self) -> JobError | None:
+        """Why its last failed attempt has failed, if that is known."""
+        return error_of(self.cause)
 
 
 def _id_text(name: bytes) -> str:
@@ -52,17 +59,26 @@ class QueueInspector:
 
     def __init__(self, kv: Client, name: str, *, with_old_jobs: bool = True) -> None:
         """`with_old_jobs` costs one scan, as `migration` describes."""
-        self._kv, self._queue, self._with_old_jobs = kv, kv.queue(name), with_old_jobs
+        self._kv, self._with_old_jobs = kv, with_old_jobs
+        self.source = kv.queue(name)
+        """The queue, for calls of `revive` and `done`."""
 
     def _call(self, verb: str, *arguments: Any) -> Any:
-        return self._kv._run(self._kv._call_collection(self._queue.key, (f"queue.{verb}", *arguments)))
+        return self._kv._run(self._kv._call_collection(self.source.key, (f"queue.{verb}", *arguments)))
+
+    def _call_for_causes(self, verb: str, older_verb: str, *arguments: Any) -> Any:
+        """Call a verb that returns causes, or the older verb if the nodes store none."""
+        try:
+            return self._call(verb, *arguments)
+        except Unsupported:
+            return self._call(older_verb, *arguments)
 
     @cached_property
     def _old(self) -> OldSnapshot:
         """The jobs in the old format."""
         if not self._with_old_jobs:
             return OldSnapshot()
-        snapshot: OldSnapshot = self._kv._run(self._queue._legacy.inspect())
+        snapshot: OldSnapshot = self._kv._run(self.source._legacy.inspect())
         return snapshot
 
     def summary(self) -> QueueSummary:
@@ -83,12 +99,12 @@ class QueueInspector:
         old = self._old.in_state(state)
         for start in range(0, len(old), _OLD_VALUES_AT_ONCE):
             part = old[start : start + _OLD_VALUES_AT_ONCE]
-            for job, stored in zip(part, self._kv._run(self._queue._legacy.values(part)), strict=True):
+            for job, stored in zip(part, self._kv._run(self.source._legacy.values(part)), strict=True):
                 yield JobInfo(job.id, state, stored, job.priority, job.tries, self._old.due_in_ms(job))
 
     def job(self, job_id: str) -> JobInfo | None:
         """Return the job that has an id, or None."""
-        if (found := self._call("get", checked_id(job_id))) is None:
+        if (found := self._call_for_causes("get_with_cause", "get", checked_id(job_id))) is None:
             return None
         index, _, *others = found
         return JobInfo(job_id, STATES[index], *others)
@@ -96,7 +112,7 @@ class QueueInspector:
     def _jobs_by_state(self, state: str, page_jobs: int) -> Iterator[JobInfo]:
         after = b""
         while after is not None:
-            rows, after = self._call("jobs", STATES.index(state), after, page_jobs)
+            rows, after = self._call_for_causes("jobs_with_causes", "jobs", STATES.index(state), after, page_jobs)
             yield from (JobInfo(_id_text(name), state, *others) for name, *others in rows)
 
     def _jobs_by_line(self, state: str) -> Iterator[JobInfo]:
@@ -112,7 +128,7 @@ class QueueInspector:
                         yield JobInfo(_id_text(name), state, stored, priority, tries, delay_ms or None)
 
     def dead_letters(self, ids: Collection[str] | None = None) -> list[Job]:
-        """Return the dead letters that have one of `ids`, or all. They have no values, and are only for `revive`."""
+        """Return the dead letters that have one of `ids`, or all. They have no values, and are only for `source`."""
         claims: dict[str, int | OldJob] = {}
         skipped = 0
         with suppress(Unsupported):
@@ -122,4 +138,4 @@ class QueueInspector:
                     (_id_text(name), claim) for name, claim, *_ in page if ids is None or _id_text(name) in ids
                 )
         claims.update((job.id, job) for job in self._old.in_state("dead") if ids is None or job.id in ids)
-        return [Job(self._queue, name, claim, 0, None, -inf) for name, claim in claims.items()]
+        return [Job(self.source, name, claim, 0, None, -inf) for name, claim in claims.items()]

@@ -1,4 +1,4 @@
-"""List the queues of a cluster with their sizes, for the commands, the web page and the metrics. Nothing is written.
+"""List the queues and consumer groups of a cluster, for the commands, the web page and the metrics. Nothing is written.
 
 Nodes keep an index of their queues, so `list_queues` costs the same however many keys and jobs there are. It does not
 find the jobs in the format of zkv 0.1, and it needs the feature `queue-views`. `scan_for_queues` has neither
@@ -7,21 +7,24 @@ restriction, but it reads the names of all keys, so it is used only if the clust
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from zkv.client.collections.calls import result_of
+from zkv.client.namespaces import user_key
 from zkv.client.plans import FetchMap
 from zkv.client.recipes.queues.layout import KEY_PREFIX, QueueKeys, queue_name
 from zkv.client.recipes.queues.old_format import OldSnapshot, read_clock, read_snapshots
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
+from zkv.client.results import Key, StoredKey
 from zkv.client.scan import Scan
 from zkv.core import operations
 from zkv.core.namespaces import MARKER, prefix_of, split
 from zkv.core.protocol import wire
+from zkv.core.protocol.groups import GroupCounts
 from zkv.core.shardmap import shard_of_namespace
 from zkv.errors import Unsupported, UsageError, WrongType, ZkvError
 
@@ -32,7 +35,6 @@ SHARDS_AT_ONCE: Final = 1024
 COUNTS_AT_ONCE: Final = 128
 SMALL_CLUSTER_ENTRIES: Final = 10_000
 """A scan of this many entries takes only milliseconds."""
-_COUNTS_CALL: Final = wire.pack([(operations.COLLECTION, wire.pack(["queue.counts"]), 0)])
 
 
 class QueueId(NamedTuple):
@@ -64,18 +66,54 @@ class QueueSummary(NamedTuple):
         return QueueSummary(*waiting, self.taken + other.taken, self.dead + other.dead, max(ages, default=None))
 
 
+class GroupId(NamedTuple):
+    """The name of a consumer group in the whole cluster."""
+
+    namespace: str
+    stream: Key
+    name: str
+
+
+class GroupSummary(NamedTuple):
+    """The counts of a consumer group, as `Group.counts` describes them."""
+
+    ready: int = 0
+    delayed: int = 0
+    taken: int = 0
+    dead: int = 0
+    lag: int = 0
+    trimmed: int = 0
+
+    @classmethod
+    def of(cls, result: Sequence[Any]) -> Self:
+        """Convert the result of the verb `group.counts`."""
+        counts = GroupCounts(*result)
+        return cls._make(getattr(counts, name) for name in cls._fields)
+
+    @property
+    def jobs(self) -> int:
+        return self.ready + self.delayed + self.taken + self.dead
+
+    def plus(self, other: GroupSummary) -> GroupSummary:
+        """Return the counts of both together."""
+        return GroupSummary._make(map(sum, zip(self, other, strict=True)))
+
+
 Summaries = dict[QueueId, QueueSummary]
+GroupSummaries = dict[GroupId, GroupSummary]
 
 
 @dataclass
 class Listing:
-    """The queues that are stored as collections, in all namespaces."""
+    """The queues that are stored as collections, and the consumer groups, in all namespaces."""
 
     queues: Summaries = field(default_factory=dict)
     entries: int = 0
     """The number of entries that a scan would examine."""
     error: ZkvError | None = None
     """Why some shards are missing, if any are."""
+    groups: GroupSummaries = field(default_factory=dict)
+    """In the order of their ids."""
 
     @property
     def is_cheap_to_scan(self) -> bool:
@@ -93,32 +131,70 @@ class ScanResult:
 
 
 def list_queues(kv: Client, namespace: str | None = None) -> Listing | None:
-    """Return the queues from the nodes' indexes, or None if the cluster is too old for that. Raises ZkvError.
+    """Return the queues and groups from the nodes' indexes, or None if the cluster is too old. Raises ZkvError.
 
     The list is not a snapshot. If only some shards are unavailable, it has the queues of the others. A
     `namespace` lets the nodes skip the queues of other namespaces, but the list may still have some of those.
     """
-    listing, sizes, scope = Listing(), dict[int, int](), "" if namespace is None else prefix_of(namespace)
-    count = len(kv._run(FetchMap(None)).shards)
+    listing, count = Listing(), len(kv._run(FetchMap(None)).shards)
     only = shard_of_namespace(namespace, count)
-    cursors = dict.fromkeys(range(count) if only is None else (only,), 0)
+    try:
+        rows, sizes = _read_index(kv, operations.QUEUES, namespace, range(count) if only is None else (only,), listing)
+    except Unsupported:
+        return None
+    listing.queues = {queue: QueueSummary(*row) for key, *row in rows if (queue := _queue_under(key))}
+    listing.entries = sum(sizes.values())
+    with suppress(Unsupported):
+        rows, _ = _read_index(kv, operations.GROUPS, namespace, sizes.keys(), listing)  # only the available shards
+        listing.groups = dict(sorted((group for row in rows for group in _groups_of(kv, *row)), key=_order_of))
+    return listing
+
+
+def _read_index(
+    kv: Client, op: int, namespace: str | None, wanted: Iterable[int], listing: Listing
+) -> tuple[list[Any], dict[int, int]]:
+    """Return the rows of QUEUES or GROUPS, and the version of each shard that has replied. Set `listing.error`."""
+    found, sizes, scope = list[Any](), dict[int, int](), "" if namespace is None else prefix_of(namespace)
+    cursors = dict.fromkeys(wanted, 0)
     while cursors:
         shards = list(islice(cursors, SHARDS_AT_ONCE))
         operands = [cursors.pop(shard) for shard in shards]
-        plan = raw_plan(kv, operations.QUEUES, [scope] * len(shards), operands=operands, shards=shards, stored=True)
+        plan = raw_plan(kv, op, [scope] * len(shards), operands=operands, shards=shards, stored=True)
         for shard, reply in zip(shards, kv._run(plan), strict=True):
             if isinstance(reply, Unsupported):
-                return None
+                raise reply
             if isinstance(reply, ZkvError):
                 listing.error = reply
                 continue
             sizes[shard] = reply.version
             rows, cursor = reply.value or ((), None)
-            listing.queues.update((queue, QueueSummary(*row)) for key, *row in rows if (queue := _queue_under(key)))
+            found += rows
             if cursor is not None:
                 cursors[shard] = cursor
-    listing.entries = sum(sizes.values())
-    return listing
+    return found, sizes
+
+
+def _groups_of(
+    kv: Client, stored: StoredKey, rows: Sequence[Any], has_more: bool
+) -> Iterator[tuple[GroupId, GroupSummary]]:
+    """Yield the groups of a row of GROUPS, and read the further groups of that stream."""
+    namespace, stream = split(stored)[0] or "", user_key(stored)
+    while rows:
+        for row in rows:
+            yield GroupId(namespace, stream, row[0].decode(errors="surrogateescape")), GroupSummary.of(row)
+        if not has_more:
+            return
+        call = _evaluation("group.page", rows[-1][0] + b"\0")
+        replies = kv._run(raw_plan(kv, operations.EVALUATE, [stored], values=[call], stored=True))
+        rows, has_more = result_of(raise_errors(replies)[0], stored, kv._run(FetchMap(None))) or ((), False)
+
+
+def _order_of(group: tuple[GroupId, GroupSummary]) -> tuple[str, ...]:
+    return tuple(map(str, group[0]))
+
+
+def _evaluation(*call: Any) -> bytes:
+    return wire.pack([(operations.COLLECTION, wire.pack(call), 0)])
 
 
 def _queue_under(stored: str | bytes) -> QueueId | None:
@@ -163,7 +239,7 @@ def count_collections(kv: Client, keys: Sequence[str]) -> Summaries:
     shard_map = kv._run(FetchMap(None))
     for start in range(0, len(keys), COUNTS_AT_ONCE):
         part = keys[start : start + COUNTS_AT_ONCE]
-        plan = raw_plan(kv, operations.EVALUATE, part, values=[_COUNTS_CALL] * len(part), stored=True)
+        plan = raw_plan(kv, operations.EVALUATE, part, values=[_evaluation("queue.counts")] * len(part), stored=True)
         for key, reply in zip(part, kv._run(plan), strict=True):
             if isinstance(reply, WrongType | Unsupported):  # the key holds something else
                 continue
