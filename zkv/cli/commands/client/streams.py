@@ -21,8 +21,8 @@ _PIPE_CHECK_S: Final = 1.0
 _PAGE_ENTRIES: Final = 1024
 _NAMES: Final = ("id", "value")
 _STATUSES: Final = """\
-Exit status: 1 the group does not exist; 6 KEY holds something else; 7 entries were removed before `follow` read them.
-A missing KEY counts as empty. A VALUE of - is read from standard input.
+Exit status: 1 the group does not exist; 6 KEY holds something else; 7 entries were removed before `follow` read
+them. A missing KEY counts as empty. A VALUE of - is read from standard input.
 """
 
 
