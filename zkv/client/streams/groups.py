@@ -170,7 +170,7 @@ class GroupOperations(WorkerOperations):
             plan.ack = wire.ACK_ALL
             result, version = yield plan
             if result is not None:
-                self._seen = _Sighting(seen.first, version)
+                self._seen = _Sighting(seen.first, max(seen.last, version))
                 return result
             if (info := (yield from self._info_steps())) is not None and seen.covers(info.generation):
                 raise GroupDeleted(f"the {self._source} was deleted: call group({self.name!r}) to create a new one")

@@ -316,3 +316,19 @@ def test_invalid_option_creates_nothing(kv, kind, options):
     with pytest.raises(UsageError, match=next(iter(options))):
         kind.open(kv, **options)
     assert kv.keys() == []
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*cluster unavailable, retrying")
+def test_held_job_and_waiting_worker_survive_the_death_of_the_primary(kind):
+    with LocalCluster(2, 2, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        jobs = kind.open(kv, hide_s=LONG_S)
+        kind.add(kv, ["held"])
+        jobs.release(jobs.take(), error=KeyError("first"))
+        held = jobs.take()
+        with ThreadPoolExecutor(1) as pool:
+            waiting = pool.submit(jobs.take, WAIT_S)
+            cluster.kill(kv.locate(jobs.key if kind is Queue else "jobs"))
+            assert jobs.release(held, attempted=False) == 1
+            job = waiting.result()
+        assert (job.value, job.tries, job.error.type, jobs.done(job)) == ("held", 2, "KeyError", 1)
