@@ -24,6 +24,8 @@ WORKERS = {
     "huey_tasks": "huey.bin.huey_consumer huey_tasks.huey --workers 2",
     "dramatiq_actors": "dramatiq dramatiq_actors --processes 1 --threads 2 --worker-shutdown-timeout 100",
     "django_site": None,
+    "faststream_events": None,
+    "taskiq_tasks": "taskiq worker taskiq_tasks:broker --workers 2",
 }
 
 
@@ -43,14 +45,26 @@ def client(url, options):
         yield client
 
 
-@pytest.mark.parametrize("program", WORKERS)
-def test_program_runs_with_its_worker(url, program):
+def run_with_worker(url, program):
     python = ["env", f"REDIS_URL={url}", f"RQ_REDIS_URL={url}", f"PYTHONPATH={PROGRAMS}", sys.executable, "-m"]
     with Children() as children:
         if worker := WORKERS[program]:
             children.start("worker", [*python, *worker.split()])
         done = subprocess.run([*python, program], env=environment(), capture_output=True, text=True, timeout=4 * WAIT_S)
         assert done.returncode == 0, (done.stderr, [log.read_text() for log in children.directory.glob("*.log")])
+
+
+@pytest.mark.parametrize("program", WORKERS)
+def test_program_runs_with_its_worker(url, program):
+    run_with_worker(url, program)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", WORKERS)
+def test_program_runs_on_redis_too(redis_port, program):
+    with redis.Redis("127.0.0.1", redis_port) as client:
+        client.flushall()
+    run_with_worker(f"redis://127.0.0.1:{redis_port}/1", program)
 
 
 @pytest.mark.parametrize("transaction", [False, True])
