@@ -27,6 +27,7 @@ SECONDS = {
     "tests/process/client/test_watch.py::test_watch_has_no_gap*": 10,
     "tests/process/gateway/test_contention.py::*": 5,
     "tests/process/gateway/test_fuzz.py::*": 5,
+    "tests/process/gateway/test_groups_against_redis.py::*": 4,
     "tests/process/gateway/test_large_commands.py::*100_000*": 20,
     "tests/process/gateway/test_large_copies.py::*100*000*": 10,
     "tests/process/gateway/test_large_transactions.py::*": 10,

@@ -28,6 +28,8 @@ TEMPLATES = [
     "zrandmember <key> [<index> [withscores]]",
     "srandmember|spop <key> [<index>]",
     "xadd <key> [maxlen|minid ~ <count> [limit <count>]] * <name> <value>",
+    "xsetid <key> <entry> [entriesadded <count>] [maxdeletedid <entry>]",
+    "xreadgroup group <group> <consumer> block <count> streams <key> >",
     "xread [count <count>] block <count> streams <key> <id>|$",
     "eval|eval_ro return(KEYS) 1 <key> [<value>]",
     "eval return(redis.call(unpack(ARGV))) 0 get|incr|lpop|hgetall <key>",
@@ -61,6 +63,9 @@ FILLING = [
     ["sadd", "set", "m", "", b"\xff"],
     ["zadd", "zset", "inf", "m", "-inf", "n", "1e308", "", 0, b"\xff"],
     ["xadd", "stream", "1-1", "m", b"\xff"],
+    ["xgroup", "create", "stream", "g", 0],
+    ["xadd", "stream", "9-0", "m", "x"],
+    ["xreadgroup", "group", "g", "ann", "streams", "stream", ">"],
     ["xadd", "ended", f"{2**64 - 1}-{2**64 - 1}", "m", "x"],
 ]
 KEYS = [*(request[1].encode() for request in FILLING), b"missing", b"object", b"objects", b"fields", b"members", b"log"]
@@ -73,7 +78,7 @@ KEYS_OF_GROUP = {
     "streams": [b"stream", b"ended", b"log"],
 }
 KEYS_IN_EXAMPLES = {*WORDS["key"], *WORDS["zkey"], b"names", b"floats", b"plain"} - {b"\xff"}
-ERROR = re.compile(rb"(ERR|WRONGTYPE|EXECABORT|NOSCRIPT|NOPROTO) ")
+ERROR = re.compile(rb"(ERR|WRONGTYPE|EXECABORT|NOSCRIPT|NOPROTO|NOGROUP|BUSYGROUP) ")
 INTERNAL = re.compile(rb"Traceback|[a-z]Error\b|ended with status|sandbox")
 MODES = "alone", "pipeline", "multi", "transaction", "script"
 """A plain EXEC is usually an atomic batch. In the mode "transaction", GETSET prevents that."""

@@ -34,11 +34,15 @@ def reader(cluster, namespace, gateway, ask):
         yield client
 
 
+def command_of(request):
+    return table.COMMANDS.get(request[0].lower()) or table.COMMANDS[b"|".join(request[:2])]
+
+
 def read_requests(rng):
     """Return two requests for each template of a command that only reads."""
     templates = [template for group in GROUPS.values() for template in group.TEMPLATES] + UNTEMPLATED
     requests = [random_request(rng, [template], invalid=0) for template in templates for _ in range(2)]
-    return [request for request in requests if "write" not in table.COMMANDS[request[0].lower()].flags]
+    return [request for request in requests if "write" not in command_of(request).flags]
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -49,6 +53,17 @@ def test_every_read_command_replies_as_it_does_to_a_writer(ask, reader, mode):
     for first in range(0, len(requests), 4):
         some = requests[first : first + 4]
         assert outcome(reader, mode, some) == outcome(ask, mode, some), some
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_reader_sees_groups_and_their_pending_entries(ask, reader, mode):
+    for words in ("xgroup create a g 0 mkstream", "xadd a 1 m x", "xreadgroup group g ann streams a >"):
+        assert not error_of(ask(*words.split()))
+    reads = b"xinfo stream a", b"xinfo stream a full", b"xinfo groups a", b"xinfo consumers a g", b"xpending a g - + 9"
+    requests = [words.split() for words in reads]
+    replies = outcome(reader, mode, requests)
+    assert replies == outcome(ask, mode, requests)
+    assert not any(map(error_of, replies))
 
 
 def test_commands_on_several_missing_keys_are_allowed(reader):

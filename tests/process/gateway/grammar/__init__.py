@@ -31,22 +31,24 @@ for _group in GROUPS.values():
     COMPARABLE |= getattr(_group, "COMPARABLE", {})
 
 
-def random_request(rng, templates, invalid=0.15):
+def random_request(rng, templates, invalid=0.15, words=WORDS):
     """Return a request. With the probability `invalid`, one of its arguments is dropped, repeated or replaced."""
     text = rng.choice(templates)
     while "[" in text:
         text = re.sub(r"\[([^\[\]]*)\]", lambda part: part[1] * rng.randrange(2), text)
-    words = [rng.choice(word.split("|")) for word in text.split()]
-    request = [rng.choice(WORDS[word[1:-1]]) if word[0] == "<" else word.encode() for word in words]
+    parts = [rng.choice(part.split("|")) for part in text.split()]
+    request = [rng.choice(words[part[1:-1]]) if part[0] == "<" else part.encode() for part in parts]
     if len(request) > 1 and rng.random() < invalid:
         place = rng.randrange(1, len(request))
         request[place : place + 1] = rng.choice([[], [request[place]] * 2, *[[rng.choice(WORDS["junk"])]] * 2])
     is_comparable = COMPARABLE.get(request[0].decode().lower(), bool)
-    return request if is_comparable(request) else random_request(rng, templates, invalid)
+    return request if is_comparable(request) else random_request(rng, templates, invalid, words)
 
 
 def normalized(request, reply):
-    if isinstance(reply, Typed) and reply.kind == "-":  # the gateway also names a command that a script must not use
-        return Typed("-", re.sub(rb"(?<=not allowed from script): '[a-z|]+'", b"", reply.value))
+    if isinstance(reply, Typed) and reply.kind == "-":
+        # The gateway also names a command that a script must not use, and spells a subcommand in capitals.
+        text = re.sub(rb"(?<=not allowed from script): '[a-z|]+'", b"", reply.value)
+        return Typed("-", re.sub(rb"'[A-Z]+'(?=\. Try)", lambda name: name[0].lower(), text))
     normalize = NORMALIZERS.get(request[0].decode().lower())
     return reply if normalize is None else normalize(request, reply)
