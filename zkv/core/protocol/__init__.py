@@ -5,6 +5,7 @@ messages    a typed record for each message
 steps       the steps of a transaction, and its stored records and intents
 collections the header of a collection, and the calls on it
 streams     the ids of a stream's entries, its stored state, and the result of a read
+groups      how a stream stores its consumer groups, and the results of their verbs
 waits       the long poll through which a client waits for anything at a node
 usage       the figures on memory and keys that monitoring tools ask a node for
 stand_ins   values that replace those headers for clients of zkv 0.1
