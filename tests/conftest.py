@@ -30,6 +30,7 @@ pytest_plugins = [
 EXTENDED = (
     "tests/compat/test_backups_with_release.py",
     "tests/compat/test_collections_with_release.py",
+    "tests/compat/test_groups_with_release.py",
     "tests/compat/test_manager_state.py",
     "tests/compat/test_manual_of_release.py",
     "tests/compat/test_one_shard_with_release.py",

@@ -74,6 +74,8 @@ class Collection:
     """The time of all calls of a step that is evaluated in parts, or 0."""
     has_spare_room: Callable[[str | bytes, int], bool] | None = None
     """`MemoryLimit.has_spare_room`, or None for no limit."""
+    has_room_for_workers: Callable[[str | bytes], bool] | None = None
+    """The same for `MemoryLimit.has_room_for_workers`."""
     _optional_bytes = 0
     _work_bytes = 0
     _order: MemberOrder | None = None

@@ -12,10 +12,11 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from zkv.core.node.collections.collection import FIRST
+from zkv.core.node.collections.collection import FIRST, CallFailed
 from zkv.core.node.collections.group_runs import ABOVE_NAMES, GONE, Group, Selection
 from zkv.core.node.collections.groups import deliver_new, values_of, verb
 from zkv.core.node.collections.job_lines import TAKEN
+from zkv.core.protocol import wire
 from zkv.core.protocol.collections import BRIEF_ITEMS, PAGE_BYTES
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, CONSUMER, NEVER_MS, NO_CAUSE, Consumer, ConsumerPage, Run
 from zkv.core.protocol.streams import ENTRY, ZERO_ID
@@ -184,6 +185,8 @@ def claim(
         if selection is not None and _idle_ms(group, selection.run) >= min_idle_ms:
             group.change(selection, claim_run)
         elif selection is None and is_forced and ENTRY + entry_id in stream:
+            if group.is_full:
+                raise CallFailed(wire.NO_ROOM)
             group.add(claim_run(_delivered(group, consumer)._replace(first=entry_id, last=entry_id, size=1)))
         else:
             continue

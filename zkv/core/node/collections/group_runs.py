@@ -33,6 +33,7 @@ from zkv.core.protocol.groups import (
     RUN,
     SCOPE,
     SUMMARY,
+    WORKERS,
     Consumer,
     GroupRecord,
     Run,
@@ -48,6 +49,9 @@ _ABOVE: Final = END * (TIME_BYTES + STREAM_ID_BYTES + 1)
 """A bound above all ids and places. `END` alone is not, because an id can begin with that byte."""
 ABOVE_NAMES: Final = END * 256
 _RUNS_AT_ONCE: Final = 16
+FEW_CONSUMERS: Final = 64
+FEW_RUNS: Final = 256
+"""A group may have this many consumers and runs however full its node or its quota is, so that it can be drained."""
 
 Transition = Callable[[Run], Run | None]
 """Returns the next state of a run, or None if it is no longer pending."""
@@ -122,6 +126,18 @@ class Group:
         """The number of entries that have not been delivered yet."""
         return self.stream.count(ENTRY + self.record.position + FIRST, END)
 
+    @property
+    def _lacks_room(self) -> bool:
+        has_room = self.stream.has_room_for_workers
+        return has_room is not None and not has_room(self.stream.name)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether no further entry may become pending, until workers have completed some or there is room again."""
+        if self.record.pending + self._gained < FEW_RUNS or not self._lacks_room:
+            return False
+        return self.stream.count(self.scope + RUN, self.scope + RUN + _ABOVE) >= FEW_RUNS
+
     # --- consumers ----------------------------------------------------------------------------------------------------
 
     def consumer(self, name: bytes) -> Consumer | None:
@@ -136,6 +152,8 @@ class Group:
         if (consumer := self.consumer(name)) is None:
             if self.record.consumers >= MAX_CONSUMERS:
                 raise CallFailed(wire.TOO_LARGE)
+            if self.record.consumers >= FEW_CONSUMERS and name != WORKERS and self._lacks_room:
+                raise CallFailed(wire.NO_ROOM)
             consumer, self.record = Consumer(), self.record._replace(consumers=self.record.consumers + 1)
         self._consumers[name] = consumer._replace(**fields)
 

@@ -233,6 +233,8 @@ def deliver_new(group: Group, most: int, state: Callable[[], Run] | None) -> tup
     """
     stream = group.stream
     ids = entry_ids(stream, group.record.position + FIRST, None, min(most, BRIEF_ITEMS))
+    if state and ids and group.is_full:
+        raise CallFailed(wire.NO_ROOM)
     if is_rewound := bool(state and ids and group.record.pending and group.overlaps(ids[0], ids[-1])):
         del ids[CLAIMS_AT_ONCE:]
     if not (values := values_of(stream, ids)):
@@ -307,6 +309,8 @@ def take(group: Group, most: int, hide_ms: int, max_tries: int | None) -> list[D
         ready = Run(ZERO_ID, ZERO_ID, 0, READY, 0, 0, 0, NO_CAUSE, now_ms, WORKERS)
         return claims.taken(ready, now_ms + hide_ms, max_tries, group.new_claim())
 
+    if group.stream.has_written and group.is_full:  # a refusal of new entries must not undo the work so far
+        return taken
     # A rewound group may be about to deliver the entries that this call has already taken.
     if has_room and all(delivery[0] <= group.record.position for delivery in taken):
         ids, values = deliver_new(group, most - len(taken), first_attempt)

@@ -39,6 +39,7 @@ from zkv.core.node.memory.evictor import (
 from zkv.core.node.memory.growth import ends_collection, size_in_memory
 from zkv.core.node.memory.policies import Policies
 from zkv.core.node.memory.protected import ProtectedKeys
+from zkv.core.node.memory.quota import WORKER_SHARE
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.overflow import spillable_bytes_in
@@ -164,6 +165,13 @@ class MemoryLimit:
         return self._bytes_over(self.max_bytes - growth) <= 0 or (
             growth <= self.reserve_bytes and self.policies.has_victims
         )
+
+    def has_room_for_workers(self, key: Key) -> bool:
+        """Return whether the workers of a group may add to `key`. They may exceed the limits, to drain a backlog."""
+        quota, limit_bytes = self.policies.quota_of(key), self.state.storage.limit_bytes
+        if quota and quota.total_bytes > (1 + WORKER_SHARE) * quota.quota_bytes:
+            return False
+        return not limit_bytes or self._lasting_excess(limit_bytes) <= 0
 
     def _want(self, growth: int) -> None:
         """Make room for a write that does not fit, until it stops being repeated."""

@@ -12,11 +12,13 @@ from typing import Final
 
 from zkv.core import namespaces
 from zkv.core.gateway_keys import SCRIPTS_SHARE, is_pubsub, is_script
+from zkv.core.keys import member_prefix
 from zkv.core.node.collections.pubsub_room import least_limit_bytes
 from zkv.core.node.entries import StoredEntry, pack_entry, unpack_entry
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.locks import Key
-from zkv.core.protocol.collections import QUEUE, header_of
+from zkv.core.protocol.collections import QUEUE, STREAM, header_of
+from zkv.core.protocol.groups import SUMMARY, StreamSummary
 
 PROTECTED_PREFIXES: Final = (
     "zkv:lock:",
@@ -49,7 +51,11 @@ def has_protected_name(key: Key) -> bool:
 
 
 class ProtectedKeys:
-    """The protected keys of one node: those with certain names, work queues, ephemeral keys, and scripts."""
+    """The protected keys of one node.
+
+    They are the keys with certain names, ephemeral keys, scripts, work queues, and the streams that have consumer
+    groups or keep entries for them.
+    """
 
     def __init__(self, state: NodeState) -> None:
         self._state = state
@@ -100,4 +106,7 @@ class ProtectedKeys:
         if key not in store.collections.anchors.get(shard, ()):
             return False
         header = header_of(store.value(shard, key))
-        return header is not None and header.kind == QUEUE
+        if header is None or header.kind != STREAM:
+            return header is not None and header.kind == QUEUE
+        summary = StreamSummary.unpacked(store.value(shard, member_prefix(shard, header.generation) + SUMMARY))
+        return summary.groups > 0 or summary.keeps_unhandled
