@@ -57,7 +57,7 @@ def test_usual_commands_need_no_transaction(run, kv, monkeypatch):
     ids = fill(kv, 200)
     monkeypatch.setattr(Database, "transact", None)
     assert ids_of(run(f"{READ} ann count 100 block 0 streams s >")) == ids[:100]
-    assert ids_of(run(f"{READ} ann streams s >")) == ids[100:]
+    assert ids_of(run(f"{READ} ann count 100 streams s t > >")) == ids[100:]
     assert run("xack s g", *ids) == 200
 
 
@@ -96,6 +96,7 @@ def test_entries_that_one_reply_cannot_hold_stay_for_the_next(run, kv, monkeypat
 
 def test_failure_on_a_later_stream_does_not_hide_delivered_entries(run, kv, monkeypatch):
     ids, execute = fill(kv, 2), Database.execute
+    fill(kv, 1, "t")
 
     async def fail_on_t(self, plan):
         return CommandError("TRYAGAIN") if getattr(plan, "key", None) == "t" else await execute(self, plan)
@@ -106,10 +107,12 @@ def test_failure_on_a_later_stream_does_not_hide_delivered_entries(run, kv, monk
     assert error_of(run(f"{READ} ann streams s t 0 0")).startswith("UNKNOWN")
 
 
-@pytest.mark.parametrize("count", ["", "count 1"])
-def test_read_of_several_streams_delivers_nothing_if_one_lacks_the_group(run, kv, count):
+def test_read_of_several_streams_delivers_nothing_if_one_lacks_the_group(ask, run, kv):
     fill(kv, 1)
-    assert error_of(run(f"{READ} ann {count} streams s other > >")).startswith("NOGROUP No such key 'other'")
+    request = f"{READ} ann streams s other > >".split()
+    alone, _, _, (in_exec,) = ask.pipeline([request, ["multi"], request, ["exec"]])
+    assert alone == in_exec
+    assert error_of(alone).startswith("NOGROUP No such key 'other'")
     assert run("xpending s g")[0] == 0
 
 

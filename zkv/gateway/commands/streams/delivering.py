@@ -25,7 +25,7 @@ from zkv.gateway.commands.blocking.waits import deadline_after, is_transient, se
 from zkv.gateway.commands.streams.errors import no_key_or_group
 from zkv.gateway.commands.streams.ids import packed_id
 from zkv.gateway.commands.streams.reading import ReadArguments, by_stream, read_arguments
-from zkv.gateway.commands.streams.verbs import UNLIMITED, Verbs, checked_name, one_verb, paged, refusal_after, run_verbs
+from zkv.gateway.commands.streams.verbs import UNLIMITED, Verbs, checked_name, one_verb, paged, run_verbs
 from zkv.gateway.data import Name, all_stored
 from zkv.gateway.database import Database, execute_inside
 from zkv.gateway.failures import is_wrong_type
@@ -77,11 +77,7 @@ class _GroupRead:
         """Return the plan that reads all streams without waiting."""
         if len(self._keys) == 1:
             return self._call(0)
-        return Steps(self._keys, self._read_all, None if self._is_small else self._read_in_steps)
-
-    @property
-    def _is_small(self) -> bool:
-        return self._count * len(self._keys) <= limits.ATOMIC_DELIVERIES
+        return Steps(self._keys, self._read_all, self._read_in_steps)
 
     def _missing(self, at: int) -> CommandError:
         return no_key_or_group(self._arguments.keys[at], self._group, " in XREADGROUP with GROUP option")
@@ -92,13 +88,17 @@ class _GroupRead:
         return _NEW if position == b">" else packed_id(position)
 
     def _check(self, at: int) -> Call:
-        """Return the call whose reply is the error that a stream or its id causes, or None."""
-        error = None
-        try:
-            self._after(at)
-        except CommandError as refusal:
-            error = refusal
-        return refusal_after(self._keys[at], ("group.counts", self._group), error, if_missing=self._missing(at))
+        """Return the call whose reply is the error that a stream or its id causes, or else whether it has a result."""
+
+        def convert(counts: Sequence[Any] | None) -> Reply:
+            if counts is None:
+                return self._missing(at)
+            return self._after(at) != _NEW or GroupCounts(*counts).lag > 0
+
+        return one_verb(self._keys[at], ("group.counts", self._group), convert)
+
+    async def _check_all(self, database: Database) -> list[Reply]:
+        return await database.execute_by_key([self._check(at) for at in range(len(self._keys))])
 
     def _call(self, at: int) -> Call:
         """Return the call that reads one stream. Its reply is that of a command with only this stream."""
@@ -142,19 +142,20 @@ class _GroupRead:
 
     async def _read_all(self, tx: AsyncTransaction) -> Reply:
         for at in range(len(self._keys)):
-            if error := await execute_inside(self._check(at), tx):
-                return error
+            if type(checked := await execute_inside(self._check(at), tx)) is CommandError:
+                return checked
         return _joined([await execute_inside(self._call(at), tx) for at in range(len(self._keys))])
 
     async def _read_in_steps(self, database: Database) -> Reply:
-        """Check all streams, and then read them one after the other.
+        """Check all streams, and then read those with a result one after the other.
 
+        A transaction would lock the streams for each poll of each consumer.
         After a failure or many bytes, the new entries of the further streams are left for the next command.
         """
-        places, replies, budget = range(len(self._keys)), list[Reply](), ReplyBudget()
-        for error in await database.execute_by_key([self._check(at) for at in places]):
-            if error:
-                return error
+        checked, replies, budget = await self._check_all(database), list[Reply](), ReplyBudget()
+        if errors := _errors(checked):
+            return errors[0]
+        places = [at for at, has_result in enumerate(checked) if has_result]
         for at in places:
             if self._after(at) == _NEW and budget.spent >= limits.POPPED_BYTES // 2:
                 continue
@@ -162,7 +163,7 @@ class _GroupRead:
             if type(reply) is CommandError:
                 if str(reply).startswith("UNKNOWN") or _joined(replies) is NULL_ARRAY:
                     return reply
-                if any(self._after(later) != _NEW for later in places[at:]):
+                if any(self._after(later) != _NEW for later in places if later >= at):
                     return CommandError(f"UNKNOWN the command has read only its first streams: {reply}")
                 break
             replies.append(reply)
@@ -195,9 +196,9 @@ class _GroupRead:
 
         async def must_fail() -> bool:
             nonlocal is_blocked
-            errors = await database.execute_by_key([self._check(at) for at in range(len(sources))])
-            is_blocked = not any(errors)
-            return any(error and not is_transient(error) for error in errors)
+            errors = _errors(await self._check_all(database))
+            is_blocked = not errors
+            return not all(map(is_transient, errors))
 
         return await serve_in_turn(session, waiter, attempt, must_fail, until_s)
 
@@ -207,6 +208,10 @@ class _GroupRead:
         if any(info is None or is_wrong_type(info) for info in infos):
             return CommandError("UNBLOCKED the stream key no longer exists")
         return CommandError("NOGROUP the consumer group this client was blocked on no longer exists")
+
+
+def _errors(replies: Sequence[Reply]) -> list[CommandError]:
+    return [reply for reply in replies if type(reply) is CommandError]
 
 
 def _is_missing(reply: Reply) -> bool:

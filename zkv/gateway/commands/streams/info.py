@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from zkv import AsyncTransaction
+from zkv import AsyncClient, AsyncTransaction
 from zkv.client.plans import Procedure
 from zkv.core.protocol.groups import GroupCounts, StreamInfo
 from zkv.core.protocol.streams import MAX_ID, ZERO_ID, StreamPage
@@ -118,7 +118,7 @@ def _brief(replies: list[Reply]) -> Reply:
 
 
 def _full(verbs: Verbs, count: int) -> Procedure[Reply]:
-    """Describe a stream within a transaction, so that nothing vanishes between the calls."""
+    """Return the reply of XINFO STREAM FULL, with up to `count` items in each list of entries."""
     if (result := (yield from verbs.call("stream.info"))) is None:
         return CommandError(NO_KEY)
     entries, after, has_more, now_ms = list[Reply](), ZERO_ID, True, 0
@@ -173,10 +173,11 @@ def xinfo_stream(session: Session, key: bytes, *options: bytes) -> Plan:
     except CommandError as error:
         return refusal_after(name, ("stream.info",), error, if_missing=CommandError(NO_KEY))
 
-    async def describe(tx: AsyncTransaction) -> Reply:
-        return await run_verbs(tx, name, lambda verbs: _full(verbs, count))
+    async def describe(kv: AsyncClient | AsyncTransaction) -> Reply:
+        return await run_verbs(kv, name, lambda verbs: _full(verbs, count))
 
-    return Steps([name], describe)
+    # It makes a call for each consumer. A transaction would hold them all up, and could still run out of time.
+    return Steps([name], describe, lambda database: describe(database.client))
 
 
 @command("xinfo|help", keys=NO_KEYS)

@@ -94,7 +94,7 @@ def one_verb(key: Name, call: Sequence[Any], convert: Callable[[Any], Reply] = l
     return Call(key, lambda kv: run_verbs(kv, key, lambda verbs: verbs.call(*call)), convert, True, writes=writes)
 
 
-def refusal_after(key: Name, lookup: Sequence[Any], error: CommandError | None, *, if_missing: Reply) -> Call:
+def refusal_after(key: Name, lookup: Sequence[Any], error: CommandError, *, if_missing: Reply) -> Call:
     """Return the plan of a command with an invalid argument that Redis parses after it has found the key or group."""
     return one_verb(key, lookup, lambda found: if_missing if found is None else error)
 
