@@ -170,7 +170,7 @@ def test_old_entries_and_then_the_stream_disappear_without_writes(condition):
         bench.change(s="BD", dead="P")
         bench.advance(30)
     store = bench.node("D").state.storage.store
-    assert store.collections.members.count() == 3
+    assert store.collections.members.count() == 4  # the anchor, the state, the summary and the new entry
     bench.advance(650)
     assert (all_members(bench), store.value(0, C), store.collections.trims.due_ms) == ([], None, {})
     check_nodes(bench)
@@ -361,7 +361,8 @@ def test_stored_formats_do_not_change(kv):
     store, now = kv.bench.node("P").state.storage.store, kv.bench.node("P").state.cluster_ms.to_bytes(8, "little")
     first, last = (bytes.fromhex(f"{1:016x}{sequence:016x}") for sequence in (2, 3))
     stored = {split_member(key)[1]: store.value(0, key) for key in members(kv.bench.node("P"))}
-    assert stored == {b"": C, b"\0": last + first + first + b"\1" + now + bytes(8), b"E" + last: "b"}
+    state, summary = last + first + first + b"\1" + now + bytes(8), (1).to_bytes(8, "little") + bytes(30)
+    assert stored == {b"": C, b"\0": state, b"\1": summary, b"E" + last: "b"}
     kv.bench.delete("P", C)
     kv.bench.advance(50)
     assert store.value(0, b"\0zkv:ns::x\0\0ended") == bytes(16) + xxhash.xxh3_64_digest(C.encode(), 1) + last
