@@ -124,7 +124,8 @@ def _verbs() -> Iterator[Row]:
     effects = {code: str(name).lower() for code, name in _matching(collections, "READS|CHANGES|GROWS|POPS")}
     for name, verb in sorted(VERBS.items(), key=lambda item: item[1].kind):
         if name.partition(".")[2] not in _VERBS_OF_EVERY_KIND:
-            _, *arguments = inspect.signature(FUNCTIONS[name]).parameters
+            subject, *arguments = inspect.signature(FUNCTIONS[name]).parameters
+            arguments = ["name", *arguments] if subject == "group" else arguments  # see `groups.verb`
             arguments = arguments[: len(verb.arguments)]
             yield effects[verb.effect], name + "*" * (verb.feature == features.FULL_COLLECTIONS), ", ".join(arguments)
 
