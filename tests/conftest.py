@@ -78,6 +78,7 @@ EXTENDED = (
     "tests/sim/test_power.py",
     "tests/sim/test_seeds.py::test_disk_variant",
     "tests/sim/test_seeds.py::test_dump_variant",
+    "tests/sim/test_seeds.py::test_group_variant",
     "tests/sim/test_seeds.py::test_limiter_variant",
     "tests/sim/test_seeds.py::test_quota_variant",
     "tests/sim/test_seeds.py::test_standby_variant",

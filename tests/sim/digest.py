@@ -16,7 +16,7 @@ from zkv.sim.network import Network
 
 HEADER_BYTES = 4
 """The magic, the protocol version and the message type."""
-TURNS = sorted(VARIANTS.keys() - {"watched", "quotas"})
+TURNS = sorted(VARIANTS.keys() - {"watched", "quotas", "groups"})
 """A further variant here would change what most seeds run, so that no digest could be compared with an older one."""
 
 

@@ -18,6 +18,7 @@ from tests.process.support import eventually
 from zkv.sim.__main__ import (
     DISK_COUNTERS,
     DUMP_COUNTERS,
+    GROUP_COUNTERS,
     LIMITER_COUNTERS,
     QUOTA_COUNTERS,
     REQUIRED_COUNTERS,
@@ -51,6 +52,9 @@ USER_RULES = (56, 57)
 QUOTA_SEEDS = (1, 2, 4, 17, 91)
 """Seeds that cover `QUOTA_COUNTERS`."""
 QUOTA_RULES = (60,)
+GROUP_SEEDS = (1, 14, 17)
+"""Seeds that cover `GROUP_COUNTERS`."""
+GROUP_RULES = (61, 62)
 EXTRA_SEEDS = range(1000, 1200)
 """Seeds that are run, one batch at a time, while coverage is incomplete."""
 BATCH_SIZE = 8
@@ -77,7 +81,7 @@ def run_until_covered(seeds: Sequence[int], required: Sequence[str], **variant: 
 def test_default_variant_passes_with_full_coverage() -> None:
     counters = run_until_covered(SEEDS, REQUIRED_COUNTERS)
     assert counters["operations"] > 500 * len(SEEDS)
-    of_variants = (*DISK_RULES, *STANDBY_RULES, *TRANSACTION_RULES, *DUMP_RULES, *USER_RULES, *QUOTA_RULES)
+    of_variants = DISK_RULES + STANDBY_RULES + TRANSACTION_RULES + DUMP_RULES + USER_RULES + QUOTA_RULES + GROUP_RULES
     assert exercised_rules(counters) == [rule for rule in RULE_COUNTERS if rule not in of_variants]
 
 
@@ -105,6 +109,10 @@ def test_transaction_variant_passes_with_full_coverage() -> None:
 
 def test_watched_variant_passes_with_full_coverage() -> None:
     run_until_covered((1, 2), watched_reads.COUNTERS, watched=1)
+
+
+def test_group_variant_passes_with_full_coverage() -> None:
+    run_until_covered(GROUP_SEEDS, GROUP_COUNTERS, groups=1)
 
 
 def test_user_variant_passes_with_full_coverage() -> None:

@@ -32,6 +32,8 @@ KINDS: Final[dict[str, KindInfo]] = {
     "wrong-scan": KindInfo("A scan or count missed, repeated or invented a key."),
     "wrong-watch": KindInfo("A watch missed, repeated, reordered or altered an event.", (55,)),
     "wrong-stream": KindInfo("A follower missed, repeated, reordered or invented an entry, or a loss.", (54, 55)),
+    "wrong-group": KindInfo("A group skipped an entry, handled it twice, or delivered it while it was held.", (61,)),
+    "uncounted-loss": KindInfo("A group's counts are wrong, or it lost an entry that had to be kept.", (62,)),
     "wrong-dump": KindInfo("A dump is not a consistent snapshot, or its completeness is misreported."),
     "wrong-load": KindInfo("The loaded entries or their expiries differ from the dump."),
     "wrong-lock": KindInfo("Two clients held a lock at once, or its fencing tokens did not increase."),

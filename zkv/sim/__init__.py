@@ -15,7 +15,8 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `checks`: the safety checks. `zkv.checkers.linearizability` checks the clients' history at the end.
 - `faults`: fault injection.
 - `transactions`: a workload of transactions, and its checks.
+- `groups`: a workload of consumer groups, and its checks.
 - `quotas`: the checks of the quotas and eviction policies of namespaces.
-- `variants`: runs that add dumps, disks, standby managers, rate limiters, transactions, users or quotas.
+- `variants`: runs that add dumps, disks, standby managers, rate limiters, transactions, groups, users or quotas.
 - `mutations`: deliberate bugs that test the checks.
 """

@@ -11,6 +11,7 @@
     python -m zkv.sim --limiters --seeds 300 --jobs 2         expiring counters, puts that keep a TTL
     python -m zkv.sim --transactions --seeds 300 --jobs 2     transactions, whose clients die and pause
     python -m zkv.sim --watched --seeds 300 --jobs 2          transactions with watched keys, or without locks
+    python -m zkv.sim --groups --seeds 300 --jobs 2           consumer groups, whose workers die and pause
     python -m zkv.sim --users --seeds 300 --jobs 2            users are added, changed and removed
     python -m zkv.sim --quotas --seeds 300 --jobs 2           quotas are set, lowered and removed
     python -m zkv.sim --bulk --seeds 20 --jobs 2              much data, to find steps with unbounded work
@@ -63,7 +64,7 @@ from zkv.sim.quotas import step_checks, trial
 from zkv.sim.quotas.cluster import SPREAD
 from zkv.sim.run import SimRun
 from zkv.sim.transactions import watched_reads
-from zkv.sim.variants import dump_transaction_run, limiter_run, quota_run, transaction_run, user_run
+from zkv.sim.variants import dump_transaction_run, group_run, limiter_run, quota_run, transaction_run, user_run
 from zkv.sim.variants.bulk_run import BulkRun
 from zkv.sim.variants.disk_run import DiskRun
 from zkv.sim.variants.standby_run import StandbyRun
@@ -205,6 +206,20 @@ TRANSACTION_COUNTERS: Final = (
     "values read from disks",
     "leaders elected",
 )
+GROUP_COUNTERS: Final = (
+    *RULE_COUNTERS[61],
+    *RULE_COUNTERS[62],
+    "clients killed in a transaction",
+    "dead letters of groups",
+    "dead letters of groups revived",
+    "causes delivered by groups",
+    "entries claimed by consumers",
+    "entries deleted from streams",
+    "entries of streams expired",
+    "replicas of groups checked",
+    "waiters woken",
+    "crashes of all nodes",
+)
 USER_COUNTERS: Final = (
     *RULE_COUNTERS[56],
     *RULE_COUNTERS[57],
@@ -242,6 +257,7 @@ VARIANTS: Final = {
     "limiters": Variant(limiter_run.LimiterRun, LIMITER_COUNTERS, 8),
     "transactions": Variant(transaction_run.choose_run, TRANSACTION_COUNTERS, 4),
     "watched": Variant(transaction_run.choose_watched_run, watched_reads.COUNTERS, 1),
+    "groups": Variant(group_run.choose_run, GROUP_COUNTERS, 9),
     "users": Variant(user_run.choose_run, USER_COUNTERS, 7),
     "quotas": Variant(quota_run.choose_run, QUOTA_COUNTERS, 5),
     "bulk": Variant(BulkRun, ("runs with much data",), 2),
@@ -401,6 +417,7 @@ def _variant_option(name: str, what: str) -> Callable[[Callable[..., None]], Cal
 @_variant_option("--standbys", "Run several managers on a state store that times out and replies late")
 @_variant_option("--transactions", "Add transactions and ranges; some of these seeds have disks or standbys")
 @_variant_option("--watched", "Add transactions, some of which watch keys or may not take locks")
+@_variant_option("--groups", "Add consumer groups and their workers; some of these seeds have disks or standbys")
 @_variant_option("--users", "Add, change and remove users; some of these seeds have disks or standbys")
 @_variant_option("--quotas", "Set, lower and remove quotas; some of these seeds have disks, standbys or transactions")
 @_variant_option("--bulk", "Scan, expire, collect, copy or evict much data, and count every line of each step")

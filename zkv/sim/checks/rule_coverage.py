@@ -77,6 +77,13 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
         "tables of policies recovered from nodes",
         "totals of a namespace compared",
     ),
+    61: ("entries handled by groups", "entries delivered again", "claims of groups lost", "takeovers"),
+    62: (
+        "entries that a group has lost",
+        "pending entries removed",
+        "entries trimmed once they were handled",
+        "counts of groups compared",
+    ),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

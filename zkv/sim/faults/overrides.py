@@ -16,6 +16,7 @@ from zkv.core.manager import idle_mode
 from zkv.core.manager.shards import outliers, scheduler
 from zkv.core.mapsync import relay_tree
 from zkv.core.node import manager_link, map_sync, outlier_survey
+from zkv.core.node.collections import group_losses, groups
 from zkv.core.node.execution import collection_executor, drafts, parts, resolver, trimmer
 from zkv.core.node.memory import expiration, garbage, memory_limit, tombstone_gc
 from zkv.core.node.peers import streams
@@ -27,6 +28,7 @@ from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.storage import chores, debts, ledger, sessions, split_dict, timing_wheel
 from zkv.core.node.waits import watch
 from zkv.core.placement import rearrange
+from zkv.core.protocol.groups import CLAIMS_AT_ONCE, RUN_ENTRIES
 from zkv.core.transport import fragments, retry_policy
 from zkv.sim import processes
 
@@ -133,6 +135,19 @@ def large_shards() -> Iterator[None]:
         (outlier_survey, "PAUSE_MS", 200.0),
         (outliers, "HOLD_MS", 0.0),
         (outliers, "UPDATE_MS", 50.0),
+    ]
+    with _overridden(chosen):
+        yield
+
+
+@contextmanager
+def small_groups(seed: int) -> Iterator[None]:
+    """In some runs, make the runs of consumer groups short, and let one call change only a few of them."""
+    rng = random.Random(f"{seed} groups")
+    chosen = [
+        (groups, "RUN_ENTRIES", rng.choice((2, 3, RUN_ENTRIES))),
+        (groups, "CLAIMS_AT_ONCE", rng.choice((2, CLAIMS_AT_ONCE, CLAIMS_AT_ONCE))),
+        (group_losses, "PENDING_AT_ONCE", rng.choice((4, group_losses.PENDING_AT_ONCE))),
     ]
     with _overridden(chosen):
         yield

@@ -34,6 +34,7 @@ from zkv.core.shardmap import Delta
 from zkv.sim.mutations import (  # noqa: F401
     access_catalog,
     collection_catalog,
+    group_catalog,
     health_catalog,
     missing_key_catalog,
     namespace_catalog,

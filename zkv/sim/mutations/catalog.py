@@ -104,7 +104,7 @@ def _for_variant(variant: str) -> Callable[[Mutation], Mutation]:
 
 dump_mutation, disk_mutation, standby_mutation = map(_for_variant, ("dumps", "disks", "standbys"))
 transaction_mutation, bulk_mutation, user_mutation = map(_for_variant, ("transactions", "bulk", "users"))
-watched_mutation, quota_mutation = map(_for_variant, ("watched", "quotas"))
+watched_mutation, quota_mutation, group_mutation = map(_for_variant, ("watched", "quotas", "groups"))
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """A workload of transactions that any run can add, and its checks. `zkv.sim.variants.transaction_run` adds it.
 
-- `workload`: starts the clients, kills and pauses them, and checks the cluster after healing.
+- `workload`: starts the clients, and checks the cluster after healing.
+- `clients`: kills and pauses them, and checks what they leave on the nodes. `zkv.sim.groups` uses it too.
 - `functions`: what the clients do, in transactions and with plain operations on the same keys.
 - `watched_reads`: transactions with watched keys, and those of a client that may not take locks.
 - `collection_actions`: what they do with the modelled keys, which hold collections, queues and numbers.

@@ -215,7 +215,8 @@ class Actions:
         """Record the error of an attempt. A fault must justify it, or else the model."""
         is_unmet = isinstance(error, ConditionFailed) and any(call.is_required for call in seen.calls)
         is_overtaken = type(error) is UsageError and any(call.method == "add_next" for call in seen.calls)
-        if is_unmet or (seen.calls and isinstance(error, WrongType | LockLost)):
+        is_lost = seen.may_lose_claim and isinstance(error, LockLost)
+        if is_unmet or is_lost or (seen.calls and isinstance(error, WrongType | LockLost)):
             seen.error = type(error)
         elif not (is_overtaken or isinstance(error, EXPECTED_ERRORS)):
             raise Violation("unexpected-error", f"{type(error).__name__}: {error}: {seen}") from error

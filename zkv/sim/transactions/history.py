@@ -78,6 +78,8 @@ class Observation:
     """Of a plain call on a modelled key, the times at which a node may have evaluated it."""
     error: type[Exception] | None = None
     """The class of the error with which one of `calls` has failed its transaction."""
+    may_lose_claim: bool = False
+    """Whether it completes the jobs of a group, which another worker may hold by then."""
     is_discarded: bool = False
     """Whether its function has raised an exception."""
     series: dict[Key, Observation] = field(default_factory=dict)

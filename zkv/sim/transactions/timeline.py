@@ -89,6 +89,10 @@ class Timeline:
                 if (part.client, part.batch) == (SYSTEM, wire.EVICT_EVENT):
                     self.evicted.add(rows[0][2])
 
+    def committed_steps(self) -> Iterator[list[Write]]:
+        """Yield the writes of each committed step, in the order in which they were applied."""
+        return (step for step in self._steps if self._commits.is_committed(step[-1].shard, step[-1].version))
+
     def check(self, observations: Iterable[Observation], *, is_complete: bool) -> None:
         """Check all attempts. `is_complete` means that no shard was lost, so that every transaction has finished."""
         for write in self._effective_writes():

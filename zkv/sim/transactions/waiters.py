@@ -60,7 +60,7 @@ NEVER_S: Final = 600.0
 RETRY_S: Final = 0.02
 
 
-def _steps(handle: Any, method: str, *arguments: Any, **options: Any) -> Procedure[Any]:
+def steps_of(handle: Any, method: str, *arguments: Any, **options: Any) -> Procedure[Any]:
     """Run an operation of a client, a collection or a queue."""
     plan = getattr(type(handle), method).plan(handle, *arguments, **options)
     return (yield plan) if isinstance(plan, One) else (yield from plan)
@@ -70,7 +70,7 @@ def _write(op: int, key: bytes, value: Any = None, ttl_ms: int = 0) -> One[int]:
     return One(op, key, lambda reply, _: reply.version, value=value, ttl_ms=ttl_ms)
 
 
-class _Owner(InNamespace, WaitingOwner, FirstOperations):
+class Owner(InNamespace, WaitingOwner, FirstOperations):
     """A client with all operations that wait."""
 
 
@@ -85,13 +85,15 @@ class _Queue(QueueOperations):
         self._legacy.migration.progress.assume_no_jobs(until_s=inf)
 
 
-class _Case:
+class Case:
     """One way to wait, and one way to end that wait."""
 
     needs_preparation = False
     """Whether its waiters can begin only after `prepare`, and so after healing."""
     reports_silence = True
     """Whether the result of `wait` at its timeout says that the cause has not happened."""
+    passes_on = False
+    """Whether its waiters return one after the other, so that an outage delays the last by more than it lasts."""
 
     def __init__(self, key: bytes, rng: random.Random, actions: Actions) -> None:
         self.key, self.rng, self.actions = key, rng, actions
@@ -109,25 +111,25 @@ class _Case:
         """Return the random details of the case."""
         return ()
 
-    def prepare(self, owner: _Owner) -> Procedure[None]:
+    def prepare(self, owner: Owner) -> Procedure[None]:
         """Write what must exist before the waiters begin."""
         yield from ()
 
-    def wait(self, owner: _Owner, timeout_s: float) -> Procedure[Any]:
+    def wait(self, owner: Owner, timeout_s: float) -> Procedure[Any]:
         """Wait, and return something true unless the timeout has passed."""
         raise NotImplementedError
 
-    def cause(self, owner: _Owner) -> Procedure[float]:
+    def cause(self, owner: Owner) -> Procedure[float]:
         """Make the conditions of the waiters true, and return after how many seconds they will be."""
         raise NotImplementedError
 
-    def _add(self, owner: _Owner, add: Callable[[Any], Procedure[Any]], shards: int) -> Procedure[float]:
+    def _add(self, owner: Owner, add: Callable[[Any], Procedure[Any]], shards: int) -> Procedure[float]:
         """Run `add` alone, or in a transaction on one key or, with further `shards`, on several."""
 
         def function(tx: RecordingTransaction) -> Procedure[None]:
             yield from add(tx.operations)
             for number in range(shards - 1):
-                yield from _steps(DequeOperations(tx.operations, b"beside%d" % number + self.key), "append", 0)
+                yield from steps_of(DequeOperations(tx.operations, b"beside%d" % number + self.key), "append", 0)
 
         if not shards:
             yield from add(owner)
@@ -136,49 +138,49 @@ class _Case:
         return 0.0
 
 
-class _Pop(_Case):
+class _Pop(Case):
     def choose(self) -> tuple[Any, ...]:
         return self.rng.choice(("popleft", "pop", "pop_min")), self.rng.choice((0, 0, 1, 3))
 
     def _handle(self, owner: Any) -> Any:
         return (SortedSetOperations if self.variant[0] == "pop_min" else DequeOperations)(owner, self.key)
 
-    def wait(self, owner: _Owner, timeout_s: float) -> Procedure[Any]:
+    def wait(self, owner: Owner, timeout_s: float) -> Procedure[Any]:
         try:
-            return (yield from _steps(self._handle(owner), self.variant[0], timeout_s=timeout_s))
+            return (yield from steps_of(self._handle(owner), self.variant[0], timeout_s=timeout_s))
         except LookupError:
             return None
 
-    def cause(self, owner: _Owner) -> Procedure[float]:
+    def cause(self, owner: Owner) -> Procedure[float]:
         def add(target: Any) -> Procedure[None]:
             for item in range(1, self.waiters + 1):
-                yield from _steps(self._handle(target), "add" if self.variant[0] == "pop_min" else "append", item)
+                yield from steps_of(self._handle(target), "add" if self.variant[0] == "pop_min" else "append", item)
 
         return self._add(owner, add, self.variant[1])
 
 
-class _NewJob(_Case):
+class _NewJob(Case):
     """Workers wait for jobs with a delay and a priority, perhaps behind one that is due much later."""
 
     def choose(self) -> tuple[Any, ...]:
         return self.rng.choice(DELAYS_S), self.rng.choice((-5, 0, 5)), self.rng.random() < 0.4
 
-    def wait(self, owner: _Owner, timeout_s: float) -> Procedure[Any]:
+    def wait(self, owner: Owner, timeout_s: float) -> Procedure[Any]:
         return _Queue(owner, self.key)._take_steps(1, timeout_s)
 
-    def cause(self, owner: _Owner) -> Procedure[float]:
+    def cause(self, owner: Owner) -> Procedure[float]:
         queue, (delay_s, priority, has_later_job) = _Queue(owner, self.key), self.variant
         if has_later_job:
-            yield from _steps(queue, "put", 0, delay_s=NEVER_S, priority=self.rng.choice((-9, 0, 9)), id="later")
+            yield from steps_of(queue, "put", 0, delay_s=NEVER_S, priority=self.rng.choice((-9, 0, 9)), id="later")
         for number in range(self.waiters):
-            yield from _steps(queue, "put", 0, delay_s=delay_s, priority=priority, id=str(number))
+            yield from steps_of(queue, "put", 0, delay_s=delay_s, priority=priority, id=str(number))
         return float(delay_s)
 
 
 class _AnyJob(_NewJob):
     """Celery's workers wait for several queues at once, and take nothing."""
 
-    def wait(self, owner: _Owner, timeout_s: float) -> Procedure[Any]:
+    def wait(self, owner: Owner, timeout_s: float) -> Procedure[Any]:
         queues: list[Any] = [_Queue(owner, b"empty" + self.key), _Queue(owner, self.key)]
         return queues[1:] == (yield from waiting._wait_steps(queues, owner.process.now_ms() / 1000 + timeout_s, None))
 
@@ -187,12 +189,13 @@ class _ExpiredLease(_NewJob):
     """One job passes from worker to worker, because none completes it."""
 
     reports_silence = False  # another worker may hold the job at that moment
+    passes_on = True
 
-    def wait(self, owner: _Owner, timeout_s: float) -> Procedure[Any]:
+    def wait(self, owner: Owner, timeout_s: float) -> Procedure[Any]:
         return _Queue(owner, self.key, HIDE_S)._take_steps(1, timeout_s)
 
-    def cause(self, owner: _Owner) -> Procedure[float]:
-        yield from _steps(_Queue(owner, self.key), "put", 0, priority=self.variant[1], id="only")
+    def cause(self, owner: Owner) -> Procedure[float]:
+        yield from steps_of(_Queue(owner, self.key), "put", 0, priority=self.variant[1], id="only")
         return (self.waiters - 1) * (HIDE_S + PROMPT_MS / 1000)
 
 
@@ -204,25 +207,25 @@ class _ReturnedJob(_NewJob):
     def choose(self) -> tuple[Any, ...]:
         return *super().choose()[:2], self.rng.choice(("release", "extend", "revive"))
 
-    def prepare(self, owner: _Owner) -> Procedure[None]:
+    def prepare(self, owner: Owner) -> Procedure[None]:
         queue = self._queue = _Queue(owner, self.key, tries=1 if self.variant[2] == "revive" else None)
         self._jobs = []
         for number in range(self.waiters):
-            yield from _steps(queue, "put", 0, priority=self.variant[1], id=str(number))
+            yield from steps_of(queue, "put", 0, priority=self.variant[1], id=str(number))
             self._jobs += yield from queue._claim_steps(1)
 
-    def cause(self, owner: _Owner) -> Procedure[float]:
+    def cause(self, owner: Owner) -> Procedure[float]:
         queue, (delay_s, _, method) = self._queue, self.variant
         if method == "extend":
-            yield from _steps(queue, "extend", *self._jobs, hide_s=delay_s)
+            yield from steps_of(queue, "extend", *self._jobs, hide_s=delay_s)
         else:
-            yield from _steps(queue, "release", *self._jobs, delay_s=delay_s)
+            yield from steps_of(queue, "release", *self._jobs, delay_s=delay_s)
         if method == "revive":
-            yield from _steps(queue, "revive", *(yield from _steps(queue, "dead")))
+            yield from steps_of(queue, "revive", *(yield from steps_of(queue, "dead")))
         return float(delay_s)
 
 
-class _Entry(_Case):
+class _Entry(Case):
     """A reader, a follower or `wait_any` waits for an entry of a stream."""
 
     def choose(self) -> tuple[Any, ...]:
@@ -233,18 +236,18 @@ class _Entry(_Case):
     def wait(self, owner: Any, timeout_s: float) -> Procedure[Any]:
         stream = StreamOperations(owner, self.key)
         if self.variant[0] == "read":
-            return _steps(stream, "read", timeout_s=timeout_s)
+            return steps_of(stream, "read", timeout_s=timeout_s)
         if self.variant[0] == "follow":
-            return _steps(FollowerOperations(owner, self.key, ZERO_ID, from_start=False), "poll", timeout_s)
+            return steps_of(FollowerOperations(owner, self.key, ZERO_ID, from_start=False), "poll", timeout_s)
         return _is_some(
-            _steps(owner, "wait_any", [SetOperations(owner, b"empty"), (stream, "0-0")], timeout_s=timeout_s)
+            steps_of(owner, "wait_any", [SetOperations(owner, b"empty"), (stream, "0-0")], timeout_s=timeout_s)
         )
 
-    def cause(self, owner: _Owner) -> Procedure[float]:
-        return self._add(owner, lambda target: _steps(StreamOperations(target, self.key), "add", 0), self.variant[1])
+    def cause(self, owner: Owner) -> Procedure[float]:
+        return self._add(owner, lambda target: steps_of(StreamOperations(target, self.key), "add", 0), self.variant[1])
 
 
-class _Keys(_Case):
+class _Keys(Case):
     """`wait` waits for keys, which may have no common prefix."""
 
     reports_silence = False
@@ -252,17 +255,17 @@ class _Keys(_Case):
     def choose(self) -> tuple[Any, ...]:
         return tuple(start + self.key + end for start, end in self.rng.sample(_AFFIXES, self.rng.choice((1, 2, 4))))
 
-    def wait(self, owner: _Owner, timeout_s: float) -> Procedure[Any]:
+    def wait(self, owner: Owner, timeout_s: float) -> Procedure[Any]:
         yield from owner._wait_steps(self.variant, timeout_s)
         return True
 
-    def cause(self, owner: _Owner) -> Procedure[float]:
+    def cause(self, owner: Owner) -> Procedure[float]:
         for key in self.rng.sample(self.variant, len(self.variant)):
             yield _write(operations.PUT, key, 0)
         return 0.0
 
 
-class _Write(_Case):
+class _Write(Case):
     """`wait_for_change` or a watch waits for a put, a delete or an expiry."""
 
     needs_preparation = True
@@ -283,7 +286,7 @@ class _Write(_Case):
 
     def wait(self, owner: Any, timeout_s: float) -> Procedure[Any]:
         if self.reports_silence:
-            return (yield from _steps(owner, "wait_for_change", self.key, self._version, timeout_s=timeout_s))
+            return (yield from steps_of(owner, "wait_for_change", self.key, self._version, timeout_s=timeout_s))
         watch = WatchOperations(owner, self.key, self._position)
         try:
             return self._has_expired or (yield from watch._poll_steps(timeout_s))
@@ -294,7 +297,7 @@ class _Write(_Case):
         finally:
             watch._give_up_polls()
 
-    def cause(self, owner: _Owner) -> Procedure[float]:
+    def cause(self, owner: Owner) -> Procedure[float]:
         if self.variant[1] == "expire":
             return max(0.0, self._expires_ms - self.actions.sim.clock.now_ms) / 1000 + 0.1
         yield _write(operations.PUT, self.key, 1) if self.variant[1] == "put" else _write(operations.DELETE, self.key)
@@ -325,15 +328,15 @@ _KINDS: Final = (
 class Waiters:
     """The cases of one run. There are none if a memory limit or a quota could evict or refuse their keys."""
 
-    def __init__(self, actions: Actions) -> None:
+    def __init__(self, actions: Actions, kinds: Sequence[type[Case]] = _KINDS, cases: int = CASES) -> None:
         self._sim = actions.sim
         rng = self._rng = random.Random(f"{self._sim.seed} waiters")
-        kinds = () if self._sim.limits_memory else rng.choices(_KINDS, k=CASES)
-        self._cases: list[_Case] = [kind(b"awaited%d." % number, rng, actions) for number, kind in enumerate(kinds)]
+        kinds = () if self._sim.limits_memory else rng.choices(kinds, k=cases)
+        self._cases: list[Case] = [kind(b"awaited%d." % number, rng, actions) for number, kind in enumerate(kinds)]
         self._early = [case for case in self._cases if not case.needs_preparation and rng.random() < 0.3]
         self._has_outage = rng.random() < OUTAGE_SHARE
         self._numbers = count(1)
-        self._owners: list[_Owner] = []
+        self._owners: list[Owner] = []
 
     def start(self) -> None:
         """Start the waiters that go through the faults."""
@@ -342,13 +345,13 @@ class Waiters:
             for case in self._early:
                 self._sim.clock.after(self._rng.uniform(0.0, 1000.0), partial(self._begin, case, [owner]))
 
-    def _new_owner(self) -> _Owner:
+    def _new_owner(self) -> Owner:
         process = ClientProcess(self._sim, f"client-a{next(self._numbers)}", subscribed=self._rng.random() < 0.8)
         self._sim.processes[process.pid] = process
-        self._owners.append(_Owner(process, shares_waits=self._rng.random() < 0.8))
+        self._owners.append(Owner(process, shares_waits=self._rng.random() < 0.8))
         return self._owners[-1]
 
-    def _run(self, owner: _Owner, procedure: Procedure[None]) -> None:
+    def _run(self, owner: Owner, procedure: Procedure[None]) -> None:
         Interpreter(owner.process, procedure, lambda: None, lambda *_: None).start()
 
     def _prompt_ms(self) -> float:
@@ -358,11 +361,11 @@ class Waiters:
 
     # --- Waiters and causes -------------------------------------------------------------------------------------------
 
-    def _begin(self, case: _Case, owners: Sequence[_Owner], timeout_s: float = inf) -> None:
+    def _begin(self, case: Case, owners: Sequence[Owner], timeout_s: float = inf) -> None:
         for owner in self._rng.choices(owners, k=case.waiters):
             self._run(owner, self._wait(case, owner, timeout_s))
 
-    def _wait(self, case: _Case, owner: _Owner, timeout_s: float) -> Procedure[None]:
+    def _wait(self, case: Case, owner: Owner, timeout_s: float) -> Procedure[None]:
         while True:
             ends_ms = owner.process.true_ms(owner.process.now_ms() + 1000 * timeout_s)
             try:
@@ -380,7 +383,7 @@ class Waiters:
         self._sim.counters["waiters woken"] += 1
         case.returned += 1
 
-    def _play(self, case: _Case, writer: _Owner, owners: Sequence[_Owner], doomed: _Owner) -> Procedure[None]:
+    def _play(self, case: Case, writer: Owner, owners: Sequence[Owner], doomed: Owner) -> Procedure[None]:
         """Prepare a case, and start its waiters."""
         yield from case.prepare(writer)
         if case not in self._early:
@@ -391,12 +394,12 @@ class Waiters:
             self._begin(case, owners, 4 * self._prompt_ms() / 1000 if is_timed else inf)
         case.has_begun = True
 
-    def _cause(self, case: _Case, writer: _Owner) -> Procedure[None]:
+    def _cause(self, case: Case, writer: Owner) -> Procedure[None]:
         case.is_caused = True
         delay_s = yield from case.cause(writer)
         case.due_ms = self._sim.clock.now_ms + 1000 * delay_s / self._sim.clock_rates[0]
 
-    def _surely(self, case: _Case, procedure: Procedure[None]) -> Procedure[None]:
+    def _surely(self, case: Case, procedure: Procedure[None]) -> Procedure[None]:
         try:
             yield from procedure
         except ZkvError as error:
@@ -427,13 +430,13 @@ class Waiters:
         reachable_ms = self._end_outage(hidden, owners) if hidden else -inf
         for case in self._cases:
             limit_ms = max(case.due_ms, reachable_ms, began_ms + LOST_POLL_MS if case in self._early else -inf)
-            if hidden and isinstance(case, _ExpiredLease):
+            if hidden and case.passes_on:
                 limit_ms += case.due_ms - began_ms
             self._expect(case, limit_ms + self._prompt_ms(), changes)
         for owner in self._owners:
             owner.process.kill()
 
-    def _isolate(self, owners: Sequence[_Owner]) -> list[tuple[str, str]]:
+    def _isolate(self, owners: Sequence[Owner]) -> list[tuple[str, str]]:
         """Drop the frames of these clients, without breaking their connections. Return the links concerned."""
         pairs = list(product((owner.process.pid for owner in owners), self._sim.processes))
         links = [*pairs, *((other, pid) for pid, other in pairs)]
@@ -441,7 +444,7 @@ class Waiters:
             self._sim.network.partition(link, hold=False)
         return links
 
-    def _end_outage(self, links: list[tuple[str, str]], owners: Sequence[_Owner]) -> float:
+    def _end_outage(self, links: list[tuple[str, str]], owners: Sequence[Owner]) -> float:
         """End an outage once the clients have noticed it. Return when they have asked their nodes again."""
         sim = self._sim
         sim.run(sim.clock.now_ms + LOST_POLL_MS + self._prompt_ms())
@@ -451,7 +454,7 @@ class Waiters:
         needs_map = any(not owner.process.core.map.version for owner in owners)
         return sim.clock.now_ms + 3 * HELLO_MS + (MANAGER_MAX_MS if needs_map else 0.0)
 
-    def _expect(self, case: _Case, limit_ms: float, changes: int) -> None:
+    def _expect(self, case: Case, limit_ms: float, changes: int) -> None:
         """Run until all waiters of a case have returned. If shards have moved, they get the time of a lost poll too."""
         sim = self._sim
         while case.returned < case.waiters:

@@ -4,6 +4,7 @@
 - `disk_run`: all nodes crash at once and recover from their disks.
 - `dump_run`: dumps and loads run continuously; `dump_clients` has their processes.
 - `dump_transaction_run`: dumps beside transactions, of which no complete dump may hold a part.
+- `group_run`: consumer groups, in some seeds together with disks or standby managers.
 - `limiter_run`: expiring counters, as rate limiters use them.
 - `operated_cluster`: the operator of the runs with quotas or users.
 - `quota_run`: quotas and eviction policies of namespaces are set, lowered and removed.

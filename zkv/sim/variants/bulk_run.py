@@ -19,7 +19,7 @@ from zkv.core.client.client import ClientCore
 from zkv.core.node.invariants import check_node
 from zkv.core.node.storage.store import Store
 from zkv.core.protocol import wire
-from zkv.core.protocol.streams import StreamPage
+from zkv.core.protocol.streams import ZERO_ID, StreamPage
 from zkv.core.settings import ClusterSettings
 from zkv.sim.checks.step_work import MeteredNode, lines_counted
 from zkv.sim.cluster import SimCluster
@@ -45,6 +45,11 @@ REMOVAL_UNITS: Final = 300_000
 WAITERS: Final = 400
 WAITING_UNITS: Final = 200_000
 """The bound for steps that serve waits. Two lines for each pair of a waiter and a key would exceed it."""
+PENDING: Final = 3000
+GROUP_UNITS: Final = 10_000
+"""The bound for calls on a few entries of a group. Three lines for each pending entry would exceed it."""
+LOSS_UNITS: Final = 600_000
+"""The bound for steps that record the loss of a portion of the pending entries."""
 TIMEOUT_MS: Final = 5000.0
 WAIT_MS: Final = 30_000.0
 POLL_MS: Final = 2.0
@@ -348,6 +353,35 @@ def _lines_and_new_map(run: BulkRun) -> None:
         run.wait(lambda: all(call.done for call in waits), "end the waits")
 
 
+def _large_group(run: BulkRun) -> None:
+    """Use a group whose pending entries each have a run of their own. Then trim them by age, and delete the group."""
+    run.start(nodes=1)
+
+    def call(*arguments: Any) -> Any:
+        return wire.unpack(run.call(operations.COLLECTION, ["big"], [wire.pack(arguments)])[0])
+
+    def take(most: int) -> list[Any]:
+        return [row[:2] for row in call("group.take", b"group", most, 3_600_000, 2)]
+
+    call("group.create", b"group", ZERO_ID, -1, True)
+    for _ in range(PENDING // BATCH_ITEMS):
+        call("stream.add", [(b"", "entry")] * BATCH_ITEMS, None, 0)
+        call("group.release", b"group", take(BATCH_ITEMS), 1000, False, b"cause")
+    run.sim.run(run.sim.clock.now_ms + 1000)
+    with lines_counted(GROUP_UNITS):
+        call("group.release", b"group", take(1), 0, False, b"cause")
+        call("group.done", b"group", take(1), True)
+        call("consumer.ack", b"group", call("consumer.sweep", b"group", b"consumer", ZERO_ID, 3, 30, 0, True)[0])
+        call("stream.add", [(b"", "entry")], PENDING - 5, 0)
+        for read in (("group.counts", b"group"), ("group.dead", b"group", b"", 3), ("consumer.page", b"group", b"")):
+            run.call(operations.EVALUATE, ["big"], [wire.pack(((operations.COLLECTION, wire.pack(read), 0),))])
+    with lines_counted(LOSS_UNITS):
+        call("stream.add", [(b"", "entry")], None, 1)
+        run.wait(lambda: run.primary.core.state.counters["entries of streams expired"] > PENDING / 4, "trim")
+        call("group.delete", b"group")
+        run.wait(lambda: run.stores()[0].collections.size_of(0, "big") < 10_000, "remove the members of the group")
+
+
 WORKLOADS: Final[dict[str, Callable[[BulkRun], None]]] = {
     "scans-without-matches": _scans_without_matches,
     "dump-and-backfill": _dump_and_backfill,
@@ -364,4 +398,5 @@ WORKLOADS: Final[dict[str, Callable[[BulkRun], None]]] = {
     "ordinary-watches": _ordinary_watches,
     "followers": _followers,
     "lines-and-new-map": _lines_and_new_map,
+    "large-group": _large_group,
 }

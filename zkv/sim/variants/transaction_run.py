@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 
 from zkv.core import operations
 from zkv.core.settings import ClusterSettings
@@ -13,6 +13,7 @@ from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.overrides import is_overloaded
 from zkv.sim.processes import ClientProcess
 from zkv.sim.run import SimRun
+from zkv.sim.transactions.clients import ClientWorkload
 from zkv.sim.transactions.namespace import clients_in
 from zkv.sim.transactions.workload import TransactionWorkload
 from zkv.sim.variants.disk_run import DiskRun
@@ -29,10 +30,15 @@ PLAIN_PAUSE_MS: Final = 250.0
 NAMESPACES: Final = {"{shop}": 15, "{shop}.1": 10, "shop": 5, None: 70}
 """The namespaces of the transactions' clients, and the percentage of runs with each."""
 
+W = TypeVar("W", bound=ClientWorkload)
 
-class TransactionRun(SimRun):
-    """A run with transactions. To combine it with another variant, derive a class from both, with this one first."""
 
+class ClientRun(SimRun, Generic[W]):
+    """A run with a `ClientWorkload`. To add another variant, derive a class from both, with this one first."""
+
+    workload_class: type[W]
+    limits_bytes: tuple[int, ...] = LIMITS_BYTES
+    limited_share = LIMITED_SHARE
     stable_ms = 100.0
     expires = True
     """Whether the transactions' keys may get a TTL."""
@@ -48,7 +54,7 @@ class TransactionRun(SimRun):
         if is_overloaded(seed):  # its nodes take many more steps
             self.fault_phase_ms /= 2
         self._latency_ms = self.sim.network.latency_ms
-        self.transactions = TransactionWorkload(self.sim, lambda: self.in_fault_phase, expires=self.expires)
+        self.transactions = self.workload_class(self.sim, lambda: self.in_fault_phase, expires=self.expires)
         self.namespace = namespace_of_run(seed)
         self.sim.node_observers.append(ShardChecker(self.sim.counters).check_writes)
 
@@ -57,7 +63,7 @@ class TransactionRun(SimRun):
             return super().run(fault_phase_ms)
 
     def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
-        limit_bytes = self.rng.choice(LIMITS_BYTES) if self.rng.random() < LIMITED_SHARE else 0
+        limit_bytes = self.rng.choice(self.limits_bytes) if self.rng.random() < self.limited_share else 0
         eviction = self.rng.choice((settings.eviction, "lru"))
         shards = settings.shards if settings.shards > 1 else self.rng.choice((1, 3, 3))
         return super()._adjust_settings(
@@ -87,6 +93,12 @@ class TransactionRun(SimRun):
     def _check(self) -> None:
         super()._check()
         self.transactions.check_history()
+
+
+class TransactionRun(ClientRun[TransactionWorkload]):
+    """A run with transactions."""
+
+    workload_class = TransactionWorkload
 
 
 class DiskTransactionRun(TransactionRun, DiskRun):
