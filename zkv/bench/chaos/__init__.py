@@ -10,6 +10,7 @@
 - `datatypes`: the crew that uses ranges, collections and a work queue, and its checks.
 - `gateways`: the crew of Redis clients, their gateways, and their checks.
 - `streams`: the worker that writes and follows streams, and its check.
+- `groups`: the crew whose consumer groups share a stream, and its check.
 - `crowd`: the worker whose many tasks and threads share one key, and its check.
 - `recorder`: writes every operation to files.
 - `check`: finds violations in those files.
@@ -20,8 +21,9 @@
 The *bank* uses plain keys, and the *warehouse* a range, collections and a work queue. Their violations count in the
 totals.
 
-The bank, the warehouse and the Redis clients add 30%, 45% and 15% to the calls of `--per-s`. These fields of the JSON
-report count violations of the following conditions; their other fields count what was checked.
+The bank, the warehouse, the consumer groups and the Redis clients add 27%, 39%, about 7% and 24% to the calls of
+`--per-s`. These fields of the JSON report count violations of the following conditions; their other fields count what
+was checked.
 
 - `bank.wrong_totals`: every audit and every dump has the opening total, and no negative balance.
 - `bank.cycles`: one serial order of the list transactions explains all reads and respects real time.
@@ -31,6 +33,8 @@ report count violations of the following conditions; their other fields count wh
   lost, doubled, taken twice or out of order, and no read shows a part of a transaction.
 - `warehouse.job_violations`: every job is completed exactly once, together with the other write of its transaction.
   First attempts are delivered in order, no two workers hold a job at once, and attempts are counted correctly.
+- `groups.wrong_results`: for each entry of a stream and each of three groups, exactly one transaction commits. No entry
+  is trimmed before all groups have handled it.
 - `gateways.wrong_results`: the single commands of Redis clients are linearizable, and their transactions and scripts
   are strictly serializable, keep the total of their accounts, and are executed at most once.
 

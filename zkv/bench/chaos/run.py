@@ -6,7 +6,8 @@ scans, counts, flushes, watches and dumps. Each dump is loaded into a second clu
 injects faults into the nodes, the manager and the manager's state. A third, small cluster is an evicting cache whose
 nodes are killed. The main cluster also holds a bank, and a warehouse of ranges, collections and a work queue. Their
 clients run transactions, and are killed, paused and interrupted. In one further process, a crowd of 96 tasks or
-threads shares a counter and a lock. Redis clients use the main cluster through two gateways, which are killed too.
+threads shares a counter and a lock. In another, which is killed and paused, the twelve workers of three consumer groups
+handle the entries of a stream. Redis clients use the main cluster through two gateways, which are killed too.
 If the clusters have a secret, these clients use TLS, and log in as a user that may write and one that may only read.
 
 Every operation is recorded with its start and end times, and the history is checked at the end as in the simulator:
@@ -18,6 +19,7 @@ Every operation is recorded with its start and end times, and the history is che
 - Entries expire on time, and no two clients hold a lock at once.
 - Transactions are strictly serializable, keep the total of the accounts, and leave no key locked.
 - Ranges and collections behave like a sequential model, and each job is completed exactly once.
+- For each entry of a stream and each consumer group, exactly one transaction commits.
 - Through the gateways, single commands are linearizable, and transactions and scripts are strictly serializable.
 - Each caller of the crowd gets a different value of the counter, and once the faults are over, none of them fails.
 """
@@ -44,6 +46,7 @@ from zkv.bench.chaos.dump import OTHER_LIMIT_BYTES, Dumper
 from zkv.bench.chaos.gateways.access import Access, secure_access
 from zkv.bench.chaos.gateways.check import check_gateways
 from zkv.bench.chaos.gateways.crew import GATEWAY_KILLS, GatewayCrew
+from zkv.bench.chaos.groups.crew import GroupCrew
 from zkv.bench.chaos.history_export import write_history
 from zkv.bench.chaos.load import AsyncLoader, Loader, ThreadsLoader
 from zkv.bench.chaos.nemesis import Nemesis
@@ -70,10 +73,14 @@ CACHE_SHARDS: Final = 16
 CACHE_LIMIT: Final = "512KiB"
 KINDS: Final = {"plain": 60, "raw": 16, "ttl": 40, "count": 10, "log": 40}
 CACHE_KINDS: Final = {"plain": 300, "ttl": 100}
-TELLER_SHARE: Final = 0.1
-CLERK_SHARE: Final = 0.15
+TELLER_SHARE: Final = 0.09
+CLERK_SHARE: Final = 0.13
 REDIS_SHARE: Final = 0.08
 """The rates of each teller, each clerk and each Redis client, as fractions of the rate of calls."""
+ENTRY_SHARE: Final = 0.01
+"""The same for the entries of the consumer groups. Each takes about seven calls: an add, three takes, three commits."""
+MAX_ENTRIES: Final = 3000
+"""A long test adds its entries more slowly, because their receipts stay until the end and are part of every dump."""
 SECRET_FILE: Final = "cluster.secret"
 CROWD: Final = "crowd"
 REPORTED_WAITS: Final = 5
@@ -97,6 +104,8 @@ class ChaosTest:
         self.bank_records = ClusterRecords(directory / "bank", SHARDS, evicts=False)
         self.warehouse_records = ClusterRecords(directory / "warehouse", SHARDS, evicts=False)
         self.gateway_records = ClusterRecords(directory / "gateways", SHARDS, evicts=False)
+        self.group_records = ClusterRecords(directory / "groups", SHARDS, evicts=False)
+        self.group_figures: dict[str, Any] = {}
         self.teller_faults: Counter[str] = Counter()
         self.clerk_faults: Counter[str] = Counter()
         self.gateway_faults: Counter[str] = Counter()
@@ -128,7 +137,8 @@ class ChaosTest:
             bank = Bank(processes, self._member_job("teller", main, self.bank_records, TELLER_SHARE))
             warehouse = Warehouse(processes, self._member_job("clerk", main, self.warehouse_records, CLERK_SHARE))
             gateways = stack.enter_context(self._gateway_crew(processes, main))
-            crews = bank, warehouse, gateways
+            groups = self._group_crew(processes, main)
+            crews = bank, warehouse, gateways, groups
             for crew in crews:
                 crew.open()
             busy, watching = self._start(processes, main, other, cache)
@@ -166,6 +176,8 @@ class ChaosTest:
             self.run_violations += bank.check_final_state()  # first, because it waits for all open transactions
             self.run_violations += warehouse.record_final_state()
             self.run_violations += gateways.check_final_state()
+            self.run_violations += groups.check_final_state()
+            self.group_figures = groups.figures()
             self.teller_faults, self.clerk_faults, self.gateway_faults = bank.counts, warehouse.counts, gateways.counts
             for name, cluster in (("main", main), ("cache", cache)):
                 for report in processes.stop([watching[name]], self._read_everything(name, cluster)):
@@ -205,6 +217,10 @@ class ChaosTest:
             self.gateway_access = secure_access(main, self.directory)
         job = self._member_job("redis", main, self.gateway_records, REDIS_SHARE)
         return GatewayCrew(processes, job, self.gateway_access)
+
+    def _group_crew(self, processes: WorkerPool, main: LocalCluster) -> GroupCrew:
+        share = min(ENTRY_SHARE, MAX_ENTRIES / self.seconds / self.per_s)
+        return GroupCrew(processes, self._member_job("groups", main, self.group_records, share), entries=MAX_ENTRIES)
 
     def _start(
         self, processes: WorkerPool, main: LocalCluster, other: LocalCluster, cache: LocalCluster
@@ -346,6 +362,7 @@ class ChaosTest:
             "warehouse": warehouse,
             "gateways": gateways,
             "streams": {"added": self.counts[ADDED], "delivered": self.counts[DELIVERED]},
+            "groups": self.group_figures,
             "crowd": {"callers": CALLERS, "succeeded": self.counts[SUCCEEDED], "failed": self.counts[FAILED]},
             "calls": _counts(self.counts, "call: "),
             "events": _counts(self.counts, "event: "),

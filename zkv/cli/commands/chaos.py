@@ -156,6 +156,8 @@ def format_report(figures: Mapping[str, Any]) -> str:
         "",
         *_gateway_lines(figures["gateways"]),
         "",
+        *_group_lines(figures["groups"]),
+        "",
         "{added:,} entries added to streams, {delivered:,} deliveries to followers".format(**figures["streams"]),
         "{succeeded:,} calls of {callers} callers that share a key; {failed:,} more failed or were cancelled".format(
             **figures["crowd"]
@@ -229,6 +231,18 @@ def _gateway_lines(gateways: Mapping[str, Any]) -> list[str]:
         *(["", "{tls_problem}"] if gateways["tls_problem"] else []),
     )
     return [line.format(**gateways) for line in lines]
+
+
+def _group_lines(groups: Mapping[str, Any]) -> list[str]:
+    lines = (
+        "{commits:,} transactions committed by {groups} consumer groups for {entries:,} entries",
+        "{clients_killed:,} of their processes killed, {clients_paused:,} paused",
+        "",
+        "{wrong_results:>8,}  wrong results of consumer groups",
+        "{refused:>8,}  transactions refused because the worker no longer held the entry",
+        "{unknown:>8,}  transactions with an unknown outcome",
+    )
+    return [line.format(**groups) for line in lines]
 
 
 def _client_faults(crew: Mapping[str, Any]) -> str:

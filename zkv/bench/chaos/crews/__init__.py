@@ -5,5 +5,5 @@
 - `timer`: interrupts a transaction with an exception from a signal handler.
 
 The bank, the warehouse and the gateways each have a crew of three client processes, which are paused, killed and
-replaced every few seconds, often in the middle of a commit.
+replaced every few seconds, often in the middle of a commit. The workers of the consumer groups are a fourth crew.
 """

@@ -11,6 +11,7 @@ import random
 import signal
 import time
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from typing import ClassVar, Final
@@ -21,7 +22,7 @@ from zkv.bench.chaos.processes import Worker, WorkerPool
 from zkv.checkers.violations import Violation
 
 MEMBERS: Final = 3
-INTERVALS_S: Final = (1.0, 2.0, 3.0)
+INTERVALS_S: Final = (1.0, 2.0, 4.0)
 ANNOUNCEMENT_S: Final = 0.3
 """How long a signal is held back for a member that does not commit."""
 COMMIT_S: Final = 0.004
@@ -38,6 +39,9 @@ class Crew:
         """`job` has the parameters of each member, and the prefix of their names."""
         self.pool = pool
         self.job = job
+        self.size = MEMBERS
+        self.intervals_s: Sequence[float] = INTERVALS_S
+        """The possible times between two faults."""
         self.rng = random.Random(f"{job.seed} {self.name}")
         self.counts: Counter[str] = Counter()
         """The number of members that were "started", "killed" and "paused"."""
@@ -49,9 +53,18 @@ class Crew:
         """Name of a paused member -> when to resume it."""
         self._next_s = 0.0
 
+    @property
+    def members(self) -> list[str]:
+        """The names of the members that have been started and not killed."""
+        return list(self._commits)
+
+    def job_of(self, name: str) -> MemberJob:
+        """Return the parameters of a new member."""
+        return replace(self.job, name=name)
+
     def open(self) -> None:
         """Start the members."""
-        for _ in range(MEMBERS):
+        for _ in range(self.size):
             self._start_member()
 
     def step(self) -> None:
@@ -68,7 +81,7 @@ class Crew:
                 self.pool.send_signal(victim, signal.SIGSTOP)
                 self._record_fault("paused", victim)
                 self._resume_s[victim] = time.monotonic() + self.rng.choice(PAUSES_S)
-            self._next_s = time.monotonic() + self.rng.choice(INTERVALS_S)
+            self._next_s = time.monotonic() + self.rng.choice(self.intervals_s)
 
     def end_faults(self) -> None:
         """Let the members work undisturbed until `close`."""
@@ -102,7 +115,7 @@ class Crew:
         name = f"{self.job.name}-{self.counts['started']}"
         self._commits[name], theirs = multiprocessing.Pipe()
         with theirs:
-            self.pool.start(self.member_type, replace(self.job, name=name, commits=theirs))
+            self.pool.start(self.member_type, replace(self.job_of(name), commits=theirs))
 
     def _running(self) -> list[str]:
         """Return the members that work. One that has failed is left alone, so that its report is not lost."""

@@ -87,6 +87,10 @@ class CrewMember(Worker):
             self.record_error("connect", error)
             return False
 
+    def announce_commit(self) -> None:
+        """Tell the crew that a transaction is about to commit, if the crew is waiting for that."""
+        self.job.announce_commit()
+
     def outcome_of(self, what: str, call: Callable[[], Any]) -> CallOutcome:
         """Make a call, and return how it has ended. A call that the timer has made fail has an unknown outcome."""
         self.runs, self.timer.has_fired = 0, False
@@ -115,7 +119,7 @@ class CrewMember(Worker):
             if is_timed and is_early:
                 self.timer.start(delay_s)
             result = function(tx)
-            self.timer.postponed(self.job.announce_commit)
+            self.timer.postponed(self.announce_commit)
             if is_timed and not is_early:
                 self.timer.start(delay_s)
             returned_s = time.monotonic()
