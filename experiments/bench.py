@@ -37,6 +37,8 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "waiting": [("speed/waiting.py", 600)],
     "idle_workers": [("speed/idle_workers.py", 400)],
     "collections": [("speed/collection_costs.py", 600), ("speed/collection_sizes.py", 600)],
+    "groups": [("speed/groups.py", 600), ("speed/group_sizes.py", 600)],
+    "group_workers": [("failures/group_workers.py", 1800)],
     "celery": [("frameworks/celery_tasks.py --part speed", 200), ("frameworks/celery_tasks.py --part faults", 500)],
     "gateway": [("gateway/speed.py", 600), ("gateway/faults.py", 2400)],
     "gateway_workers": [("gateway/workers.py", 1800), ("gateway/workers.py --redis", 900)],

@@ -33,6 +33,8 @@ USED: Final = (
     "collections",
     "waiting",
     "idle_workers",
+    "groups",
+    "group_workers",
     "celery",
     "gateway",
     "gateway_workers",
@@ -72,6 +74,8 @@ SPEEDS: Final = {
 """The rows of speed/deployed.py that are shown as a ratio of rates."""
 COSTS: Final = {"job": "a job (put, take, done)", "transfer": "a transfer between two shards"}
 """Its rows that are shown as a ratio of times."""
+GROUP_WORKLOADS: Final = {"batches": "batches of 100", "single": "batches of 1", "transactions": "transactions"}
+GROUP_LAYOUTS: Final = {"runs": "runs of 100", "single": "runs of 1"}
 HEADLINE_ROWS: Final = {
     "get": "single gets, one node",
     "put": "single puts, one node",
@@ -363,6 +367,44 @@ def delivery() -> str:
 def late_events() -> str:
     rows = [[number(line["case"]), number(median(line["late_ms"]))] for line in lines_of("waiting", part="outage")]
     return table(["length of the partition, s", "delay of the event, ms"], rows)
+
+
+def group_rates() -> str:
+    rows = []
+    for line in lines_of("groups", part="rates"):
+        rates = [line["sides"].get(side, {}).get("per_s") for side in ("zkv", "gateway", "Redis")]
+        shares = [rate and rates[-1] and rate / rates[-1] for rate in rates[:-1]]
+        workers = "1 worker" if line["workers"] == 1 else f"{line['workers']} {line['workers_are']}"
+        cells = ("" if figure is None else number(figure) for figure in (*rates, *shares))
+        rows.append([f"{GROUP_WORKLOADS[line['workload']]}, {workers}", *cells])
+    return table(["entries per second", "zkv", "gateway", "Redis", "zkv / Redis", "gateway / Redis"], rows)
+
+
+def group_sizes() -> str:
+    lines = lines_of("groups", part="sizes")
+    head = [f"{count:,} in {GROUP_LAYOUTS[line['layout']]}" for line in lines for count in line["entries"]]
+    rows = [
+        [name, *(number(time_us) for line in lines for time_us in line["median_us"][name])]
+        for name in lines[0]["median_us"]
+    ]
+    call_ms, get_ms = (max(line["deletion"][-1][field] for line in lines) for field in ("call_ms", "longest_get_ms"))
+    deletion = paragraph(
+        f"Deleting one of the large groups takes at most {number(call_ms)} ms. The node then frees its pending entries "
+        f"in the background. In the first two seconds, the longest `get` of another key takes {number(get_ms)} ms."
+    )
+    return f"{table(['time, µs', *head], rows)}\n\n{deletion}"
+
+
+def group_workers() -> str:
+    (line,) = lines_of("group_workers")
+    return paragraph(
+        "In a further run, {workers} worker processes in {groups} groups handle {entries:,} entries. A transaction "
+        "completes at most {batch} of them. The run takes {seconds:.0f} s. Meanwhile a node is killed {nodes_killed} "
+        "times, and a worker is killed {clients_killed} times and paused {clients_paused} times. The workers also keep "
+        "some entries for too long, and try to complete some twice. In all, {commits:,} transactions commit, and "
+        "{refused:,} are refused with `LockLost`. The check that exactly one transaction commits for each entry and "
+        "each group finds {wrong_results} violations.".format(**line)
+    )
 
 
 def celery() -> str:
@@ -697,6 +739,9 @@ def page() -> str:
         idle_workers,
         delivery,
         late_events,
+        group_rates,
+        group_sizes,
+        group_workers,
         celery,
         gateway,
         gateway_faults,

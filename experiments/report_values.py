@@ -327,6 +327,13 @@ def prove(records: Records) -> Values:
     }
 
 
+def group_workers(records: Records) -> Values:
+    """Return the summary of the consumer groups under faults."""
+    line = records[-1]
+    nouns = {"commits": "transaction", "nodes_killed": "time", "clients_killed": "time", "wrong_results": "violation"}
+    return {field: counted(line[field], noun) for field, noun in nouns.items()} | {"entries": f"{line['entries']:,}"}
+
+
 def campaign(records: Records) -> Values:
     """Return the summary of the chaos test."""
     line = records[-1]
@@ -407,6 +414,7 @@ EXPERIMENTS: Final[dict[str, Callable[[Records], Values]]] = {
         stress,
         prove,
         campaign,
+        group_workers,
     )
 }
 PARTS: Final = {"failover": "timeline", "throughput": "operations", "memory": "eviction"}

@@ -93,6 +93,10 @@ def single_calls(kv: Any) -> dict[str, Callable[[str], Any]]:
         "update": {"update": lambda key: kv.update(f"total:{key}", lambda total: total + 1, 0)},
         "lock": {"lock": async_lock if is_async else lock},
         "queue": {"put, take and done": async_job if is_async else job},
+        "stream": {
+            "stream add": lambda _: kv.stream("events").add(VALUE),
+            "stream add with maxlen": lambda _: kv.stream("recent", maxlen=10).add(VALUE),
+        },
         "transact": {
             "transfer in one shard": lambda key: kv.transact(function, (key, 1), (key, 2)),
             "transfer in two shards": lambda key: kv.transact(function, f"from:{key}", f"to:{key}"),

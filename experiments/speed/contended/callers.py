@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import redis
 
-from experiments.speed.contended import redis_workloads, zkv_workloads
+from experiments.speed.contended import group_workloads, redis_workloads, zkv_workloads
 from experiments.speed.contended.redis_workloads import GaveUp, Link
 from experiments.speed.contended.workload import NoJobLeft, Workload, result, run_blocking
 from zkv import AsyncClient, Client, ZkvError
@@ -36,7 +36,9 @@ class Store(NamedTuple):
     """The namespace of zkv's client."""
 
     def workload(self, name: str) -> Workload:
-        return (zkv_workloads if self.manager else redis_workloads).WORKLOADS[name]
+        if self.manager:
+            return (zkv_workloads.WORKLOADS | group_workloads.ZKV)[name]
+        return (redis_workloads.WORKLOADS | group_workloads.REDIS)[name]
 
 
 class Turn(NamedTuple):

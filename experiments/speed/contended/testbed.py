@@ -113,6 +113,8 @@ class Testbed:
             jobs = range(setup.callers + round(JOBS_PER_S * seconds))
             for first in jobs[::JOBS_AT_ONCE]:
                 functions.add_jobs(client, prefix, jobs[first : first + JOBS_AT_ONCE])
+        if functions.prepare:
+            functions.prepare(client, prefix)
         turn = Turn(store, workload, prefix, setup.callers, setup.callers_are == "tasks", seconds, setup.pause_s)
         ends = self._prepare(turn, setup.callers if setup.callers_are == "processes" else 1)
         before = self._requests(store)
