@@ -238,7 +238,7 @@ def test_all_groups_are_listed_and_one_more_is_refused(kv):
     events, names = kv.stream("events"), [f"{number:0{GROUP_NAME_BYTES}}" for number in range(MAX_GROUPS)]
     for name in names:
         events.group(name)
-    with pytest.raises(TooLarge, match="already has 1,024 groups"):
+    with pytest.raises(TooLarge, match="already has 256 groups"):
         events.group("more")
     assert list(events.groups()) == names
 

@@ -43,7 +43,7 @@ def test_rule_62_stream_with_a_group_outlasts_its_entries_and_counts_them(bench)
         assert (call(bench, "stream.length"), counts(bench).trimmed, scheduled(bench)) == (0, total, {})
     call(bench, "group.delete", b"g")
     bench.advance(AGE_MS)
-    assert call(bench, "stream.info") is None
+    assert (StreamInfo(*call(bench, "stream.info")).length, scheduled(bench)) == (0, {})
 
 
 def test_rule_62_trimmer_rests_at_a_kept_entry_and_resumes_when_that_is_handled(bench):

@@ -32,8 +32,8 @@ CONSUMER: Final = b"C"
 
 GROUP_NAME_BYTES: Final = 180
 """Maximum length of the name of a group or a consumer. A longer name would make a `Run` large enough to be spilled."""
-MAX_GROUPS: Final = 1024
-"""Maximum number of groups of one stream. Each removal of entries visits them all."""
+MAX_GROUPS: Final = 256
+"""Maximum number of groups of one stream. A removal may split a run in each, and must end well within a lease."""
 MAX_CONSUMERS: Final = 2**16
 """Maximum number of consumers of one group."""
 RUN_ENTRIES: Final = 128

@@ -13,12 +13,25 @@ from typing import Final
 from zkv.core.keys import END
 from zkv.core.node.collections import claims
 from zkv.core.node.collections.collection import Collection
-from zkv.core.node.collections.group_runs import GONE, Group, Selection, groups_of, summary_of
+from zkv.core.node.collections.group_runs import GONE, Group, Selection, entry_ids, groups_of, summary_of
 from zkv.core.protocol.groups import DELETED, MAX_GROUPS, NO_CAUSE, SCOPE, SUMMARY, Run
 from zkv.core.protocol.streams import ENTRY
 
-PENDING_AT_ONCE: Final = MAX_GROUPS
+PENDING_AT_ONCE: Final = 4 * MAX_GROUPS
 """Maximum number of pending entries that one removal moves to GONE, in all groups together."""
+_PROBED: Final = 16
+
+
+def oldest_ids(stream: Collection, most: int) -> list[bytes]:
+    """Return the ids of the `most` oldest entries, or only the first few if a trim would keep one of those.
+
+    Each `add` tries to trim. It would otherwise read a whole page of ids for as long as a group is behind.
+    """
+    if most > _PROBED and summary_of(stream).keeps_unhandled:
+        ids = entry_ids(stream, b"", None, _PROBED)
+        if any(len(_handled(group, ids)) < len(ids) for group in groups_of(stream, b"", MAX_GROUPS)):
+            return ids
+    return entry_ids(stream, b"", None, most)
 
 
 def remove_entries(stream: Collection, ids: Sequence[bytes], *, is_trim: bool) -> tuple[int, bool]:

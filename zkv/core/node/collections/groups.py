@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import wraps
 from heapq import merge
-from itertools import islice
+from itertools import compress, islice
 from math import inf
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
@@ -366,14 +366,16 @@ def release(group: Group, named: Claims, delay_ms: int, is_unused: bool, cause: 
 
 @verb
 def revive(group: Group, named: Claims) -> list[bool]:
-    """Make claimed entries ready with a fresh set of attempts, and return which were."""
+    """Make claimed entries ready with a fresh set of attempts, and return which were. Removed ones stay lost."""
 
     def revive_run(run: Run) -> Run:
         has_expired = run.line == LAST and 0 < run.due_ms <= group.stream.now_ms
         run = run._replace(cause=CLAIM_EXPIRED if has_expired else run.cause)
         return claims.revived(group.stream, run, group.new_claim())
 
-    return _change(group, named, revive_run)
+    exist = [ENTRY + entry_id in group.stream for entry_id, _ in named]
+    held = iter(_change(group, list(compress(named, exist)), revive_run))
+    return [exists and next(held) for exists in exist]
 
 
 @verb

@@ -14,7 +14,7 @@ from zkv.core.gateway_keys import is_messages
 from zkv.core.keys import END, member_prefix
 from zkv.core.node.collections import ended_streams, group_losses, pubsub_room
 from zkv.core.node.collections.collection import FIRST, CallFailed, Collection
-from zkv.core.node.collections.group_runs import entry_ids, summary_of
+from zkv.core.node.collections.group_runs import summary_of
 from zkv.core.node.sizes import ENTRY_BYTES, size_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import BRIEF_ITEMS, STREAM, Header
@@ -76,9 +76,12 @@ def _delay_ms(state: StreamState) -> int:
 
 
 def _outlasts_entries(stream: Collection) -> bool:
-    """Return whether a stream stays when all its entries are too old, because it has groups or is waiting for some."""
+    """Return whether a stream stays when all its entries are too old, because it has had a group or waits for one.
+
+    If it ended with its last group, the workers of that group would take it for replaced, and create the group again.
+    """
     summary = summary_of(stream)
-    return summary.groups > 0 or summary.keeps_unhandled
+    return summary.last_number > 0 or summary.keeps_unhandled
 
 
 def resume_trimming(stream: Collection) -> None:
@@ -201,7 +204,7 @@ def add(stream: Collection, rows: Sequence[Sequence[Any]], maxlen: int | None, m
 
 def _remove_oldest(stream: Collection, state: StreamState, most: int) -> tuple[StreamState, bool]:
     """Remove up to `most` entries. Return the new state, and whether the next entry is kept for a group."""
-    ids = entry_ids(stream, b"", None, most)
+    ids = group_losses.oldest_ids(stream, most)
     count, is_kept = group_losses.remove_entries(stream, ids, is_trim=True)
     return state._replace(trimmed=ids[count - 1], is_exact=True) if count else state, is_kept
 
