@@ -64,15 +64,15 @@ def measure(
 
 def missed(workload: str, results: Mapping[Workers, Mapping[str, Figures]]) -> Iterator[str]:
     """Yield a sentence for each target that a workload misses."""
-    one = results[ONE]
-    is_compared = workload == "batches" and "Redis" in one
-    if is_compared and (share := one["zkv"]["per_s"] / one["Redis"]["per_s"]) < REDIS_SHARE:
+    alone = results[ONE]
+    is_compared = workload == "batches" and "Redis" in alone
+    if is_compared and (share := alone["zkv"]["per_s"] / alone["Redis"]["per_s"]) < REDIS_SHARE:
         yield f"the rate is {share:.2f} of Redis's, not {REDIS_SHARE:.2f}"
     for (kind, count), sides in results.items():
         yield from (f"{count} {kind}: wrong totals in {side}" for side in sides if not sides[side]["consistent"])
         if failures := sides["zkv"]["failures"]:
             yield f"{count} {kind}: calls fail: {failures}"
-        if (share := sides["zkv"]["per_s"] / one["zkv"]["per_s"]) < targets.SHARE:
+        if (share := sides["zkv"]["per_s"] / alone["zkv"]["per_s"]) < targets.SHARE:
             yield f"{count} {kind}: the rate is {share:.2f} of that of one worker, not {targets.SHARE}"
 
 
