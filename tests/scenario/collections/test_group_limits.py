@@ -1,11 +1,14 @@
 """What the calls of groups cost and report when entries leave their stream."""
 
-from tests.scenario.collection_calls import call
+import pytest
+
+from tests.scenario.collection_calls import C, call
+from tests.scenario.shared_waits import await_entry, outcome, waiting_cluster
 from tests.scenario.transaction_calls import cluster
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.collections.group_runs import Group
 from zkv.core.protocol.collections import BRIEF_ITEMS, MAX_ITEMS
-from zkv.core.protocol.groups import MAX_GROUPS, GroupCounts, StreamInfo
+from zkv.core.protocol.groups import CLAIMS_AT_ONCE, MAX_GROUPS, GroupCounts, StreamInfo
 from zkv.core.protocol.streams import ZERO_ID
 
 HOUR_MS = 3_600_000
@@ -64,3 +67,19 @@ def test_removal_that_splits_a_run_in_every_group_writes_at_most_a_page(monkeypa
     monkeypatch.setattr(Group, "save", recorded_save)
     assert call(bench, "stream.delete", [ids[2]]) == [1, False]
     assert 0 < written[0] * MAX_GROUPS <= MAX_ITEMS
+
+
+@pytest.mark.parametrize("tries", [1, 5])
+def test_waiting_worker_is_woken_until_it_has_dropped_all_lost_entries(tries):
+    bench = waiting_cluster()
+    call(bench, "group.create", b"g", None, -1, True)
+    call(bench, "stream.add", [(b"", 1)] * (CLAIMS_AT_ONCE + 1), None, 0)
+    call(bench, "group.take", b"g", BRIEF_ITEMS, 200, tries)
+    call(bench, "stream.trim", 0, ZERO_ID)
+    for _ in range(2):
+        wait = await_entry(bench, C, b"g")
+        bench.advance(300)
+        assert outcome(wait) is True
+        assert call(bench, "group.take", b"g", 1, HOUR_MS, tries) == []
+    counts = GroupCounts(*call(bench, "group.counts", b"g"))
+    assert (counts.pending, counts.trimmed) == (0, CLAIMS_AT_ONCE + 1)

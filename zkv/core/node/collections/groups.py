@@ -111,10 +111,15 @@ def page(stream: Collection, low: bytes) -> tuple[list[GroupCounts], bool] | Non
 
 
 def readiness(group: Group) -> tuple[int, float]:
-    """Return how many calls of `take` would at least get a job, and the cluster time at which that grows by itself."""
+    """Return how many calls of `take` would at least have work, and the cluster time at which that grows by itself.
+
+    Lost entries are work for one call, because only `take` frees their memory. They could otherwise keep a node full,
+    so that no new entry would ever wake a worker.
+    """
     now_ms, takes, next_ms = group.stream.now_ms, group.lag, inf
-    for line in TIMED if group.record.pending else ():
-        takes += group.count_runs(line, due(now_ms))
+    for line in (*TIMED, GONE) if group.record.pending else ():
+        runs = group.count_runs(line, due(now_ms))
+        takes += min(runs, 1) if line == GONE else runs
         for place in group.places(line, not_due(now_ms), 1):
             next_ms = min(next_ms, int.from_bytes(place[:TIME_BYTES]))
     return takes, next_ms
