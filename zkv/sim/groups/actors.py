@@ -29,6 +29,8 @@ from zkv.sim.transactions.waiters import NEVER_S, Owner, steps_of
 RETRY_S: Final = 0.03
 TIMEOUTS_S: Final = (0.15, 1.5, 3.0)
 RECEIPT_KEYS: Final = 6
+IDS_IN_MESSAGE: Final = 20
+"""The message of a stored cause is cut off if it is much longer."""
 POISON_INTERVAL: Final = 13
 """One entry in so many fails in every attempt, if its group limits the attempts."""
 
@@ -163,10 +165,12 @@ class Actors:
             yield Pause(0.7 * hide_s)
         return True
 
-    def fail(self, group: SimGroup, jobs: Sequence[Job]) -> Procedure[Any]:
+    def fail(self, group: SimGroup, jobs: Sequence[Job]) -> Procedure[None]:
         """Release jobs as a `with` block does after an exception, whose message has their ids."""
-        error = GaveUp(" ".join([self._actions.padding, *(job.id for job in jobs)]))
-        return group._release_steps(jobs, group._backoff_ms, error=error)
+        for start in range(0, len(jobs), IDS_IN_MESSAGE):
+            part = jobs[start : start + IDS_IN_MESSAGE]
+            error = GaveUp(" ".join([self._actions.padding, *(job.id for job in part)]))
+            yield from group._release_steps(part, group._backoff_ms, error=error)
 
     def handle(self, owner: Owner, name: GroupName, jobs: Sequence[Job]) -> Procedure[None]:
         """Complete jobs in a transaction that writes their receipt."""
