@@ -42,6 +42,7 @@ SECONDS = {
     "tests/process/runtime/test_slow_networks.py::*": 20,
     "tests/process/runtime/test_standbys.py::*": 15,
     "tests/scenario/memory/test_full_node.py::*": 20,
+    "tests/sim/test_groups.py::*": 80,
     "tests/sim/test_power.py::*": 25,
     "tests/unit/transfer/test_csv_dialects.py::*": 60,
 }
