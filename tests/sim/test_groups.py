@@ -17,7 +17,7 @@ from zkv.sim import run as simulation
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.groups.accounts import SCRATCH_GROUP, GroupName
 from zkv.sim.groups.actors import GroupOptions, SimGroup, StreamOptions
-from zkv.sim.groups.workload import GroupWorkload
+from zkv.sim.groups.workload import GROUPS, GroupWorkload
 from zkv.sim.transactions import clients
 from zkv.sim.transactions.waiters import NEVER_S, steps_of
 from zkv.sim.variants.group_run import GroupRun
@@ -268,7 +268,7 @@ class LongRun(GroupRun):
         self.sim.network.latency_ms, self.sim.network.drop, self.faults.mean_ms = (0.05, 0.5), 0.0, 1000.0
         workload = self.transactions
         workload.streams, workload.batches, workload.has_scratch_group = [StreamOptions(KEY)], (100,), False
-        workload.groups = [GroupOptions(GroupName(KEY, one.name.group), 0.5, batch=100) for one in workload.groups]
+        workload.groups = [GroupOptions(GroupName(KEY, name), 0.5, batch=100) for name in GROUPS]
         workload.pause_s, workload.actors.failure_rate = 0.03, 0.05
 
     def _adjust_settings(self, settings):

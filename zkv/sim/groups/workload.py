@@ -213,7 +213,9 @@ class GroupWorkload(ClientWorkload):
             return False
         if not (stream.max_age_s and stored.ids):
             return True
-        return stored.summary.keeps_unhandled and any(stored.ids[0] in one.pending for one in stored.groups.values())
+        return stored.summary.keeps_unhandled and any(
+            stored.ids[0] in group.pending for group in stored.groups.values()
+        )
 
     def check_history(self) -> None:
         """Check the transactions against the timeline, and account for every entry."""
