@@ -13,6 +13,7 @@ from zkv.core.client.waits.subscription import Subscription
 from zkv.core.client.waits.waits import Waits
 from zkv.core.node.collections import job_lines, queues
 from zkv.core.node.collections.collection import Collection
+from zkv.core.node.execution.item_waits import ItemWaits
 from zkv.core.node.waits import keys
 from zkv.core.node.waits.audiences import Audience
 from zkv.core.node.waits.interests import Round
@@ -21,7 +22,7 @@ from zkv.core.node.waits.prefixes import PrefixInterests
 from zkv.core.node.waits.subscriptions import Subscriptions
 from zkv.core.node.waits.watch import Watches
 from zkv.core.protocol import wire
-from zkv.sim.mutations.catalog import mutation, transaction_mutation
+from zkv.sim.mutations.catalog import group_mutation, mutation, transaction_mutation
 from zkv.sim.mutations.patch import Patch
 
 _VERSION: Final = "self.state.storage.store.version(shards[0], key)"
@@ -158,3 +159,21 @@ def rule_54_late_interest_taken_for_continuous(patch: Patch) -> None:
 def rule_27_catch_up_misses_early_acknowledgement(patch: Patch) -> None:
     """A mirror is told that it has caught up, although a write that was acknowledged early is not yet an event."""
     patch.set(Watches, "uncommitted", lambda self, shards: {})
+
+
+@transaction_mutation
+def rule_55_every_write_taken_for_a_workers(patch: Patch) -> None:
+    """The waiting readers of a stream sleep through every write, as they do through the calls of its workers."""
+    patch.set(keys.KeyInterests, "_leaves_entries", lambda self, key, rows: True)
+
+
+@transaction_mutation
+def rule_55_earlier_writes_taken_for_a_workers(patch: Patch) -> None:
+    """A reader that begins to wait is not told that its stream has changed since it has read it."""
+    patch.set(keys.KeyInterests, "_has_nothing_to_read", lambda self, shard, key, version, call: True)
+
+
+@group_mutation
+def rule_55_deleted_stream_wakes_no_worker(patch: Patch) -> None:
+    """A plain delete or put of a stream's key does not wake the workers of its groups."""
+    patch.set(ItemWaits, "has_groups", False)
