@@ -20,6 +20,7 @@ from zkv.core.protocol.collections import PREFIX_OF, QUEUE, STREAM, header_of
 from zkv.core.shardmap import ShardMap
 from zkv.dump.format import ByteSource, has_headers
 from zkv.dump.load_batches import Batches, DumpSummary, Loaded, OnProgress, ignore_progress, prepare_put
+from zkv.dump.rebuilding import unused_streams
 from zkv.dump.selection import Selection
 from zkv.errors import Unsupported
 
@@ -91,6 +92,8 @@ def preview(
     for batch in batches:
         put = prepare_put(batch, now_ms)
         kinds = _kinds_of(kv, put.keys)
+        if if_absent and STREAM in kinds:
+            kinds = _without_unused_streams(kv, put.keys, put.values, kinds)
         existing, keeps_existing = len(kinds) - kinds.count(None), if_absent or batch.if_absent
         expired += put.expired
         kept += existing * keeps_existing
@@ -139,6 +142,15 @@ def _kinds_of(kv: Client, keys: Sequence[Key]) -> list[int | None]:
     except Unsupported:  # the cluster has nodes of an earlier release
         values = kv._run(Many(operations.GET, keys, results, stored=True))
         return list(map(operations.kind_of, values))
+
+
+def _without_unused_streams(
+    kv: Client, keys: Sequence[Key], values: Sequence[Any], kinds: Sequence[int | None]
+) -> list[int | None]:
+    """Return `kinds` with None for the streams that a load with `if_absent` fills although they exist."""
+    rows = zip(keys, map(header_of, values), kinds, strict=True)
+    unused = unused_streams(kv, [key for key, header, kind in rows if header and header.kind == kind == STREAM])
+    return [None if key in unused else kind for key, kind in zip(keys, kinds, strict=True)]
 
 
 def _with_length(kv: Client, rewound: Rewound) -> Rewound:

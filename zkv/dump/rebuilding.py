@@ -3,6 +3,9 @@
 A collection replaces its key: the key is deleted, and the items are added in order, one call at a time. Small
 collections share their requests. A collection that cannot be finished is deleted again if the cluster still answers, so
 that a repetition with `if_absent` does not take it for complete.
+
+A waiting worker creates its stream again as soon as that is deleted. `if_absent` therefore does not keep a stream that
+has never had an entry, but writes the copy into it.
 """
 
 from __future__ import annotations
@@ -36,6 +39,8 @@ from zkv.core.protocol.collections import (
     STREAM,
     verb_of,
 )
+from zkv.core.protocol.groups import StreamInfo
+from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.shardmap import ShardMap
 from zkv.dump.load_batches import Loaded, stored_size
 from zkv.dump.tally import WriteCounts, WriteTally
@@ -93,6 +98,20 @@ def _supports(kv: Client, key: str | bytes, call: Sequence[Any]) -> bool:
     except Unsupported:
         return False
     return True
+
+
+def unused_streams(kv: Client, keys: Sequence[str | bytes], timeout_s: Duration | None = None) -> set[str | bytes]:
+    """Return those of some stored keys that hold a stream which has never had an entry."""
+
+    def finish(call: Call, shard_map: ShardMap) -> set[str | bytes]:
+        replies = zip(keys, replies_of(call, kv.manager), strict=True)
+        infos = {key: result_of(reply, key, shard_map) for key, reply in replies if reply.status != wire.WRONG_TYPE}
+        return {key for key, info in infos.items() if info and StreamInfo(*info).last == ZERO_ID}
+
+    if not keys or not _supports(kv, keys[0], _GROUPS):
+        return set()
+    values = [wire.pack([(operations.COLLECTION, wire.pack(_GROUPS), 0)])] * len(keys)
+    return set(kv._run(Many(operations.EVALUATE, keys, finish, values=values, stored=True, timeout_s=timeout_s)))
 
 
 class ItemLimits:
@@ -203,7 +222,10 @@ class Rebuilder:
         kept = len(group)
         if self._if_absent:
             found = self._send(operations.EXISTS, group)
-            group = [collection for collection, reply in zip(group, found, strict=True) if not reply.value]
+            existing = {collection.key for collection, reply in zip(group, found, strict=True) if reply.value}
+            streams = [each.key for each in group if each.kind == STREAM and each.key in existing]
+            existing -= unused_streams(self._kv, streams, self._timeout_s)
+            group = [collection for collection in group if collection.key not in existing]
         kept -= len(group)
         self._tally.end(0, WriteCounts(skipped=kept))
         self._tally.begin(len(group))

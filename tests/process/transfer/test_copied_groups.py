@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.process.transfer.test_copied_streams import add_numbers, after_call, cluster, kv, run, tools  # noqa: F401
+from tests.process.transfer.test_copied_streams import TOOLS, add_numbers, after_call, cluster, kv, run, tools  # noqa: F401
 from tests.process.transfer.test_redis_import import READER, source, url_of  # noqa: F401
 from tests.process.transfer.test_transfer import needs_redis
 from tests.support.collections import JOBS
@@ -78,6 +78,25 @@ def test_worker_that_runs_during_a_copy_gets_only_what_the_group_had_not_handled
     after_call(monkeypatch, Rebuilder, "_send_next_calls", work)
     tools[1]()
     assert taken == list(range(1191, 1201))
+
+
+@pytest.mark.parametrize("tool", TOOLS)
+def test_if_absent_fills_a_stream_that_a_worker_has_created_again(tool, kv, run, tmp_path):
+    save, restore = ((*words, str(tmp_path / "file")) for words in TOOLS[tool])
+    for key in ("s", "trimmed", "other kind"):
+        add_numbers(kv.stream(key), [1, 2, 3])
+    group = kv.stream("s").group("g", from_start=True)
+    group.done(group.take())
+    run(*save)
+    kv.delete("s"), kv.stream("trimmed").trim(0), kv.put("other kind", 1)
+    assert group.take(timeout_s=0) is None
+    if tool == "dump":
+        planned = json.loads(run(*restore, "--if-absent", "--dry-run", "--json").stdout)
+        assert (planned["keys"], planned["kept"], planned["kept_collections_total"]) == (1, 2, 2)
+    done = json.loads(run(*restore, "--if-absent", "--json").stdout)
+    assert (done["keys"], done["kept"]) == (1, 2)
+    assert [job.value for job in group.take_many(9, timeout_s=0)] == [2, 3]
+    assert (len(kv.stream("trimmed")), kv.get("other kind")) == (0, 1)
 
 
 @pytest.mark.parametrize("calls", range(1, 9))
