@@ -185,6 +185,7 @@ def test_dead_letters_of_a_group_are_shown_revived_and_discarded(queue, kv):
     *dead, taken, ready = orders.add_many(range(302))
     billing.release(*billing.take_many(300), error=KeyError("price"))
     billing.take()
+    assert "add --group GROUP" in queue("dead", "orders").stderr
     rows = queue.json("dead", *named, "--all")
     assert [(row["id"], row["last_error"]["type"]) for row in rows] == [(name, "KeyError") for name in dead]
     assert queue.json("show", *named, dead[1]) == rows[1:2]

@@ -139,6 +139,28 @@ def test_consumer_takes_an_entry_away_from_a_python_worker(run, kv):
     assert (group.take(timeout_s=0), group.counts()["taken"]) == (None, 2)
 
 
+def test_entry_of_a_python_worker_is_not_idle_while_it_is_hidden(run, kv):
+    *_, abandoned = fill(kv, 3)
+    group = kv.stream("s").group("g", hide_s=600)
+    _, delayed, expired = group.take_many(3)
+    group.release(delayed, delay_s=600)
+    group.extend(expired, hide_s=0)
+    until(lambda: run("xpending s g idle 20 - + 10"), "an entry is idle")
+    assert run("xautoclaim s g ann 1 0 justid")[1] == [abandoned]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [f"{READ} zkv streams s >", "xclaim s g zkv 0 1-1", "xautoclaim s g zkv 0 0", "xgroup delconsumer s g zkv"],
+)
+def test_command_cannot_act_as_the_python_workers(run, kv, command):
+    fill(kv, 2)
+    group = kv.stream("s").group("g", hide_s=600)
+    job = group.take()
+    assert "stands for the Python workers" in error_of(run(command))
+    assert (group.done(job), group.counts()["lag"]) == (1, 1)
+
+
 @pytest.mark.parametrize("trim", ["xtrim s maxlen 0", "xtrim s minid ~ 9 limit 4", "xadd s maxlen 1 9-1 f x"])
 def test_trim_passes_over_holes_and_stops_at_an_unhandled_entry(run, kv, trim):
     ids = fill(kv, 5)

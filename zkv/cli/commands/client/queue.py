@@ -150,15 +150,19 @@ def _note_no_jobs(context: ClientContext, kv: Client, name: str) -> None:
     from zkv.client.recipes.queues.layout import queue_name
     from zkv.client.recipes.queues.listing import list_queues
 
-    wanted, similar = queue_name(name).lower(), []
+    wanted, similar, is_stream = queue_name(name).lower(), [], False
     with suppress(ZkvError):
-        for namespace, other in found.queues if (found := list_queues(kv)) else ():
+        found = list_queues(kv)
+        is_stream = found is not None and any(group[:2] == (kv.namespace or "", name) for group in found.groups)
+        for namespace, other in found.queues if found else ():
             spellings = {other.lower(), other.lower().rpartition("kombu.")[2]}
             if (ratio := max(SequenceMatcher(None, wanted, spelling).ratio() for spelling in spellings)) >= 0.7:
                 where = f" --namespace {shlex.quote(namespace)}" if namespace else " without a namespace"
                 similar.append((-ratio, key_text(other) + where * (namespace != (context.location.namespace or ""))))
     hint = " or ".join(text for _, text in sorted(similar)[:SUGGESTIONS])
     advice = f"did you mean {hint}?" if hint else as_typed("`zkv queue` lists the queues that have some")
+    if is_stream:
+        advice = "for a consumer group of the stream of that name, add --group GROUP"
     echo(f"the queue {key_text(name)} has no jobs: {advice}", err=True)
 
 

@@ -170,7 +170,7 @@ class Job:
 
     def _lost_error(self) -> LockLost:
         if self._queue._source.stream is not None:
-            return LockLost(f"{self} timed out and was taken by another worker, or its group was deleted")
+            return LockLost(f"{self} was taken or completed by another worker, or its group was deleted")
         return LockLost(f"{self} timed out, and was cancelled or taken by another worker")
 
     def _start_extending(self) -> Self:

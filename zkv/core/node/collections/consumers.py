@@ -15,7 +15,7 @@ from typing import Any, Final
 from zkv.core.node.collections.collection import FIRST, CallFailed
 from zkv.core.node.collections.group_runs import ABOVE_NAMES, GONE, Group, Selection
 from zkv.core.node.collections.groups import deliver_new, values_of, verb
-from zkv.core.node.collections.job_lines import TAKEN
+from zkv.core.node.collections.job_lines import READY, TAKEN
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import BRIEF_ITEMS, PAGE_BYTES
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, CONSUMER, NEVER_MS, NO_CAUSE, Consumer, ConsumerPage, Run
@@ -42,7 +42,9 @@ def _see(group: Group, consumer: bytes, *, is_active: bool = False) -> None:
 
 
 def _idle_ms(group: Group, run: Run) -> int:
-    return max(0, group.stream.now_ms - run.delivered_ms)
+    """Return the idle time of a run. A Python worker's entry is not idle before its claim or its delay has ended."""
+    now_ms = group.stream.now_ms
+    return 0 if run.line != READY and now_ms < run.due_ms < NEVER_MS else max(0, now_ms - run.delivered_ms)
 
 
 def _entries(group: Group, low: bytes, consumer: bytes | None) -> Iterator[tuple[bytes, Run]]:

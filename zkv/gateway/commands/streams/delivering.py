@@ -25,7 +25,15 @@ from zkv.gateway.commands.blocking.waits import deadline_after, is_transient, se
 from zkv.gateway.commands.streams.errors import no_key_or_group
 from zkv.gateway.commands.streams.ids import packed_id
 from zkv.gateway.commands.streams.reading import ReadArguments, by_stream, read_arguments
-from zkv.gateway.commands.streams.verbs import UNLIMITED, Verbs, checked_name, one_verb, paged, run_verbs
+from zkv.gateway.commands.streams.verbs import (
+    UNLIMITED,
+    Verbs,
+    checked_consumer,
+    checked_name,
+    one_verb,
+    paged,
+    run_verbs,
+)
 from zkv.gateway.data import Name, all_stored
 from zkv.gateway.database import Database, execute_inside
 from zkv.gateway.failures import is_wrong_type
@@ -70,7 +78,7 @@ class _GroupRead:
 
     def __init__(self, arguments: ReadArguments) -> None:
         self._arguments, self._keys = arguments, all_stored(arguments.keys)
-        self._group, self._consumer = map(checked_name, arguments.names)
+        self._group, self._consumer = checked_name(arguments.names[0]), checked_consumer(arguments.names[1])
         self._count = arguments.count or UNLIMITED
 
     def plan(self) -> Call | Steps:

@@ -9,7 +9,15 @@ from zkv.client.plans import Procedure
 from zkv.core.protocol.streams import MAX_ID, ZERO_ID
 from zkv.gateway.commands.streams.errors import bad_subcommand, no_group
 from zkv.gateway.commands.streams.ids import packed_id
-from zkv.gateway.commands.streams.verbs import Verbs, checked_name, if_stream_exists, one_verb, paged, refusal_after
+from zkv.gateway.commands.streams.verbs import (
+    Verbs,
+    checked_consumer,
+    checked_name,
+    if_stream_exists,
+    one_verb,
+    paged,
+    refusal_after,
+)
 from zkv.gateway.data import integer, stored
 from zkv.gateway.plans import Call, Plan
 from zkv.gateway.resp.replies import OK, CommandError, Reply, Status
@@ -95,13 +103,13 @@ def xgroup_destroy(session: Session, key: bytes, group: bytes) -> Plan:
 
 @command("xgroup|createconsumer", "write", keys=SUBCOMMAND_KEY)
 def xgroup_createconsumer(session: Session, key: bytes, group: bytes, consumer: bytes) -> Plan:
-    call = "consumer.create", checked_name(group), [checked_name(consumer)]
+    call = "consumer.create", checked_name(group), [checked_consumer(consumer)]
     return _on_stream(one_verb(stored(key), call, lambda count: no_group(key, group) if count is None else count))
 
 
 @command("xgroup|delconsumer", "write", keys=SUBCOMMAND_KEY)
 def xgroup_delconsumer(session: Session, key: bytes, group: bytes, consumer: bytes) -> Plan:
-    names = checked_name(group), checked_name(consumer)
+    names = checked_name(group), checked_consumer(consumer)
 
     def delete(verbs: Verbs) -> Procedure[int | None]:
         total, has_more = None, True

@@ -12,7 +12,7 @@ from zkv.core.protocol.streams import ZERO_ID
 from zkv.gateway import limits
 from zkv.gateway.commands.streams.errors import no_key_or_group
 from zkv.gateway.commands.streams.ids import interval_bound, packed, packed_id, shown_id
-from zkv.gateway.commands.streams.verbs import Verbs, checked_name, paged, refusal_after
+from zkv.gateway.commands.streams.verbs import Verbs, checked_consumer, checked_name, paged, refusal_after
 from zkv.gateway.data import INT_MAX, integer, stored
 from zkv.gateway.failures import SYNTAX, quoted
 from zkv.gateway.plans import Plan
@@ -146,7 +146,7 @@ def _claimed(verbs: Verbs, ids: Sequence[bytes], values: Sequence[Any], *, wants
 def xclaim(
     session: Session, key: bytes, group: bytes, consumer: bytes, idle: bytes, first: bytes, *more: bytes
 ) -> Plan:
-    names, missing = (checked_name(group), checked_name(consumer)), no_key_or_group(key, group)
+    names, missing = (checked_name(group), checked_consumer(consumer)), no_key_or_group(key, group)
     try:
         min_idle_ms = max(0, integer(idle, "ERR Invalid min-idle-time argument for XCLAIM"))
         ids, options = _claim_arguments((first, *more))
@@ -187,7 +187,7 @@ def xautoclaim(
 ) -> Plan:
     min_idle_ms = max(0, integer(idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM"))
     first, (count, wants_ids) = packed(interval_bound(start, is_start=True)), _sweep_options(options)
-    names = checked_name(group), checked_name(consumer)
+    names = checked_name(group), checked_consumer(consumer)
 
     def sweep(verbs: Verbs) -> Procedure[Reply]:
         claimed, dropped = list[Reply](), list[Reply]()

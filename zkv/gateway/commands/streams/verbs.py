@@ -14,7 +14,7 @@ from typing import Any, Final
 from zkv import AsyncClient
 from zkv.client.plans import Procedure
 from zkv.core.protocol.collections import READS, VERBS
-from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GROUP_NAME_BYTES
+from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GROUP_NAME_BYTES, WORKERS
 from zkv.core.protocol.streams import ZERO_ID, StreamPage
 from zkv.gateway.budget import ReplyBudget
 from zkv.gateway.commands.splitting import page_by_page
@@ -104,6 +104,13 @@ def checked_name(name: bytes) -> bytes:
     if len(name) > GROUP_NAME_BYTES:
         raise CommandError(f"ERR the name of a group or consumer may have {GROUP_NAME_BYTES} bytes, not {len(name):,}")
     return name
+
+
+def checked_consumer(name: bytes) -> bytes:
+    """Like `checked_name`, for a consumer that is to get or lose entries."""
+    if name == WORKERS:
+        raise CommandError(f"ERR the consumer {WORKERS.decode()} stands for the Python workers: choose another name")
+    return checked_name(name)
 
 
 def if_stream_exists(call: Call, otherwise: CommandError) -> Calls:
