@@ -144,7 +144,7 @@ class GroupWorkload(ClientWorkload):
 
     def check_healed(self, wait: Wait) -> None:
         """Check that the workers handle all entries, and that the trimmer then removes the old ones."""
-        self._settle(wait)
+        self._settle(wait, has_workers=True)
         if self._is_complete:
             owner = self.new_owner()
             self._complete(owner, self._delete_scratch_groups(owner), wait)

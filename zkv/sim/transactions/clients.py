@@ -187,11 +187,11 @@ class ClientWorkload(ABC):
             for key in (*claim.reads, *claim.writes)
         )
 
-    def _settle(self, wait: Wait) -> None:
-        """Wait until the running procedures have ended, and the nodes have resolved their transactions."""
+    def _settle(self, wait: Wait, *, has_workers: bool = False) -> None:
+        """Wait until the running procedures have ended, and all transactions too unless workers keep starting more."""
         if not wait(lambda: not self._running, SETTLE_MS):
             raise Violation("stuck-call", f"a transaction of {self._running[0].client.pid} has outlasted its deadline")
-        if not wait(lambda: not any(self._leftovers()), SETTLE_MS):
+        if not (has_workers or wait(lambda: not any(self._leftovers()), SETTLE_MS)):
             raise Violation("no-convergence", f"transactions are not resolved: {', '.join(self._leftovers())}")
         has_all_shards = len(self._writable_shards()) == self.sim.settings.shards
         self._is_complete = has_all_shards and not self.sim.counters["shards reset"]
