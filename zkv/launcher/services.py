@@ -63,8 +63,6 @@ def reserve_for_gateway(spec: ClusterSpec) -> tuple[socket.socket, str]:
     """Return the gateway's listening socket, and a warning or "". Raises LaunchError if a chosen port is in use."""
     if spec.gateway_port is not None:
         return reserve(spec.gateway_port, "choose another with --gateway-port, or 0 for any free one"), ""
-    if spec.bound_to_parent:  # a `LocalCluster` must not get the commands that are meant for this machine's Redis
-        return reserve(0), ""
     listener = reserve_usual(spec, GATEWAY_PORT)
     port = listener.getsockname()[1]
     is_displaced = spec.port and port != GATEWAY_PORT

@@ -26,7 +26,6 @@ from tests.process.support import (
 )
 from tests.support.certificates import write_certificate
 from tests.support.gateway import OK, RawClient
-from tests.support.processes import free_ports
 from tests.support.wording import check_wording
 from zkv import LocalCluster
 from zkv.launcher import services
@@ -141,15 +140,6 @@ def test_start_is_refused_before_it_stores_anything_if_the_chosen_port_is_in_use
     done = run("launch", "start", "--detach", "--port=0", f"--gateway-port={taken_port}", f"--run-dir={tmp_path}/run")
     assert (done.returncode, "--gateway-port" in done.stderr) == (2, True), done.stderr
     assert not (tmp_path / "run/data").exists()
-
-
-def test_local_cluster_leaves_the_usual_port_alone_even_if_its_manager_has_a_chosen_one(monkeypatch):
-    (usual,) = free_ports(1)
-    monkeypatch.setattr(services, "GATEWAY_PORT", usual)
-    spec = ClusterSpec("/run", 1, 1, port=5550, gateway=True, bound_to_parent=True)
-    listener, warning = services.reserve_for_gateway(spec)
-    with listener:
-        assert (listener.getsockname()[1] != usual, warning) == (True, "")
 
 
 def test_launcher_warns_if_another_program_has_the_usual_port(monkeypatch, taken_port):
