@@ -226,7 +226,7 @@ def _group_writes(size):
     group, read = verb("group.create", GROUP, ZERO_ID, -1, True), verb("consumer.read", GROUP, b"a", 100, False)
     claims = [(entry_id, 0) for entry_id in ids]
 
-    yield from _writes([stream], growing=[group, verb("stream.keep", True)])
+    yield from _writes([stream], growing=[group], steady=[verb("stream.keep", True)])
     yield from _writes(
         [stream, group],
         growing=[
