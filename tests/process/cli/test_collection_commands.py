@@ -111,6 +111,8 @@ get e -> 0 e, <stream of 2 items: ('6-0', 'input'), ('7-0', 'd')>, server1
 stream trim e --maxlen 0 -> 0 OK
 scan e -> 0 e, <stream of 0 items>
 kind e --raw -> 0 stream
+stream groups e -> 0
+stream delete-group e billing -> 1
 stream add e old --max-age 1000 --id 9000000000000 -> 0 9000000000000-0
 """
 """Commands, each with its exit status and its lines of output."""

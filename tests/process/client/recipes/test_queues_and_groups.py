@@ -104,13 +104,13 @@ def test_hundred_waiting_threads_get_one_job_each(kv, kind):
 
 
 def test_job_of_a_silent_worker_is_delivered_again_with_its_expiry_as_the_cause(kv, kind):
-    hasty, patient = kind.open(kv, hide_s=0.05), kind.open(kv, hide_s=LONG_S)
+    brief, lasting = kind.open(kv, hide_s=0.05), kind.open(kv, hide_s=LONG_S)
     kind.add(kv, [1])
-    late, job = hasty.take(), patient.take(WAIT_S)
+    late, job = brief.take(), lasting.take(WAIT_S)
     assert (job.id, job.tries, job.error.type) == (late.id, 2, "ClaimExpired")
     with pytest.raises(LockLost, match="another worker"), late:
         pass
-    assert hasty.done(job) == 1
+    assert brief.done(job) == 1
 
 
 # --- causes -----------------------------------------------------------------------------------------------------------
@@ -274,18 +274,18 @@ def test_job_is_refused_by_every_other_queue_and_group(shared, kv, kind):
     kind.add(kv, [1])
     job = jobs.take()
     opposite = Group if kind is Queue else Queue
-    strangers = [
+    other_sources = [
         lambda owner: kind.open(owner, "other"),
         opposite.open,
         lambda owner: owner.queue("workers"),
         lambda owner: owner.stream("jobs").group("jobs"),
     ]
-    for stranger in strangers:
+    for source in other_sources:
         for method in ("done", "extend", "release", "revive"):
             with pytest.raises(UsageError, match="was not taken from"):
-                getattr(stranger(kv), method)(job)
+                getattr(source(kv), method)(job)
         with pytest.raises(UsageError, match="was not taken from"):
-            kv.transact(lambda tx, stranger: stranger(tx).done(job), stranger)
+            kv.transact(lambda tx, source: source(tx).done(job), source)
     with shared.client(timeout_s=WAIT_S, namespace="shop") as shop:
         with pytest.raises(UsageError, match="namespace"):
             kind.open(shop).done(job)
