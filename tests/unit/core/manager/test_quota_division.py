@@ -24,6 +24,11 @@ def test_a_write_that_cannot_fit_does_not_keep_a_smaller_one_from_its_room():
     assert parts[1] >= 590
 
 
+def test_a_full_cache_takes_a_little_room_from_one_primary_only():
+    claims = [Claim(1, 300, 310), Claim(1, 200, 0), Claim(1, 300, 0), Claim(1, 200, 0)]
+    assert divide(1000, claims, evicts=True) == [310, 200, 290, 200]
+
+
 def test_a_full_cache_takes_room_from_the_primaries_that_do_not_ask():
     assert divide(1000, [Claim(1, 600, 700), Claim(1, 400, 0)], evicts=True) == [700, 300]
 

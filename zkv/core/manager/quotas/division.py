@@ -73,8 +73,15 @@ def _largest_that_fit(needs: Sequence[int], quota_bytes: int) -> list[int]:
 
 
 def _reduced(parts: Sequence[int], spare: Sequence[int], quota_bytes: int) -> list[int]:
-    """Return parts that fit into the quota as far as possible, by taking from each at most its `spare` bytes."""
-    kept = _split(max(0, sum(spare) - max(0, sum(parts) - quota_bytes)), spare)
+    """Return parts that fit into the quota as far as possible, by taking from each at most its `spare` bytes.
+
+    A primary evicts a whole key for the smallest reduction, so the one with the most to spare gives all if it can.
+    """
+    excess_bytes = max(0, sum(parts) - quota_bytes)
+    if excess_bytes <= max(spare):
+        donor = spare.index(max(spare))
+        return [part - excess_bytes * (place == donor) for place, part in enumerate(parts)]
+    kept = _split(max(0, sum(spare) - excess_bytes), spare)
     return [part - offered + rest for part, offered, rest in zip(parts, spare, kept, strict=True)]
 
 
