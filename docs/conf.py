@@ -27,6 +27,7 @@ NAVIGATION: Final = {
             "docs/guide/streams",
             "docs/guide/transactions",
             "docs/guide/queues",
+            "docs/guide/groups",
             "docs/guide/recipes",
             "docs/guide/namespaces",
             "docs/guide/frameworks",
