@@ -4,7 +4,7 @@ The cluster has four nodes and three replicas, and a node is killed every four t
 process. Every few seconds, one of them is killed or paused, usually in the middle of a commit. The workers, the faults
 and the check are those of the chaos test (zkv/bench/chaos/groups): a worker completes each entry in a transaction that
 also writes a receipt, and exactly one receipt must exist for each entry and each group. The faults continue until the
-last entry has been handled. That takes about ten minutes on two cores, or two with --batch 20.
+last entry has been handled. That takes about seven minutes on two cores, or two with --batch 20.
 
 \b
     python experiments/failures/group_workers.py
