@@ -21,7 +21,12 @@ from zkv.values.codes import short
 
 TTL_LIMIT_S: Final = 100 * 366 * 86400
 """The longest time to live: 100 years."""
-READ_OPS: Final = {"primary": operations.GET, "any": operations.GET_ANY, "stale": operations.GET_STALE}
+READ_OPS: Final = {
+    "primary": operations.GET,
+    "any": operations.GET_ANY,
+    "stale": operations.GET_STALE,
+    "cached": operations.CACHED_GET,
+}
 _KEEPING_TTL: Final = {
     operations.PUT: operations.PUT_VALUE,
     operations.PUT_IF_ABSENT: operations.PUT_IF_ABSENT,
@@ -33,7 +38,7 @@ _KEEPING_TTL: Final = {
 def read_op(read: str) -> int:
     """Return the operation code for a read mode. Raise UsageError if the mode is unknown."""
     if read not in READ_OPS:
-        raise UsageError(f'read must be "primary", "any" or "stale", not {read!r}')
+        raise UsageError(f'read must be "primary", "any", "stale" or "cached", not {read!r}')
     return READ_OPS[read]
 
 

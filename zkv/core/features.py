@@ -62,10 +62,13 @@ GROUPS: Final = "consumer-groups"
 """Nodes store the consumer groups of streams, execute their verbs, and hold the waits of their workers."""
 JOB_CAUSES: Final = "job-causes"
 """Nodes store why the last attempt at a job of a queue has failed."""
+CACHED_READS: Final = "cached-reads"
+"""Nodes execute CACHED_GET and CACHED_EXISTS, and a new primary waits for the leases that its predecessor gave."""
 
 SUPPORTED: Final = frozenset(
     (
         APPEND_SUFFIX,
+        CACHED_READS,
         COLLECTIONS,
         DRAFTS,
         FULL_COLLECTIONS,

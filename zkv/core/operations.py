@@ -235,6 +235,7 @@ Dependency = Literal["value", "metadata", "nothing"]
 Kind = Literal[
     "key",
     "replica read",
+    "cached read",
     "range",
     "scan",
     "multi-shard scan",
@@ -577,6 +578,19 @@ SIZE: Final = add(45, "size", kind="usage", result="the key's size", feature=fea
 """Read the memory and the keys of a node, and the memory of one key, for monitoring (`zkv.core.protocol.usage`)."""
 GROUPS: Final = add(46, "groups", kind="queue list", result="a page of consumer groups", feature=features.GROUPS)
 """List the consumer groups of a shard's streams with their counts, as QUEUES lists its queues."""
+CACHED_GET: Final = add(
+    47, "cached get", kind="cached read", result="the value, and leases", feature=features.CACHED_READS
+)
+CACHED_EXISTS: Final = add(
+    48,
+    "cached exists",
+    kind="cached read",
+    reads="metadata",
+    result="whether it exists, and leases",
+    feature=features.CACHED_READS,
+)
+CACHED_READS: Final = {CACHED_GET: GET, CACHED_EXISTS: EXISTS}
+"""The reads whose results a client may cache (`zkv.core.protocol.cached_reads`), and their ordinary forms."""
 
 
 def label_of(op: int) -> str:

@@ -14,6 +14,7 @@ links               the state of the link to one node
 fast_path           sends a single operation when nothing else is in flight
 turns               runs the single operations of many coroutines as one call
 waits/              the waits that share one long poll to each node
+read_cache          the results of cached reads, and their leases
 feature_gate        holds back operations until their feature is enabled
 liveness            pings the manager and silent nodes
 pending_peers       tracks the peers that owe a reply, and the probes of their ports

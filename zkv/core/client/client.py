@@ -19,6 +19,7 @@ from zkv.core.client.intake import Intake
 from zkv.core.client.liveness import PULL_MS, Liveness
 from zkv.core.client.open_calls import OpenCalls
 from zkv.core.client.pending_peers import Denial, PendingPeers
+from zkv.core.client.read_cache import DEFAULT_CACHE_BYTES
 from zkv.core.client.replies import ReplyHandler
 from zkv.core.client.routing import Releases, Router
 from zkv.core.client.sending import Sender
@@ -40,15 +41,25 @@ class ClientCore:
     done, or reads `finished` after each step.
 
     Two options affect reads that any replica may serve: `hedging` sends a slow read to a second replica, and `sticky`
-    always prefers the same replica of a shard.
+    always prefers the same replica of a shard. `cache` holds up to `cache_bytes` of the results of cached reads. The
+    caller looks there before it submits such a read.
     """
 
     router_class = Router
     sender_class = Sender
 
-    def __init__(self, client: int, rng: random.Random, *, hedging: bool = False, sticky: bool = False) -> None:
+    def __init__(
+        self,
+        client: int,
+        rng: random.Random,
+        *,
+        hedging: bool = False,
+        sticky: bool = False,
+        cache_bytes: int = DEFAULT_CACHE_BYTES,
+    ) -> None:
         """`client` is the client id. `rng` is used to choose replicas and to jitter retries."""
-        self.state = ClientState(client)
+        self.state = ClientState(client, cache_bytes)
+        self.cache = self.state.cache
         self.liveness = Liveness(self.state)
         self.router = self.router_class(self.state, rng, sticky=sticky)
         self.unanswered = Unanswered(self.state, self.router)
@@ -99,8 +110,9 @@ class ClientCore:
 
     @property
     def counts(self) -> Counter[str]:
-        """Counters of requests, operations, retries and hedged reads."""
+        """Counters of requests, operations, retries, hedged reads and cache hits."""
         counts = self.state.counts.copy()  # in one operation, because another thread may be adding a counter
+        counts["cache hits"] = self.cache.hits
         return counts + Counter(requests=self.fast_path.completed, operations=self.fast_path.completed)
 
     @property

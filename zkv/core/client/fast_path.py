@@ -143,7 +143,9 @@ class FastPath:
         ):
             return None
         request, batch = self.sender.new_number(), self.router.new_number() if op in operations.WRITES else 0
-        shard_map = state.map
+        shard_map, operand = state.map, single.operand
+        if op in operations.CACHED_READS:
+            (operand,) = state.cache.positions(request, boot, (single.key,))
         header = HEADER.pack(MAGIC, PROTOCOL, wire.REQUEST, shard_map.cluster, state.client, boot, shard_map.version)
         # These are the fields of `messages.Request`. No other call is open, so the batch is its own watermark.
         frame = header + self._pack(
@@ -159,7 +161,7 @@ class FastPath:
                 (single.key,),
                 None if value is None else (value,),
                 single.ack,
-                None if single.operand is None else ONE_U64.pack(single.operand),
+                None if operand is None else ONE_U64.pack(operand),
                 ONE_U64.pack(single.ttl_ms) if single.ttl_ms else None,
             )
         )
@@ -198,6 +200,12 @@ class FastPath:
             or map_version > shard_map.version
         ):
             return None
+        if type(value) is list and (op := sent.single.op) in operations.CACHED_READS:
+            try:
+                keys = (sent.single.key,)
+                (value,) = self.state.cache.absorb(op, request, sent.sent_ms, sender, keys, (version,), (value,))
+            except wire.UNPARSABLE:
+                return None
         self.in_flight, sent.link.is_answered = None, True
         self.completed += 1
         return new_tuple(OpResult, (wire.OK if statuses is None else wire.UNMET, version, value, sender))

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
+from zkv.core import operations
 from zkv.core.client import failure_outcome
 from zkv.core.client.calls import UNAVAILABLE, UNREACHABLE, Batch, Call, Failure
 from zkv.core.client.liveness import REPORT_AFTER_MS, Liveness
@@ -13,6 +15,9 @@ from zkv.core.client.sending import Sender
 from zkv.core.client.turns import Turns
 from zkv.core.client.unanswered import Unanswered
 from zkv.core.transport.fragments import Fragments
+
+ASK_MS: Final = 5000.0
+"""The interval at which a client that wants to cache asks the manager whether the cluster supports that."""
 
 
 class OpenCalls:
@@ -35,6 +40,7 @@ class OpenCalls:
         """A lower bound of the calls' deadlines."""
         self.paused_ms = 0.0
         """The time since the previous step. Frames that arrived during it have not been read yet."""
+        self._ask_ms = float("-inf")
 
     def route(self) -> None:
         """Route new calls, once there is a shard map."""
@@ -45,6 +51,8 @@ class OpenCalls:
         gate = self.state.gate
         for call in unrouted:
             failure = None
+            if call.op in gate.closed_ops and call.op in operations.CACHED_READS:
+                self._read_without_cache(call)
             if (
                 (gate.closed_ops or gate.holds_keys)
                 and (feature := gate.missing(call))
@@ -63,6 +71,14 @@ class OpenCalls:
             call.pending -= 1
             if not call.pending:
                 self.state.finished.append(call)  # it has no operations, or it failed above
+
+    def _read_without_cache(self, call: Call) -> None:
+        """Turn a cached read into an ordinary one, and now and then ask whether the cluster has been upgraded."""
+        assert isinstance(call.op, int)
+        call.op = operations.CACHED_READS[call.op]
+        if self.state.now_ms >= self._ask_ms:
+            self._ask_ms = self.state.now_ms + ASK_MS
+            self.liveness.ping_manager()
 
     def fail(self, call: Call, make_failure: Callable[[int | None, Batch | None, bool], Failure]) -> None:
         """Fail the unfinished operations of a call with `make_failure(shard, batch, unknown)`.

@@ -47,6 +47,9 @@ class ReplyHandler:
             return
         if len(versions) != len(attempt.indices):
             raise Malformed("the reply and its request differ in length")  # the attempt stays in flight and in doubt
+        if attempt.op in operations.CACHED_READS and values is not None:
+            keys = [attempt.batch.keys[index] for index in attempt.indices]
+            values = state.cache.absorb(attempt.op, request, attempt.sent_ms, header.sender, keys, versions, values)
         was_timed_out = request in link.late
         link.remove_attempt(request)
         if attempt.large:

@@ -235,6 +235,8 @@ class Sender:
             op = op if isinstance(op, int) else bytes(pick(op))
             indices, shards, keys = attempt.indices, pick(shards), pick(keys)
             values, operands, ttls = (None if column is None else pick(column) for column in (values, operands, ttls))
+        if op in operations.CACHED_READS:
+            operands = state.cache.positions(request, boot, keys)
         body = packed(
             Request(
                 request,

@@ -8,6 +8,7 @@ from typing import Any
 from zkv.core.client.calls import Call
 from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.client.links import Link
+from zkv.core.client.read_cache import DEFAULT_CACHE_BYTES, ReadCache
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address, DirectPeer
 from zkv.core.protocol.messages import KIND_OF, packed
@@ -17,7 +18,7 @@ from zkv.core.shardmap import ShardMap
 class ClientState:
     """Shared state that the parts read and write during a step."""
 
-    def __init__(self, client: int) -> None:
+    def __init__(self, client: int, cache_bytes: int = DEFAULT_CACHE_BYTES) -> None:
         self.client = client
         self.map = ShardMap.empty()
         self.now_ms = 0.0
@@ -26,6 +27,7 @@ class ClientState:
         self.direct: dict[int, DirectPeer] = {}
         """The address of each direct connection that is usable, by boot id."""
         self.gate = FeatureGate()
+        self.cache = ReadCache(cache_bytes)
         self.finished: list[Call] = []
         """The calls that finished in the last step."""
         self.counts: Counter[str] = Counter()

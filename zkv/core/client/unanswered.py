@@ -39,9 +39,14 @@ class Unanswered:
         return found
 
     def _fail_indices(self, batch: Batch, indices: Sequence[int], failures: Sequence[Failure]) -> None:
-        batch.fail(indices, failures, self.state.finished)
+        self._report(batch, indices, failures)
         if batch.done:
             self.router.close(batch)
+
+    def _report(self, batch: Batch, indices: Sequence[int], failures: Sequence[Failure]) -> None:
+        if batch.number and any(failure.unknown for failure in failures):
+            self.state.cache.discard()  # before the caller learns of the failure (SAFETY 66)
+        batch.fail(indices, failures, self.state.finished)
 
     def fail(self, call: Call, make_failure: FailureFactory) -> None:
         """Fail the unfinished operations of a call."""
@@ -80,7 +85,7 @@ class Unanswered:
 
     def fail_result_lost(self, kind: str, text: str, batch: Batch, index: int, *, unknown: bool) -> None:
         """Fail an operation whose result can no longer be determined."""
-        batch.fail((index,), (self._failure(kind, text, batch, index, unknown),), self.state.finished)
+        self._report(batch, (index,), (self._failure(kind, text, batch, index, unknown),))
 
     def _failure(self, kind: str, text: str, batch: Batch, index: int, unknown: bool) -> Failure:
         return failure_outcome.located(kind, text, batch.shards[index], batch, self.state.map, unknown=unknown)

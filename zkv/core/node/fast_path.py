@@ -23,6 +23,7 @@ from zkv.core.keys import INTERNAL_PREFIXES
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.node.entries import ABSENT, SPILLED, header_in, is_tombstone, unpack_entry, version_of
+from zkv.core.node.execution.order import written_keys
 from zkv.core.node.execution.staging import FUNCTIONS, MAX_WORK_BYTES
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.memory.expiration import Expiration
@@ -33,9 +34,10 @@ from zkv.core.node.requests.replies import PendingReply, single_get_body
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.dispatcher import Dispatcher
 from zkv.core.node.serving.handlers.steps import NEVER_WAITING, logged_key
+from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.sessions import admission_status
 from zkv.core.node.storage.watch_history import SYSTEM
-from zkv.core.operations import COLLECTION, EVALUATE, GET, PUT, STEPS, WRITES, Arguments
+from zkv.core.operations import CACHED_GET, COLLECTION, EVALUATE, GET, PUT, STEPS, WRITES, Arguments
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import Address, ClientRoute
 from zkv.core.protocol.collections import READS, VERBS, Header, is_header, read_call
@@ -79,6 +81,7 @@ class FastPath:
         self.collections = dispatcher.collections
         self.steps = dispatcher.steps
         self.guard = dispatcher.guard
+        self._cache_grants = dispatcher.cache_grants
         self._validate_step = dispatcher.handlers["step"].validate
         self.fragments = fragments
         self.backup = backup
@@ -126,7 +129,7 @@ class FastPath:
         now_ms, storage = state.now_ms, state.storage
         try:
             body = wire.unpack_short(frame[_HEADER_BYTES:])
-            request, attempt, _, _, deadline_ms, op, indices, packed_shard, keys, values, _, _, ttls = body
+            request, attempt, _, _, deadline_ms, op, indices, packed_shard, keys, values, _, operands, ttls = body
             (key,), shards = keys, ONE_U16.unpack(packed_shard)
             is_eligible = (
                 type(request) is type(attempt) is type(op) is int
@@ -156,10 +159,12 @@ class FastPath:
             return False
         if op == GET:
             is_served = self.try_get(source, request, shards[0], key)
+        elif op in WRITES:
+            is_served = self.try_write(source, client, body, shards)
         elif op == EVALUATE:
             is_served = self.try_read(source, request, shards[0], key, values, deadline_ms)
         else:
-            is_served = self.try_write(source, client, body, shards)
+            is_served = op == CACHED_GET and self.try_cached_get(source, request, shards[0], key, operands)
         if not is_served:
             return False
         if (storage.limit_bytes or self._policies.quotas) and op not in _EXECUTED:  # their executors have recorded it
@@ -186,6 +191,29 @@ class FastPath:
             return False
         state.outbox.send_packed(source, wire.REPLY, body)
         state.stats.latency.replied.append((GET, 1, key, state.now_ms, state.now_ms, None, source))
+        return True
+
+    def try_cached_get(self, source: Address, request: int, shard: int, key: Any, operands: Any) -> bool:
+        """Do what `try_get` does for a CACHED_GET.
+
+        If the reply turns out to be long, the leases have been granted already. The general path grants them again.
+        """
+        state, grants = self.state, self._cache_grants
+        entry = version, value, _ = unpack_entry(state.storage.store.tables[shard].get(key, ABSENT))
+        is_valid = type(operands) is bytes and len(operands) == ONE_U64.size
+        if (
+            not is_valid
+            or value is SPILLED
+            or size_of(value) > wire.SMALL_BYTES
+            or not grants.is_committed(shard, version)
+        ):
+            return False
+        result = grants.lease(value, shard, key, entry, ONE_U64.unpack(operands)[0], set()) if grants.begin() else value
+        body = wire.pack((request, 1, int(state.now_ms), None, ONE_U64.pack(version), (result,)))
+        if len(body) > wire.SMALL_BYTES:
+            return False
+        state.outbox.send_packed(source, wire.REPLY, body)
+        state.stats.latency.replied.append((CACHED_GET, 1, key, state.now_ms, state.now_ms, None, source))
         return True
 
     def try_read(self, source: Address, request: int, shard: int, key: Any, values: Any, deadline_ms: float) -> bool:
@@ -259,6 +287,7 @@ class FastPath:
             or (client, batch) in storage.sessions.refused_attempts
             or batch in session.records
             or admission_status(session, batch)
+            or (state.cache_leases.is_active and state.cache_leases.concerns(keys[0]))
             or ((storage.limit_bytes or state.wal.disk.is_full) and not self.memory.has_room(self._max_growth))
             or (self._policies.quotas and op not in _EXECUTED and not self._policies.is_within_quota(keys[0], value))
         ):
@@ -335,6 +364,7 @@ class FastPath:
         if (
             (request.uses_clock and not state.cluster_ms)
             or state.storage.store.spilled_bytes
+            or (state.cache_leases.is_active and any(map(state.cache_leases.concerns, written_keys(request))))
             or self.fragments.is_backlogged(source, state.now_ms)
         ):
             return False

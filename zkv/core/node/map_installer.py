@@ -128,7 +128,7 @@ class MapInstaller:
             if before is not None and before.primary not in (boot, after.primary):
                 state.peers.grants.on_primary_changed(shard, before.primary)
             if boot in after.replicas and (before is None or boot not in before.replicas):
-                state.peers.grants.on_joined(shard, state.now_ms)
+                self._join(shard, before, after)
             if self.recovered.on_shard_changed(shard, after, boot) or _must_clear_copy(boot, before, after):
                 cleared.add(shard)
             elif before is None and after.created_epoch > 1:
@@ -171,6 +171,13 @@ class MapInstaller:
         for shard, stays in begun:
             self.takeovers.begin(shard, new.shards[shard], stays=stays)
 
+    def _join(self, shard: int, before: Shard | None, after: Shard) -> None:
+        """Record that this node has become an in-sync replica of a shard (SAFETY 15, 65)."""
+        peers = self.state.peers
+        peers.grants.on_joined(shard, self.state.now_ms)
+        if after.epoch > 1 and not _was_backfilled(self.boot, before, after):
+            peers.cache_notices.record_notice()  # no primary has needed its grants, so it may have missed the notices
+
     def _change_peers(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
         state, boot = self.state, self.boot
         for shard in changed:
@@ -187,6 +194,16 @@ class MapInstaller:
         peers.forget(gone)
         self.read_leases.forget(gone)
         state.storage.prune_tails()
+
+
+def _was_backfilled(boot: int, before: Shard | None, after: Shard) -> bool:
+    """Return whether node `boot` has joined the set of a shard because the primary has reported it (SAFETY 22)."""
+    return (
+        before is not None
+        and boot in before.learners
+        and after.epoch == before.epoch + 1
+        and after.created_epoch <= before.epoch
+    )
 
 
 def _must_clear_copy(boot: int, before: Shard | None, after: Shard) -> bool:

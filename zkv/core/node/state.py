@@ -10,6 +10,7 @@ from typing import Any
 
 from zkv.core import features
 from zkv.core.node.access.node_users import NodeUsers
+from zkv.core.node.cache_leases import CacheLeases
 from zkv.core.node.cluster_clock import ClusterClock
 from zkv.core.node.context import NodeContext
 from zkv.core.node.node_quotas import NodeQuotas
@@ -45,6 +46,7 @@ class NodeState(NodeContext):
         self.stats = NodeStats()
         self.users = NodeUsers()
         self.quotas = NodeQuotas(self.timer)
+        self.cache_leases = CacheLeases(self)
         self.wal = WalBuffer(exists=has_wal)
         self.storage = Storage(self, self.wal, self.timer, limit_bytes)
         self.outbox = Outbox(self, self.wal, self.stats)
@@ -59,6 +61,7 @@ class NodeState(NodeContext):
         self.storage = Storage(self, self.wal, self.timer, self._limit_bytes)
         self.users = NodeUsers()
         self.quotas = NodeQuotas(self.timer)
+        self.cache_leases.end_generation()
         self.stats.reset()
         self.peers.reset()
         self.timer.request()

@@ -27,7 +27,7 @@ SAMPLES_PER_SLOT: Final = 300
 SIGNIFICANT_SAMPLES: Final = 4
 """A key with fewer samples is not reported unless they are exact. Under an even load, many keys get one or two."""
 _EVALUATING: Final = (operations.ATOMIC, operations.PREPARE)
-_COUNTED_KINDS: Final = ("key", "replica read", "range", "collection", "scan", "multi-shard scan")
+_COUNTED_KINDS: Final = ("key", "replica read", "cached read", "range", "collection", "scan", "multi-shard scan")
 _UNCOUNTED: Final = frozenset(op for op, row in operations.TABLE.items() if row.kind not in _COUNTED_KINDS)
 """Long polls, and the operations whose key is not an application's."""
 

@@ -992,6 +992,13 @@ class Lease(NamedTuple):
     committed: Number
 
 
+@_body(wire.CACHE_LEASE)
+class CacheLease(Lease):
+    """A LEASE from a primary whose keys clients may cache. Its successor must wait for their leases (SAFETY 65)."""
+
+    __slots__ = ()
+
+
 class _Token(NamedTuple):
     """A token that matches a reply to its request."""
 

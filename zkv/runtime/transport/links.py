@@ -56,7 +56,9 @@ SEARCH_MS: Final = 50.0
 SEARCH_AGAIN_MS: Final = 500.0
 OUTBOX_FRAMES: Final = 256
 OUTBOX_BYTES: Final = 16 * 1024 * 1024
-COALESCED_KINDS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL))
+COALESCED_KINDS: Final = frozenset(
+    (wire.HELLO, wire.LEASE, wire.CACHE_LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL)
+)
 """Requests that the core repeats until it gets a reply. Only the newest of each kind stays in an outbox, because older
 ones would fill it and get their replies too late to be useful.
 """

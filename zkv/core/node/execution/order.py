@@ -116,12 +116,21 @@ def named_keys(request: ClientRequest) -> Collection[Key]:
     return [*request.keys, *(named.key for step in request.values or () for named in (*step.reads, *step.ops))]
 
 
+def written_keys(request: ClientRequest) -> Collection[Key]:
+    """Return the keys that a valid request that `writes` may change, or lock in order to change them."""
+    if request.op in (operations.ATOMIC, operations.LOCK, operations.PREPARE):
+        return [op.key for step in request.values or () for op in step.ops if op.op in operations.WRITES]
+    if isinstance(request.op, bytes):
+        return [key for key, op in zip(request.keys, request.op, strict=True) if op in operations.WRITES]
+    return request.keys
+
+
 def _names_its_keys(request: ClientRequest) -> bool:
     """Return whether a valid request uses only its `named_keys`. A scan, for example, may use any key."""
     kind = kind_of(request)
     if kind == "step" and request.op in operations.TAKES_VALUE:
         return not any(step.ranges for step in request.values or ())
-    return kind in ("key", "replica read", "collection", "step")
+    return kind in ("key", "replica read", "cached read", "collection", "step")
 
 
 def _keys_to_protect(request: ClientRequest) -> frozenset[Key]:

@@ -51,6 +51,7 @@ class PeerFrames:
         return {
             wire.ACK: self._on_ack,
             wire.LEASE: self._on_lease,
+            wire.CACHE_LEASE: self._on_cache_lease,
             wire.GRANT: self._on_grant,
             wire.TAIL_PULL: self._on_tail_pull,
             wire.TAILS: self._on_tails,
@@ -70,6 +71,10 @@ class PeerFrames:
 
     def _on_lease(self, source: Address, header: wire.Header, frame: bytes) -> None:
         self.lease_renewal.on_lease(source, header, read(Lease, frame))
+
+    def _on_cache_lease(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        self.state.peers.cache_notices.record_notice()
+        self._on_lease(source, header, frame)
 
     def _on_grant(self, source: Address, header: wire.Header, frame: bytes) -> None:
         self.lease_renewal.on_grant(header, read(Grant, frame))

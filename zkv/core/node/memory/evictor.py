@@ -10,13 +10,16 @@ ones, the older generation first.
 Policy *ttl* evicts the entries that expire soonest, in the order of the timing wheel's slots. If the front of the wheel
 holds only entries that this node cannot evict, the hand finds others. It never evicts an entry without a TTL.
 
+A key that clients may serve from their caches counts as accessed. If it is chosen nevertheless, it is recalled, and a
+later search evicts it first (SAFETY 63).
+
 Each namespace with a policy has an evictor of its own, whose hand visits only that namespace (see `policies`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Sequence
-from itertools import islice
+from itertools import chain, filterfalse, islice
 from typing import Final
 
 from zkv.core.keys import is_internal
@@ -67,6 +70,8 @@ class Evictor:
         self._recent = KeyFilter()
         self._former = KeyFilter()
         """The keys accessed during the previous sweep. `_recent` holds those of the current sweep."""
+        self._recalled: list[tuple[int, Key]] = []
+        """The victims of the last search that clients could still serve from their caches."""
         self.has_only_pinned = False
         """Whether the last searches for a waiting write have seen all entries, and could evict only locked ones."""
         self._seen_in_vain, self._searched_ms = 0, 0.0
@@ -130,6 +135,9 @@ class Evictor:
             candidates = self._least_used(examined, size_of, include_recent)
         else:
             candidates = ((shard, key, size_of(shard, key)) for shard, key in self._soonest_due(examined))
+        if self._recalled:
+            earlier = [name for name in self._recalled if name[0] in open_shards and self._is_evictable(*name)]
+            candidates = chain(((shard, key, size_of(shard, key)) for shard, key in earlier), candidates)
         for shard, key, size in candidates:
             if store.locks.prevents_eviction(shard, key):
                 has_pinned = True
@@ -150,7 +158,16 @@ class Evictor:
         self.has_only_pinned, self._searched_ms = self._count_entries() < self._seen_in_vain, state.now_ms
         if victims:
             self.sweep.restart()
-            self.primary.remove(list(victims), wire.EVICT_EVENT, is_for_quota=quota_margin is not None)
+        return self._remove(list(victims), is_for_quota=quota_margin is not None)
+
+    def _remove(self, victims: list[tuple[int, Key]], *, is_for_quota: bool) -> int:
+        """Delete the victims that no client may serve, and return their number."""
+        state = self.state
+        if self._recalled or state.cache_leases.is_active:
+            self._recalled = [name for name in victims if state.cache_leases.blocks(name[1])]
+            victims = list(filterfalse(set(self._recalled).__contains__, victims))
+        if victims:
+            self.primary.remove(victims, wire.EVICT_EVENT, is_for_quota=is_for_quota)
             state.stats.evicted += len(victims)
             state.counters["entries evicted"] += len(victims)
         return len(victims)
@@ -193,14 +210,17 @@ class Evictor:
     ) -> Iterator[tuple[int, Key, int]]:
         """Advance the hand and yield (shard, key, size) of the chosen unused keys, then of all if `include_recent`."""
         passed: list[tuple[int, Key]] = []
+        held = self.state.cache_leases.held
         for shard, key in self.sweep.advance(limit):
-            if key not in self._recent and key not in self._former and self._bias.chooses(size := size_of(shard, key)):
+            is_unused = key not in self._recent and key not in self._former and key not in held
+            if is_unused and self._bias.chooses(size := size_of(shard, key)):
                 yield shard, key, size
             elif include_recent:
                 passed.append((shard, key))
                 if len(passed) >= MAX_PASSED:
                     break
-        for shard, key in sorted(passed, key=lambda name: (name[1] in self._recent, name[1] in self._former)):
+        recent, former = self._recent, self._former
+        for shard, key in sorted(passed, key=lambda name: (name[1] in held, name[1] in recent, name[1] in former)):
             yield shard, key, size_of(shard, key)
 
     def _rotate_filters(self) -> None:

@@ -51,7 +51,7 @@ class Expiration:
         self._has_leftovers = False
         """Whether the last reclaim run left expired entries."""
         self._blocked: set[int] = set()
-        """Active shards whose expired entries cannot be deleted yet, because of a full stream or of a lock."""
+        """Active shards whose expired entries cannot be deleted yet, because they are pinned or a stream is full."""
         self._lags: Counter[int] = Counter()
         """Lag in milliseconds -> number of entries in this window that were deleted that long after their expiry."""
         self._window_ms = 0.0
@@ -97,7 +97,7 @@ class Expiration:
             for shard, key in due:
                 if shard not in self.primary.active:
                     expiry.park(shard, key)
-                elif self._is_blocked(shard) or state.storage.store.locks.is_pinned(shard, key):
+                elif self._is_blocked(shard) or self._is_pinned(shard, key):
                     expiry.park(shard, key)
                     self._blocked.add(shard)
                 elif 0 < state.storage.store.expires_ms(shard, key) <= cluster_ms:
@@ -124,10 +124,14 @@ class Expiration:
         group, outgoing = self.primary.group_of[shard], self.state.peers.outgoing
         return group is not None and any(outgoing[peer].full for peer in group.receivers if peer in outgoing)
 
+    def _is_pinned(self, shard: int, key: Key) -> bool:
+        """Return whether a prepared transaction depends on an entry, or a client may still serve it (SAFETY 44, 63)."""
+        return self.state.storage.store.locks.is_pinned(shard, key) or self.state.cache_leases.blocks(key)
+
     def expire_on_access(self, shards: Iterable[int], keys: Iterable[Key]) -> bool:
         """Delete those of the given entries that have expired, before an operation reads them.
 
-        Return False if one of them remains, because a prepared transaction has locked it (SAFETY 44).
+        Return False if one of them remains, because it is pinned.
         """
         state, active = self.state, self.primary.active
         cluster_ms, store = state.cluster_ms, state.storage.store
@@ -138,7 +142,7 @@ class Expiration:
         if not overdue:
             return True
         state.counters["entries found expired on access"] += len(overdue)
-        rows = [(shard, key) for key, shard in overdue.items() if not state.storage.store.locks.is_pinned(shard, key)]
+        rows = [(shard, key) for key, shard in overdue.items() if not self._is_pinned(shard, key)]
         self._expire(rows, cluster_ms)
         return len(rows) == len(overdue)
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from zkv.core.node.context import NodeContext
 from zkv.core.node.outbox import Outbox
+from zkv.core.node.peers.cache_notices import CacheNotices
 from zkv.core.node.peers.leases import LeaseGrants, Leases
 from zkv.core.node.peers.streams import InStream, OutStream
 from zkv.core.node.storage.wal_buffer import WalBuffer
@@ -38,6 +39,7 @@ class Peers:
         """The leases that backups have granted to this node."""
         self.grants = LeaseGrants()
         """The leases that this node has granted to primaries."""
+        self.cache_notices = CacheNotices(self._context)
         self.backups: set[int] = set()
         """Members that are a backup or learner of a shard of which this node is the primary."""
         self.primaries: set[int] = set()

@@ -424,8 +424,7 @@ class Backfills:
         state, group = self.state, backfill.group
         acked = state.peers.stream_to(backfill.learner).acked
         complete = backfill.all_sent and group.shards <= backfill.sent and acked >= backfill.last_seq
-        leased = state.peers.leases.until_ms((backfill.learner,), group.changed) > state.now_ms
-        if complete and leased and not backfill.joined:
+        if complete and not backfill.joined and self.has_grant(backfill):
             backfill.joined = True
             self.primary.join(group, backfill.learner)
         if (
@@ -437,6 +436,13 @@ class Backfills:
             backfill.reported = True
             state.counters["backfills reported"] += 1
             self._report(backfill)
+
+    def has_grant(self, backfill: Backfill) -> bool:
+        """Return whether the learner has given a grant, and knows whether clients cache its shards (SAFETY 11, 65)."""
+        peers = self.state.peers
+        until_ms = peers.leases.until_ms((backfill.learner,), backfill.group.changed)
+        notices = peers.cache_notices
+        return notices.is_confirmed(until_ms) if notices.is_sending else until_ms > self.state.now_ms
 
     def is_caught_up(self, backfill: Backfill, acked: int) -> bool:
         """Return whether the learner has acknowledged every batch up to the commit point."""

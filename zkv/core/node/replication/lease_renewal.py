@@ -14,7 +14,7 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
-from zkv.core.protocol.messages import Grant, Lease
+from zkv.core.protocol.messages import CacheLease, Grant, Lease
 
 LEASE_RETRY_MS: Final = 20.0
 """Interval between lease requests to a peer while its grant is urgently needed."""
@@ -57,8 +57,10 @@ class LeaseRenewal:
         return due_ms
 
     def _request_lease(self, peer: int) -> None:
-        token = self.state.peers.leases.record_request(peer, self.state.now_ms)
-        self.state.outbox.send(peer, Lease(token, self.state.peers.stream_to(peer).committed))
+        peers = self.state.peers
+        token = peers.leases.record_request(peer, self.state.now_ms)
+        message_type = CacheLease if peers.cache_notices.is_sending else Lease
+        self.state.outbox.send(peer, message_type(token, peers.stream_to(peer).committed))
 
     def _needs_grant(self, peer: int) -> bool:
         """Return whether `peer` is in a group that its current grant does not cover."""

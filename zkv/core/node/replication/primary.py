@@ -397,6 +397,7 @@ class Primary:
         # Flush first: this step's entries are not in a tail yet, and must be orphaned with the others.
         self.flush()
         self.state.storage.orphan_tails((shard,))
+        self.state.cache_leases.end_generation()
         self.active.discard(shard)
         self.deactivated.add(shard)
         self.fenced.add(shard)
@@ -433,6 +434,8 @@ class Primary:
         A group that becomes empty is dissolved without waiting for acknowledgements, because the next takeover re-sends
         its entries.
         """
+        if not shards.isdisjoint(self.active):
+            self.state.cache_leases.end_generation()
         self.deactivated |= shards & self.active
         self.active -= shards
         self.fenced -= shards

@@ -13,7 +13,7 @@ four phases, of which the first runs concurrently with the next two:
 3. *Re-send* to each replica the entries that it lacks, in its stream, under the new epoch and with their original
    versions. Receivers skip entries at or below their position. No new entry is created before phase 4.
 4. *Activate* the shard once all replicas have acknowledged. Every reconciled entry is now committed, whatever its
-   version.
+   version. If clients may have cached its keys, a new primary first waits for one more node lease (SAFETY 65).
 
 Another epoch change restarts the takeover. This is the view change of Viewstamped Replication Revisited (Liskov &
 Cowling, 2012), with the manager's map in place of the vote.
@@ -59,7 +59,7 @@ RENEW_MS: Final = 1000.0
 class Takeover:
     """The takeover of one shard."""
 
-    __slots__ = ("epoch", "lacking", "positions", "resent", "rows", "shard", "wait", "wait_until_ms")
+    __slots__ = ("caches_until_ms", "epoch", "lacking", "positions", "resent", "rows", "shard", "wait", "wait_until_ms")
 
     def __init__(self, shard: int, entry: Shard, others: Iterable[int], wait: set[int], wait_until_ms: float) -> None:
         self.shard = shard
@@ -75,6 +75,8 @@ class Takeover:
         """Members that may still hold a lease on this shard."""
         self.wait_until_ms = wait_until_ms
         """The time by which those leases have expired, even if the members never reply."""
+        self.caches_until_ms: float | None = None
+        """The time by which no client serves the shard from its cache. None while a former primary may still serve."""
 
 
 class Takeovers:
@@ -113,7 +115,9 @@ class Takeovers:
             until_ms = max(until_ms, self.wait_until_ms(shard))
         elif until_ms <= state.now_ms:
             wait = set()  # only read leases given to removed replicas matter, and they have expired
-        self.running[shard] = Takeover(shard, entry, others, wait, until_ms)
+        takeover = self.running[shard] = Takeover(shard, entry, others, wait, until_ms)
+        if stays:
+            takeover.caches_until_ms = float("-inf")  # `CacheLeases` knows the leases that this node has granted
         self._retry_ms = float("-inf")
         if not stays and entry.epoch > 1:
             state.counters["takeovers"] += 1
@@ -152,7 +156,8 @@ class Takeovers:
         due_ms = float("inf")
         if self.running:
             self.state.timer.request()  # any acknowledgement may complete a takeover
-            waits_ms = (takeover.wait_until_ms for takeover in self.running.values() if takeover.wait)
+            waits_ms = [takeover.wait_until_ms for takeover in self.running.values() if takeover.wait]
+            waits_ms += [takeover.caches_until_ms or 0.0 for takeover in self.running.values()]
             due_ms = min((self._retry_ms, *(ms for ms in waits_ms if ms > self.state.now_ms)))
         if self.unreported:
             due_ms = min(due_ms, self._reported_ms + REPORT_MS)
@@ -220,7 +225,7 @@ class Takeovers:
         ready = [
             takeover.shard
             for takeover in self.running.values()
-            if self._is_wait_over(takeover) and self._is_acked(takeover)
+            if self._is_wait_over(takeover) and self._is_acked(takeover) and self.has_outlasted_caches(takeover)
         ]
         if ready:
             self._activate(ready)
@@ -273,6 +278,14 @@ class Takeovers:
     def _is_wait_over(self, takeover: Takeover) -> bool:
         """Return whether no former replica can still hold a lease."""
         return not takeover.wait or self.state.now_ms >= takeover.wait_until_ms
+
+    def has_outlasted_caches(self, takeover: Takeover) -> bool:
+        """Return whether the node leases of former primaries have ended. The other waits must be over."""
+        if takeover.caches_until_ms is None:
+            takeover.caches_until_ms = self.state.peers.cache_notices.leases_end_ms()
+            if takeover.caches_until_ms > self.state.now_ms:
+                self.state.counters["takeovers that waited for caches"] += 1
+        return self.state.now_ms >= takeover.caches_until_ms
 
     def _activate(self, shards: list[int]) -> None:
         state, primary = self.state, self.primary

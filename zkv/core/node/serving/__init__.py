@@ -6,6 +6,7 @@
 - `admission`: decides whether a request waits, and which of its operations are executed.
 - `deduplication`: recognises retries and duplicates, and replays their results from `storage.sessions`.
 - `executor`: executes the admitted operations on single keys.
+- `cache_grants`: decides which results of cached reads come with leases.
 - `deferred`: the requests that wait briefly for an earlier write, a takeover, a lease recall, evictions or a scan slot.
 - `bulk_puts`: paces the puts of many keys that cause evictions or the deletes of expired keys.
 - `scan`: pages through one shard with a hash cursor.

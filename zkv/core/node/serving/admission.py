@@ -8,6 +8,7 @@ The request's handler executes the chosen operations, and `Primary` sends the re
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
+from math import ceil
 from typing import Any, Final
 
 from zkv.core import operations
@@ -27,6 +28,8 @@ from zkv.core.protocol import wire
 
 _NEWEST: Final = 2**64
 """A number above all versions."""
+WAITS_FOR_CACHES: Final = "other clients may still serve the key from their caches"
+"""The cause that a reply names when a write could not wait for a recall."""
 
 
 Execute = Callable[[ClientRequest, PendingReply, Sequence[int]], dict[Group, int]]
@@ -68,6 +71,16 @@ class Admission:
         if not (request.may_wait and self.deferred.defer(request.shards, request.arrival, waits, MAX_ORDER_WAIT_MS)):
             self.refuse_attempt(request, reply, wire.BUSY)
         return True
+
+    def wait_for_caches(self, request: ClientRequest, reply: PendingReply, free_ms: float) -> None:
+        """Defer a write until `free_ms`, when no client serves its keys any more, or else refuse it (SAFETY 63)."""
+        state, wait_ms = self.state, free_ms - self.state.now_ms
+        state.counters["writes that waited for caches"] += 1
+        # A request that has left the queue for locks must be decided now, because a later one may follow at once.
+        may_wait = request.may_wait_for_lock and free_ms < reply.deadline_ms
+        if not (may_wait and self.deferred.defer((), request.arrival, lambda _: state.now_ms < free_ms, wait_ms)):
+            reply.busy_ms, reply.busy_cause = ceil(wait_ms), WAITS_FOR_CACHES
+            self.refuse_attempt(request, reply, wire.BUSY)
 
     def waits_for_disk(self, request: ClientRequest, names: Iterable[Name]) -> bool:
         """Queue a request if values of these keys are on disk. One that has waited for a lock waits no further."""

@@ -1,20 +1,22 @@
 """Pass each client request that does not take the fast path to the handler of its kind.
 
 The dispatcher does what is the same for all kinds: it parses the frame, refuses a request that is forbidden, late or
-beyond the node's capacity (SAFETY 25, 26, 56), and keeps it from overtaking a write of its client (SAFETY 24). It also
-creates the components that only the handlers use.
+beyond the node's capacity (SAFETY 25, 26, 56), and keeps it from overtaking a write of its client (SAFETY 24). It holds
+back a write while a client may serve one of its keys from a cache (SAFETY 63). It also creates the components that only
+the handlers use.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
+from math import inf
 
 from zkv.core import operations
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.node.access.rights import Denied
 from zkv.core.node.execution.collection_executor import CollectionExecutor
 from zkv.core.node.execution.lock_queue import LockQueue
-from zkv.core.node.execution.order import RequestOrder
+from zkv.core.node.execution.order import RequestOrder, written_keys
 from zkv.core.node.execution.step_executor import StepExecutor
 from zkv.core.node.execution.validation import kind_of
 from zkv.core.node.latency_stats import REQUEST_ID_BYTES
@@ -26,10 +28,12 @@ from zkv.core.node.requests.fair_queue import QueuedFrame
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.cache_grants import CacheGrants
 from zkv.core.node.serving.deferred import DeferredRequests
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.guard import Guard
 from zkv.core.node.serving.handlers.base import RequestHandler
+from zkv.core.node.serving.handlers.cached_reads import CachedReadHandler
 from zkv.core.node.serving.handlers.collections import CollectionHandler
 from zkv.core.node.serving.handlers.dump_control import DumpControlHandler
 from zkv.core.node.serving.handlers.keys import KeyHandler
@@ -77,10 +81,13 @@ class Dispatcher:
         self.steps = StepExecutor(primary, expiration, memory, lock_queue, self.scans.dumps)
         self.collections = CollectionExecutor(self.steps)
         self.subscriptions = Subscriptions(self.steps, watches)
-        keys = KeyHandler(admission, Executor(primary, expiration, memory, admission.deduplicator), read_leases)
+        self.cache_grants = CacheGrants(primary)
+        executor = Executor(primary, expiration, memory, admission.deduplicator)
+        keys = KeyHandler(admission, executor, read_leases)
         self.handlers: dict[operations.Kind, RequestHandler] = {
             "key": keys,
             "replica read": ReplicaReadHandler(admission, keys, read_leases),
+            "cached read": CachedReadHandler(admission, executor, read_leases, self.cache_grants),
             "range": RangeHandler(admission, expiration),
             "scan": ScanHandler(admission, self.scans, expiration),
             "multi-shard scan": MultiScanHandler(admission, self.scans, expiration),
@@ -150,8 +157,22 @@ class Dispatcher:
         reply.timing = request.op, request.keys[0], self.state.now_ms, request.arrival.frame[:REQUEST_ID_BYTES]
         if self._is_refused(request, reply, busy_ms):
             return
-        if request.client not in self.order.by_client or not self.admission.waits_for_earlier_writes(request, reply):
+        # The recall comes first, so that its wait runs during that for earlier writes.
+        leases = self.state.cache_leases
+        free_ms = self.recall(request) if leases.is_active and reply.writes else -inf
+        if request.client in self.order.by_client and self.admission.waits_for_earlier_writes(request, reply):
+            return
+        if free_ms > self.state.now_ms:
+            self.admission.wait_for_caches(request, reply, free_ms)
+        else:
             handler.serve(request, reply)
+
+    def recall(self, request: ClientRequest) -> float:
+        """Recall the keys of a write from the caches of clients, and return the time from which it may be executed."""
+        leases, keys = self.state.cache_leases, written_keys(request)
+        if (free_ms := leases.recall(keys)) > self.state.now_ms:
+            leases.keep_free(keys)
+        return free_ms
 
     def _deny(self, request: ClientRequest, reply: PendingReply, denied: Denied) -> None:
         """Refuse a request that lacks a right. A copy of it may have been executed before the right was revoked."""

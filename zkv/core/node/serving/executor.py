@@ -100,8 +100,8 @@ class Executor:
         state, shards = self.state, reply.shards
         waits: dict[Group, int] = {}
         whole = len(chosen) == len(shards) and not state.storage.store.locks.any_in(shards)
-        if self.expiration.is_behind:
-            self.expiration.expire_on_access(shards, request.keys)
+        if self.expiration.is_behind and not self.expiration.expire_on_access(shards, request.keys):
+            whole = False
         has_room = True
         if self.memory.is_active:
             self.memory.record_access(shards, request.keys)
@@ -253,8 +253,8 @@ class Executor:
         op, shard, key = request.op_at(position), reply.shards[position], request.keys[position]
         entry = self._current_entry(shard, key, effects.entries)
         version = entry[0]
-        if locks.by_shard and 0 < entry[2] <= state.cluster_ms:  # only a lock can have kept it (SAFETY 44)
-            return _BUSY
+        if (locks.by_shard or state.cache_leases.is_active) and 0 < entry[2] <= state.cluster_ms:
+            return _BUSY  # only a lock or a cache can have kept it (SAFETY 44, 63)
         if op in operations.NEEDS_VALUE:
             # The value is spilled and the disk queue is full, or this request has already copied too many bytes.
             if entry[1] is SPILLED or effects.copied_bytes > MAX_REPLY_BYTES:

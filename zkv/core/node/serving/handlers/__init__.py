@@ -3,6 +3,7 @@
 - `base`: the interface of all handlers, and the course of a request that the primary executes.
 - `keys`: operations on single keys, such as get, put and incr.
 - `replica_reads`: gets that a backup may serve.
+- `cached_reads`: reads whose results the client may serve again.
 - `ranges`: reads of tuple keys in order.
 - `scans`: pages of one shard.
 - `multi_shard_scans`: many small shards in one reply.

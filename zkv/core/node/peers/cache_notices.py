@@ -1,0 +1,54 @@
+"""Tell possible successors that clients cache this primary's keys, so that only they wait for the caches (SAFETY 65).
+
+Invariant: a primary grants a node lease only under grants that answer a CACHE_LEASE. Each backup therefore knows the
+time by which all node leases of that primary have ended, and a backup that has had no CACHE_LEASE need not wait.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from zkv.core.node.cache_leases import full_lease_ms
+from zkv.core.node.context import NodeContext
+from zkv.core.protocol.cached_reads import KEY_LEASE_MS
+
+
+class CacheNotices:
+    """Both sides of the notice, which is a request for a lease that is sent as CACHE_LEASE instead of LEASE."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._since_ms = self._until_ms = -inf
+        """Every request for a lease between these times is a notice."""
+        self._noticed_ms = -inf
+
+    # --- the primary --------------------------------------------------------------------------------------------------
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether requests for leases are notices. If not, no client has a node lease from this node."""
+        return self._context.now_ms < self._until_ms
+
+    def keep_sending(self) -> None:
+        """Send notices from now on, because a client wants to cache a key."""
+        context = self._context
+        if context.now_ms >= self._until_ms:
+            self._since_ms = context.now_ms
+        self._until_ms = context.now_ms + KEY_LEASE_MS + 2 * full_lease_ms(context)
+
+    def is_confirmed(self, leased_until_ms: float) -> bool:
+        """Return whether the grants that last at least until `leased_until_ms` are valid, and all answer notices."""
+        context = self._context
+        return context.now_ms < leased_until_ms > self._since_ms + context.settings.lease_ms
+
+    # --- its successor ------------------------------------------------------------------------------------------------
+
+    def record_notice(self) -> None:
+        """Record that this node has answered a notice, or takes the place of a replica that may have."""
+        self._noticed_ms = self._context.now_ms
+
+    def leases_end_ms(self) -> float:
+        """Return when the node leases of former primaries have ended, given that these no longer serve."""
+        context, settings = self._context, self._context.settings
+        stretch = 1 + settings.drift_margin
+        return min(context.now_ms, self._noticed_ms + settings.lease_ms * stretch) + full_lease_ms(context) * stretch

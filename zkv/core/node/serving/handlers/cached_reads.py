@@ -1,0 +1,51 @@
+"""Serve CACHED_GET and CACHED_EXISTS, which are a GET and an EXISTS whose results may come with leases (SAFETY 63)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zkv.core import operations
+from zkv.core.node.entries import unpack_entry, value_of
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.read_leases import ReadLeases
+from zkv.core.node.requests.replies import PendingReply
+from zkv.core.node.requests.request import ClientRequest
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.cache_grants import CacheGrants
+from zkv.core.node.serving.executor import Executor
+from zkv.core.node.serving.handlers.keys import KeyHandler
+from zkv.core.protocol.wire import Malformed
+
+
+class CachedReadHandler(KeyHandler):
+    """Serves the reads of clients that cache their results."""
+
+    def __init__(self, admission: Admission, executor: Executor, read_leases: ReadLeases, grants: CacheGrants) -> None:
+        super().__init__(admission, executor, read_leases)
+        self._grants = grants
+
+    def validate(self, request: ClientRequest) -> ClientRequest:
+        """Check the request like a get."""
+        if request.operands is None:
+            raise Malformed("missing operands: a cached read needs the client's position in the recall log, or 0")
+        return super().validate(request)
+
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+        """Execute the chosen reads, and add the leases."""
+        waits = super().execute(request._replace(op=operations.CACHED_READS[request.op_at(0)]), reply, chosen)
+        if self._grants.begin():
+            self._add_leases(request, reply, chosen)
+        return waits
+
+    def _add_leases(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> None:
+        assert request.operands is not None
+        if reply.entries is not None:
+            reply.truncate()
+            reply.values, reply.entries = list(map(value_of, reply.entries)), None
+        store, (_, results), statuses = self.state.storage.store, reply.columns(), reply.statuses
+        renewed: set[str | None] = set()
+        for at in chosen:
+            if statuses is None or not statuses[at]:
+                shard, key = request.shards[at], request.keys[at]
+                entry = unpack_entry(store.entry(shard, key))
+                results[at] = self._grants.lease(results[at], shard, key, entry, request.operands[at], renewed)
