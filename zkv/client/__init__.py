@@ -7,6 +7,7 @@
     arguments       validates the arguments of operations
     results         the types that operations return
     translate       converts plans to calls of the client core, and failures to exceptions
+    cached_reads    answers reads from the client's memory
     namespaces      adds the namespace prefix to keys, and strips it from replies
     pipelines       queues operations and sends them together
     scan            iterates over, counts and deletes the keys with a prefix

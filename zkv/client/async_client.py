@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from zkv.client.arguments import checked_prefix
+from zkv.client.cached_reads import bind_cached_reads
 from zkv.client.collections.factories import AwaitingCollections
 from zkv.client.contention.key_queues import Park
 from zkv.client.contention.shared import SharedState, shared_state_of
@@ -51,6 +52,7 @@ from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKeys
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import AsyncWatch
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.read_cache import ReadCache
 from zkv.core.client.waits.results import store_doubt
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
@@ -101,6 +103,8 @@ class AsyncClient(
 
     _connection: AsyncConnection | None = None
     _map_sources: Iterable[AsyncClient] = ()
+    _hits_in_turn = 0
+    """The number of cache hits since a hit last let other tasks run."""
 
     if TYPE_CHECKING:
         # These overloads tell type checkers that only a conditional call can return None. `Operation` cannot express
@@ -405,6 +409,13 @@ class AsyncClient(
             self._start_stats(connection.core)
         return connection
 
+    def _usable_cache(self) -> ReadCache | None:
+        """Return the cache of the connection, unless a call would raise an error or use another connection."""
+        connection = self._connection
+        if connection is None or connection.failed or self._user.closed:
+            return None
+        return connection.cache if connection.is_in_its_loop() else None
+
     def _get_wait_connection(self) -> AsyncConnection:
         """Return a usable connection for waits."""
         main = self._get_connection()
@@ -532,5 +543,6 @@ class AsyncClient(
             steps.close()  # run its cleanup now, not when it is garbage-collected
 
 
+bind_cached_reads(AsyncClient)
 bind_operations(AsyncClient, AsyncClient._run)
 __all__ = ["AsyncClient"]

@@ -21,12 +21,14 @@ from zkv.client.translate import call_of
 from zkv.core import features
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
+from zkv.core.client.read_cache import DEFAULT_CACHE_BYTES
 from zkv.core.durations import Duration, seconds
 from zkv.core.locations import Location, checked_namespace, parse_location
 from zkv.core.operations import INCR_WITH_TTL, label_of
 from zkv.core.protocol import wire
 from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, split_endpoint
 from zkv.core.shardmap import STATE_NAMES
+from zkv.core.units import as_bytes
 from zkv.errors import SettingError, UsageError, ZkvError, holds_secret
 from zkv.runtime.client.discovery import find_manager, find_secret
 from zkv.runtime.client.shared_connections import BaseConnection, ConnectionUser
@@ -37,7 +39,7 @@ from zkv.values import RAW, TYPED, Encoding, Typed, encoding_of
 if TYPE_CHECKING:
     from zkv.codecs import Codec
 
-STAT_NAMES: Final = ("requests", "operations", "retries", "hedges", "hedged operations")
+STAT_NAMES: Final = ("requests", "operations", "retries", "hedges", "hedged operations", "cache hits")
 """The keys of the dict that `stats` returns."""
 DEFAULT_TIMEOUT_S: Final = 5.0
 """Compared by identity, to distinguish the default from an equal timeout that the caller passed."""
@@ -58,8 +60,11 @@ class ClientBase:
             a namespace. Only a user's secret confines a client to it. If None, the namespace in the URL is used.
         read: the read mode. With "primary", the key's primary serves reads. With "any", any in-sync replica does so if
             it holds a read lease and knows that the value is committed; otherwise it redirects the client to the
-            primary. Both modes are linearizable. With "stale", any in-sync replica returns a committed value, which
-            may be out of date.
+            primary. With "cached", `get`, `entry`, `exists` and `mget` answer from this process's memory while the
+            primary guarantees that the key is unchanged; a write to such a key waits about 20 ms. These three modes
+            are linearizable. With "stale", any in-sync replica returns a committed value, which may be out of date.
+        cache_bytes: the most memory that the mode "cached" uses, as a number of bytes or a string such as "64MiB".
+            The oldest entries are dropped first. Clients with the same options in one process share one cache.
         hedge: in the modes "any" and "stale", send a read to a second replica if it takes longer than usual. Hedged
             reads add at most 5 % to the number of reads.
         sticky: in the modes "any" and "stale", always read a key from the same replica while that replica responds.
@@ -97,6 +102,7 @@ class ClientBase:
         *,
         namespace: str | None = None,
         read: str = "primary",
+        cache_bytes: int | str = DEFAULT_CACHE_BYTES,
         hedge: bool = False,
         sticky: bool = False,
         ack: str | None = None,
@@ -128,6 +134,7 @@ class ClientBase:
         self._secret: SecretSource = self._given_secret or ""
         self.timeout_s = checked_timeout(timeout_s)
         self._read, self._read_name = read_op(read), read
+        self._cache_bytes = _checked_cache_bytes(cache_bytes)
         self._ack, self._ack_name = ack_level(ack), ack
         self._hedge, self._sticky, self._subscribe = bool(hedge), bool(sticky), bool(subscribe)
         self._codec, self._given_codec = _encoding(raw, codec), codec
@@ -154,6 +161,7 @@ class ClientBase:
             "subscribe": self._subscribe,
             "hedging": self._hedge,
             "sticky": self._sticky,
+            "cache_bytes": self._cache_bytes,
             "secret": self._secret,
             "role": READER if secret and secret.role == READER else CLIENT,
             "scope": self.namespace if secret and secret.user else None,
@@ -225,7 +233,7 @@ class ClientBase:
         return {name: total[name] for name in STAT_NAMES}
 
     @contextmanager
-    def _reporting(self, call: Call) -> Iterator[None]:
+    def _reporting(self, call: Call, label: str = "") -> Iterator[None]:
         """Report a finished call to `on_call`, including any error that the block raises while it builds the result."""
         retries = max([1, *(batch.attempts for batch in call.batches)]) - 1
         error = next((failure.kind.replace(" ", "_") for failure in call.failures.values()), "")
@@ -235,14 +243,15 @@ class ClientBase:
             error = error or re.sub(r"\B(?=[A-Z])", "_", type(rejection).__name__).lower()
             raise
         finally:
-            self._report(call, retries, error)
+            self._report(call, label, retries, error)
 
-    def _report(self, call: Call, retries: int, error: str) -> None:
+    def _report(self, call: Call, label: str, retries: int, error: str) -> None:
         if self._on_call is None or not call.count:
             return
         op = call.op if isinstance(call.op, int) else call.op[0] * (len(set(call.op)) == 1)
+        report = CallReport(label or label_of(op), call.count, (now_ms() - call.started_ms) / 1000, retries, error)
         try:
-            self._on_call(CallReport(label_of(op), call.count, (now_ms() - call.started_ms) / 1000, retries, error))
+            self._on_call(report)
         except Exception as callback_error:  # noqa: BLE001  # a successful write must not appear to fail
             warnings.warn(f"on_call raised {callback_error!r}", RuntimeWarning, stacklevel=6)
 
@@ -260,6 +269,8 @@ class ClientBase:
             "subscribe": self._subscribe,
             "secret": self._secret or self._given_secret,
         }
+        if self._cache_bytes != DEFAULT_CACHE_BYTES:  # otherwise a process of zkv 0.3 can load the pickle too
+            options["cache_bytes"] = self._cache_bytes
         return partial(type(self), manager, self.timeout_s, **options), ()
 
     def _manager_for_copy(self) -> str | None:
@@ -304,6 +315,14 @@ class ClientBase:
 def _has_feature(user: ConnectionUser, feature: str) -> bool:
     """Return whether the connection of a client has learned that the cluster has enabled a feature."""
     return any(host.core.state.gate.has(feature) for host in user.connections[-1:])
+
+
+def _checked_cache_bytes(cache_bytes: int | str) -> int:
+    """Return the size of the cache in bytes. Raise SettingError if it is invalid."""
+    with suppress(SettingError):
+        if size := as_bytes(cache_bytes):
+            return size
+    raise SettingError(f'cache_bytes must be a positive number of bytes or a size such as "64MiB", not {cache_bytes!r}')
 
 
 def _encoding(raw: bool, codec: Codec | Encoding | None) -> Encoding:

@@ -106,6 +106,8 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
             raise UsageError(
                 "cannot set read for a queued operation: a pipeline reads from primaries to preserve order"
             )
+        if plan.op in operations.CACHED_READS:
+            plan.op = operations.CACHED_READS[plan.op]  # the read must see the writes that are queued before it
         handle: Handle[Any] = Handle()
         self._queued.append((plan, handle))
         return handle

@@ -333,7 +333,14 @@ def bind_operations(front_end: type, runner: Callable[[Any, Any], Any]) -> None:
     for name in dir(front_end):
         found = next((vars(base)[name] for base in front_end.__mro__ if name in vars(base)), None)
         if isinstance(found, Operation):
-            setattr(front_end, name, _make_method(found, runner, f"{front_end.__qualname__}.{name}"))
+            bind_operation(front_end, name, runner)
+
+
+def bind_operation(front_end: type, name: str, runner: Callable[[Any, Any], Any]) -> Callable[..., Any]:
+    """Do what `bind_operations` does for the operation called `name`, and return the method."""
+    method = _make_method(getattr(front_end, name), runner, f"{front_end.__qualname__}.{name}")
+    setattr(front_end, name, method)
+    return method
 
 
 def _make_method(declared: Operation[..., Any], runner: Callable[[Any, Any], Any], name: str) -> Callable[..., Any]:

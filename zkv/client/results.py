@@ -94,7 +94,10 @@ class CallReport(NamedTuple):
     """
 
     op: str
-    """The operation, named as in the nodes' metrics ("get", "put_if_absent", …), or "mixed" for several kinds."""
+    """The operation, named as in the nodes' metrics ("get", "put_if_absent", …), or "mixed" for several kinds.
+
+    The keys that a cached read finds in memory have a report of their own, with the operation "cache_hit".
+    """
     keys: int
     """The number of keys in the call."""
     duration_s: float

@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from zkv.client.arguments import checked_prefix
+from zkv.client.cached_reads import bind_cached_reads
 from zkv.client.collections.factories import BlockingCollections
 from zkv.client.contention.key_queues import Park
 from zkv.client.contention.shared import SharedState, shared_state_of
@@ -52,6 +53,7 @@ from zkv.client.transactions.function import check_call, run_blocking
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import Watch
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.read_cache import ReadCache
 from zkv.core.client.waits.results import store_doubt
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
@@ -328,9 +330,9 @@ class Client(
     def stats(self) -> dict[str, int]:
         """Return counters of what this client has sent.
 
-        The keys are "requests", "operations" (in those requests), "retries", "hedges" and "hedged operations". Clients
-        with the same options in one process share a connection, so the counters include what the others have sent since
-        this client connected.
+        The keys are "requests", "operations" (in those requests), "retries", "hedges", "hedged operations" and
+        "cache hits" (the keys that were read from memory with `read="cached"`). Clients with the same options in one
+        process share a connection, so the counters include what the others have done since this client connected.
 
         >>> with Client(cluster.manager) as client:
         ...     values = client.mget(["a", "b", "c"])
@@ -402,6 +404,16 @@ class Client(
             aside += 1
             connection = self._connect(aside=aside)
         return connection
+
+    def _usable_cache(self) -> ReadCache | None:
+        """Return the cache of the connection, unless `_get_connection` would raise an error or return another one.
+
+        A fork that runs no Python hook goes unnoticed. That is safe, because the parent never returns a lease early.
+        """
+        connection = self._connection
+        if connection is None or connection.failed or self._user.closed:
+            return None
+        return None if connection.leader and connection.is_reentered() else connection.cache
 
     def _get_wait_connection(self) -> Connection:
         """Return a usable connection for waits."""
@@ -533,5 +545,6 @@ class Client(
             raise
 
 
+bind_cached_reads(Client)
 bind_operations(Client, Client._run)
 __all__: list[Literal["Client"]] = ["Client"]

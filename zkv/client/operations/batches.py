@@ -100,7 +100,7 @@ class Operations(KeyOperations):
         """Return a list of the values of `keys`, in the same order, with `default` for each key that does not exist.
 
         The nodes are contacted in parallel. If `atomic` is true, the values are those of one moment, as in a
-        transaction. Errors and `return_exceptions` are as for `mput`.
+        transaction, and never come from the cache. Errors and `return_exceptions` are as for `mput`.
 
         >>> puts = kv.mput({"a": 1, "b": 2})
         >>> kv.mget(["a", "b", "no such key"])
@@ -119,7 +119,7 @@ class Operations(KeyOperations):
             return decoded((yield from read_atomically(self, checked, limit_ms)))
 
         if atomic:
-            check_atomic_options(read=read)
+            check_atomic_options(read=None if read == "cached" else read)
             return _or_errors(read_together(self._timeout_ms(timeout_s)), len(checked), return_exceptions)
         return Many(self._read if read is None else read_op(read), checked, finish, timeout_s=timeout_s)
 

@@ -77,8 +77,10 @@ class KeyOperations(MethodHints):
         return One(self._read if read is None else read_op(read), checked_key(key), finish, timeout_s=timeout_s)
 
     @operation
-    def exists(self, key: Key, *, timeout_s: Duration | None = None) -> One[bool]:
-        """Return True if `key` exists. The value is not transferred.
+    def exists(self, key: Key, *, read: str | None = None, timeout_s: Duration | None = None) -> One[bool]:
+        """Return True if `key` exists. The value is not transferred, unless it is small and the client caches it.
+
+        In every read mode except "cached", the key's primary answers.
 
         >>> put = kv.put("color", None)
         >>> kv.exists("color"), kv.exists("no such key")
@@ -88,7 +90,9 @@ class KeyOperations(MethodHints):
         def finish(reply: OpResult, _: ShardMap) -> bool:
             return bool(reply.value)
 
-        return One(operations.EXISTS, checked_key(key), finish, timeout_s=timeout_s)
+        is_cached = (self._read if read is None else read_op(read)) == operations.CACHED_GET
+        op = operations.CACHED_EXISTS if is_cached else operations.EXISTS
+        return One(op, checked_key(key), finish, timeout_s=timeout_s)
 
     @operation
     def version(self, key: Key, *, timeout_s: Duration | None = None) -> One[int]:

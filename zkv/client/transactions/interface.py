@@ -176,6 +176,8 @@ class TransactionOperations(KeyOperations, TransactionView):
             raise UsageError(
                 "cannot set timeout_s, ack or read for one operation of a transaction: pass timeout_s to transact"
             )
+        if plan.op in operations.CACHED_READS:
+            plan.op = operations.CACHED_READS[plan.op]  # a transaction never reads from the cache
         return self._apply(plan)
 
     def _buffer(self, plan: One[Any]) -> Procedure[bool] | None:

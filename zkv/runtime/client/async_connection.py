@@ -208,6 +208,10 @@ class AsyncConnection(BaseConnection):
         self._schedule()  # sending may have consumed the edge of a socket's descriptor
         await timers.wait_first({self._released}, RELEASE_WAIT_MS / 1000)
 
+    def is_in_its_loop(self) -> bool:
+        """Return whether the caller runs in the event loop of this connection."""
+        return self._loop is asyncio.get_running_loop()
+
     def _check_loop(self) -> None:
         """Reject a call from another loop: raise UsageError, or ConnectionRetired if the original loop is closed."""
         if self.notice_fork():

@@ -25,6 +25,7 @@ import zmq
 from zkv.core.client.calls import DENIED, OUT_OF_DESCRIPTORS, Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.pending_peers import Denial
+from zkv.core.client.read_cache import DEFAULT_CACHE_BYTES
 from zkv.core.locations import parse_location
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.shardmap import DEAD, ShardMap
@@ -83,9 +84,9 @@ class ConnectionUser:
 class BaseConnection:
     """A client core and its sockets. The connection lasts while it has users and the core's cluster exists.
 
-    `hedging` and `sticky` are passed to `ClientCore`. `role` is the role in which to authenticate with `secret` (see
-    `Keyring`). `scope` only keeps the connections of a user's namespaces apart: a node refuses a request as a whole, so
-    it must not mix them.
+    `hedging`, `sticky` and `cache_bytes` are passed to `ClientCore`. `role` is the role in which to authenticate with
+    `secret` (see `Keyring`). `scope` only keeps the connections of a user's namespaces apart: a node refuses a request
+    as a whole, so it must not mix them.
 
     A client waits on a second connection, which is `for_waits`. A long poll on the first would keep its other calls off
     the fast path, and would make their threads hand over to one that waits. `seed` is the core of the first.
@@ -98,6 +99,7 @@ class BaseConnection:
         subscribe: bool,
         hedging: bool,
         sticky: bool,
+        cache_bytes: int = DEFAULT_CACHE_BYTES,
         secret: SecretSource = "",
         role: str = CLIENT,
         scope: str | None = None,
@@ -113,7 +115,9 @@ class BaseConnection:
             random.Random(random_source.randrange(2**63)),
             hedging=hedging,
             sticky=sticky,
+            cache_bytes=cache_bytes,
         )
+        self.cache = self.core.cache
         self.manager = manager
         self.for_waits = for_waits
         if is_uwsgi_master():

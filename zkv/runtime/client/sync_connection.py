@@ -424,6 +424,10 @@ class Connection(BaseConnection):
         elif not waiter.done and not waiter.abandoned:
             waiter.abandoned = True
             self._inbox.append(waiter)  # so that the leader removes the call from the core
+        if waiter.abandoned and _has_writes(waiter.call):
+            # The caller's next read must not be a hit (SAFETY 66). This comes after the line above, so that the core
+            # learns of the abandoned write before it can receive another lease.
+            self.cache.discard()
         if self.leader.get(0) is not waiter:
             if self.for_waits and not self.leader:  # the last leader may have chosen this thread as its successor
                 for other in (*self._first_sleeper(), *list(self._watchers)[:1]):

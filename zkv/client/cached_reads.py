@@ -1,0 +1,194 @@
+"""Answer `get`, `entry`, `exists` and `mget` from the cache of the client's connection, in the read mode "cached".
+
+The client core fills the cache and decides what it may serve (`zkv.core.client.read_cache`). This module looks there
+before a plan is sent, and sends only the keys that it does not find. Only the four methods of the clients do so.
+Pipelines, transactions and recipes run their own plans, which never reach this module.
+
+Making a plan takes longer than a hit does, so `get` has a short path on which it makes one only after a miss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import lru_cache, wraps
+from time import clock_gettime
+from typing import Any, Final, Protocol
+
+from zkv.client.arguments import checked_key
+from zkv.client.namespaces import stored_key
+from zkv.client.plans import Awaiting, FullClient, Many, One, Pause, Procedure, bind_operation
+from zkv.client.results import Key
+from zkv.core import operations
+from zkv.core.client.calls import Call
+from zkv.core.client.read_cache import ReadCache
+from zkv.core.durations import Duration
+from zkv.core.namespaces import prefix_of
+from zkv.core.protocol import wire
+from zkv.core.shardmap import ShardMap
+from zkv.runtime.clock import now_ms
+from zkv.runtime.system import BOOT_CLOCK
+
+HITS_PER_TURN: Final = 256
+"""After this many hits, an `AsyncClient` lets the other tasks of its event loop run."""
+HIT_LABEL: Final = "cache_hit"
+"""The `op` of the `CallReport` for keys that were found in the cache."""
+_Method = Callable[..., Any]
+_prefix_of: Final = lru_cache(maxsize=1024)(prefix_of)
+
+
+class CachingClient(FullClient, Protocol):
+    """What cached reads need of their client."""
+
+    _connection: Any
+    _read_name: str
+    _on_call: object
+    _hits_in_turn: int
+
+    def _usable_cache(self) -> ReadCache | None:
+        """Return the cache of the connection that a call would use now, or None if that call must check it first."""
+
+    def _reporting(self, call: Call, label: str = ...) -> AbstractContextManager[None]: ...
+
+
+def bind_cached_reads(front_end: type) -> None:
+    """Give a client class the methods that can read from the cache. Call this before `bind_operations`."""
+    for name in ("entry", "exists", "mget"):
+        bind_operation(front_end, name, _run_read)
+    general: Any = bind_operation(front_end, "get", _run_read)
+    make_get = _awaiting_get if issubclass(front_end, Awaiting) else _blocking_get
+    front_end.get = wraps(general)(make_get(general, general.__wrapped__))  # type: ignore[attr-defined]
+
+
+# --- the general path -------------------------------------------------------------------------------------------------
+
+
+def _run_read(client: CachingClient, plan: Any) -> Any:
+    is_cached = type(plan) in (One, Many) and plan.op in operations.CACHED_READS
+    return client._run(_read_through_cache(client, plan) if is_cached else plan)
+
+
+def _read_through_cache(client: CachingClient, plan: Any) -> Procedure[Any]:
+    """Run the plan of a cached read. This is a procedure so that a coroutine looks into the cache only when awaited."""
+    client._timeout_ms(plan.timeout_s)  # a hit rejects an invalid timeout too
+    if (cache := client._usable_cache()) is None:
+        return (yield plan)
+    started_ms, shard_map = now_ms(), client._connection.map
+    keys = (plan.key,) if type(plan) is One else plan.keys
+    found = [cache.find(stored_key(client.namespace, key), started_ms) for key in keys]
+    missed = [at for at, hit in enumerate(found) if hit is None]
+    if len(missed) == len(keys):
+        return (yield plan)
+    values = [hit and hit.value for hit in found]
+
+    def finish() -> Any:
+        if type(plan) is Many:
+            return plan.finish(_finished_call(plan, values), shard_map)
+        (hit,) = found
+        assert hit is not None
+        is_exists = plan.op == operations.CACHED_EXISTS
+        return plan.finish(hit._replace(value=hit.value is not None) if is_exists else hit, shard_map)
+
+    if client._on_call is None:
+        result = None if missed else finish()
+    else:
+        hits = Call(plan.op, [key for key, hit in zip(keys, found, strict=True) if hit], None, started_ms, started_ms)
+        with client._reporting(hits, HIT_LABEL):
+            result = None if missed else finish()
+    if missed:
+        return (yield _plan_of_misses(plan, values, missed))
+    if isinstance(client, Awaiting) and _ends_turn(client):
+        yield Pause(0)
+    return result
+
+
+def _plan_of_misses(plan: Many[Any], values: list[Any], missed: list[int]) -> Many[Any]:
+    """Return a plan that reads the keys at the positions `missed` into `values`, and has the result of `plan`."""
+
+    def finish(call: Call, shard_map: ShardMap) -> Any:
+        for at, value in zip(missed, call.columns()[1], strict=True):
+            values[at] = value
+        whole = _finished_call(plan, values)
+        whole.failures = {missed[index]: failure for index, failure in call.failures.items()}
+        return plan.finish(whole, shard_map)
+
+    return Many(plan.op, [plan.keys[at] for at in missed], finish, timeout_s=plan.timeout_s)
+
+
+def _finished_call(plan: Many[Any], values: list[Any]) -> Call:
+    """Return a call from which the plan of an `mget` can take these values."""
+    call = Call(plan.op, plan.keys, None, 0.0, 0.0)
+    call.store_columns([0] * len(values), values, [wire.OK] * len(values))
+    return call
+
+
+def _ends_turn(client: CachingClient) -> bool:
+    """Count a hit of an `AsyncClient`, and return whether its task must now let the others run."""
+    client._hits_in_turn = (client._hits_in_turn + 1) % HITS_PER_TURN
+    return not client._hits_in_turn
+
+
+# --- the short path of get --------------------------------------------------------------------------------------------
+
+
+def _find(client: CachingClient, key: Key) -> Any:
+    """Return the cached result for a key as the caller has written it, or None."""
+    if (cache := client._usable_cache()) is None:
+        return None
+    if type(key) is str and key >= "\1":  # it is not reserved, and the cache has no key that is invalid in another way
+        stored = key if client.namespace is None else _prefix_of(client.namespace) + key
+        return cache.find(stored, clock_gettime(BOOT_CLOCK) * 1000.0)  # `now_ms`, without its call
+    return cache.find(stored_key(client.namespace, checked_key(key)), now_ms())
+
+
+def _blocking_get(general: _Method, make_plan: _Method) -> _Method:
+    def get(
+        self: CachingClient,
+        /,
+        key: Key,
+        default: Any = None,
+        *,
+        read: str | None = None,
+        timeout_s: Duration | None = None,
+        **unknown: Any,
+    ) -> Any:
+        if unknown:
+            return general(self, key, default, **unknown)  # it raises a TypeError that lists the valid arguments
+        if (self._read_name if read is None else read) == "cached":
+            if timeout_s is not None or self._on_call is not None:
+                return general(self, key, default, read=read, timeout_s=timeout_s)
+            if (hit := _find(self, key)) is not None:
+                return self._codec.decode(hit.value, default)
+        return self._run(make_plan(self, key, default, read=read, timeout_s=timeout_s))
+
+    return get
+
+
+def _awaiting_get(general: _Method, make_plan: _Method) -> _Method:
+    async def get_cached(self: CachingClient, key: Key, default: Any) -> Any:
+        if (hit := _find(self, key)) is None:
+            return await self._run(make_plan(self, key, default, read="cached"))
+        if _ends_turn(self):
+            await self._run(Pause(0))
+        return self._codec.decode(hit.value, default)
+
+    def get(
+        self: CachingClient,
+        /,
+        key: Key,
+        default: Any = None,
+        *,
+        read: str | None = None,
+        timeout_s: Duration | None = None,
+        **unknown: Any,
+    ) -> Any:
+        if unknown:
+            return general(self, key, default, **unknown)
+        if (self._read_name if read is None else read) == "cached":
+            if timeout_s is not None or self._on_call is not None:
+                return general(self, key, default, read=read, timeout_s=timeout_s)
+            checked_key(key)  # as in the other modes, the call itself rejects an invalid key
+            return get_cached(self, key, default)
+        return self._run(make_plan(self, key, default, read=read, timeout_s=timeout_s))
+
+    return get
