@@ -277,6 +277,8 @@ def _submit_all_operations(cluster: FuzzedCluster, client: ClientProcess, keys: 
     submissions: list[tuple[int | bytes, list[str], list[Any] | None, dict[str, Any]]] = [
         (operations.GET_ANY, keys, None, {}),
         (operations.GET_STALE, keys, None, {}),
+        (operations.CACHED_GET, keys, None, {}),
+        (operations.CACHED_EXISTS, keys, None, {}),
         (operations.INCR, [f"{key}+" for key in keys], numbers, {}),
         (operations.APPEND, keys, ["!"] * count, {"ack": wire.ACK_PRIMARY}),
         (operations.GETSET, keys, ["v"] * count, {"ttls": [300] * count}),

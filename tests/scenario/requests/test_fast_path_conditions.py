@@ -27,6 +27,8 @@ from zkv.core.shardmap import shard_of
 
 CLIENT = LOW + ord("x")
 GET = {"op": ops.GET, "batch": 0, "values": None}
+CACHED = GET | {"op": ops.CACHED_GET, "operands": wire.pack_u64([0])}
+HELD = {".state.cache_leases.is_active": True, ".state.cache_leases.held": {S: 0.0}}
 FIELD = wire.pack(["hash.get", b"f"])
 CALL = {"op": ops.COLLECTION, "values": [wire.pack(["hash.incr", b"n", 1])], "before": "hash"}
 STEP = {
@@ -83,6 +85,13 @@ CASES = {
         "uses_clock": {"ttls": wire.pack_u64([5]), ".state.cluster_ms": 0},
     },
     "try_get": {"committed": GET | {"before": "uncommitted"}, "single_get_body": GET | {"stored": "x" * 100_000}},
+    "try_cached_get": {
+        "SPILLED": CACHED | {"before": "spilled"},
+        "size_of": CACHED | {"stored": "x" * 3000},
+        "is_committed": CACHED | {"before": "uncommitted"},
+        "len(body)": CACHED
+        | {".dispatcher.cache_grants.begin": lambda: True, ".dispatcher.cache_grants.lease": lambda *_: "x" * 5000},
+    },
     "try_read": {
         "op != COLLECTION": reading(op=ops.PUT),
         "ttl_ms": reading(ttl_ms=-1),
@@ -97,6 +106,7 @@ CASES = {
     "try_step": {
         "uses_clock": STEP | {".state.cluster_ms": 0},
         "spilled_bytes": STEP | {".state.storage.store.spilled_bytes": 1},
+        "cache_leases": STEP | HELD,
         "is_backlogged": STEP | BACKLOGGED,
     },
     "try_write": {
@@ -112,6 +122,7 @@ CASES = {
         "refused_attempts": {".state.storage.sessions.refused_attempts": {(CLIENT, 9): None}},
         "session.records": {"batch": 5},
         "admission_status": {"batch": 2},
+        "cache_leases": HELD,
         "has_room": {".state.storage.limit_bytes": 1, ".memory.has_room": lambda growth: False},
         "is_within_quota": {".memory.policies.quotas": {"": SimpleNamespace(has_room=lambda growth: False)}},
         "SPILLED": {"op": ops.GETSET, "before": "spilled"},
@@ -185,7 +196,9 @@ def prepare(monkeypatch, case):
 
 
 @pytest.mark.parametrize(
-    "case", [{}, GET, reading(), CALL, STEP, BATCH, ACK], ids=["put", "get", "read", "call", "step", "batch", "ack"]
+    "case",
+    [{}, GET, CACHED, reading(), CALL, STEP, BATCH, ACK],
+    ids=["put", "get", "cached", "read", "call", "step", "batch", "ack"],
 )
 def test_fast_path_accepts_unchanged_frame(monkeypatch, case):
     node, source, frame = prepare(monkeypatch, case)
@@ -203,6 +216,12 @@ def test_fast_path_declines_malformed_call(monkeypatch, case, values):
 def test_step_that_may_wait_is_declined_in_a_shard_with_locks(monkeypatch, op, is_taken):
     node, source, frame = prepare(monkeypatch, STEP | {"op": op, ".state.storage.store.locks.by_shard": {0: {}}})
     assert node.fast_path.try_handle(source, frame) == is_taken
+
+
+@pytest.mark.parametrize("operands", [None, b"", bytes(16), "12345678", [0]])
+def test_cached_get_without_one_position_is_declined(monkeypatch, operands):
+    node, source, frame = prepare(monkeypatch, CACHED | {"operands": operands})
+    assert not node.fast_path.try_handle(source, frame)
 
 
 def test_step_with_the_key_of_a_user_is_declined(monkeypatch):

@@ -49,6 +49,8 @@ from zkv.core.transport.fragments import Fragments
 
 _HEADER_BYTES: Final = HEADER.size
 _ID_LIMIT: Final = 2**63
+_MAX_CACHED_BYTES: Final = wire.SMALL_BYTES // 2
+"""The largest value of a cached get. The rest of a small reply is left for the recalled keys."""
 _EXECUTED: Final = STEPS | {COLLECTION}
 """The writes that are only admitted here, and passed to the executors of the general path."""
 _PLAIN: Final = None, False, False, False, *ClientRequest._field_defaults.values()
@@ -159,12 +161,12 @@ class FastPath:
             return False
         if op == GET:
             is_served = self.try_get(source, request, shards[0], key)
-        elif op in WRITES:
-            is_served = self.try_write(source, client, body, shards)
         elif op == EVALUATE:
             is_served = self.try_read(source, request, shards[0], key, values, deadline_ms)
+        elif op == CACHED_GET:
+            is_served = self.try_cached_get(source, request, shards[0], key, operands)
         else:
-            is_served = op == CACHED_GET and self.try_cached_get(source, request, shards[0], key, operands)
+            is_served = self.try_write(source, client, body, shards)
         if not is_served:
             return False
         if (storage.limit_bytes or self._policies.quotas) and op not in _EXECUTED:  # their executors have recorded it
@@ -200,15 +202,13 @@ class FastPath:
         """
         state, grants = self.state, self._cache_grants
         entry = version, value, _ = unpack_entry(state.storage.store.tables[shard].get(key, ABSENT))
-        is_valid = type(operands) is bytes and len(operands) == ONE_U64.size
-        if (
-            not is_valid
-            or value is SPILLED
-            or size_of(value) > wire.SMALL_BYTES
-            or not grants.is_committed(shard, version)
-        ):
+        if value is SPILLED or size_of(value) > _MAX_CACHED_BYTES or not grants.is_committed(shard, version):
             return False
-        result = grants.lease(value, shard, key, entry, ONE_U64.unpack(operands)[0], set()) if grants.begin() else value
+        try:
+            (since,) = ONE_U64.unpack(operands)
+        except wire.UNPARSABLE:
+            return False
+        result = grants.lease(value, shard, key, entry, since, set()) if grants.begin() else value
         body = wire.pack((request, 1, int(state.now_ms), None, ONE_U64.pack(version), (result,)))
         if len(body) > wire.SMALL_BYTES:
             return False

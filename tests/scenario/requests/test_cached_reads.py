@@ -1,0 +1,251 @@
+"""Which keys a primary holds for caching clients, how writes wait for them, and the limits of both."""
+
+import pytest
+
+from tests.scenario.harness import S2, S3, Bench, S, T
+from tests.scenario.memory import every_write
+from tests.scenario.transaction_calls import Steps, cluster, put
+from zkv.core import features, operations
+from zkv.core.namespaces import prefix_of
+from zkv.core.node import cache_leases
+from zkv.core.protocol import wire
+from zkv.core.protocol.cached_reads import KEY_LEASE_MS, LeasedResult, read_leased_result
+from zkv.core.shardmap import shard_of
+
+WAIT_MS = 23
+"""A node lease with its drift margin, and the resolution of the node's timer."""
+QUIET_MS = 1600
+
+
+def read(bench, keys, since=0, op=operations.CACHED_GET, client="r"):
+    """Return the `LeasedResult` of each key."""
+    ask = bench.op(op, "P", keys, None, operands=[since] * len(keys), client=client)
+    assert ask.status == "OK"
+    results = ask.results or [None] * len(keys)
+    return [read_leased_result(item) if type(item) is list else LeasedResult(item, 0, None) for item in results]
+
+
+def is_held(bench, key):
+    return read(bench, [key])[0].key_lease_ms > 0
+
+
+def caching(**settings):
+    """Return a cluster whose primary P grants leases, and in which S and T are "old" and quiet."""
+    bench = cluster(s="PB", t="PB", **settings)
+    read(bench, [S])
+    bench.advance(QUIET_MS)
+    return bench
+
+
+def leases(bench):
+    return bench.node("P").state.cache_leases
+
+
+@pytest.mark.parametrize("keys", [[S], [S, T, S2]], ids=["fast path", "general path"])
+def test_quiet_and_missing_keys_are_held_under_one_node_lease(keys):
+    results = read(caching(), keys)
+    assert [result[:2] for result in results] == [(value, KEY_LEASE_MS) for value in ["old", "old", None][: len(keys)]]
+    assert results[0].node_lease.duration_ms == 20
+    assert not any(result.node_lease for result in results[1:])
+
+
+def test_node_grants_nothing_until_the_feature_is_enabled():
+    bench = Bench(s="PB", t="PB")
+    for _ in range(2):
+        assert read(bench, [S]) == [(None, 0, None)]
+        bench.advance(QUIET_MS)
+    assert not bench.node("P").state.peers.cache_notices.is_sending
+
+
+def test_client_sends_ordinary_reads_until_it_learns_of_the_feature():
+    bench = Bench(s="PB", t="PB")
+    bench.put("P", S, "old")
+    core = bench.client("c")
+    bench.features = features.SUPPORTED
+    bench.welcome("P")
+    bench.advance(1000)
+    hellos = bench.hold("c", "M", "HELLO").held
+    for _ in range(3):
+        assert bench.call("c", operations.CACHED_GET, [S], None).single_result().value == "old"
+    assert (len(hellos), bench.node("P").state.peers.cache_notices.is_sending) == (1, False)
+    core.state.gate.learn(features.SUPPORTED, bench.clock_ms("c"))
+    for _ in range(2):
+        bench.advance(QUIET_MS)
+        assert bench.call("c", operations.CACHED_EXISTS, [S], None).single_result().value is True
+    assert core.cache.find(S, bench.clock_ms("c")).value == "old"
+
+
+@pytest.mark.parametrize("write", every_write.every_write(every_write.SIZES["small"]), ids=lambda write: write.name)
+def test_every_write_to_a_held_key_waits_for_the_node_lease(write):
+    bench = caching()
+    assert is_held(bench, S2)
+    op = every_write.addressed(write._replace(needs_claims=False), S2, 0, {})
+    values = None if op.value is None else [op.value]
+    ask = bench.op(op.op, "P", [S2], values, operands=[0], ttls=[op.ttl_ms])
+    bench.advance(WAIT_MS - 2)
+    assert ask.status == "UNANSWERED"
+    bench.advance(2)
+    assert ask.status in ("OK", "UNMET")
+
+
+@pytest.mark.parametrize("step", ["atomic", "lock", "prepare"])
+def test_step_waits_for_the_keys_that_it_writes(step):
+    bench = caching()
+    assert is_held(bench, S)
+    ask = getattr(Steps(bench), step)("s", put(S))
+    assert ask.status == "UNANSWERED"
+    bench.advance(WAIT_MS)
+    assert ask.status == "OK"
+
+
+def test_mixed_request_does_not_recall_the_keys_that_it_reads():
+    bench = caching()
+    assert is_held(bench, S)
+    assert bench.mixed("P", bytes((operations.GET, operations.PUT)), [S, T], [None, "new"]).status == "OK"
+    assert S in leases(bench).held
+
+
+def test_write_does_not_wait_once_the_node_leases_have_ended():
+    bench = caching()
+    first, _ = read(bench, [S, T])
+    bench.advance(WAIT_MS)
+    assert bench.put("P", S, "new").status == "OK"
+    assert read(bench, [T], first.node_lease.position)[0].node_lease.recalled == [S]
+
+
+def test_readers_that_keep_renewing_do_not_prolong_the_wait():
+    bench = caching()
+    read(bench, [S, T])
+    write = bench.put("P", [S, S2, S3], ["new"] * 3)
+    for _ in range(WAIT_MS):
+        assert [result.key_lease_ms > 0 for result in read(bench, [S, S2, S3, T])] == [False, False, False, True]
+        bench.advance(1)
+    assert write.status == "OK"
+
+
+def test_later_read_of_the_writer_follows_its_waiting_write():
+    bench = caching()
+    read(bench, [S])
+    bench.put("P", S, "new")
+    later = bench.op(operations.CACHED_GET, "P", [S], None, operands=[0])
+    bench.advance(WAIT_MS)
+    assert later.value == "new"
+
+
+def test_write_that_would_miss_its_deadline_is_refused_with_the_remaining_time():
+    bench = caching()
+    read(bench, [S])
+    ask = bench.put("P", S, "new", timeout_ms=10)
+    assert (ask.status, ask.version in (22, 23)) == ("BUSY", True)
+    assert "caches" in ask.value
+
+
+def test_key_is_held_again_only_after_a_quiet_second():
+    bench = caching()
+    for _ in range(10):
+        bench.put("P", S, "new")
+        bench.advance(900)
+        assert not is_held(bench, S)
+    bench.advance(QUIET_MS - 900)
+    assert is_held(bench, S)
+
+
+def test_large_values_long_keys_and_collections_are_not_held():
+    bench = caching()
+    bench.put("P", S, "x" * 9000)
+    bench.op(operations.COLLECTION, "P", [S2], [wire.pack(["hash.incr", b"n", 1])])
+    bench.advance(QUIET_MS)
+    assert [is_held(bench, key) for key in (S, S2, "k" * 1025, T)] == [False, False, False, True]
+    assert [result.value for result in read(bench, [S, S2, T], op=operations.CACHED_EXISTS)] == [True, True, "old"]
+
+
+def test_key_lease_ends_before_the_expiry_which_then_needs_no_recall():
+    bench = caching()
+    bench.put("P", S, "v", ttls=[QUIET_MS + 1000])
+    bench.advance(QUIET_MS)
+    assert 700 < read(bench, [S])[0].key_lease_ms <= 900 / 1.21
+    bench.advance(950)
+    assert read(bench, [S])[0][:2] == ("v", 0)
+    bench.advance(51)
+    assert bench.get("P", S).value is None
+    assert not bench.node("P").state.counters["cached keys recalled"]
+
+
+def test_node_lease_shrinks_while_many_requests_recall_keys():
+    bench, keys = caching(), [f"key{number}" for number in range(60)]
+    read(bench, [S, *keys])
+    durations = []
+    for key in keys:
+        bench.put("P", key, 1)
+        lease = read(bench, [S])[0].node_lease
+        durations.append(lease.duration_ms if lease else 0)
+    assert durations[:5] == pytest.approx([20, 20, 100 / 6, 100 / 8, 100 / 10])
+    assert durations[49:] == pytest.approx([1] + [0] * 10)
+    bench.advance(1001)
+    assert read(bench, [S])[0].node_lease.duration_ms == 20
+
+
+def test_recalls_of_one_namespace_are_not_shown_to_another():
+    bench, (ours, theirs) = caching(), (prefix_of(name) + "key" for name in ("ours", "theirs"))
+    position = read(bench, [ours, theirs, theirs + "2"])[0].node_lease.position
+    bench.put("P", theirs, 1)
+    assert read(bench, [ours], position)[0].node_lease == (20, position, position, [])
+
+
+def test_client_that_has_missed_more_than_the_log_starts_anew():
+    bench, keys = caching(), [f"key{number}" for number in range(cache_leases.LOG_KEYS + 1)]
+    position = read(bench, [S, *keys])[0].node_lease.position
+    bench.put("P", keys[1:], [1] * len(keys[1:]))
+    assert len(read(bench, [S], position)[0].node_lease.recalled) == cache_leases.LOG_KEYS
+    bench.put("P", keys[0], 1)
+    lease = read(bench, [S], position)[0].node_lease
+    assert (lease.since > position, lease.recalled) == (True, [])
+
+
+@pytest.mark.parametrize(("name", "limit"), [("MAX_KEYS", 50), ("MAX_BYTES", 11_000)])
+def test_held_keys_are_bounded_and_all_memory_returns(monkeypatch, name, limit):
+    monkeypatch.setattr(cache_leases, name, limit)
+    bench, keys = caching(), [f"key{number}" for number in range(200)]
+    assert 45 <= sum(result.key_lease_ms > 0 for result in read(bench, keys)) <= 50
+    bench.put("P", keys[40:], [1] * 160)
+    assert len(leases(bench)._recalled) <= 60
+    bench.advance(1.1 * KEY_LEASE_MS + 500)
+    assert (leases(bench).is_active, leases(bench).logs, leases(bench)._bytes) == (False, {}, 0)
+
+
+def test_write_waits_for_leases_of_the_generation_before_a_change_of_epoch():
+    bench = caching(others="C")
+    position = read(bench, [S])[0].node_lease.position
+    bench.change(s="P")
+    write = bench.put("P", S, "new")
+    assert (write.status, bench.put("P", S2, "new", client="y").status) == ("UNANSWERED", "OK")
+    assert read(bench, [T], position)[0].node_lease.since > position
+    bench.advance(WAIT_MS)
+    assert write.status == "OK"
+    bench.advance(1.1 * KEY_LEASE_MS + 500)
+    assert leases(bench)._bytes == 0
+
+
+def test_full_cache_evicts_held_keys_last_and_only_after_their_recall():
+    bench = caching(memory_limit_bytes=2 * 1024 * 1024, eviction="lru")
+    node, value = bench.node("P"), "x" * 4000
+    hot, cold = ([f"{name}{number}" for number in range(200)] for name in ("hot", "cold"))
+    bench.put("P", hot + cold, [value] * 400)
+    bench.advance(QUIET_MS)
+    assert all(is_held(bench, key) for key in hot)
+
+    def left(keys):
+        return sum(node.state.storage.store.value(shard_of(key, 2), key) is not None for key in keys)
+
+    for number in range(150):
+        assert bench.put("P", f"new{number}", value).status == "OK"
+    assert left(hot) == 200 > left(cold)
+    assert is_held(bench, hot[0])
+    large = bench.put("P", "large", "x" * 1_500_000)
+    assert (large.status, left(hot)) == ("BUSY", 200)
+    for _ in range(10):
+        if large.status == "BUSY":
+            bench.advance(WAIT_MS)
+            large = bench.again(large, "P")
+    assert large.status == "OK"
+    assert left(hot) < 100
