@@ -288,8 +288,9 @@ class _SharedClusters:
 
 
 def _fingerprint(cluster: LocalCluster) -> object:
-    """Return a value that changes when a node dies, joins, leaves or is suspected."""
-    return cluster.status(), cluster.health()["map_version"]
+    """Return a value that changes when a node dies, joins, leaves or is suspected, or a namespace gets a policy."""
+    health = cluster.health()
+    return cluster.status(), health["map_version"], [row["name"] for row in health["namespaces"]]
 
 
 def _reset_if_unchanged(cluster: LocalCluster, fingerprint: object) -> bool:

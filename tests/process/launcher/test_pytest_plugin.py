@@ -199,6 +199,18 @@ def test_alone(zkv_cluster):
     assert len(set(clusters(run))) == 2
 
 
+def test_quota_does_not_outlive_its_test_on_a_shared_cluster(run: pytest.Pytester) -> None:
+    text = """
+pytestmark = pytest.mark.zkv(nodes=1, shared=True, **STEADY)
+
+@pytest.mark.parametrize("number", range(2))
+def test_shared(zkv_cluster, number):
+    assert zkv_cluster.namespaces() == {}
+    zkv_cluster.set_namespace("cache", quota="1MiB")
+"""
+    passed(run, text, 2)
+
+
 def test_users_are_created_and_do_not_outlive_their_test(run: pytest.Pytester) -> None:
     text = """
 import zkv
