@@ -20,6 +20,7 @@ NAVIGATION: Final = {
         "Guides": [
             "docs/guide/client",
             "docs/guide/errors",
+            "docs/guide/cached-reads",
             "docs/guide/watching",
             "docs/guide/locks",
             "docs/guide/ordered-keys",

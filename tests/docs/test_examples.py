@@ -30,6 +30,12 @@ SAYS: Final = {
         "another order with the same id: 409",
         "every order has exactly one job and one event: True",
     ],
+    "permissions": [
+        "ada's statuses until 100 checks were answered from memory: [200]",
+        "the first request after her permission is revoked: 403",
+        "bob's statuses until 100 checks were answered from memory: [403]",
+        "the first request after his permission is granted: 200",
+    ],
     "sessions": ["ada's cart: ['lamp', 'book']", "secrets in use: 1", "20 vouchers were won 20 times"],
     "shared_arrays": ["equal to the local product: True"],
     "training_barrier": ["after 25 steps: y = 2.92 * x + 1.14", "all 3 workers have the same model: True"],
