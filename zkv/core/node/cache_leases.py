@@ -94,7 +94,7 @@ class CacheLeases:
         self._former: list[tuple[float, dict[Key, float]]] = []
         """(when its node leases have ended, `held`) of the generations that have just ended."""
         self._position = 0
-        self._bytes = 0
+        self._bytes, self._max_bytes = 0, MAX_BYTES
         self._counters: deque[tuple[float, int]] = deque()
         """Recent samples of (time, the primary's counter)."""
         self.quiet_counter = 0
@@ -122,8 +122,8 @@ class CacheLeases:
         if key in self._recalled:
             return False
         if key not in self.held:
-            max_bytes = min(MAX_BYTES, int(MEMORY_SHARE * limit_bytes) or MAX_BYTES)
-            if self._bytes >= max_bytes or len(self.held) + len(self._recalled) >= MAX_KEYS:
+            max_bytes = self._max_bytes = min(MAX_BYTES, int(MEMORY_SHARE * limit_bytes) or MAX_BYTES)
+            if self._is_full():
                 return False
             log = self.logs.get(namespace) or self._start_log(namespace)
             if is_shared and (log.held_keys >= share_of(MAX_KEYS) or log.held_bytes >= share_of(max_bytes)):
@@ -143,6 +143,9 @@ class CacheLeases:
     def _end_of(self, duration_ms: float) -> float:
         """Return when a lease that is granted now has ended, even if the client's clock is slow (SAFETY 29)."""
         return self._context.now_ms + duration_ms * (1 + self._context.settings.drift_margin)
+
+    def _is_full(self) -> bool:
+        return self._bytes >= self._max_bytes or len(self.held) + len(self._recalled) >= MAX_KEYS
 
     def _next_position(self) -> int:
         self._position += 1
@@ -186,8 +189,8 @@ class CacheLeases:
 
     def keep_free(self, keys: Collection[Key]) -> None:
         """Keep the keys of a waiting request from being held. It could otherwise wait for one key after another."""
-        for key in islice(keys, max(0, MAX_KEYS - len(self.held) - len(self._recalled))):
-            if self._bytes >= MAX_BYTES:
+        for key in keys:
+            if self._is_full():
                 break  # no key is held while the table is full
             self._mark(key, -inf)
 
