@@ -17,7 +17,7 @@ import click
 
 from zkv import __version__
 from zkv.cli.commands.chaos import campaign
-from zkv.cli.common.client_context import ClientContext, common_options, read_option
+from zkv.cli.common.client_context import ClientContext, common_options, repeated_read_option
 from zkv.cli.common.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, CommandFailure, CommandGroup, to_failure
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import exit_on_signal
@@ -119,7 +119,7 @@ operation succeeded; 4 all operations timed out; 130 interrupted, 143 SIGTERM (t
     metavar="PER_SECOND",
     help="Run an open loop at this total rate, in operations per second.  [default: a closed loop]",
 )
-@read_option
+@repeated_read_option
 @click.option(
     "--zipf",
     type=click.FloatRange(0, 5),

@@ -103,8 +103,6 @@ class AsyncClient(
 
     _connection: AsyncConnection | None = None
     _map_sources: Iterable[AsyncClient] = ()
-    _hits_in_turn = 0
-    """The number of cache hits since a hit last let other tasks run."""
 
     if TYPE_CHECKING:
         # These overloads tell type checkers that only a conditional call can return None. `Operation` cannot express

@@ -9,18 +9,20 @@ Making a plan takes longer than a hit does, so `get` has a short path on which i
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager
 from functools import lru_cache, wraps
+from itertools import compress
 from time import clock_gettime
+from types import coroutine
 from typing import Any, Final, Protocol
 
 from zkv.client.arguments import checked_key
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import Awaiting, FullClient, Many, One, Pause, Procedure, bind_operation
-from zkv.client.results import Key
+from zkv.client.plans import Awaiting, FullClient, Invoke, Many, One, Procedure, bind_operation
+from zkv.client.results import Key, StoredKey
 from zkv.core import operations
-from zkv.core.client.calls import Call
+from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.read_cache import ReadCache
 from zkv.core.durations import Duration
 from zkv.core.namespaces import prefix_of
@@ -29,8 +31,6 @@ from zkv.core.shardmap import ShardMap
 from zkv.runtime.clock import now_ms
 from zkv.runtime.system import BOOT_CLOCK
 
-HITS_PER_TURN: Final = 256
-"""After this many hits, an `AsyncClient` lets the other tasks of its event loop run."""
 HIT_LABEL: Final = "cache_hit"
 """The `op` of the `CallReport` for keys that were found in the cache."""
 _Method = Callable[..., Any]
@@ -43,7 +43,6 @@ class CachingClient(FullClient, Protocol):
     _connection: Any
     _read_name: str
     _on_call: object
-    _hits_in_turn: int
 
     def _usable_cache(self) -> ReadCache | None:
         """Return the cache of the connection that a call would use now, or None if that call must check it first."""
@@ -56,8 +55,8 @@ def bind_cached_reads(front_end: type) -> None:
     for name in ("entry", "exists", "mget"):
         bind_operation(front_end, name, _run_read)
     general: Any = bind_operation(front_end, "get", _run_read)
-    make_get = _awaiting_get if issubclass(front_end, Awaiting) else _blocking_get
-    front_end.get = wraps(general)(make_get(general, general.__wrapped__))  # type: ignore[attr-defined]
+    get = _make_get(general, general.__wrapped__, issubclass(front_end, Awaiting))
+    front_end.get = wraps(general)(get)  # type: ignore[attr-defined]
 
 
 # --- the general path -------------------------------------------------------------------------------------------------
@@ -71,35 +70,38 @@ def _run_read(client: CachingClient, plan: Any) -> Any:
 def _read_through_cache(client: CachingClient, plan: Any) -> Procedure[Any]:
     """Run the plan of a cached read. This is a procedure so that a coroutine looks into the cache only when awaited."""
     client._timeout_ms(plan.timeout_s)  # a hit rejects an invalid timeout too
-    if (cache := client._usable_cache()) is None:
+    started_ms, keys = now_ms(), (plan.key,) if type(plan) is One else plan.keys
+    if isinstance(client, Awaiting) and client._connection is not None and client._connection.must_yield():
+        yield Invoke(_yield_to_loop)
+    if not any(found := _find_all(client, keys)):
         return (yield plan)
-    started_ms, shard_map = now_ms(), client._connection.map
-    keys = (plan.key,) if type(plan) is One else plan.keys
-    found = [cache.find(stored_key(client.namespace, key), started_ms) for key in keys]
-    missed = [at for at, hit in enumerate(found) if hit is None]
-    if len(missed) == len(keys):
-        return (yield plan)
-    values = [hit and hit.value for hit in found]
-
-    def finish() -> Any:
-        if type(plan) is Many:
-            return plan.finish(_finished_call(plan, values), shard_map)
-        (hit,) = found
-        assert hit is not None
-        is_exists = plan.op == operations.CACHED_EXISTS
-        return plan.finish(hit._replace(value=hit.value is not None) if is_exists else hit, shard_map)
-
     if client._on_call is None:
-        result = None if missed else finish()
+        outcome = _apply_hits(plan, found, client._connection.map)
     else:
-        hits = Call(plan.op, [key for key, hit in zip(keys, found, strict=True) if hit], None, started_ms, started_ms)
-        with client._reporting(hits, HIT_LABEL):
-            result = None if missed else finish()
-    if missed:
-        return (yield _plan_of_misses(plan, values, missed))
-    if isinstance(client, Awaiting) and _ends_turn(client):
-        yield Pause(0)
-    return result
+        with client._reporting(Call(plan.op, [*compress(keys, found)], None, started_ms, started_ms), HIT_LABEL):
+            outcome = _apply_hits(plan, found, client._connection.map)
+    return outcome if all(found) else (yield outcome)
+
+
+def _find_all(client: CachingClient, keys: Sequence[StoredKey]) -> Sequence[OpResult | None]:
+    """Return the cached result or None for each checked key, or nothing if the cache cannot be used."""
+    if (cache := client._usable_cache()) is None:
+        return ()
+    time_ms = now_ms()
+    return [cache.find(stored_key(client.namespace, key), time_ms) for key in keys]
+
+
+def _apply_hits(plan: Any, found: Sequence[Any], shard_map: ShardMap) -> Any:
+    """Return the result of `plan` if all its keys were found, and otherwise a plan that reads the remaining ones."""
+    if plan.op == operations.CACHED_EXISTS:
+        status, version, value, source = found[0]
+        return plan.finish(OpResult(status, version, value is not None, source), shard_map)
+    if type(plan) is One:
+        return plan.finish(found[0], shard_map)
+    values = [hit and hit.value for hit in found]
+    if all(found):
+        return plan.finish(_finished_call(plan, values), shard_map)
+    return _plan_of_misses(plan, values, [at for at, hit in enumerate(found) if hit is None])
 
 
 def _plan_of_misses(plan: Many[Any], values: list[Any], missed: list[int]) -> Many[Any]:
@@ -122,16 +124,16 @@ def _finished_call(plan: Many[Any], values: list[Any]) -> Call:
     return call
 
 
-def _ends_turn(client: CachingClient) -> bool:
-    """Count a hit of an `AsyncClient`, and return whether its task must now let the others run."""
-    client._hits_in_turn = (client._hits_in_turn + 1) % HITS_PER_TURN
-    return not client._hits_in_turn
+@coroutine
+def _yield_to_loop() -> Generator[None, None, None]:
+    """Do what `asyncio.sleep(0)` does. A program that uses only `Client` need not import asyncio."""
+    yield
 
 
 # --- the short path of get --------------------------------------------------------------------------------------------
 
 
-def _find(client: CachingClient, key: Key) -> Any:
+def _find(client: CachingClient, key: Key) -> OpResult | None:
     """Return the cached result for a key as the caller has written it, or None."""
     if (cache := client._usable_cache()) is None:
         return None
@@ -141,7 +143,16 @@ def _find(client: CachingClient, key: Key) -> Any:
     return cache.find(stored_key(client.namespace, checked_key(key)), now_ms())
 
 
-def _blocking_get(general: _Method, make_plan: _Method) -> _Method:
+def _make_get(general: _Method, make_plan: _Method, is_awaiting: bool) -> _Method:
+    """Return the method `get`. `general` is the same method without the short path."""
+
+    async def get_awaiting(self: CachingClient, key: Key, default: Any) -> Any:
+        if (connection := self._connection) is not None and connection.must_yield():
+            await _yield_to_loop()
+        if (hit := _find(self, key)) is None:
+            return await self._run(make_plan(self, key, default, read="cached"))
+        return self._codec.decode(hit.value, default)
+
     def get(
         self: CachingClient,
         /,
@@ -157,38 +168,11 @@ def _blocking_get(general: _Method, make_plan: _Method) -> _Method:
         if (self._read_name if read is None else read) == "cached":
             if timeout_s is not None or self._on_call is not None:
                 return general(self, key, default, read=read, timeout_s=timeout_s)
+            if is_awaiting:
+                checked_key(key)  # as in the other modes, the call rejects an invalid key before it is awaited
+                return get_awaiting(self, key, default)
             if (hit := _find(self, key)) is not None:
                 return self._codec.decode(hit.value, default)
-        return self._run(make_plan(self, key, default, read=read, timeout_s=timeout_s))
-
-    return get
-
-
-def _awaiting_get(general: _Method, make_plan: _Method) -> _Method:
-    async def get_cached(self: CachingClient, key: Key, default: Any) -> Any:
-        if (hit := _find(self, key)) is None:
-            return await self._run(make_plan(self, key, default, read="cached"))
-        if _ends_turn(self):
-            await self._run(Pause(0))
-        return self._codec.decode(hit.value, default)
-
-    def get(
-        self: CachingClient,
-        /,
-        key: Key,
-        default: Any = None,
-        *,
-        read: str | None = None,
-        timeout_s: Duration | None = None,
-        **unknown: Any,
-    ) -> Any:
-        if unknown:
-            return general(self, key, default, **unknown)
-        if (self._read_name if read is None else read) == "cached":
-            if timeout_s is not None or self._on_call is not None:
-                return general(self, key, default, read=read, timeout_s=timeout_s)
-            checked_key(key)  # as in the other modes, the call itself rejects an invalid key
-            return get_cached(self, key, default)
         return self._run(make_plan(self, key, default, read=read, timeout_s=timeout_s))
 
     return get

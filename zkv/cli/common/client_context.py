@@ -96,17 +96,17 @@ ack_option = click.option(
         "crash of the primary can lose it.  [default: the cluster's setting]"
     ),
 )
-read_option = click.option(
-    "--read",
-    type=click.Choice(["primary", "any", "stale"]),
-    default=None,
-    envvar="ZKV_READ",
-    show_envvar=True,
-    help=(
-        "Which replica may serve the read: the `primary`; `any` in-sync replica, which also returns the latest value; "
-        "or `stale`, any replica, which returns a committed but possibly outdated value.  [default: primary]"
-    ),
+_READ_HELP = (
+    "Which replica may serve the read: the `primary`; `any` in-sync replica, which also returns the latest value; "
+    "or `stale`, any replica, which returns a committed but possibly outdated value."
 )
+_read_option = partial(click.option, "--read", default=None, envvar="ZKV_READ", show_envvar=True)
+read_option = _read_option(type=click.Choice(["primary", "any", "stale"]), help=f"{_READ_HELP}  [default: primary]")
+repeated_read_option = _read_option(
+    type=click.Choice(["primary", "any", "stale", "cached"]),
+    help=f"{_READ_HELP} With `cached`, each client keeps rarely written keys in its memory.  [default: primary]",
+)
+"""`--read` for a command that reads the same keys many times. No other command could use a cache."""
 
 
 raw_option = click.option(

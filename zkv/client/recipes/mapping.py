@@ -108,7 +108,7 @@ class Map(MutableMapping[Any, Any]):
         (1815, 1815)
         """
         while True:
-            value = self.client.get(self._full_key(key), _ABSENT)
+            value = self.client.get(self._full_key(key), _ABSENT, read="primary")
             if value is not _ABSENT:
                 return value
             if self.client.put(self._full_key(key), default, if_absent=True) is not None:
@@ -125,7 +125,7 @@ class Map(MutableMapping[Any, Any]):
         (1815, None)
         """
         while True:
-            entry = self.client.entry(self._full_key(key))
+            entry = self.client.entry(self._full_key(key), read="primary")
             if entry is None:
                 if default is _ABSENT:
                     raise KeyError(key)

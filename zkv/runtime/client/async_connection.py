@@ -35,6 +35,8 @@ from zkv.runtime.transport.direct_links import DirectLink
 
 MAX_STEPS: Final = 8
 """Maximum number of consecutive steps while frames keep arriving, before the loop may run other tasks."""
+MAX_CACHED_READS: Final = 256
+"""Maximum number of consecutive cached reads before the loop may run other tasks."""
 TIMER_MAX_MS: Final = 60_000.0
 BLOCKING_RELEASE_WAIT_MS: Final = 5.0
 """How long `close` may block the loop to release the results that `release_results` has not released."""
@@ -64,6 +66,8 @@ class AsyncConnection(BaseConnection):
         self._watched: dict[Any, int] = {}
         """The descriptor registered with the loop for each socket, direct connection and wakeup pipe."""
         self._scheduled = False
+        self._cached_reads = 0
+        """The number of cached reads, modulo `MAX_CACHED_READS`."""
         self.gathering = self.core.turns.gathering
         """The turns that the next step will submit."""
         self._timer: timers.Timer | None = None
@@ -211,6 +215,15 @@ class AsyncConnection(BaseConnection):
     def is_in_its_loop(self) -> bool:
         """Return whether the caller runs in the event loop of this connection."""
         return self._loop is asyncio.get_running_loop()
+
+    def must_yield(self) -> bool:
+        """Count a cached read, and return whether it must let the loop run before it looks into the cache.
+
+        A call in flight may be a write whose task has just been cancelled. That task discards the cache only when it
+        next runs (SAFETY 66). In addition, a task that only reads from the cache must not starve the other tasks.
+        """
+        self._cached_reads = (self._cached_reads + 1) % MAX_CACHED_READS
+        return bool(self.core.calls or self.gathering or not self._cached_reads)
 
     def _check_loop(self) -> None:
         """Reject a call from another loop: raise UsageError, or ConnectionRetired if the original loop is closed."""
