@@ -90,7 +90,7 @@ def test_exported_class_has_a_heading_and_all_its_docstrings(name):
 
 def test_signatures_show_markers_and_what_calls_return():
     text = words_of("api.md")
-    assert "exists(key: Key, *, timeout_s: Duration | None = None) -> bool" in text
+    assert "version(key: Key, *, timeout_s: Duration | None = None) -> int" in text
     assert "update(items: Any = (), /, **more: Any)" in text
     assert "pop(field: Element, default: Any = ...)" in text
     assert not re.search(r"(One|Many|Plan|Procedure|Generator)\[| at 0x|inspect\._empty", text)

@@ -140,7 +140,8 @@ def _find(client: CachingClient, key: Key) -> OpResult | None:
     if type(key) is str and key >= "\1":  # it is not reserved, and the cache has no key that is invalid in another way
         stored = key if client.namespace is None else _prefix_of(client.namespace) + key
         return cache.find(stored, clock_gettime(BOOT_CLOCK) * 1000.0)  # `now_ms`, without its call
-    return cache.find(stored_key(client.namespace, checked_key(key)), now_ms())
+    checked = key if type(key) is bytes and key >= b"\1" else checked_key(key)
+    return cache.find(stored_key(client.namespace, checked), now_ms())
 
 
 def _make_get(general: _Method, make_plan: _Method, is_awaiting: bool) -> _Method:

@@ -217,11 +217,12 @@ def test_cached_key_does_not_hide_errors(reader: Client, method: str) -> None:
 @pytest.mark.usefixtures("lasting_leases")
 def test_clients_share_a_cache_but_not_their_namespaces(cluster: LocalCluster) -> None:
     with cluster.client(namespace="shop", timeout_s=WAIT_S) as shop, cluster.client(read="cached") as plain:
-        warm(shop, "text")
+        warm(shop, "text", b"text")
         assert plain.get("text", timeout_s=WAIT_S) == "a"
         assert plain._connection is shop._connection
-        with pytest.raises(UsageError, match="reserved"):
-            plain.get(prefix_of("shop") + "text")
+        for stored_key in (prefix_of("shop") + "text", prefix_of("shop").encode() + b"text"):
+            with pytest.raises(UsageError, match="reserved"):
+                plain.get(stored_key)
         shop.close()
         with pytest.raises(ClosedError):
             shop.get("text", read="cached")
