@@ -115,7 +115,8 @@ class ClientWorkload(ABC):
     def _before_call(self, client: ClientProcess, plan: One[Any] | Many[Any]) -> None:
         """Sometimes kill or pause a client before it sends a step, or while the step is in flight."""
         rng = self.rng
-        if plan.op == operations.PREPARE and is_one_shard(InNamespace.namespace):
+        # With nodes of zkv 0.3, which have no namespaces in braces, a client locks and prepares missing watched keys.
+        if plan.op == operations.PREPARE and is_one_shard(InNamespace.namespace) and not self.actions.has_old_nodes:
             raise Violation("wrong-shard", f"a transaction in {InNamespace.namespace} does not commit in one step")
         if plan.op in operations.STEPS and plan.op != operations.ABORT and self._in_fault_phase():
             self._abort_at_random(client, plan)
