@@ -76,6 +76,7 @@ EXTENDED = (
     "tests/scenario/memory/test_full_node.py::test_under_every_policy",
     "tests/scenario/schedules/test_at_random.py",
     "tests/sim/test_power.py",
+    "tests/sim/test_seeds.py::test_cached_reads",
     "tests/sim/test_seeds.py::test_disk_variant",
     "tests/sim/test_seeds.py::test_dump_variant",
     "tests/sim/test_seeds.py::test_group_variant",

@@ -42,6 +42,7 @@ MIX: Final = (
 def main(minutes: float, quick: bool, seeds: int | None, transactions: bool) -> None:
     options = ["--seeds", seeds] if seeds else ["--minutes", QUICK_MINUTES if quick else minutes]
     options += ["--transactions", 1] if transactions else MIX
+    options += ["--cached", 3]
     options += ["--first-seed", 100 * int(time.time()), "--jobs", os.cpu_count(), "--json"]
     done = subprocess.run(
         [sys.executable, "-m", "zkv.sim", *map(str, options)], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False

@@ -16,6 +16,7 @@ import pytest
 
 from tests.process.support import eventually
 from zkv.sim.__main__ import (
+    CACHED_COUNTERS,
     DISK_COUNTERS,
     DUMP_COUNTERS,
     GROUP_COUNTERS,
@@ -55,6 +56,9 @@ QUOTA_RULES = (60,)
 GROUP_SEEDS = (1, 14, 17)
 """Seeds that cover `GROUP_COUNTERS`."""
 GROUP_RULES = (61, 62)
+CACHED_SEEDS = (4, 7)
+"""Seeds that cover `CACHED_COUNTERS`. One of them also has transactions."""
+CACHED_RULES = (63, 64, 65, 66)
 EXTRA_SEEDS = range(1000, 1200)
 """Seeds that are run, one batch at a time, while coverage is incomplete."""
 BATCH_SIZE = 8
@@ -82,7 +86,7 @@ def test_default_variant_passes_with_full_coverage() -> None:
     counters = run_until_covered(SEEDS, REQUIRED_COUNTERS)
     assert counters["operations"] > 500 * len(SEEDS)
     of_variants = DISK_RULES + STANDBY_RULES + TRANSACTION_RULES + DUMP_RULES + USER_RULES + QUOTA_RULES + GROUP_RULES
-    assert exercised_rules(counters) == [rule for rule in RULE_COUNTERS if rule not in of_variants]
+    assert exercised_rules(counters) == [rule for rule in RULE_COUNTERS if rule not in of_variants + CACHED_RULES]
 
 
 def test_dump_variant_passes_with_full_coverage() -> None:
@@ -121,6 +125,11 @@ def test_user_variant_passes_with_full_coverage() -> None:
 
 def test_quota_variant_passes_with_full_coverage() -> None:
     run_until_covered(QUOTA_SEEDS, QUOTA_COUNTERS, quotas=1)
+
+
+def test_cached_reads_pass_with_full_coverage() -> None:
+    counters = run_until_covered(CACHED_SEEDS, CACHED_COUNTERS, cached=1, transactions=2)
+    assert counters["transactions committed"]
 
 
 @pytest.mark.parametrize(("variant", "seed"), [("", 2), ("transactions", 300)])

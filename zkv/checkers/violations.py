@@ -20,6 +20,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     # Results that clients see
     "lost-write": KindInfo("An acknowledged write is missing from later results.", (5, 16, 17, 22, 34, 35, 37)),
     "stale-read": KindInfo("A result is older than one that was returned earlier.", (11, 13, 15, 19)),
+    "stale-cache": KindInfo("A client would serve a key that a primary has written, or would write.", (63, 64, 65)),
     "uncommitted-read": KindInfo("A node returned, or would return, a write that is not committed.", (6, 8, 14, 27)),
     "phantom-read": KindInfo("A read returned a value that had not been written.", (9,)),
     "duplicate-write": KindInfo("One write took effect more than once.", (19, 23, 24)),

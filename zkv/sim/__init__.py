@@ -17,6 +17,6 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `transactions`: a workload of transactions, and its checks.
 - `groups`: a workload of consumer groups, and its checks.
 - `quotas`: the checks of the quotas and eviction policies of namespaces.
-- `variants`: runs that add dumps, disks, standby managers, rate limiters, transactions, groups, users or quotas.
+- `variants`: runs that add dumps, disks, standby managers, transactions, groups, users, quotas, caches and so on.
 - `mutations`: deliberate bugs that test the checks.
 """

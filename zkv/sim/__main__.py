@@ -14,6 +14,7 @@
     python -m zkv.sim --groups --seeds 300 --jobs 2           consumer groups, whose workers die and pause
     python -m zkv.sim --users --seeds 300 --jobs 2            users are added, changed and removed
     python -m zkv.sim --quotas --seeds 300 --jobs 2           quotas are set, lowered and removed
+    python -m zkv.sim --cached --disks --seeds 300            cached reads, alone or added to another variant
     python -m zkv.sim --bulk --seeds 20 --jobs 2              much data, to find steps with unbounded work
     python -m zkv.sim --list-mutations                        the mutations that --plant accepts
     python -m zkv.sim --hunt --seeds 300                      seeds needed to detect each mutation
@@ -32,6 +33,7 @@ import inspect
 import json
 import multiprocessing
 import os
+import random
 import signal
 import sys
 import time
@@ -66,6 +68,7 @@ from zkv.sim.run import SimRun
 from zkv.sim.transactions import watched_reads
 from zkv.sim.variants import dump_transaction_run, group_run, limiter_run, quota_run, transaction_run, user_run
 from zkv.sim.variants.bulk_run import BulkRun
+from zkv.sim.variants.cached_run import CachedRun
 from zkv.sim.variants.disk_run import DiskRun
 from zkv.sim.variants.standby_run import StandbyRun
 
@@ -137,7 +140,7 @@ REQUIRED_COUNTERS: Final = (
         op_counter(op)
         for op in operations.TABLE
         if op not in (*limiter_run.OPS, *transaction_run.OPS, *operations.DUMP_CONTROL, operations.RENEW)
-        and operations.TABLE[op].kind not in ("usage", "queue list")
+        and operations.TABLE[op].kind not in ("usage", "queue list", "cached read")
     ),
 )
 """Counters that must be nonzero after many seeds. Otherwise the run has not tested what it is meant to test."""
@@ -238,6 +241,10 @@ QUOTA_COUNTERS: Final = (
     "crashes of all nodes",
     "transactions committed",
 )
+CACHED_COUNTERS: Final = (
+    *dict.fromkeys(name for rule in range(63, 67) for name in RULE_COUNTERS[rule]),
+    *map(op_counter, operations.CACHED_READS),
+)
 
 
 class Variant(NamedTuple):
@@ -262,6 +269,8 @@ VARIANTS: Final = {
     "quotas": Variant(quota_run.choose_run, QUOTA_COUNTERS, 5),
     "bulk": Variant(BulkRun, ("runs with much data",), 2),
 }
+CACHED: Final = "cached"
+"""The option that adds cached reads to a variant. The name of such a run is that of its variant, a space and this."""
 MANY_SEEDS: Final = 100
 """The default number of seeds, which is enough to raise every required counter."""
 HOUR_MS: Final = 3_600_000
@@ -280,7 +289,7 @@ class SeedOutcome(NamedTuple):
     virtual_ms: float
     """The simulated time that passed."""
     options: str
-    """The command-line option that selects this seed's variant, or ""."""
+    """The command-line options that select this seed's variant, or ""."""
     failure: str | None
     """A description of the failure, with the end of its traceback; None if the seed passed."""
     kind: str | None = None
@@ -290,14 +299,16 @@ class SeedOutcome(NamedTuple):
 def run_seed(seed: int, mutation: str | None = None, variant: str = "") -> SeedOutcome:
     """Run one seed, with the named mutation if one is given.
 
-    `variant` is a key of `VARIANTS`. By default it is the variant that the mutation requires, if any.
+    `variant` is a key of `VARIANTS`, which `CACHED` may follow. By default it is what the mutation requires.
     """
     variant = variant or REQUIRED_VARIANT.get(current_name(mutation or ""), "")
-    run_class, options = VARIANTS[variant].run_class, f" --{variant}" if variant else ""
+    run_class = VARIANTS[variant.removesuffix(CACHED).strip()].run_class
+    options = "".join(f" --{name}" for name in variant.split())
     gc.disable()  # collecting is wasted time: all objects of a run become garbage when it finishes
     try:
         with mutated(mutation) if mutation else nullcontext():
-            sim = run_class(seed).run()
+            run = run_class(seed)
+            sim = (CachedRun(run) if variant.endswith(CACHED) and isinstance(run, SimRun) else run).run()
     except Exception as error:  # report the seed, whatever a core raises
         if mutation and not isinstance(error, AssertionError):
             raise RuntimeError(f"the mutation {mutation} is broken: seed {seed} raised an unexpected error") from error
@@ -324,8 +335,12 @@ def _run_with_time_limit(seed: int, mutation: str | None, variant: str) -> SeedO
 
 
 def variant_of(seed: int, mix: Mapping[str, int]) -> str:
-    """Return the variant of a seed. `mix` maps a variant to N if one seed in N uses it, or to 0 if none does."""
-    return next((name for name, n in sorted(mix.items()) if n and (seed - VARIANTS[name].remainder) % n == 0), "")
+    """Return the variant of a seed. `mix` maps an option to N if one seed in N uses it, or to 0 if none does."""
+    shares = sorted((name, n) for name, n in mix.items() if n and name != CACHED)
+    variant = next((name for name, n in shares if (seed - VARIANTS[name].remainder) % n == 0), "")
+    # The remainders of a seed select variants and overrides, and cached reads must meet all of them.
+    is_cached = mix.get(CACHED) and variant != "bulk" and random.Random(f"{seed} {CACHED}").randrange(mix[CACHED]) == 0
+    return f"{variant} {CACHED}".strip() if is_cached else variant
 
 
 def run_seeds(
@@ -420,6 +435,7 @@ def _variant_option(name: str, what: str) -> Callable[[Callable[..., None]], Cal
 @_variant_option("--groups", "Add consumer groups and their workers; some of these seeds have disks or standbys")
 @_variant_option("--users", "Add, change and remove users; some of these seeds have disks or standbys")
 @_variant_option("--quotas", "Set, lower and remove quotas; some of these seeds have disks, standbys or transactions")
+@_variant_option("--cached", "Add clients that cache their reads, also to any other variant except --bulk")
 @_variant_option("--bulk", "Scan, expire, collect, copy or evict much data, and count every line of each step")
 @click.option("--first-only", is_flag=True, help="Stop at the first violation.")
 @click.option("--cover", type=int, help="List this many seeds that together cover every required event.")
@@ -475,7 +491,9 @@ def main(
 
         figures = {"first_seed": first_seed, **summary(outcomes())}
     # A run of many seeds must have raised every required counter.
-    kinds = VARIANTS[next((name for name in mix if mix[name] == 1), "")].required_counters
+    kinds = VARIANTS[next((name for name in mix if mix[name] == 1 and name != CACHED), "")].required_counters
+    if mix[CACHED] == 1 and mix["bulk"] != 1:
+        kinds = (*kinds, *CACHED_COUNTERS)
     missing = (
         missing_counters(Counter(figures["fired"]), kinds)
         if len(met) >= MANY_SEEDS and not figures["violations"]

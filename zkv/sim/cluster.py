@@ -127,6 +127,8 @@ class SimCluster:
         """Called before each frame is delivered, and for each counter of a node that has grown."""
         self.node_observers: list[Callable[[NodeProcess, list[WritesPart]], None]] = []
         """Each is called after a node's step, with the writes that the node has applied."""
+        self.client_observers: list[Callable[[ClientProcess], None]] = []
+        """Each is called after a client's step."""
         self.rival: ManagerProcess | None = None
         self.misled = ""
         """The node that is connected to the rival manager instead of the real one."""
@@ -448,6 +450,8 @@ class SimCluster:
                 observer(process, applied_now)
         elif isinstance(process, ClientProcess):
             self.step_checker.check_client(process)
+            for client_observer in self.client_observers:
+                client_observer(process)
         elif isinstance(process, ManagerProcess) and process.alive:
             process.core.check_invariants()
             self.step_checker.check_manager(process)
@@ -572,6 +576,7 @@ class SimCluster:
 
     def _record_result(self, operation: Operation, op: int, operand: int | None, status: int, value: Any) -> None:
         """Record the status and the value of an operation's reply."""
+        op = operations.CACHED_READS.get(op, op)
         operation.existed = status == wire.OK
         operation.stale = op == operations.GET_STALE
         self.counters["conditions that failed"] += status == wire.UNMET

@@ -440,7 +440,7 @@ class SimRun:
         for watcher in self.watchers:
             watcher.check()
 
-    def _all_keys(self) -> list[str]:
+    def all_keys(self) -> list[str]:
         """Return all keys that the run may have written."""
         workload = self.workload
         return [*workload.keys, *workload.counter_keys, *workload.log_keys, *workload.expiring_keys]
@@ -465,7 +465,7 @@ class SimRun:
                     "unavailable",
                     f"the cluster does not serve reads after all faults were healed: {self._describe_cluster()}",
                 )
-            keys = [key for key in self._all_keys() if not sim.is_lost(key)]
+            keys = [key for key in self.all_keys() if not sim.is_lost(key)]
             if not keys:
                 break
         self._check_healing(client, [key for key in self.workload.keys if key in keys])
@@ -499,7 +499,7 @@ class SimRun:
         sim.run(sim.clock.now_ms + early_ms + late_ms)
         absent.resume()
         until_ms = sim.clock.now_ms + RECOVERY_MS
-        keys = [key for key in self._all_keys() if not sim.is_lost(key, without=gone)]
+        keys = [key for key in self.all_keys() if not sim.is_lost(key, without=gone)]
         while keys and not self._read_all(reader, keys):
             if sim.clock.now_ms > until_ms:
                 raise Violation(

@@ -19,13 +19,13 @@ from zkv.core.shardmap import shard_of
 from zkv.core.stalls import STALL_MS
 from zkv.sim.checks.true_health import check_blocked_stream
 
-PATIENT = {"heartbeat_ms": 250, "lease_ms": 2000, "suspect_ms": 30_000, "dead_ms": 60_000}
+LONG_TIMEOUTS = {"heartbeat_ms": 250, "lease_ms": 2000, "suspect_ms": 30_000, "dead_ms": 60_000}
 """No failure detector acts during a test."""
 KEY = "key"
 
 
 def formed(**settings):
-    managed = ManagedCluster(**{"nodes": 2, "shards": 2, "scatter_width": 1} | PATIENT | settings)
+    managed = ManagedCluster(**{"nodes": 2, "shards": 2, "scatter_width": 1} | LONG_TIMEOUTS | settings)
     managed.form()
     assert managed.until(lambda: health(managed) == "healthy")
     return managed

@@ -4,6 +4,7 @@
 - `in_step`: subclasses of the cores that check states which do not outlast a step.
 - `committed_state`: committed writes are on all in-sync replicas, and only they are visible.
 - `lease_safety`: leases and takeovers never allow two nodes to serve one shard.
+- `cache_safety`: an entry that a client would serve from its cache is current, and no primary would write it.
 - `replies`: replies and client errors agree with the leases, and with what was applied and committed.
 - `connection_order`: no frame overtakes another by taking a direct connection, or by leaving one.
 - `request_order`: no request overtakes a write of its client that a node holds.

@@ -66,4 +66,4 @@ def _operations_at(request: ClientRequest, at: int) -> list[tuple[Any, int]]:
         return [*((read.key, operations.GET) for read in step.reads), *((own.key, own.op) for own in step.ops)]
     if op in (operations.SCAN, operations.RANGE):
         return [(_ANY_KEY, op)]
-    return [(request.keys[at], op)] if operations.TABLE[op].kind in ("key", "collection") else []
+    return [(request.keys[at], op)] if operations.TABLE[op].kind in ("key", "cached read", "collection") else []

@@ -84,6 +84,10 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
         "entries trimmed once they were handled",
         "counts of groups compared",
     ),
+    63: ("reads served from a cache", "writes that waited for caches"),
+    64: ("reads served from a cache", "cached keys recalled"),
+    65: ("generations of cache leases ended", "takeovers that waited for caches"),
+    66: ("reads served from a cache", "writes of caching clients with an unknown outcome"),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

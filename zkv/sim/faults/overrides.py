@@ -15,15 +15,15 @@ from zkv.core.limits import DRAFTS
 from zkv.core.manager import idle_mode
 from zkv.core.manager.shards import outliers, scheduler
 from zkv.core.mapsync import relay_tree
-from zkv.core.node import manager_link, map_sync, outlier_survey
+from zkv.core.node import cache_leases, manager_link, map_sync, outlier_survey
 from zkv.core.node.collections import group_losses, groups
 from zkv.core.node.execution import collection_executor, drafts, parts, resolver, trimmer
 from zkv.core.node.memory import expiration, garbage, memory_limit, tombstone_gc
-from zkv.core.node.peers import streams
+from zkv.core.node.peers import cache_notices, streams
 from zkv.core.node.replication import backfill, primary, read_leases
 from zkv.core.node.requests import fair_queue
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES
-from zkv.core.node.serving import scan
+from zkv.core.node.serving import cache_grants, scan
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.storage import chores, debts, ledger, sessions, split_dict, timing_wheel
 from zkv.core.node.waits import watch
@@ -150,6 +150,26 @@ def small_groups(seed: int) -> Iterator[None]:
         (group_losses, "PENDING_AT_ONCE", rng.choice((4, group_losses.PENDING_AT_ONCE))),
     ]
     with _overridden(chosen):
+        yield
+
+
+@contextmanager
+def eager_caching(seed: int) -> Iterator[None]:
+    """In most runs, let nodes hold keys that are written often, with longer node leases and smaller tables."""
+    rng = random.Random(f"{seed} caching")
+    key_lease_ms = rng.choice((150, *[cache_grants.KEY_LEASE_MS] * 2))
+    chosen = [
+        (cache_leases, "QUIET_MS", rng.choice((0.0, 0.0, 30.0, 200.0))),
+        (cache_leases, "SWEEP_MS", rng.choice((1.0, 20.0))),
+        (cache_leases, "LEASES_PER_S", rng.choice((50, 10_000, 10_000))),
+        (cache_leases, "NODE_LEASE_MS", rng.choice((cache_leases.NODE_LEASE_MS, 50.0, 120.0))),
+        (cache_leases, "LOG_KEYS", rng.choice((1, cache_leases.LOG_KEYS))),
+        (cache_leases, "MAX_KEYS", rng.choice((6, *[cache_leases.MAX_KEYS] * 3))),
+        (cache_leases, "MEMORY_SHARE", 1000.0),  # the memory limits of these runs are a few kilobytes
+        (cache_grants, "KEY_LEASE_MS", key_lease_ms),
+        (cache_notices, "KEY_LEASE_MS", key_lease_ms),
+    ]
+    with _overridden(chosen if rng.random() < 0.9 else []):
         yield
 
 

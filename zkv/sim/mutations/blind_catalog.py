@@ -33,6 +33,7 @@ from zkv.core.protocol import wire
 from zkv.core.shardmap import Delta
 from zkv.sim.mutations import (  # noqa: F401
     access_catalog,
+    cache_catalog,
     collection_catalog,
     group_catalog,
     health_catalog,

@@ -105,6 +105,7 @@ def _for_variant(variant: str) -> Callable[[Mutation], Mutation]:
 dump_mutation, disk_mutation, standby_mutation = map(_for_variant, ("dumps", "disks", "standbys"))
 transaction_mutation, bulk_mutation, user_mutation = map(_for_variant, ("transactions", "bulk", "users"))
 watched_mutation, quota_mutation, group_mutation = map(_for_variant, ("watched", "quotas", "groups"))
+cached_mutation, cached_transaction_mutation = map(_for_variant, ("cached", "transactions cached"))
 
 
 @contextmanager

@@ -198,9 +198,9 @@ class DumpRun(SimRun):
 
     # --- Liveness phase -----------------------------------------------------------------------------------------------
 
-    def _all_keys(self) -> list[str]:
+    def all_keys(self) -> list[str]:
         return [
-            *super()._all_keys(),
+            *super().all_keys(),
             *self.long_lived_keys,
             *(key for key in self.sim.history.operations if _is_loaded(key)),
         ]

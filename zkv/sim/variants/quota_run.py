@@ -164,8 +164,8 @@ class QuotaRun(SimRun):
 
     # --- Liveness phase -----------------------------------------------------------------------------------------------
 
-    def _all_keys(self) -> list[str]:
-        return [*super()._all_keys(), *(key for keys in self._keys.values() for key in keys)]
+    def all_keys(self) -> list[str]:
+        return [*super().all_keys(), *(key for keys in self._keys.values() for key in keys)]
 
     def _check_watchers(self, keys: list[str]) -> None:
         super()._check_watchers([key for key in keys if not is_reserved(key)])  # the watchers have no namespace

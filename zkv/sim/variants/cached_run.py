@@ -1,0 +1,159 @@
+"""Add clients that cache their reads to a simulation run of any other variant (SAFETY 63 to 66).
+
+The clients read keys of their own, which they write now and then, and the keys of the run's other clients. Their hits
+enter the history, and `zkv.sim.checks.cache_safety` checks their caches after each step.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from functools import partial
+from typing import Any, Final
+
+from zkv.checkers.linearizability import OK
+from zkv.checkers.violations import Violation
+from zkv.core import operations
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.keys import is_internal
+from zkv.core.namespaces import Key, prefix_of
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
+from zkv.core.shardmap import shard_of
+from zkv.sim.checks.cache_safety import CacheChecker, served_entries
+from zkv.sim.cluster import SimCluster
+from zkv.sim.faults.overrides import eager_caching
+from zkv.sim.processes import ClientProcess, NodeProcess
+from zkv.sim.run import SimRun
+
+OWN_KEYS: Final = tuple(f"{prefix_of(name)}key{number}" for name in ("settings", "{flags}") for number in range(3))
+RECENT_KEYS: Final = 8
+"""How many of the keys that were last written outside the history are read too, such as those of transactions."""
+READS: Final = (*(operations.CACHED_GET,) * 4, operations.CACHED_EXISTS)
+WRITES: Final = (*(operations.PUT,) * 4, operations.DELETE, operations.GETSET)
+TTLS_MS: Final = (0, 0, 0, 250, 600)
+TIMEOUTS_MS: Final = (15.0, 200.0, 600.0, 600.0)
+ABANDONED_SHARE: Final = 0.2
+"""The fraction of writes whose caller stops waiting, as after a signal."""
+CACHE_BYTES: Final = (2000, 10**6, 10**6)
+HITS: Final = "reads served from a cache"
+ABANDONED: Final = "writes of caching clients with an unknown outcome"
+
+
+class CachedRun:
+    """A run with clients that cache."""
+
+    def __init__(self, base: SimRun) -> None:
+        self.base, self.sim = base, base.sim
+        rng = self.rng = random.Random(f"{base.sim.seed} cached reads")
+        self.checker = CacheChecker(self.sim.nodes, self.sim.commit_checker)
+        self._pause_ms = rng.choice((6.0, 12.0))
+        self._write_share = rng.choice((0.02, 0.05, 0.15))
+        self._recent: deque[Key] = deque(maxlen=RECENT_KEYS)
+        self._values = 0
+        self.sim.node_observers += self.checker.check_node, self._collect_keys
+        self.sim.client_observers.append(self.checker.check_client)
+
+    def run(self) -> SimCluster:
+        """Execute the run and return the cluster, as `SimRun.run` does."""
+        self.base.when(lambda: bool(self.base.clients), self._start_clients)
+        with eager_caching(self.sim.seed):
+            return self.base.run()
+
+    def _start_clients(self) -> None:
+        """Start the clients. Some begin late, so that primaries also begin to grant leases in the middle of faults."""
+        rng = self.rng
+        start_ms = rng.choice((0.0, 0.0, rng.uniform(0.0, self.base.fault_phase_ms / 2)))
+        for number in range(2):
+            client = ClientProcess(self.sim, f"client-c{number + 1}", subscribed=rng.random() < 0.7)
+            client.core.cache.max_bytes = rng.choice(CACHE_BYTES)
+            self.sim.processes[client.pid] = client
+            self.base.clients.append(client)
+            self.checker.clients.append(client)
+            for _ in range(number + 1):  # only a client with one caller uses the fast path
+                self.sim.clock.after(start_ms, partial(self._call_later, client))
+
+    def _collect_keys(self, node: NodeProcess, applied: list[WritesPart]) -> None:
+        for key in (key for part in applied for key in part.keys):
+            if not (is_internal(key) or key in self.sim.history.operations or key in self._recent):
+                self._recent.append(key)
+
+    # --- Calls --------------------------------------------------------------------------------------------------------
+
+    def _call_later(self, client: ClientProcess) -> None:
+        self.sim.clock.after(self.rng.expovariate(1 / self._pause_ms), partial(self._call, client))
+
+    def _call(self, client: ClientProcess) -> None:
+        rng, base = self.rng, self.base
+        if not (client.alive and base.in_fault_phase):
+            return
+        if client.paused or self.sim.clock.now_ms < base.faults.quiet_until_ms:
+            self._call_later(client)
+        elif rng.random() < self._write_share:
+            self._write(client, rng.sample(OWN_KEYS, rng.choice((1, 1, 1, 3))))
+        elif self._recent and rng.random() < 0.4:
+            self._read(client, self._some(list(self._recent)), is_recorded=False)
+        else:
+            self._read(client, self._some(list(OWN_KEYS) if rng.random() < 0.6 else base.all_keys()), is_recorded=True)
+
+    def _some(self, keys: list[Any]) -> list[Any]:
+        return self.rng.sample(keys, min(len(keys), self.rng.choice((1, 1, 2, 6))))
+
+    def _read(self, client: ClientProcess, keys: list[Any], *, is_recorded: bool) -> None:
+        """Serve from the cache what it has, and request the other keys."""
+        sim, missed = self.sim, []
+        for key in keys:
+            if (result := client.core.cache.find(key, client.now_ms())) is None:
+                missed.append(key)
+            elif is_recorded:
+                self._record_hit(client, key, result)
+        if not missed:
+            self._call_later(client)
+            return
+        recorded = [sim.history.begin(client.pid, "get", key, None, sim.clock.now_ms) for key in missed if is_recorded]
+        context = recorded, partial(self._call_later, client)
+        client.submit(self.rng.choice(READS), missed, None, self.rng.choice(TIMEOUTS_MS), context)
+
+    def _record_hit(self, client: ClientProcess, key: str, result: OpResult) -> None:
+        sim = self.sim
+        sim.counters[HITS] += 1
+        if wire.epoch_of(result.version) < sim.map.shards[shard_of(key, sim.settings.shards)].created_epoch:
+            # The history dates a reset from the manager's decision, but it takes effect when a new primary activates
+            # the shard. `CacheChecker` checks that no client serves the entry by then.
+            return
+        read = sim.history.begin(client.pid, "get", key, result.value, sim.clock.now_ms)
+        read.end_ms, read.outcome, read.version = sim.clock.now_ms, OK, result.version
+
+    def _write(self, client: ClientProcess, keys: list[str]) -> None:
+        sim, rng = self.sim, self.rng
+        op = rng.choice(WRITES)
+        has_values, kind = op in operations.TAKES_VALUE, operations.TABLE[op].effect
+        values = [self._new_value() if has_values else None for _ in keys]
+        ttls = [rng.choice(TTLS_MS) for _ in keys] if op in operations.TAKES_TTL else None
+        pairs = zip(keys, values, strict=True)
+        recorded = [sim.history.begin(client.pid, kind, key, value, sim.clock.now_ms) for key, value in pairs]
+        context = recorded, lambda: self._on_written(client, call)
+        call: Call = client.submit(
+            op, keys, values if has_values else None, rng.choice(TIMEOUTS_MS), context, ttls=ttls
+        )
+        if rng.random() < ABANDONED_SHARE:
+            sim.clock.after(rng.uniform(0.0, 10.0), partial(self._abandon, client, call))
+
+    def _new_value(self) -> str:
+        self._values += 1
+        return f"c{self._values}"
+
+    def _abandon(self, client: ClientProcess, call: Call) -> None:
+        if not (call.done or client.paused):
+            client.core.abandon(call)
+            client.wake_in(0.0)
+
+    def _on_written(self, client: ClientProcess, call: Call) -> None:
+        """Check that a client serves nothing once it has reported that the outcome of a write is unknown."""
+        if any(failure.unknown for failure in call.failures.values()):
+            self.sim.counters[ABANDONED] += 1
+            for key, _ in served_entries(client):
+                raise Violation(
+                    "out-of-order", f"{client.pid} serves {key!r} after it has abandoned a write (SAFETY 66)"
+                )
+        self._call_later(client)
