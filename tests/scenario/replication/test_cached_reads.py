@@ -27,6 +27,10 @@ def served(bench, key):
     return bench.processes["c"].core.cache.find(key, bench.clock_ms("c"))
 
 
+def stored(bench, pid, key):
+    return (bench.held_by(pid, key) or (0, None))[1]
+
+
 def lease_ms(bench):
     """Return the longest node lease with its drift margin."""
     return cache_leases.full_lease_ms(bench.node("P").state) * (1 + bench.settings.drift_margin)
@@ -56,9 +60,8 @@ def check(bench):
         shard = shard_of(key, 2)
         for pid in bench.boots.values():
             if (result := served(bench, key)) and bench.serves(pid, "st"[shard]):
-                _, _, value, boot = result
                 is_prepared = bench.node(pid).state.storage.store.locks.blocks(shard, key, writes=False)
-                if boot != bench.boot(pid) or is_prepared or value != (bench.held_by(pid, key) or (0, None))[1]:
+                if result.source != bench.boot(pid) or is_prepared or result.value != stored(bench, pid, key):
                     raise Violation("stale-cache", f"c serves {key} as {result} at {bench.now_ms}, unknown to {pid}")
 
 
@@ -148,7 +151,7 @@ def test_rule_63_evicted_key_is_recalled_first():
     def is_evicted():
         bench.put("P", S2, "y" * 14_000)
         check(bench)
-        return (bench.held_by("P", S) or (0, None))[1] is None
+        return stored(bench, "P", S) is None
 
     time_until(bench, is_evicted, tick_ms=2)
 

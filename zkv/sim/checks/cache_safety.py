@@ -7,7 +7,6 @@ a primary *would* write one of them too early.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from math import inf
 from typing import Any
 
@@ -23,23 +22,27 @@ from zkv.sim.processes import ClientProcess, NodeProcess
 
 
 class CacheChecker:
-    """Compares the caches of some clients with the nodes and with the committed writes."""
+    """Compares the caches of clients with the nodes and with the committed writes."""
 
     def __init__(self, nodes: dict[str, NodeProcess], commits: CommitChecker) -> None:
-        self.clients: list[ClientProcess] = []
-        """The clients that cache."""
+        self._until_ms: dict[ClientProcess, float] = {}
+        """Client with cached entries -> the end of their last node lease, on its clock."""
         self._nodes, self._commits = nodes, commits
         self._shards: dict[Key, int] = {}
 
     def check_node(self, node: NodeProcess, *_: Any) -> None:
         """Check all entries of the shards of a node that has taken a step."""
         if node.core.primary.active:
-            for client in self.clients:
-                self._check(client, node)
+            for client, until_ms in self._until_ms.items():
+                if client.now_ms() < until_ms:
+                    self._check(client, node)
 
     def check_client(self, client: ClientProcess) -> None:
         """Check all entries of a client that has taken a step."""
-        if client in self.clients:
+        if not (entries := client.core.cache.entries):
+            return
+        self._until_ms[client] = max(entry.lease.until_ms for entry in entries.values())
+        if client.now_ms() < self._until_ms[client]:
             for node in self._nodes.values():
                 if node.alive and node.core.primary.active:
                     self._check(client, node)
@@ -66,13 +69,13 @@ class CacheChecker:
             raise Violation("stale-cache", f"{client.pid} serves {key!r} at {version:#x}, but {newest:#x} is committed")
 
 
-def served_entries(client: ClientProcess) -> Iterator[tuple[Key, CachedEntry]]:
-    """Yield the entries that a client would serve now, without counting hits."""
+def served_entries(client: ClientProcess) -> list[tuple[Key, CachedEntry]]:
+    """Return the entries that a client would serve now, without counting hits."""
     cache, now_ms = client.core.cache, client.now_ms()
     hits = cache.hits
     served = [(key, entry) for key, entry in cache.entries.items() if cache.find(key, now_ms) is not None]
     cache.hits = hits
-    yield from served
+    return served
 
 
 def _check_protected(client: ClientProcess, node: NodeProcess, shard: int, key: Key, entry: CachedEntry) -> None:

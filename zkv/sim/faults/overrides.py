@@ -28,6 +28,7 @@ from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.storage import chores, debts, ledger, sessions, split_dict, timing_wheel
 from zkv.core.node.waits import watch
 from zkv.core.placement import rearrange
+from zkv.core.protocol.cached_reads import KEY_LEASE_MS, NODE_LEASE_MS
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, RUN_ENTRIES
 from zkv.core.transport import fragments, retry_policy
 from zkv.sim import processes
@@ -157,12 +158,12 @@ def small_groups(seed: int) -> Iterator[None]:
 def eager_caching(seed: int) -> Iterator[None]:
     """In most runs, let nodes hold keys that are written often, with longer node leases and smaller tables."""
     rng = random.Random(f"{seed} caching")
-    key_lease_ms = rng.choice((150, *[cache_grants.KEY_LEASE_MS] * 2))
+    key_lease_ms = rng.choice((150, *[KEY_LEASE_MS] * 2))
     chosen = [
         (cache_leases, "QUIET_MS", rng.choice((0.0, 0.0, 30.0, 200.0))),
         (cache_leases, "SWEEP_MS", rng.choice((1.0, 20.0))),
         (cache_leases, "LEASES_PER_S", rng.choice((50, 10_000, 10_000))),
-        (cache_leases, "NODE_LEASE_MS", rng.choice((cache_leases.NODE_LEASE_MS, 50.0, 120.0))),
+        (cache_leases, "NODE_LEASE_MS", rng.choice((NODE_LEASE_MS, 50.0, 120.0))),
         (cache_leases, "LOG_KEYS", rng.choice((1, cache_leases.LOG_KEYS))),
         (cache_leases, "MAX_KEYS", rng.choice((6, *[cache_leases.MAX_KEYS] * 3))),
         (cache_leases, "MEMORY_SHARE", 1000.0),  # the memory limits of these runs are a few kilobytes

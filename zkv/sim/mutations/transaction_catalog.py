@@ -212,13 +212,13 @@ def rule_44_inserts_ignore_ranges(patch: Patch) -> None:
 @transaction_mutation
 def rule_44_locked_entries_reclaimed(patch: Patch) -> None:
     """The periodic reclaim deletes an expired entry that is locked."""
-    patch.edit(Expiration, "reclaim", " or state.storage.store.locks.is_pinned(shard, key)", "")
+    patch.edit(Expiration, "reclaim", " or self._is_pinned(shard, key)", "")
 
 
 @transaction_mutation
 def rule_44_locked_entries_expire_on_access(patch: Patch) -> None:
     """An operation deletes an expired entry that is locked."""
-    patch.edit(Expiration, "expire_on_access", "state.storage.store.locks.is_pinned(shard, key)", "False")
+    patch.edit(Expiration, "expire_on_access", "self._is_pinned(shard, key)", "False")
 
 
 @transaction_mutation

@@ -17,14 +17,18 @@ from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.keys import is_internal
 from zkv.core.namespaces import Key, prefix_of
+from zkv.core.node.cache_leases import full_lease_ms
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.shardmap import shard_of
+from zkv.core.users import UNNAMED
+from zkv.sim.checks.access import Right
 from zkv.sim.checks.cache_safety import CacheChecker, served_entries
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.overrides import eager_caching
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.run import SimRun
+from zkv.sim.variants.user_run import UserRun
 
 OWN_KEYS: Final = tuple(f"{prefix_of(name)}key{number}" for name in ("settings", "{flags}") for number in range(3))
 RECENT_KEYS: Final = 8
@@ -51,6 +55,8 @@ class CachedRun:
         self._write_share = rng.choice((0.02, 0.05, 0.15))
         self._recent: deque[Key] = deque(maxlen=RECENT_KEYS)
         self._values = 0
+        self._rights: dict[ClientProcess, Right] = {}
+        """The right with which a user's client reads. No user is granted the namespaces of `OWN_KEYS`."""
         self.sim.node_observers += self.checker.check_node, self._collect_keys
         self.sim.client_observers.append(self.checker.check_client)
 
@@ -69,7 +75,8 @@ class CachedRun:
             client.core.cache.max_bytes = rng.choice(CACHE_BYTES)
             self.sim.processes[client.pid] = client
             self.base.clients.append(client)
-            self.checker.clients.append(client)
+            if number and isinstance(self.base, UserRun):
+                self._rights[client] = Right(self.base.log_in(client), UNNAMED, writes=False)
             for _ in range(number + 1):  # only a client with one caller uses the fast path
                 self.sim.clock.after(start_ms, partial(self._call_later, client))
 
@@ -89,6 +96,8 @@ class CachedRun:
             return
         if client.paused or self.sim.clock.now_ms < base.faults.quiet_until_ms:
             self._call_later(client)
+        elif client in self._rights:
+            self._read(client, self._some(base.all_keys()), is_recorded=True)
         elif rng.random() < self._write_share:
             self._write(client, rng.sample(OWN_KEYS, rng.choice((1, 1, 1, 3))))
         elif self._recent and rng.random() < 0.4:
@@ -117,6 +126,11 @@ class CachedRun:
     def _record_hit(self, client: ClientProcess, key: str, result: OpResult) -> None:
         sim = self.sim
         sim.counters[HITS] += 1
+        if client in self._rights and isinstance(self.base, UserRun):  # a revocation takes effect after one node lease
+            node = sim.by_boot[result.source]
+            asked_ms = sim.clock.now_ms - full_lease_ms(node.core.state)
+            self.base.sim.access.check_call(self._rights[client], asked_ms, (node.name,), was_served=True)
+            sim.counters["reads of users served from a cache"] += 1
         if wire.epoch_of(result.version) < sim.map.shards[shard_of(key, sim.settings.shards)].created_epoch:
             # The history dates a reset from the manager's decision, but it takes effect when a new primary activates
             # the shard. `CacheChecker` checks that no client serves the entry by then.

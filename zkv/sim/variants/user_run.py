@@ -137,6 +137,11 @@ class UserRun(SimRun):
         sim.processes[client.pid], sim.identities[client.pid] = client, identify
         self._call_later(client, user)
 
+    def log_in(self, client: ClientProcess) -> int:
+        """Give another workload's client the identity of the newest user, and return the id of that user."""
+        self.sim.identities[client.pid] = self.sim.identities[f"client-u{len(self._callers)}"]
+        return self._callers[-1]
+
     def _call_later(self, client: ClientProcess, user: int) -> None:
         self.sim.clock.after(self.user_rng.expovariate(1 / CALL_PAUSE_MS), partial(self._call_as, client, user))
 
