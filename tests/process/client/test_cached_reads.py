@@ -21,6 +21,7 @@ from tests.process.support import WAIT_S, environment
 from zkv import AsyncClient, Client, ClosedError, LocalCluster, Map, TimedOut, UsageError, ZkvError
 from zkv.client import cached_reads
 from zkv.codecs import PickleCodec
+from zkv.core.client.read_cache import ReadCache
 from zkv.core.namespaces import prefix_of
 from zkv.runtime.client.async_connection import MAX_CACHED_READS
 from zkv.runtime.client.shared_connections import disconnect_from
@@ -381,7 +382,22 @@ def test_replaced_connection_takes_its_cache_with_it(cluster: LocalCluster) -> N
         disconnect_from(cluster.manager)
         assert kv.get("text") == "a"
         assert (kv._connection is former, hits(kv)) == (False, 0)
+        assert not former.cache.entries
         assert warm(kv, "text") == ["a"]
+
+
+@pytest.mark.usefixtures("lasting_leases")
+def test_client_keeps_no_entries_from_a_closed_event_loop(cluster: LocalCluster) -> None:
+    kv = AsyncClient(cluster.manager, WAIT_S, read="cached")
+
+    async def fill() -> ReadCache:
+        await warm_async(kv, "text")
+        return kv._get_connection().cache
+
+    first, second = asyncio.run(fill()), asyncio.run(fill())
+    assert (len(first.entries), len(second.entries)) == (0, 1)
+    asyncio.run(kv.close())
+    assert not second.entries
 
 
 READER = """

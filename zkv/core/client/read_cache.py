@@ -5,7 +5,7 @@ Invariant: `find` returns a result only if the key's primary will not write the 
 Only the thread that steps the core changes the cache. Any thread or signal handler may call `find` and `discard` at any
 moment, without a lock. Three orders make that safe, and also make an exception between any two lines harmless:
 
-1. An entry is invalidated before it is removed or replaced.
+1. An entry or a node lease is invalidated before it is removed or replaced.
 2. The recalled entries are removed first, then the position is stored, and the node lease is extended last.
 3. `find` reads the end of the node lease before the end of the key lease.
 
@@ -90,6 +90,12 @@ class ReadCache:
         """
         self._is_discarded = True
 
+    def clear(self) -> None:
+        """Discard the entries and free their memory, because the connection is being closed."""
+        self.discard()
+        self.entries.clear()
+        self.bytes = 0
+
     def positions(self, request: int, boot: int, keys: Sequence[Key]) -> list[int]:
         """Return the operands of a request that is about to be sent to the node `boot`."""
         if self._is_discarded:
@@ -155,11 +161,16 @@ class ReadCache:
             self._remove(key)
 
     def _start_lease(self, name: tuple[int, str | None], position: int) -> Lease:
-        self._leases.pop(name, None)
+        self._end_lease(name)
         if len(self._leases) >= MAX_LEASES:
-            del self._leases[next(iter(self._leases))]
+            self._end_lease(next(iter(self._leases)))
         lease = self._leases[name] = Lease(position)
         return lease
+
+    def _end_lease(self, name: tuple[int, str | None]) -> None:
+        if (lease := self._leases.get(name)) is not None:
+            lease.until_ms = -inf  # a later `discard` could not reach it
+            del self._leases[name]
 
     def _store(self, key: Key, entry: CachedEntry) -> None:
         self._remove(key)

@@ -304,7 +304,8 @@ class BaseConnection:
             self.links.send(address, frame)
 
     def close(self) -> None:
-        """Close every socket."""
+        """Close every socket, and empty the cache, because a client keeps the connections that it has replaced."""
+        self.cache.clear()
         self.links.close()
 
     def _send_releases(self, *, is_final: bool) -> bool:

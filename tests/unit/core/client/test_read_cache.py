@@ -96,6 +96,17 @@ def test_discard_ends_the_entries_and_the_requests_in_flight():
     assert [reader.served(key) for key in "abcd"] == ["nothing", "nothing", "nothing", "v"]
 
 
+@pytest.mark.parametrize("successor", [{"since": 9, "position": 9}, {"node": NODE + 1}])
+def test_discard_ends_the_entries_of_a_lease_that_was_replaced(monkeypatch, successor):
+    monkeypatch.setattr(read_cache, "MAX_LEASES", 1)
+    reader = Reader()
+    reader.read("a")
+    reader.read("b", **successor)
+    reader.cache.discard()
+    reader.read("c")
+    assert [reader.served(key) for key in "abc"] == ["nothing", "nothing", "v"]
+
+
 @pytest.mark.parametrize(("result", "exists"), [(False, False), ([False, 9, None], True), ([None, 9, None], False)])
 def test_cached_exists_returns_whether_the_key_exists(result, exists):
     assert ReadCache().absorb(operations.CACHED_EXISTS, 1, 0.0, NODE, ["a"], [5], [result]) == [exists]
