@@ -348,10 +348,19 @@ def campaign(records: Records) -> Values:
     }
     return {field: counted(line[field], noun) for field, noun in nouns.items()} | {
         "duration": duration(line["seconds"]),
+        "cached_reads": _cached_reads_paragraph(line["cached_reads"]) if "cached_reads" in line else "",
         "bank": _bank_paragraph(line["bank"]) if "bank" in line else "",
         "warehouse": _warehouse_paragraph(line["warehouse"]) if "warehouse" in line else "",
         "gateways": _gateways_paragraph(line["gateways"]) if "gateways" in line else "",
     }
+
+
+def _cached_reads_paragraph(cached: dict[str, Any]) -> str:
+    return (
+        f"\n\nThe operations include {counted(cached['hits'], 'read')} that two clients answered from their caches.\n"
+        "Meanwhile the keys were written, alone and in transactions, and some of them expired. These clients were\n"
+        f"paused {counted(cached['clients_paused'], 'time')} during their reads."
+    )
 
 
 def _bank_paragraph(bank: dict[str, Any]) -> str:

@@ -2,14 +2,14 @@
 
 This runs `zkv-bench campaign` and records its results. Real processes are killed, paused and partitioned under load,
 and everything that the clients observed is checked. This includes transactions, ranges, collections and a work queue,
-whose clients are killed and interrupted.
+whose clients are killed and interrupted, and the reads that clients answer from their caches.
 
 \b
     python experiments/soak/campaign.py                 ten minutes
     python experiments/soak/campaign.py --quick         half a minute
     python experiments/soak/campaign.py --minutes 60 --secure
 
-Exit status 1 if a guarantee was violated.
+Exit status 1 if a guarantee was violated, or if a run of five minutes or more had no cache hits.
 """
 
 from __future__ import annotations

@@ -59,6 +59,7 @@ def test_ctrl_c_stops_chaos_test_and_writes_report_and_history(tmp_path: Path) -
     assert re.search(r"^[1-9][\d,]* entries added to streams, [1-9]", output, re.MULTILINE), output
     assert re.search(r"^[1-9][\d,]* transactions committed by 3 consumer groups", output, re.MULTILINE), output
     assert re.search(r"^[1-9][\d,]* calls of 96 callers", output, re.MULTILINE), output
+    assert re.search(r"^[\d,]+ reads answered from the caches of clients", output, re.MULTILINE), output
     check_history([json.loads(line) for line in file.read_text().splitlines()])
 
 

@@ -5,6 +5,7 @@
 - `churn`: edits the placement file of a cluster that follows one, as the stress tester's fault.
 - `processes`: runs each worker in a process of its own.
 - `load`, `bulk`, `scans_and_locks`, `watch`, `dump`: the workers.
+- `cached_reads`: the workers that read from their caches, and their pauses.
 - `crews`: runs clients that are killed, paused and interrupted during their transactions.
 - `bank`, `teller`, `bank_check`: the crew that runs transactions on plain keys, and its checks.
 - `datatypes`: the crew that uses ranges, collections and a work queue, and its checks.

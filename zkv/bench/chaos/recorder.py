@@ -2,7 +2,8 @@
 
 A call is recorded when the connection returns it, below the client's API. The pages of a scan, the deletes of a flush
 and the operations of a pipeline are therefore recorded like any other operation. `load.describe_mismatch` checks that
-the API reports the replies correctly.
+the API reports the replies correctly. A *hit*, which the client answers from its cache, has no call. It is recorded as
+a get when the cache returns it.
 
 Rows have the fields of `zkv.checkers.linearizability.Operation`. A *group* consists of the keys of one kind and one
 generation, such as `plain-0007-*`. The rows of a group share a directory and are checked together, so a check needs
@@ -18,7 +19,8 @@ import threading
 import time
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
@@ -26,12 +28,15 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgpack
 
 from zkv.checkers.linearizability import NOT_DONE, NOT_REPORTED, OK, UNKNOWN, replaced_value
-from zkv.client import AsyncClient, Client
+from zkv.client import AsyncClient, Client, PutResult
 from zkv.client.translate import listed_values
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.fast_path import SingleOp, single_call
+from zkv.core.client.read_cache import ReadCache
+from zkv.core.namespaces import Key
 from zkv.core.protocol import wire
+from zkv.errors import ZkvError
 from zkv.runtime.client.async_connection import AsyncConnection
 from zkv.runtime.client.shared_connections import ConnectionRetired, ConnectionUser, open_connection
 from zkv.runtime.client.sync_connection import Connection
@@ -52,6 +57,7 @@ PADS: Final = (0, 8, 60, 900)
 BIG: Final = "big"
 """Prefix of the names of large values."""
 BIG_BYTES: Final = 3000
+HITS: Final = "cache hits"
 
 
 class CallResults(NamedTuple):
@@ -66,6 +72,8 @@ class CallResults(NamedTuple):
 
 last_results: ContextVar[CallResults] = ContextVar("last_answers")
 """The results of the last call in this thread or task."""
+_current_read: ContextVar[tuple[float, dict[str, OpResult]]] = ContextVar("current_read")
+"""The start of the read in this thread or task, and its hits so far."""
 
 
 class OperationRow(NamedTuple):
@@ -203,8 +211,47 @@ class Recorder:
                 row = self._row(op, text_of(key), start_ms, None if call.values is None else call.values[place])
                 self.row(row._replace(ttl_ms=float(call.ttls[place]) if call.ttls else 0.0))
 
+    def record_atomic_puts(self, items: Mapping[str, Any], start_ms: float, ended: list[PutResult] | ZkvError) -> None:
+        """Record the writes of an atomic `mput` with its results or its error. Its calls name shards, not keys."""
+        end_ms = self.now_ms()
+        for place, (key, value) in enumerate(items.items()):
+            row = self._row(operations.PUT, key, start_ms, TYPED.encode(value))
+            if not isinstance(ended, ZkvError):
+                row = row._replace(end_ms=end_ms, outcome=OK, version=ended[place].version)
+            elif not ended.outcome_unknown:
+                row = row._replace(end_ms=end_ms, outcome=NOT_DONE)
+            self.row(row)
+
+    @contextmanager
+    def recording_hits(self, start_ms: float) -> Iterator[dict[str, OpResult]]:
+        """Yield the hits of the cached read that the block makes, by key. Each cached read needs such a block.
+
+        The read starts before the client reads its clock, so that a client that is paused afterwards is not at fault.
+        """
+        hits: dict[str, OpResult] = {}
+        token = _current_read.set((start_ms, hits))
+        try:
+            yield hits
+        finally:
+            _current_read.reset(token)
+
+    def record_hits_of(self, cache: ReadCache) -> None:
+        """Record each result that `cache` returns from now on."""
+        find = cache.find
+
+        def find_and_record(key: Key, now_ms: float) -> OpResult | None:
+            if (hit := find(key, now_ms)) is not None:
+                (start_ms, hits), text = _current_read.get(), text_of(key)
+                hits[text] = hit
+                if group_of(text):
+                    self.counts[HITS] += 1
+                    self.read(text, start_ms, self.now_ms(), hit.version, TYPED.decode(hit.value))
+            return hit
+
+        cache.find = find_and_record  # type: ignore[method-assign]
+
     def read(self, key: str, start_ms: float, end_ms: float, version: int, value: Any) -> None:
-        """Record an entry of a scan or a dump as a read."""
+        """Record a hit, or an entry of a scan or a dump, as a read."""
         seen = history_value(key, value)
         self.row(OperationRow(self.client, "get", key, start_ms, seen, end_ms, OK, version, True, False, [], None, 0.0))
 
@@ -283,7 +330,7 @@ class Recorder:
         self.counts["conditions that failed"] += status == wire.UNMET
         if op == operations.TTL:
             return row._replace(there=value is not None, left_ms=value)
-        if op == operations.EXISTS:
+        if op in (operations.EXISTS, operations.CACHED_EXISTS):
             if type(value) is not bool:
                 self.violation("wrong-result", f"EXISTS returned a value that is not a bool: {row}")
             return row._replace(there=bool(value))
@@ -444,6 +491,7 @@ def _recording_connection(kind: type[C], client: RecordingClient | RecordingAsyn
     """Return a new recording connection for the exclusive use of `client`."""
     connection: Any = open_connection(kind, client.manager, **client._connection_options(), **options)
     connection.recorder = client.recorder
+    client.recorder.record_hits_of(connection.core.cache)
     connection.add_user(client._user)
     recording: C = connection
     return recording

@@ -9,10 +9,12 @@ clients run transactions, and are killed, paused and interrupted. In one further
 threads shares a counter and a lock. In another, which is killed and paused, the twelve workers of three consumer groups
 handle the entries of a stream. Redis clients use the main cluster through two gateways, which are killed too.
 If the clusters have a secret, these clients use TLS, and log in as a user that may write and one that may only read.
+Two more clients, which are paused too, read from their caches while the other one writes.
 
 Every operation is recorded with its start and end times, and the history is checked at the end as in the simulator:
 
 - Single keys are linearizable, acknowledged writes are never lost, and each write takes effect once.
+- Reads that a client answers from its cache are linearizable too, and a long test must have some.
 - Scans and dumps include every key that exists throughout.
 - Watches deliver every event once and in order, also when they are resumed.
 - Followers get every entry of a stream once and in order, including those that transactions add.
@@ -34,6 +36,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from zkv.bench.chaos import cached_reads
 from zkv.bench.chaos.bank import Bank
 from zkv.bench.chaos.bank_check import BANK_BREACHES, check_bank
 from zkv.bench.chaos.bulk import BulkLoader
@@ -52,7 +55,7 @@ from zkv.bench.chaos.load import AsyncLoader, Loader, ThreadsLoader
 from zkv.bench.chaos.nemesis import Nemesis
 from zkv.bench.chaos.outages import Fault, outages
 from zkv.bench.chaos.processes import TIMEOUT_S, WorkerJob, WorkerPool, WorkerReport
-from zkv.bench.chaos.recorder import Recorder, RecordingClient
+from zkv.bench.chaos.recorder import HITS, Recorder, RecordingClient
 from zkv.bench.chaos.scans_and_locks import KEPT_GENERATIONS, ScanWorker
 from zkv.bench.chaos.streams.worker import ADDED, DELIVERED, StreamWorker
 from zkv.bench.chaos.watch import WatchWorker
@@ -110,6 +113,9 @@ class ChaosTest:
         self.clerk_faults: Counter[str] = Counter()
         self.gateway_faults: Counter[str] = Counter()
         self.gateway_access = Access()
+        self.hits: dict[str, int] = {}
+        """Name of a worker with a cache -> the number of its recorded hits."""
+        self.reader_pauses = 0
         self.began_ns = 0
         self.counts: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
@@ -147,17 +153,22 @@ class ChaosTest:
                 Nemesis(main, self.seed, name="main", other=other),
                 Nemesis(cache, self.seed, name="cache", kills_only=True),
             ]
+            pauses = cached_reads.ReaderPauses(processes, self.began_ns, self.seed)
             began_s, step_s = time.monotonic(), max(1, int(self.seconds / STEPS))
             while (now_s := time.monotonic()) < began_s + self.seconds and not processes.exited() and not ended():
                 for nemesis in nemeses:
                     nemesis.step()
                 for crew in crews:
                     crew.step()
+                pauses.step()
                 show(int(now_s - began_s) // step_s * step_s, int(self.seconds))
                 time.sleep(TICK_S)  # the interval between steps of the nemeses
             self.seconds = round(now_s - began_s, 1)
             for crew in crews:
                 crew.end_faults()
+            pauses.end_faults()
+            self.reader_pauses = len(pauses.log)
+            self.fault_log += pauses.log
             for nemesis in nemeses:
                 self._heal(nemesis)
                 self.fault_log += nemesis.log
@@ -244,15 +255,16 @@ class ChaosTest:
             )
 
         busy: list[tuple[type[Any], WorkerJob]] = [
-            (Loader, job("one", "main", 0.2)),
-            (Loader, job("two", "main", 0.2)),
-            (ThreadsLoader, job("threads", "main", 0.25)),
-            (AsyncLoader, job("async", "main", 0.25)),
+            (Loader, job("one", "main", 0.17)),
+            (Loader, job("two", "main", 0.17)),
+            (ThreadsLoader, job("threads", "main", 0.22)),
+            (AsyncLoader, job("async", "main", 0.22)),
             (ScanWorker, job("walker", "main")),
             (Dumper, job("dumper", "main")),
             (Loader, job("cache", "cache", 0.1)),
             (BulkLoader, job("bulk", "main")),
             (StreamWorker, job("streams", "main", 0.05)),
+            *((kind, job(name, "main")) for name, kind in cached_reads.WORKERS.items()),
         ]
         watching = [(WatchWorker, job("watcher", "main")), (WatchWorker, job("cache-watcher", "cache"))]
         for kind, plan in [*watching, *busy, (CrowdWorker, job(CROWD, "main", 0.05))]:
@@ -300,7 +312,9 @@ class ChaosTest:
     def _merge_report(self, report: WorkerReport) -> None:
         self.counts.update(report.counts)
         self.errors.update(report.errors)
-        if "cache" not in report.name:
+        if report.name in cached_reads.WORKERS:
+            self.hits[report.name] = report.counts[HITS]  # its calls last longer when it is paused
+        elif "cache" not in report.name:
             for slot, took_ms in report.slots.items():
                 self.slots[slot] = max(took_ms, self.slots.get(slot, 0.0))
             self.longest = max(self.longest, (report.longest_ms, f"{report.name}: {report.longest_what}"))
@@ -315,7 +329,7 @@ class ChaosTest:
 
         `bar(title, unit)` returns a context manager that yields a progress function, `show(done, total)`.
         """
-        violations = list(self.run_violations)
+        violations = [*self.run_violations, *cached_reads.check_hits(self.hits, self.seconds)]
         remarks: list[str] = []
         checked = {}
         for name, site in self.sites.items():
@@ -363,6 +377,7 @@ class ChaosTest:
             "gateways": gateways,
             "streams": {"added": self.counts[ADDED], "delivered": self.counts[DELIVERED]},
             "groups": self.group_figures,
+            "cached_reads": {"hits": self.counts[HITS], "by_worker": self.hits, "clients_paused": self.reader_pauses},
             "crowd": {"callers": CALLERS, "succeeded": self.counts[SUCCEEDED], "failed": self.counts[FAILED]},
             "calls": _counts(self.counts, "call: "),
             "events": _counts(self.counts, "event: "),

@@ -158,6 +158,9 @@ def format_report(figures: Mapping[str, Any]) -> str:
         "",
         *_group_lines(figures["groups"]),
         "",
+        "{hits:,} reads answered from the caches of clients, which were paused {clients_paused:,} times".format(
+            **figures["cached_reads"]
+        ),
         "{added:,} entries added to streams, {delivered:,} deliveries to followers".format(**figures["streams"]),
         "{succeeded:,} calls of {callers} callers that share a key; {failed:,} more failed or were cancelled".format(
             **figures["crowd"]
