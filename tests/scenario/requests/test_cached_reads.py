@@ -8,6 +8,7 @@ from tests.scenario.transaction_calls import Steps, cluster, put
 from zkv.core import features, operations
 from zkv.core.namespaces import prefix_of
 from zkv.core.node import cache_leases
+from zkv.core.node.serving.handlers.cached_reads import MAX_LEASED
 from zkv.core.protocol import wire
 from zkv.core.protocol.cached_reads import KEY_LEASE_MS, LeasedResult, read_leased_result
 from zkv.core.shardmap import shard_of
@@ -185,6 +186,17 @@ def test_node_lease_shrinks_while_many_requests_recall_keys():
     assert read(bench, [S])[0].node_lease.duration_ms == 20
 
 
+def test_node_lease_shrinks_although_each_write_recalls_the_only_held_key():
+    bench = caching()
+    started_ms = bench.now_ms
+    for number in range(100):
+        read(bench, [f"key{number}"])
+        write = bench.put("P", f"key{number}", 1)
+        while write.status == "UNANSWERED":
+            bench.advance(1)
+    assert bench.now_ms - started_ms < 20 * WAIT_MS
+
+
 def test_recalls_of_one_namespace_are_not_shown_to_another():
     bench, (ours, theirs) = caching(), (prefix_of(name) + "key" for name in ("ours", "theirs"))
     position = read(bench, [ours, theirs, theirs + "2"])[0].node_lease.position
@@ -211,6 +223,46 @@ def test_held_keys_are_bounded_and_all_memory_returns(monkeypatch, name, limit):
     assert len(leases(bench)._recalled) <= 60
     bench.advance(1.1 * KEY_LEASE_MS + 500)
     assert (leases(bench).is_active, leases(bench).logs, leases(bench)._bytes) == (False, {}, 0)
+
+
+def test_old_recalls_leave_a_log_that_one_held_key_keeps_alive(monkeypatch):
+    monkeypatch.setattr(cache_leases, "MAX_BYTES", 11_000)
+    bench = caching()
+    for name in "abcdefgh":
+        keys = [f"{name}{number}" for number in range(20)]
+        read(bench, [S, *keys])
+        bench.delete("P", keys)
+        bench.advance(QUIET_MS)
+    assert not is_held(bench, T)
+    for _ in range(2):
+        bench.advance(KEY_LEASE_MS / 2)
+        assert is_held(bench, S)
+    assert is_held(bench, T)
+
+
+def test_waiting_write_takes_only_the_share_of_its_namespace(monkeypatch):
+    monkeypatch.setattr(cache_leases, "MAX_KEYS", 50)
+    bench, keys = caching(), [f"{prefix_of('theirs')}{number}" for number in range(100)]
+    monkeypatch.setattr(type(bench.node("P").state.users.table), "has_several", True)
+    assert is_held(bench, keys[0])
+    assert bench.put("P", keys, [1] * len(keys)).status == "UNANSWERED"
+    assert (is_held(bench, keys[-1]), is_held(bench, prefix_of("ours") + "key")) == (False, True)
+
+
+def test_one_request_gets_a_limited_number_of_leases():
+    results = read(caching(), [*(f"key{number}" for number in range(MAX_LEASED)), S])
+    assert (results[-2].key_lease_ms, results[-1]) == (KEY_LEASE_MS, ("old", 0, None))
+
+
+def test_keys_of_a_waiting_write_stay_free_across_a_change_of_epoch():
+    bench = caching()
+    read(bench, [S, T])
+    write = bench.put("P", [S, S2], ["new"] * 2)
+    bench.advance(10)
+    bench.change(t="P")
+    assert (is_held(bench, S), is_held(bench, S2), write.status) == (False, False, "UNANSWERED")
+    bench.advance(WAIT_MS - 10)
+    assert write.status == "OK"
 
 
 def test_write_waits_for_leases_of_the_generation_before_a_change_of_epoch():

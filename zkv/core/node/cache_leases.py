@@ -18,7 +18,7 @@ from zkv.core.limits import MIB
 from zkv.core.namespaces import Key, owner_of
 from zkv.core.node.context import NodeContext
 from zkv.core.node.sizes import size_of
-from zkv.core.protocol.cached_reads import NODE_LEASE_MS, NodeLease
+from zkv.core.protocol.cached_reads import KEY_LEASE_MS, NODE_LEASE_MS, NodeLease
 from zkv.core.protocol.wire import new_tuple
 from zkv.core.shares import share_of
 
@@ -44,29 +44,20 @@ SWEPT_AT_ONCE: Final = 2048
 
 
 class RecallLog:
-    """The recalled keys of one namespace. It exists while a key of the namespace is held."""
+    """The recalled keys of one namespace. It exists while a key of the namespace is held or was just recalled."""
 
-    __slots__ = (
-        "entries",
-        "floor",
-        "granted_until_ms",
-        "held_bytes",
-        "held_keys",
-        "own_bytes",
-        "position",
-        "recalled_ms",
-    )
+    __slots__ = ("bytes", "entries", "floor", "granted_until_ms", "keys", "position", "recalled_ms")
 
     def __init__(self, position: int) -> None:
-        self.entries: deque[tuple[int, Key]] = deque()
-        """(position, key), oldest first."""
+        self.entries: deque[tuple[int, float, Key]] = deque()
+        """(position, time, key), oldest first."""
         self.floor = position
         """The position after which `entries` is complete."""
         self.position = position
         self.granted_until_ms = -inf
         """The time by which all node leases for the namespace have ended, on any client's clock."""
-        self.held_keys = self.held_bytes = 0
-        self.own_bytes = LOG_OVERHEAD
+        self.keys = self.bytes = 0
+        """The keys of the namespace that are held or were just recalled, and their memory with that of this log."""
         self.recalled_ms: deque[float] = deque(maxlen=int(LEASES_PER_S * NODE_LEASE_MS / MIN_LEASE_MS) + 1)
         """The times of the last requests that have recalled a key."""
 
@@ -75,7 +66,7 @@ class RecallLog:
         if not self.floor <= since < self.position:
             return new_tuple(NodeLease, (duration_ms, self.position, self.position, ()))
         missed = takewhile(lambda entry: entry[0] > since, reversed(self.entries))
-        return NodeLease(duration_ms, since, self.position, [key for _, key in missed])
+        return NodeLease(duration_ms, since, self.position, [key for _, _, key in missed])
 
 
 class CacheLeases:
@@ -92,9 +83,10 @@ class CacheLeases:
         self._recalled: dict[Key, float] = {}
         """Key -> the time from which it may be written, for the keys that a recent write has asked for."""
         self._former: list[tuple[float, dict[Key, float]]] = []
-        """(when its node leases have ended, `held`) of the generations that have just ended."""
+        """(when its node leases have ended, `held` or `_recalled`) of the generations that have just ended."""
         self._position = 0
-        self._bytes, self._max_bytes = 0, MAX_BYTES
+        self._bytes = 0
+        self._max_bytes, self._is_shared = MAX_BYTES, False
         self._counters: deque[tuple[float, int]] = deque()
         """Recent samples of (time, the primary's counter)."""
         self.quiet_counter = 0
@@ -119,24 +111,23 @@ class CacheLeases:
 
         `limit_bytes` is the node's memory limit, or 0. If the node `is_shared` by users, a namespace gets only a share.
         """
-        if key in self._recalled:
+        if key in self._recalled or (self._former and self._free_ms(key) > self._context.now_ms):
             return False
         if key not in self.held:
-            max_bytes = self._max_bytes = min(MAX_BYTES, int(MEMORY_SHARE * limit_bytes) or MAX_BYTES)
-            if self._is_full():
+            self._max_bytes, self._is_shared = min(MAX_BYTES, int(MEMORY_SHARE * limit_bytes) or MAX_BYTES), is_shared
+            if not self._has_room(namespace):
                 return False
-            log = self.logs.get(namespace) or self._start_log(namespace)
-            if is_shared and (log.held_keys >= share_of(MAX_KEYS) or log.held_bytes >= share_of(max_bytes)):
-                return False
-            self._count(log, key, 1)
+            self._add(namespace, key)
         self.held[key] = max(self.held.pop(key, -inf), self._end_of(duration_ms))
         self.is_active = True
         return True
 
     def renew(self, namespace: str | None, since: int, duration_ms: float) -> NodeLease | None:
-        """Grant a node lease to a client at position `since`. Return None if no key of the namespace is held."""
+        """Grant a node lease to a client at position `since`. Return None if the namespace has no log."""
         if (log := self.logs.get(namespace)) is None:
             return None
+        while log.entries and log.entries[0][1] < self._context.now_ms - KEY_LEASE_MS:
+            self._forget_oldest(log)  # a client that has missed it has no key lease left
         log.granted_until_ms = max(log.granted_until_ms, self._end_of(duration_ms))
         return log.lease_after(since, duration_ms)
 
@@ -144,22 +135,38 @@ class CacheLeases:
         """Return when a lease that is granted now has ended, even if the client's clock is slow (SAFETY 29)."""
         return self._context.now_ms + duration_ms * (1 + self._context.settings.drift_margin)
 
-    def _is_full(self) -> bool:
-        return self._bytes >= self._max_bytes or len(self.held) + len(self._recalled) >= MAX_KEYS
+    def _has_room(self, namespace: str | None) -> bool:
+        log = self.logs.get(namespace) if self._is_shared else None
+        if log and (log.keys >= share_of(MAX_KEYS) or log.bytes >= share_of(self._max_bytes)):
+            return False
+        return len(self.held) + len(self._recalled) < MAX_KEYS and self._bytes < self._max_bytes
 
     def _next_position(self) -> int:
         self._position += 1
         return self._position
 
-    def _start_log(self, namespace: str | None) -> RecallLog:
-        log = self.logs[namespace] = RecallLog(self._next_position())
-        self._bytes += LOG_OVERHEAD
-        return log
+    def _add(self, namespace: str | None, key: Key) -> None:
+        """Count a key that is in neither `held` nor `_recalled`, and is about to enter one of them."""
+        if (log := self.logs.get(namespace)) is None:
+            log = self.logs[namespace] = RecallLog(self._next_position())
+            self._grow(log, LOG_OVERHEAD)
+        log.keys += 1
+        self._grow(log, _size_of(key))
 
-    def _count(self, log: RecallLog, key: Key, change: int) -> None:
-        log.held_keys += change
-        log.held_bytes += change * _size_of(key)
-        self._bytes += change * _size_of(key)
+    def _remove(self, table: dict[Key, float], key: Key) -> None:
+        """Remove a key from `held` or `_recalled`, and the log of its namespace with the last key."""
+        namespace = owner_of(key)
+        log = self.logs[namespace]
+        del table[key]
+        log.keys -= 1
+        self._grow(log, -_size_of(key))
+        if not log.keys:
+            del self.logs[namespace]
+            self._bytes -= log.bytes
+
+    def _grow(self, log: RecallLog, growth: int) -> None:
+        log.bytes += growth
+        self._bytes += growth
 
     # --- recalling ----------------------------------------------------------------------------------------------------
 
@@ -175,9 +182,10 @@ class CacheLeases:
             if self.held[key] > now_ms:
                 log = self.logs[owner_of(key)]
                 self._log(log, key)
-                self._mark(key, min(self.held[key], log.granted_until_ms))
+                self._mark(key, min(self.held.pop(key), log.granted_until_ms))
                 used[log] = None
-            self._release(key)
+            else:
+                self._remove(self.held, key)
         for log in used:
             log.recalled_ms.append(now_ms)
         waiting = keys if self._former else filter(self._recalled.__contains__, keys)
@@ -188,10 +196,15 @@ class CacheLeases:
         return self.is_active and self.recall((key,)) > self._context.now_ms
 
     def keep_free(self, keys: Collection[Key]) -> None:
-        """Keep the keys of a waiting request from being held. It could otherwise wait for one key after another."""
+        """Keep the keys of a waiting request from being held. It could otherwise wait for one key after another.
+
+        The request must just have recalled them.
+        """
         for key in keys:
-            if self._is_full():
-                break  # no key is held while the table is full
+            if key not in self._recalled:
+                if not self._has_room(namespace := owner_of(key)):
+                    continue  # there is no room to hold it either
+                self._add(namespace, key)
             self._mark(key, -inf)
 
     def end_generation(self) -> None:
@@ -201,9 +214,9 @@ class CacheLeases:
         """
         if not self.held:
             return
-        self._former.append((max(log.granted_until_ms for log in self.logs.values()), self.held))
-        self._bytes -= sum(log.held_bytes + log.own_bytes for log in self.logs.values())
-        self.held, self.logs = {}, {}
+        until_ms = max(log.granted_until_ms for log in self.logs.values())
+        self._former += (until_ms, self.held), (until_ms, self._recalled)
+        self.held, self._recalled, self.logs, self._bytes = {}, {}, {}, 0
         self._context.counters["generations of cache leases ended"] += 1
 
     def _free_ms(self, key: Key) -> float:
@@ -212,29 +225,19 @@ class CacheLeases:
 
     def _log(self, log: RecallLog, key: Key) -> None:
         log.position = self._next_position()
-        log.entries.append((log.position, key))
-        growth = _size_of(key)
+        log.entries.append((log.position, self._context.now_ms, key))
+        self._grow(log, _size_of(key))
         if len(log.entries) > LOG_KEYS:
-            log.floor, dropped = log.entries.popleft()
-            growth -= _size_of(dropped)
-        log.own_bytes += growth
-        self._bytes += growth
+            self._forget_oldest(log)
         self._context.counters["cached keys recalled"] += 1
+
+    def _forget_oldest(self, log: RecallLog) -> None:
+        log.floor, _, key = log.entries.popleft()
+        self._grow(log, -_size_of(key))
 
     def _mark(self, key: Key, free_ms: float) -> None:
         """Record that a key may be written from `free_ms` on, and must not be held for a while."""
-        if key not in self._recalled:
-            self._bytes += _size_of(key)
         self._recalled[key] = max(self._recalled.pop(key, -inf), free_ms, self._context.now_ms)
-
-    def _release(self, key: Key) -> None:
-        namespace = owner_of(key)
-        log = self.logs[namespace]
-        del self.held[key]
-        self._count(log, key, -1)
-        if not log.held_keys:
-            del self.logs[namespace]
-            self._bytes -= log.own_bytes
 
     # --- periodic work ------------------------------------------------------------------------------------------------
 
@@ -262,11 +265,10 @@ class CacheLeases:
         now_ms = self._context.now_ms
         lapsed = _lapsed(self.held, now_ms)
         for key in lapsed:
-            self._release(key)
+            self._remove(self.held, key)
         quiet = _lapsed(self._recalled, now_ms - QUIET_MS - full_lease_ms(self._context))
         for key in quiet:
-            del self._recalled[key]
-            self._bytes -= _size_of(key)
+            self._remove(self._recalled, key)
         self._former = [generation for generation in self._former if generation[0] > now_ms]
         self.is_active = bool(self.held or self._recalled or self._former)
         return SWEPT_AT_ONCE in (len(lapsed), len(quiet))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from zkv.core import operations
 from zkv.core.node.entries import unpack_entry, value_of
@@ -15,6 +16,9 @@ from zkv.core.node.serving.cache_grants import CacheGrants
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.keys import KeyHandler
 from zkv.core.protocol.wire import Malformed
+
+MAX_LEASED: Final = 2048
+"""The number of results of one request that may get leases. A lease costs about ten times as much as the read."""
 
 
 class CachedReadHandler(KeyHandler):
@@ -44,7 +48,7 @@ class CachedReadHandler(KeyHandler):
             reply.values, reply.entries = list(map(value_of, reply.entries)), None
         store, (_, results), statuses = self.state.storage.store, reply.columns(), reply.statuses
         renewed: set[str | None] = set()
-        for at in chosen:
+        for at in chosen[:MAX_LEASED]:
             if statuses is None or not statuses[at]:
                 shard, key = request.shards[at], request.keys[at]
                 entry = unpack_entry(store.entry(shard, key))
