@@ -301,3 +301,17 @@ def test_full_cache_evicts_held_keys_last_and_only_after_their_recall():
             large = bench.again(large, "P")
     assert large.status == "OK"
     assert left(hot) < 100
+
+
+def test_full_cache_of_held_keys_still_evicts_ahead_and_keeps_new_keys():
+    bench = caching(memory_limit_bytes=4 * 1024 * 1024, eviction="lru")
+    store, value = bench.node("P").state.storage.store, "x" * 4000
+    old, new = ([f"{name}{number}" for number in range(count)] for name, count in (("old", 1000), ("new", 100)))
+    for key in old:
+        assert bench.put("P", key, value).status == "OK"
+    bench.advance(QUIET_MS)
+    assert all(is_held(bench, key) for key in old)
+    for key in new:
+        assert bench.put("P", key, value).status == "OK"
+        bench.advance(5)
+    assert sum(store.value(shard_of(key, 2), key) == value for key in new) > 80

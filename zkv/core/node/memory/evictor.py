@@ -11,7 +11,8 @@ Policy *ttl* evicts the entries that expire soonest, in the order of the timing 
 holds only entries that this node cannot evict, the hand finds others. It never evicts an entry without a TTL.
 
 A key that clients may serve from their caches counts as accessed. If it is chosen nevertheless, it is recalled, and a
-later search evicts it first (SAFETY 63).
+later search evicts it first (SAFETY 63). If most keys under the hand are kept only for this reason, they are recalled,
+so that the node sees which of them are still read. The hand would otherwise circle in vain, and evict only new keys.
 
 Each namespace with a policy has an evictor of its own, whose hand visits only that namespace (see `policies`).
 """
@@ -50,6 +51,8 @@ CANDIDATES_PER_VICTIM: Final = 8
 """Entries that a search may examine for each that it may evict."""
 TTL_SAMPLE: Final = 2048
 """Entries of the timing wheel, and then under the hand, among which a namespace looks for the soonest expiries."""
+HELD_SURPLUS: Final = 256
+"""Held keys are recalled when the hand has passed this many more of them than of other keys."""
 MIN_GENERATION_KEYS: Final = 1024
 SAME_WAIT_MS: Final = 500.0
 """Searches that follow each other within this time continue one search for a waiting write."""
@@ -72,6 +75,7 @@ class Evictor:
         """The keys accessed during the previous sweep. `_recent` holds those of the current sweep."""
         self._recalled: list[tuple[int, Key]] = []
         """The victims of the last search that clients could still serve from their caches."""
+        self._held_surplus: list[Key] = []
         self.has_only_pinned = False
         """Whether the last searches for a waiting write have seen all entries, and could evict only locked ones."""
         self._seen_in_vain, self._searched_ms = 0, 0.0
@@ -212,7 +216,12 @@ class Evictor:
         passed: list[tuple[int, Key]] = []
         held = self.state.cache_leases.held
         for shard, key in self.sweep.advance(limit):
-            is_unused = key not in self._recent and key not in self._former and key not in held
+            is_unused = key not in self._recent and key not in self._former
+            if is_unused and key in held:
+                is_unused = False
+                self._pass_held(key)
+            elif self._held_surplus:
+                self._held_surplus.pop()
             if is_unused and self._bias.chooses(size := size_of(shard, key)):
                 yield shard, key, size
             elif include_recent:
@@ -222,6 +231,13 @@ class Evictor:
         recent, former = self._recent, self._former
         for shard, key in sorted(passed, key=lambda name: (name[1] in held, name[1] in recent, name[1] in former)):
             yield shard, key, size_of(shard, key)
+
+    def _pass_held(self, key: Key) -> None:
+        """Record that a key is kept only because it is held, and recall such keys if they outnumber the others."""
+        self._held_surplus.append(key)
+        if len(self._held_surplus) >= HELD_SURPLUS:
+            keys, self._held_surplus = self._held_surplus, []
+            self.state.cache_leases.recall(keys)
 
     def _rotate_filters(self) -> None:
         """Start a new generation of accessed keys."""
