@@ -31,6 +31,7 @@ Script = tuple[str, int]
 EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "compare": [("speed/compare.py", 300)],
     "deployed": [("speed/deployed.py", 600)],
+    "cached_reads": [("speed/cached_reads.py", 600)],
     "users": [("speed/users.py", 200)],
     "transactions": [("speed/transactions.py", 300)],
     "contention": [("speed/contention.py", 1500)],

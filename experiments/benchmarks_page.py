@@ -27,6 +27,7 @@ WIDTH: Final = 120
 USED: Final = (
     "compare",
     "deployed",
+    "cached_reads",
     "users",
     "transactions",
     "contention",
@@ -74,6 +75,14 @@ SPEEDS: Final = {
 """The rows of speed/deployed.py that are shown as a ratio of rates."""
 COSTS: Final = {"job": "a job (put, take, done)", "transfer": "a transfer between two shards"}
 """Its rows that are shown as a ratio of times."""
+CACHE_MIXES: Final = {
+    "reads": "only reads",
+    "other-keys": "5 % writes, to other keys",
+    "reads-99": "1 % writes, to all keys",
+    "reads-95": "5 % writes, to all keys",
+    "reads-50": "50 % writes, to all keys",
+}
+CACHE_SIDES: Final = ("zkv cached", "zkv", "redis-py", "redis-py cached")
 GROUP_WORKLOADS: Final = {"batches": "batches of 100", "single": "batches of 1", "transactions": "transactions"}
 GROUP_LAYOUTS: Final = {"runs": "runs of 100", "single": "runs of 1"}
 HEADLINE_ROWS: Final = {
@@ -176,6 +185,41 @@ def deployed() -> str:
     speeds = table(["workload / reference", *head], rows(SPEEDS, lambda ours, theirs: number(ours / theirs)))
     costs = table(["time / time of a put", *head], rows(COSTS, lambda ours, theirs: number(theirs / ours)))
     return f"{speeds}\n\n{costs}"
+
+
+def cached_medians(line: Line) -> list[float | None]:
+    """Return the rate of each of `CACHE_SIDES`, or None for a side that was not measured."""
+    return [median(line["per_s"][side]) if side in line["per_s"] else None for side in CACHE_SIDES]
+
+
+def cached_rates() -> str:
+    def rows(nodes: int) -> Iterator[list[object]]:
+        for line in lines_of("cached_reads", part="rates", nodes=nodes):
+            rates = cached_medians(line)
+            ratios = [rate and rates[0] and rates[0] / rate for rate in rates[1:]]
+            cells = (number(figure) if figure else "–" for figure in (*rates, *ratios))
+            yield [CACHE_MIXES[line["mix"]], line["callers"], *cells]
+
+    head = ["operations", "callers", *CACHE_SIDES, *(f"/ {side}" for side in CACHE_SIDES[1:])]
+    version = recorded("cached_reads")[-1]["peers"].get("redis-server")
+    seven_nodes = paragraph(
+        "The second table is for seven nodes with three replicas and a secret. Redis is one server with TLS and two "
+        "replicas. Unlike zkv, it acknowledges a write without waiting for them."
+    )
+    single_node = f"The first table is for one node{f', and one server of Redis {version}' if version else ''}."
+    return "\n\n".join([single_node, table(head, rows(1)), seven_nodes, table(head, rows(7))])
+
+
+def cached_writes() -> str:
+    lines = lines_of("cached_reads", part="writes")
+    head = ["nodes", "replicas", "key not cached", "reader idle", "reader busy", "reader stopped (SIGSTOP)"]
+    return table(head, ([line["nodes"], line["replicas"], *map(with_range, line["ms"].values())] for line in lines))
+
+
+def stale_reads() -> str:
+    lines = lines_of("cached_reads", part="stale")
+    rows = ([f"{line['link_ms']:g} ms", line["trials"], *line["stale"].values()] for line in lines)
+    return table(["delay", "reads", *(f"stale, {side}" for side in lines[0]["stale"])], rows)
 
 
 def users() -> str:
@@ -730,6 +774,9 @@ def page() -> str:
         comparison,
         deployed_rates,
         deployed,
+        cached_rates,
+        cached_writes,
+        stale_reads,
         users,
         transactions,
         contention,
@@ -780,6 +827,13 @@ def headline() -> str:
         f"{number(median(line['ops_per_s']['zkv']))} operations per second."
         for line in lines_of("throughput", client="batched", replicas=3)
     ]
+    for line in lines_of("cached_reads", part="rates", nodes=1, callers=1, mix="reads"):
+        cached, _, redis, _ = cached_medians(line)
+        if cached and redis:
+            items.append(
+                f"With {link('cached reads', 'cached-reads')}, a client completes {number(cached)} gets per second on "
+                f"keys that nobody writes, which is {number(cached / redis)} times the rate of redis-py."
+            )
     gaps = {line["fault"]: number(line["p50_ms"]) for line in lines_of("failover", part="trials")}
     crash, stop, _ = FAULTS
     if crash in gaps and stop in gaps:

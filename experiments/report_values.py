@@ -80,6 +80,20 @@ def throughput(records: Records) -> Values:
     }
 
 
+def cached_reads(records: Records) -> Values:
+    """Return the gain from the cache for one caller on one node, the longest write, and the stale reads."""
+    rates = {line["mix"]: line["per_s"] for line in records if (line.get("nodes"), line.get("callers")) == (1, 1)}
+    gains = {
+        mix: statistics.median(per_s["zkv cached"]) / statistics.median(per_s["zkv"]) for mix, per_s in rates.items()
+    }
+    stale = [line for line in records if line["part"] == "stale"]
+    return {mix.replace("-", "_"): number(gains[mix]) for mix in ("reads", "other-keys", "reads-95")} | {
+        "stopped": number(max(max(line["ms"]["stopped"]) for line in records if line["part"] == "writes"), "ms"),
+        "trials": counted(sum(line["trials"] for line in stale), "read"),
+        "stale": str(sum(line["stale"]["zkv cached"] for line in stale)),
+    }
+
+
 def balance(records: Records) -> Values:
     """Return the key count of the fullest node relative to the mean."""
     line = records[-1]
@@ -410,6 +424,7 @@ EXPERIMENTS: Final[dict[str, Callable[[Records], Values]]] = {
     for function in (
         failover,
         throughput,
+        cached_reads,
         balance,
         latency,
         cleanup,

@@ -45,9 +45,10 @@ class Slowness:
         time.sleep(SWITCH_S)  # there is no condition that could be waited for
 
 
-def start_forwarder(children: Children, name: str, host: str, port: int) -> Slowness:
-    """Start a proxy to a port, which need not be open yet."""
+def start_forwarder(children: Children, name: str, host: str, port: int, *, per_connection: bool = False) -> Slowness:
+    """Start a proxy to a port, which need not be open yet. `per_connection` is the option of the same name."""
     command = [sys.executable, str(Path(__file__).resolve()), "--to", f"{host}:{port}"]
+    command += ["--per-connection"] * per_connection
     process, endpoint = children.start_ready(name, command, stdin=True)
     return Slowness(process, endpoint)
 
@@ -55,8 +56,9 @@ def start_forwarder(children: Children, name: str, host: str, port: int) -> Slow
 class Forwarder:
     """Forwards connections."""
 
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, host: str, port: int, *, per_connection: bool = False) -> None:
         self._to = host, port
+        self._per_connection = per_connection
         self._delay_s = 0.0
         self._busy: set[asyncio.Task[None]] = set()
 
@@ -94,7 +96,7 @@ class Forwarder:
 
     async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forward one direction until the sender closes it."""
-        clock = asyncio.get_running_loop().time
+        clock, first_delay_s = asyncio.get_running_loop().time, self._delay_s
         waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(QUEUE_CHUNKS)
 
         async def receive() -> None:
@@ -104,7 +106,7 @@ class Forwarder:
                     chunk = await reader.read(CHUNK_BYTES)
                 except OSError:
                     chunk = b""
-                await waiting.put((clock() + self._delay_s, chunk))
+                await waiting.put((clock() + (first_delay_s if self._per_connection else self._delay_s), chunk))
 
         receiver = asyncio.create_task(receive())
         try:
@@ -124,10 +126,11 @@ class Forwarder:
 
 @click.command(help=__doc__)
 @click.option("--to", required=True, metavar="HOST:PORT")
+@click.option("--per-connection", is_flag=True, help="Each connection keeps the delay with which it was opened.")
 @click.option("--ready-fd", type=int, help="Inherited pipe; one line with the endpoint is written to it.")
-def main(to: str, ready_fd: int | None) -> None:
+def main(to: str, per_connection: bool, ready_fd: int | None) -> None:
     host, _, port = to.rpartition(":")
-    asyncio.run(Forwarder(host, int(port)).serve(ready_fd))
+    asyncio.run(Forwarder(host, int(port), per_connection=per_connection).serve(ready_fd))
 
 
 if __name__ == "__main__":

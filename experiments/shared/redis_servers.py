@@ -27,13 +27,14 @@ SERVING: Final = {"cluster-node-timeout": 15_000, "repl-ping-replica-period": 10
 """Settings after that: the defaults of Redis."""
 LOOK_S: Final = 0.02
 CERTIFICATE: Final = "redis.crt"
+PROGRAM: Final = "redis-server"
 
 
-def missing() -> str:
+def missing(program: str = PROGRAM) -> str:
     """Return the missing Redis dependencies with installation hints, or "" if there are none."""
     wanted = []
-    if shutil.which("redis-server") is None:
-        wanted.append("redis-server (Debian: apt-get install redis-server)")
+    if shutil.which(program) is None:
+        wanted.append(f"{program} (Debian: apt-get install redis-server)")
     try:
         from redis.utils import HIREDIS_AVAILABLE
     except ImportError:
@@ -43,14 +44,16 @@ def missing() -> str:
     return " and ".join(wanted)
 
 
-def versions() -> dict[str, str]:
+def versions(program: str = PROGRAM) -> dict[str, str]:
     """Return the versions of the server and its client."""
-    answer = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout
+    answer = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
     found = dict(part.split("=", 1) for part in answer.split() if "=" in part)
     return {"redis-server": found["v"], "redis-py": version("redis"), "hiredis": version("hiredis")}
 
 
-def start_redis(children: Children, replicas: int = 0, *, tls: bool = False, append_only: bool = False) -> int:
+def start_redis(
+    children: Children, replicas: int = 0, *, tls: bool = False, append_only: bool = False, program: str = PROGRAM
+) -> int:
     """Start one Redis server with this many replicas. Return its port once the replicas are connected.
 
     `tls` encrypts all connections. `append_only` logs each write before its reply, and syncs the log every second.
@@ -66,7 +69,7 @@ def start_redis(children: Children, replicas: int = 0, *, tls: bool = False, app
         options = [*shared, "--tls-port" if tls else "--port", str(port), "--dir", str(directory)]
         if port != ports[0]:
             options += ["--replicaof", HOST, str(ports[0])]
-        children.start_listening(f"redis{port}", ["redis-server", *options], port)
+        children.start_listening(f"redis{port}", [program, *options], port)
     with redis.Redis(**client_options(children, ports[0], tls=tls), socket_timeout=2 * FORM_S) as link:
         link.set("ready", 1)
         _until("a replica does not connect", lambda: link.wait(replicas, 100) == replicas)

@@ -1,0 +1,138 @@
+"""Measure cached reads, in turn with uncached reads, with redis-py, and with redis-py's own client-side cache.
+
+\b
+part     measures
+rates    operations per second, for five mixes of reads and writes, with one caller and with 100 asyncio tasks
+writes   the latency of a write to a cached key, while the reader is idle, busy, or stopped by SIGSTOP
+stale    how often a reader gets the old value right after another client's write was acknowledged
+
+`rates` and `writes` run on one node, and on seven nodes with three replicas and a secret. In the second case, Redis is
+one server with TLS and two replicas, for which it does not wait. The modules in speed/caching/ describe the methods.
+
+redis-py's cache needs Redis 7.4 or later, and redis.asyncio has none. Name such a server with --redis-server if the one
+on the PATH is older. Otherwise that cache is left out.
+
+The exit status is 1 if a target is missed. With one caller on one node, cached reads must reach 50 times the rate of
+redis-py if nothing is written, and 3 times if 5 % of the operations write other keys. With 50 % writes, they must reach
+0.7 of the rate without the cache. No write may take more than 50 ms while the reader is stopped, and no read of zkv may
+be stale. A quick run checks only the last target.
+
+\b
+    python experiments/speed/cached_reads.py
+    python experiments/speed/cached_reads.py --quick --part rates --redis-server redis-8/src/redis-server --no-record
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+import click
+
+sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared import redis_servers
+from experiments.shared.record import experiment, record
+from experiments.speed.caching import rates, stale_reads, write_delays
+from experiments.speed.caching.stores import CACHED, REDIS, UNCACHED, Deployment, Redis, Stores
+from experiments.speed.contention import selection
+
+Line = dict[str, Any]
+PARTS: Final = ("rates", "writes", "stale")
+DEPLOYMENTS: Final = (Deployment(1, 1, secret=False), Deployment(7, 3, secret=True))
+RATIOS: Final = {"reads": (REDIS, 50.0), "other-keys": (REDIS, 3.0), "reads-50": (UNCACHED, 0.7)}
+"""Mix -> (side, the least ratio of the cached rate to that side's rate), for one caller on one node."""
+MAX_WRITE_MS: Final = 50.0
+KEY: Final = ("part", "nodes", "mix", "callers", "link_ms")
+
+
+def find_redis(program: str) -> Redis | None:
+    """Return the Redis server to compare with, if there is one, and say what is left out."""
+    if lack := redis_servers.missing(program):
+        click.echo(f"Redis is left out: it needs {lack}")
+        return None
+    version = redis_servers.versions(program)["redis-server"]
+    has_cache = tuple(map(int, version.split(".")[:2])) >= (7, 4)
+    if not has_cache:
+        click.echo(
+            f"redis-py's cache is left out: it needs Redis 7.4 or later, but {shutil.which(program)} is {version}. "
+            "Name a newer server with --redis-server or REDIS_SERVER."
+        )
+    return Redis(program, has_cache)
+
+
+def measure(parts: Sequence[str], redis: Redis | None, *, quick: bool) -> Iterator[Line]:
+    """Yield the results of these parts."""
+    for deployment in DEPLOYMENTS if {"rates", "writes"} & {*parts} else ():
+        with ExitStack() as stack:
+            stores = Stores(stack, deployment, redis)
+            if "writes" in parts:
+                yield {"part": "writes", **deployment._asdict(), "ms": write_delays.measure(stores, 2 if quick else 9)}
+            if "rates" in parts:
+                for line in rates.measure(stores, *((1, 0.2) if quick else (3, 1.0))):
+                    yield {"part": "rates", **deployment._asdict(), **line}
+    if "stale" in parts:
+        for line in stale_reads.measure(redis, 10 if quick else 100):
+            yield {"part": "stale", **line}
+
+
+def describe(line: Line) -> str:
+    """Return a result as a line of text."""
+    if line["part"] == "stale":
+        counts = ", ".join(f"{side} {count}" for side, count in line["stale"].items())
+        return f"stale of {line['trials']} reads, with a delay of {line['link_ms']:g} ms: {counts}"
+    if line["part"] == "writes":
+        delays = ", ".join(f"{state} {median(ms):.1f} ({max(ms):.1f})" for state, ms in line["ms"].items())
+        return f"{line['nodes']} nodes, median (longest) ms of a write: {delays}"
+    sides = ", ".join(f"{side} {median(found):,.0f}" for side, found in line["per_s"].items())
+    return f"{line['nodes']} nodes, {line['callers']} callers, {line['mix']}, per second: {sides}"
+
+
+def missed(line: Line, *, quick: bool = False) -> str:
+    """Return a sentence about the target that a result misses, or "" if it misses none."""
+    if line["part"] == "stale":
+        return f"{line['stale'][CACHED]} reads were stale" if line["stale"][CACHED] else ""
+    if quick:
+        return ""
+    if line["part"] == "writes":
+        longest_ms = max(line["ms"]["stopped"])
+        return f"a write took {longest_ms:.0f} ms while the reader was stopped" if longest_ms > MAX_WRITE_MS else ""
+    side, least = RATIOS.get(line["mix"], ("", 0.0))
+    if (line["nodes"], line["callers"]) != (1, 1) or side not in line["per_s"]:
+        return ""
+    ratio = median(line["per_s"][CACHED]) / median(line["per_s"][side])
+    return f"{line['mix']}: the rate is {ratio:.2f} times that of {side}, not {least:g}" if ratio < least else ""
+
+
+@experiment(__doc__)
+@selection("part", PARTS)
+@click.option("--quick", is_flag=True, help="One short turn of each side, and few writes.")
+@click.option(
+    "--redis-server",
+    "program",
+    default="redis-server",
+    envvar="REDIS_SERVER",
+    show_default=True,
+    show_envvar=True,
+    metavar="PROGRAM",
+    help="The Redis server to run.",
+)
+def main(parts: Sequence[str], quick: bool, program: str) -> None:
+    redis = find_redis(program)
+    peers = redis_servers.versions(program) if redis else {}
+    misses: list[str] = []
+    for line in measure(parts or PARTS, redis, quick=quick):
+        click.echo(describe(line))
+        record("cached_reads", key=KEY, quick=quick, **line, peers=peers)
+        misses += filter(None, [missed(line, quick=quick)])
+    for text in misses:
+        click.echo(f"MISSED {text}")
+    sys.exit(bool(misses))
+
+
+if __name__ == "__main__":
+    main()
