@@ -4,6 +4,7 @@ import pytest
 
 from tests.scenario.harness import S2, S3, Bench, S, T
 from tests.scenario.memory import every_write
+from tests.scenario.requests.test_releases import release
 from tests.scenario.transaction_calls import Steps, cluster, put
 from zkv.core import features, operations
 from zkv.core.namespaces import prefix_of
@@ -97,6 +98,16 @@ def test_step_waits_for_the_keys_that_it_writes(step):
     assert ask.status == "UNANSWERED"
     bench.advance(WAIT_MS)
     assert ask.status == "OK"
+
+
+def test_release_withdraws_a_clients_first_write_while_it_waits():
+    bench = caching()
+    assert is_held(bench, S)
+    bench.node("P").state.storage.sessions.clear()
+    ask = bench.put("P", S, "new", client="x")
+    release(bench, ask.batch + 1)
+    bench.advance(WAIT_MS)
+    assert (ask.status, read(bench, [S])[0].value) == ("EXPIRED", "old")
 
 
 def test_mixed_request_does_not_recall_the_keys_that_it_reads():

@@ -322,10 +322,13 @@ class BaseConnection:
 
         Block for up to `wait_ms` until the nodes confirm. A forked child sends nothing, because the session is its
         parent's.
+
+        A connection whose step was interrupted sends the release too. It withdraws the writes that still wait at nodes,
+        which the calls of the next connection would otherwise overtake (SAFETY 24).
         """
         releases, until_ms = self.core.releases, now_ms() + wait_ms
         with suppress(zmq.ZMQError):  # the session then expires by itself
-            if self.is_unusable or not self._send_releases(is_final=True):
+            if self.notice_fork() or self.core.gone or not self._send_releases(is_final=True):
                 return
             while releases.unconfirmed and (left_ms := until_ms - now_ms()) > 0:
                 events = self.links.poller.poll(int(left_ms) + 1)

@@ -78,7 +78,9 @@ class Admission:
         state.counters["writes that waited for caches"] += 1
         # A request that has left the queue for locks must be decided now, because a later one may follow at once.
         may_wait = request.may_wait_for_lock and free_ms < reply.deadline_ms
-        if not (may_wait and self.deferred.defer((), request.arrival, lambda _: state.now_ms < free_ms, wait_ms)):
+        if may_wait and self.deferred.defer((), request.arrival, lambda _: state.now_ms < free_ms, wait_ms):
+            self.deduplicator.ensure_session(request, reply.route)  # so that a release can withdraw the write
+        else:
             reply.busy_ms, reply.busy_cause = ceil(wait_ms), WAITS_FOR_CACHES
             self.refuse_attempt(request, reply, wire.BUSY)
 

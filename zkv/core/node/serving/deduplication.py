@@ -57,15 +57,8 @@ class Deduplicator:
         of the first copy were definite. The duplicate's own refusals are not definite: the first copy may have been
         executed and be waiting for its commit (SAFETY 25).
         """
-        sessions, client, batch, now_ms = self.state.storage.sessions, request.client, request.batch, self.state.now_ms
-        session, cause = None, TOO_MANY_SESSIONS
-        if sessions.find(client):
-            session = sessions.open(client, request.watermark, now_ms)
-        elif self._lacks_share(reply.route):
-            cause = USERS_SESSIONS
-        elif sessions.has_room(client) and self._session_limiter.take(reply.route, now_ms):
-            session = sessions.open(client, request.watermark, now_ms)
-            sessions.charge(session, user_of(reply.route))
+        sessions, client, batch = self.state.storage.sessions, request.client, request.batch
+        session, cause = self.ensure_session(request, reply.route)
         if self.is_duplicate(client, batch, reply.attempt):
             self.state.counters["duplicate requests"] += 1
             return session, wire.MAYBE
@@ -75,6 +68,19 @@ class Deduplicator:
             reply.busy_cause = cause if session is None else TOO_MANY_WRITES
             status = sessions.record_refusal(client, batch, reply.attempt, reply.deadline_ms)
         return session, status
+
+    def ensure_session(self, request: ClientRequest, route: Address) -> tuple[Session | None, str]:
+        """Return the client's session, which is created if necessary, or None and the reason why it gets none."""
+        sessions, client, now_ms = self.state.storage.sessions, request.client, self.state.now_ms
+        if sessions.find(client):
+            return sessions.open(client, request.watermark, now_ms), ""
+        if self._lacks_share(route):
+            return None, USERS_SESSIONS
+        if not (sessions.has_room(client) and self._session_limiter.take(route, now_ms)):
+            return None, TOO_MANY_SESSIONS
+        session = sessions.open(client, request.watermark, now_ms)
+        sessions.charge(session, user_of(route))
+        return session, ""
 
     def _lacks_share(self, route: Address) -> bool:
         state = self.state
