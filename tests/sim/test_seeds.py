@@ -38,12 +38,12 @@ SEEDS = (*range(1, 18), 19, 46, 91, 98, 110, 1004, 1007, 1012)
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
 DUMP_SEEDS = (4, 9, 11, 15, 16, 19)
 """Seeds that cover `DUMP_COUNTERS`, such as `--dumps --cover 5` finds."""
-DISK_SEEDS = (1, 2, 31, 38, 48)
+DISK_SEEDS = (1, 2, 4, 31, 38, 48)
 """Seeds that cover `DISK_COUNTERS`."""
 DISK_RULES = (34, 35, 36, 37, 41)
 """The safety rules that are fully exercised only when nodes restart from disk."""
 STANDBY_RULES = (39, 40)
-TRANSACTION_SEEDS = (1, 2, 4, 14, 32, 41, 2612291099)
+TRANSACTION_SEEDS = (1, 2, 4, 10, 14, 23, 32, 41, 2612291099)
 """Seeds that cover `TRANSACTION_COUNTERS`."""
 TRANSACTION_RULES = (*range(42, 49), *range(50, 55), 58, 59)
 DUMP_RULES = (49,)
@@ -56,7 +56,7 @@ QUOTA_RULES = (60,)
 GROUP_SEEDS = (1, 14, 17)
 """Seeds that cover `GROUP_COUNTERS`."""
 GROUP_RULES = (61, 62)
-CACHED_SEEDS = (4, 7)
+CACHED_SEEDS = (1, 8)
 """Seeds that cover `CACHED_COUNTERS`. One of them also has transactions."""
 CACHED_RULES = (63, 64, 65, 66)
 EXTRA_SEEDS = range(1000, 1200)
@@ -103,7 +103,7 @@ def test_standby_variant_passes_with_full_coverage() -> None:
 
 
 def test_limiter_variant_passes_with_full_coverage() -> None:
-    run_until_covered(range(1, 5), LIMITER_COUNTERS, limiters=1)
+    run_until_covered(range(1, 6), LIMITER_COUNTERS, limiters=1)
 
 
 def test_transaction_variant_passes_with_full_coverage() -> None:
