@@ -133,26 +133,17 @@ def _yield_to_loop() -> Generator[None, None, None]:
 # --- the short path of get --------------------------------------------------------------------------------------------
 
 
-def _find(client: CachingClient, key: Key) -> OpResult | None:
-    """Return the cached result for a key as the caller has written it, or None."""
-    if (cache := client._usable_cache()) is None:
-        return None
-    if type(key) is str and key >= "\1":  # it is not reserved, and the cache has no key that is invalid in another way
-        stored = key if client.namespace is None else _prefix_of(client.namespace) + key
-        return cache.find(stored, clock_gettime(BOOT_CLOCK) * 1000.0)  # `now_ms`, without its call
-    checked = key if type(key) is bytes and key >= b"\1" else checked_key(key)
-    return cache.find(stored_key(client.namespace, checked), now_ms())
-
-
 def _make_get(general: _Method, make_plan: _Method, is_awaiting: bool) -> _Method:
     """Return the method `get`. `general` is the same method without the short path."""
 
-    async def get_awaiting(self: CachingClient, key: Key, default: Any) -> Any:
-        if (connection := self._connection) is not None and connection.must_yield():
-            await _yield_to_loop()
-        if (hit := _find(self, key)) is None:
-            return await self._run(make_plan(self, key, default, read="cached"))
-        return self._codec.decode(hit.value, default)
+    async def get_awaiting(self: CachingClient, key: Key, checked: StoredKey, default: Any) -> Any:
+        stored = stored_key(self.namespace, checked)
+        if (connection := self._connection) is not None and stored in connection.cache.entries:
+            if connection.must_yield():
+                await _yield_to_loop()
+            if (cache := self._usable_cache()) is not None and (hit := cache.find(stored, now_ms())) is not None:
+                return self._codec.decode(hit.value, default)
+        return await self._run(make_plan(self, key, default, read="cached"))
 
     def get(
         self: CachingClient,
@@ -170,10 +161,16 @@ def _make_get(general: _Method, make_plan: _Method, is_awaiting: bool) -> _Metho
             if timeout_s is not None or self._on_call is not None:
                 return general(self, key, default, read=read, timeout_s=timeout_s)
             if is_awaiting:
-                checked_key(key)  # as in the other modes, the call rejects an invalid key before it is awaited
-                return get_awaiting(self, key, default)
-            if (hit := _find(self, key)) is not None:
-                return self._codec.decode(hit.value, default)
+                return get_awaiting(self, key, checked_key(key), default)  # an invalid key raises before the `await`
+            if (cache := self._usable_cache()) is not None:
+                # Such a key is not reserved, and the cache has no key that is invalid in another way.
+                if type(key) is str and key >= "\1":
+                    stored: StoredKey = key if self.namespace is None else _prefix_of(self.namespace) + key
+                else:
+                    stored = stored_key(self.namespace, checked_key(key))
+                # The time is `now_ms()`, without the cost of its call.
+                if (hit := cache.find(stored, clock_gettime(BOOT_CLOCK) * 1000.0)) is not None:
+                    return self._codec.decode(hit.value, default)
         return self._run(make_plan(self, key, default, read=read, timeout_s=timeout_s))
 
     return get

@@ -45,9 +45,10 @@ class CacheGrants:
         `since` is the client's position. `renewed` collects the namespaces whose node leases the reply already has.
         """
         state, leases, namespace = self.state, self.state.cache_leases, owner_of(key)
-        if not (node_lease_ms := leases.lease_ms(namespace)):
-            return result
         key_lease_ms = self.key_lease_ms(entry[2]) if self._may_hold(shard, key, entry) else 0
+        wants_lease = key_lease_ms > 0 or (since and namespace not in renewed)
+        if not (wants_lease and (node_lease_ms := leases.lease_ms(namespace))):
+            return result
         is_held = key_lease_ms > 0 and leases.hold(
             namespace, key, key_lease_ms, state.storage.limit_bytes, is_shared=state.users.table.has_several
         )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from zkv.core import operations
-from zkv.core.node.entries import unpack_entry, value_of
+from zkv.core.node.entries import unpack_entry
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.requests.replies import PendingReply
@@ -43,13 +43,14 @@ class CachedReadHandler(KeyHandler):
 
     def _add_leases(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> None:
         assert request.operands is not None
+        reply.truncate()
+        stored = reply.entries or self.state.storage.store.entries(request.shards, request.keys)
+        entries = list(map(unpack_entry, stored))
         if reply.entries is not None:
-            reply.truncate()
-            reply.values, reply.entries = list(map(value_of, reply.entries)), None
-        store, (_, results), statuses = self.state.storage.store, reply.columns(), reply.statuses
+            reply.values, reply.entries = [value for _, value, _ in entries], None
+        (_, results), statuses, lease = reply.columns(), reply.statuses, self._grants.lease
         renewed: set[str | None] = set()
         for at in chosen[:MAX_LEASED]:
             if statuses is None or not statuses[at]:
-                shard, key = request.shards[at], request.keys[at]
-                entry = unpack_entry(store.entry(shard, key))
-                results[at] = self._grants.lease(results[at], shard, key, entry, request.operands[at], renewed)
+                shard, key, since = request.shards[at], request.keys[at], request.operands[at]
+                results[at] = lease(results[at], shard, key, entries[at], since, renewed)
