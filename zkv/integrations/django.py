@@ -143,7 +143,7 @@ class SessionStore(SessionBase):
         return self.decode(stored)
 
     def exists(self, session_key: str | None) -> bool:
-        return session_key is not None and self._kv.exists(self._key(session_key), read="primary")
+        return session_key is not None and self._kv.version(self._key(session_key)) > 0
 
     def create(self) -> None:
         self._session_key = self._get_new_session_key()

@@ -112,4 +112,4 @@ class Mutex:
         self._kv.delete(self._key, if_version=self._versions.popleft())
 
     def locked(self) -> bool:
-        return self._kv.exists(self._key, read="primary")
+        return self._kv.version(self._key) > 0  # unlike `exists`, this never reads from the cache

@@ -51,7 +51,7 @@ class JournalBackend(BaseJournalBackend, BaseJournalSnapshot):
     def read_logs(self, log_number_from: int) -> list[dict[str, Any]]:
         records = self._records(log_number_from)
         end = log_number_from + len(records)
-        if end > self._taken and (records or self._kv.exists(self._key(end - 1), read="primary")):
+        if end > self._taken and (records or self._kv.version(self._key(end - 1))):
             self._taken = end
         return [json.loads(record) for record in records]
 
