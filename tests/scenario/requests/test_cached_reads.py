@@ -229,6 +229,8 @@ def test_client_that_has_missed_more_than_the_log_starts_anew():
 def test_held_keys_are_bounded_and_all_memory_returns(monkeypatch, name, limit):
     monkeypatch.setattr(cache_leases, name, limit)
     bench, keys = caching(), [f"key{number}" for number in range(200)]
+    bench.put("P", keys, [0] * len(keys))
+    bench.advance(QUIET_MS)
     assert 45 <= sum(result.key_lease_ms > 0 for result in read(bench, keys)) <= 50
     bench.put("P", keys[40:], [1] * 160)
     assert len(leases(bench)._recalled) <= 60
@@ -241,6 +243,8 @@ def test_old_recalls_leave_a_log_that_one_held_key_keeps_alive(monkeypatch):
     bench = caching()
     for name in "abcdefgh":
         keys = [f"{name}{number}" for number in range(20)]
+        bench.put("P", keys, [0] * len(keys))
+        bench.advance(QUIET_MS)
         read(bench, [S, *keys])
         bench.delete("P", keys)
         bench.advance(QUIET_MS)
@@ -274,6 +278,14 @@ def test_keys_of_a_waiting_write_stay_free_across_a_change_of_epoch():
     assert (is_held(bench, S), is_held(bench, S2), write.status) == (False, False, "UNANSWERED")
     bench.advance(WAIT_MS - 10)
     assert write.status == "OK"
+
+
+def test_missing_keys_leave_room_for_existing_ones(monkeypatch):
+    monkeypatch.setattr(cache_leases, "MAX_KEYS", 100)
+    bench, keys = caching(), [f"session{number}" for number in range(200)]
+    assert sum(result.key_lease_ms > 0 for result in read(bench, keys)) == 25
+    assert [is_held(bench, key) for key in (T, keys[0], keys[-1])] == [True, True, False]
+    assert is_held(bench, prefix_of("other") + "missing")
 
 
 def test_write_waits_for_leases_of_the_generation_before_a_change_of_epoch():

@@ -27,6 +27,8 @@ MAX_BYTES: Final = 32 * MIB
 """The limits on the keys that are held or were just recalled, and on their memory together with that of the logs."""
 MEMORY_SHARE: Final = 0.1
 """The fraction of the node's memory limit that this may use in addition."""
+MISSING_SHARE: Final = 0.25
+"""A namespace that uses this fraction of either limit gets no further missing key held."""
 KEY_OVERHEAD: Final = 128
 LOG_OVERHEAD: Final = 2048
 """The memory for a key in a table or a log apart from its name, and for an empty log."""
@@ -121,6 +123,11 @@ class CacheLeases:
         self.held[key] = max(self.held.pop(key, -inf), self._end_of(duration_ms))
         self.is_active = True
         return True
+
+    def has_room_for_missing(self, key: Key) -> bool:
+        """Return whether a missing key may be held. Lookups of arbitrary names must leave room for existing keys."""
+        log = None if key in self.held else self.logs.get(owner_of(key))
+        return log is None or (log.keys < MISSING_SHARE * MAX_KEYS and log.bytes < MISSING_SHARE * self._max_bytes)
 
     def renew(self, namespace: str | None, since: int, duration_ms: float) -> NodeLease | None:
         """Grant a node lease to a client at position `since`. Return None if the namespace has no log."""

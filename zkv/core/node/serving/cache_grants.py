@@ -67,6 +67,7 @@ class CacheGrants:
             self.is_quiet(shard, version)
             and self.is_committed(shard, version)
             and not self.is_locked(shard, key)
+            and (value is not None or self.state.cache_leases.has_room_for_missing(key))
             and not (value is SPILLED or is_header(value))
             and not (exceeds(value, MAX_VALUE_BYTES) or exceeds(key, MAX_KEY_BYTES))
         )
