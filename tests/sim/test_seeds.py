@@ -33,10 +33,10 @@ from zkv.sim.__main__ import (
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 from zkv.sim.transactions import watched_reads
 
-SEEDS = (*range(1, 18), 19, 46, 91, 98, 110, 1004, 1007, 1012)
+SEEDS = (*range(1, 18), 19, 21, 46, 47, 91, 98, 110, 1004, 1007, 1012)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
-DUMP_SEEDS = (4, 9, 11, 15, 16, 19)
+DUMP_SEEDS = (1, 4, 9, 11, 15, 16, 19, 24)
 """Seeds that cover `DUMP_COUNTERS`, such as `--dumps --cover 5` finds."""
 DISK_SEEDS = (1, 2, 4, 31, 38, 48)
 """Seeds that cover `DISK_COUNTERS`."""
