@@ -1,4 +1,4 @@
-"""The parts of speed/cached_reads.py.
+"""The parts of experiments/speed/cached_reads.py.
 
 - `stores`: the servers, and the clients of each side.
 - `rates`: operations per second for each mix of reads and writes.
