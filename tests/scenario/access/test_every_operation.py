@@ -125,6 +125,7 @@ def other_cases(world, namespace, form):
     whole, tokens = prefix_of(namespace), (wire.pack_u16([0]), wire.pack_u64(world.tokens[:1]))
     reads = [
         *(Order(op, [key]) for op in (*sorted(ops.REPLICA_READS), ops.AWAIT)),
+        *(Order(op, [key], None, [0]) for op in ops.CACHED_READS),
         Order(ops.GET, [key, row]),
         Order(ops.SIZE, [key], None, [0], [0]),
         Order(ops.RANGE, [partition], [END], [20]),
