@@ -6,6 +6,7 @@ The client c caches, and P is the first primary of S. All other requests are bui
 import pytest
 
 from tests.scenario.harness import S2, S3, Bench, S, T
+from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.transaction_calls import Steps, cluster, put
 from zkv.checkers.violations import Violation
 from zkv.core import operations
@@ -271,6 +272,16 @@ def test_rule_65_learner_joins_only_after_it_has_answered_a_notice():
     time_until(bench, lambda: bench.filled.get("s"), reading=(S,), tick_ms=5)
     assert served(bench, S)
     fail_over(bench, "L")
+
+
+def test_new_cluster_without_caches_waits_neither_when_it_forms_nor_when_it_repairs_a_crash():
+    managed = ManagedCluster(nodes=4, replicas=3, shards=16)
+    managed.form()
+    managed.crash_node("server4")
+    managed.advance(3000)
+    states = [managed.nodes[f"server{number}"].core.state for number in (1, 2, 3)]
+    assert all(len(shard.replicas) == 3 for shard in states[0].map.shards)
+    assert [state.counters["takeovers that waited for caches"] for state in states] == [0, 0, 0]
 
 
 def test_rule_65_cluster_without_caches_waits_neither_in_a_move_nor_in_a_failover():
