@@ -14,6 +14,9 @@ was never written, or its tombstone was dropped). It then counts as a read of th
 
 A write that was acknowledged early (SAFETY 27) may be lost. If a client reads it, it was not lost, and it counts as
 acknowledged from the time of the early acknowledgement.
+
+A put of an atomic batch can be acknowledged without its version. It then takes the version under which it was read. If
+it was never read, it counts as a write with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -66,8 +69,17 @@ class KeyCheck:
             if operation.early_ack is not None and operation.early_ack[1] in read:
                 (operation.end_ms, operation.version), operation.outcome = operation.early_ack, OK
 
+    def _infer_versions(self) -> None:
+        """Give each put that was acknowledged without a version that of a read of its value."""
+        done = [operation for operation in self.operations if operation.outcome == OK]
+        for put in (operation for operation in done if operation.kind == "put" and operation.version is None):
+            put.version = next((read.version for read in done if read.kind == "get" and read.value == put.value), None)
+            if put.version is None:
+                put.outcome, put.end_ms = UNKNOWN, float("inf")
+
     def _collect_writes(self) -> None:
         self._confirm_early_acks()
+        self._infer_versions()
         for operation in self.operations:
             if operation.kind != "get" and operation.outcome == OK and operation.existed:
                 assert operation.version is not None

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.process.support import eventually
+from zkv import PutResult
 from zkv.bench.chaos import cached_reads, check
 from zkv.bench.chaos.processes import WorkerJob, WorkerPool
 from zkv.bench.chaos.recorder import HITS, Recorder, RecordingClient, value_of
@@ -31,6 +32,28 @@ def kinds_of_violations(directory: Path) -> list[str]:
     notes = check.read_global_records(site)
     groups = (check.GroupChecker(group, site, notes).check() for group in check.groups_of(site))
     return [violation.kind for found in (notes, *groups) for violation in found.violations]
+
+
+def test_atomic_put_that_did_not_learn_its_version_is_still_checked(steady_cluster: Any, records: Path) -> None:
+    manager, recorder = steady_cluster(1, 1, shards=SHARDS).manager, Recorder(records, "client", time.monotonic_ns())
+    key, unknown = "plain-0000-cached1", [PutResult(0, "server1")]
+    with RecordingClient(manager, recorder) as kv:
+        kv.put(key, value_of("old"))
+        for name in ("never read", "read"):
+            items, start_ms = {key: value_of(name)}, recorder.now_ms()
+            kv.mput(items, atomic=True)
+            recorder.record_atomic_puts(items, start_ms, unknown)
+        kv.get(key)
+        recorder.close()
+        assert kinds_of_violations(records) == []
+
+        items = {key: value_of("acknowledged too early")}
+        recorder.record_atomic_puts(items, recorder.now_ms(), unknown)
+        kv.get(key)
+        kv.mput(items, atomic=True)
+        kv.get(key)
+    recorder.close()
+    assert kinds_of_violations(records) == ["stale-read"]
 
 
 def test_hit_is_recorded_and_is_a_violation_only_if_it_is_stale(steady_cluster: Any, records: Path) -> None:

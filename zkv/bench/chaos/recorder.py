@@ -217,7 +217,8 @@ class Recorder:
         for place, (key, value) in enumerate(items.items()):
             row = self._row(operations.PUT, key, start_ms, TYPED.encode(value))
             if not isinstance(ended, ZkvError):
-                row = row._replace(end_ms=end_ms, outcome=OK, version=ended[place].version)
+                # The version 0 means that the write's shard did not report its version after the commit.
+                row = row._replace(end_ms=end_ms, outcome=OK, version=ended[place].version or None)
             elif not ended.outcome_unknown:
                 row = row._replace(end_ms=end_ms, outcome=NOT_DONE)
             self.row(row)
