@@ -316,8 +316,10 @@ def test_read_right_after_cancelling_a_write_is_no_hit(cluster: LocalCluster, me
                 while not (core.fast_path.in_flight or any(link.in_flight for link in core.state.links.values())):
                     assert not task.done()
                     await asyncio.sleep(0)
-            task.cancel()  # the task has not run again when the next read starts
-            value = await getattr(kv, method)(key)
+                task.cancel()  # the task has not run again when the next read starts
+                # The nodes resume later, because a write that has had its reply need not discard the cache.
+                asyncio.get_running_loop().call_later(0.05, cluster.resume, *cluster.names)
+                value = await getattr(kv, method)(key)
             assert (task.cancelled(), hits(kv)) == (True, before)
             assert await getattr(kv, method)(key, read="primary") == value
 
