@@ -215,7 +215,7 @@ def test_recalls_of_one_namespace_are_not_shown_to_another():
     assert read(bench, [ours], position)[0].node_lease == (20, position, position, [])
 
 
-def test_client_that_has_missed_more_than_the_log_starts_anew():
+def test_client_that_has_missed_more_than_the_log_must_start_a_new_node_lease():
     bench, keys = caching(), [f"key{number}" for number in range(cache_leases.LOG_KEYS + 1)]
     position = read(bench, [S, *keys])[0].node_lease.position
     bench.put("P", keys[1:], [1] * len(keys[1:]))

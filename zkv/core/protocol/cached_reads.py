@@ -30,7 +30,10 @@ class NodeLease(NamedTuple):
 
     duration_ms: float
     since: int
-    """`recalled` has all keys that were recalled after this position. A client that is further behind starts anew."""
+    """`recalled` has all keys that were recalled after this position.
+
+    A client whose position is older starts a new node lease, and never extends that of its existing entries.
+    """
     position: int
     """The end of the recall log. The positions of one boot id increase, and no two logs share one."""
     recalled: Sequence[str | bytes]
