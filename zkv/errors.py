@@ -7,18 +7,18 @@
     │   ├── AccessDenied               the secret is missing or wrong, or does not permit the request
     │   ├── Unsupported                the cluster lacks a feature that the call needs; upgrade the cluster
     │   └── AdminRefused               the manager rejected a request, for example to drain a node
-    ├── WrongType (also TypeError)     the stored value has the wrong type for `incr`, `append` or this client
+    ├── WrongType (also TypeError)     the stored value has the wrong type for the operation or for this client
     ├── Unavailable                    the cluster cannot serve the request now; a later retry may succeed
     │   ├── ManagerUnreachable         (also ConnectionError) neither the manager nor any known node responds
     │   ├── NotFormed                  the manager is waiting for nodes to join
     │   └── ShardUnavailable           the key's shard has no active primary
     ├── TimedOut (also TimeoutError)   the deadline passed; check `outcome_unknown`
-    ├── OutOfMemory                    the node or the quota has no room for the write; nothing was changed
+    ├── OutOfMemory                    the node or the quota has no room for the write
     ├── ConditionFailed                a condition in an atomic pipeline did not hold; nothing was changed
     ├── WatchLost                      the cluster no longer has the events that a watch missed
     ├── EntriesLost                    entries of a stream were removed before a follower read them
     ├── GroupDeleted                   a consumer group was deleted while a worker was using it
-    ├── LockLost                       another client may hold the lock now
+    ├── LockLost                       another client may hold the lock or the job now
     ├── LaunchError                    a cluster could not be started or changed
     ├── ProtocolError                  a peer sent an invalid message
     └── ClosedError                    the client has been closed
@@ -82,8 +82,8 @@ class ZkvError(Exception):
     - `endpoint`: the address (`tcp://HOST:PORT`) of the node or manager that the request was meant for, or None.
     - `shard`: the number of the key's shard, or None.
     - `tries`: the number of attempts that were sent.
-    - `former`: if a `getset` succeeded but its previous value could not be decoded, a function that tries to decode it
-      again. Otherwise None.
+    - `former`: if a `getset` or a pop succeeded but the value that it removed could not be decoded, a function that
+      tries to decode that value again. Otherwise None.
     """
 
     former: Callable[[], Any] | None = None
@@ -141,23 +141,33 @@ class Unsupported(UsageError):
 class WrongType(ZkvError, TypeError):
     """The stored value has a type that the operation does not support or that this client cannot read.
 
-    Nothing was changed, unless a `getset` could not decode the previous value. In that case `outcome_unknown` is True.
+    For example, `get` raises it for a key that holds a collection, and `incr` for a value that is not a number.
+
+    Nothing was changed, unless `outcome_unknown` is True. That is the case if a `getset`, a pop or an atomic pipeline
+    has taken effect, but its result could not be decoded.
     """
 
 
 class TooLarge(UsageError):
-    """A key, value or transaction exceeds its limit, or a sum does not fit into 64 bits. Nothing was changed."""
+    """A key, value or transaction exceeds its limit, or a sum does not fit into 64 bits.
+
+    The write has stored nothing. If a call such as `Client.mput` has stored some of its other items, `outcome_unknown`
+    is True.
+    """
 
 
 class OutOfMemory(ZkvError):
     """The write would exceed the memory limit of the key's primary, or the quota of its namespace.
 
-    Nothing was changed, and reads and deletes still work.
+    The write has stored nothing, and reads and deletes still work. If a call such as `Client.mput` has stored some of
+    its other items, `outcome_unknown` is True.
 
     `used_bytes` is the memory that the node's entries use by its own accounting, and `limit_bytes` is its limit. If a
     quota has refused the write, `namespace` is the name of the namespace, and the two numbers are the bytes of the
     namespace and its quota. Otherwise `namespace` is None. In a cluster with users, a node does not reveal its exact
     use of memory, and reports the use at which it is full.
+
+    A node whose disk is nearly full or has failed also refuses writes with this error. Both numbers are then 0.
     """
 
     def __init__(
@@ -179,13 +189,18 @@ class OutOfMemory(ZkvError):
 
 
 class ConditionFailed(ZkvError):
-    """The condition of an operation in an atomic pipeline, such as `if_absent`, did not hold. Nothing was changed."""
+    """The condition of an operation in an atomic pipeline, such as `if_absent`, did not hold. Nothing was changed.
+
+    An atomic pipeline also raises it in place of IndexError, KeyError and ValueError, for example if a pop finds no
+    item.
+    """
 
 
 class WatchLost(ZkvError):
     """The cluster no longer has the events after a watch's position, because the watch fell too far behind.
 
-    It is also raised if a restore has undone events that were delivered. Read the keys again to learn their state.
+    It is also raised if a restore has undone events that were delivered, or if the position belongs to another cluster.
+    Read the keys again to learn their state.
     """
 
 
@@ -203,7 +218,11 @@ class GroupDeleted(ZkvError):
 
 
 class LockLost(ZkvError):
-    """A lock is no longer held: its time to live has passed, and another client may hold it now."""
+    """A lock or a job is no longer held, and another client may hold it now.
+
+    A lock is lost if another client has acquired it after its time to live, or if its key was deleted. A job is lost if
+    it was taken by another worker, completed or cancelled, or if its consumer group was deleted.
+    """
 
 
 class Unavailable(ZkvError):
@@ -268,7 +287,7 @@ class ProtocolError(ZkvError):
 
 
 class ClosedError(ZkvError):
-    """The client, watch or mirror has been closed."""
+    """The client, watch, follower or mirror has been closed."""
 
 
 class LaunchError(ZkvError):

@@ -8,8 +8,8 @@
 Every test gets a new cluster, so that tests are independent. Deleting the keys would not be enough, because versions,
 replica placement and the manager's view of the nodes would remain. A small cluster starts in half a second. To save
 that time, `shared=True` reuses one cluster for all tests with the same options. A shared cluster loses its keys and
-users before each test. It is replaced if a test has killed, paused, partitioned, added or drained nodes, or if it
-differs from its initial state for any other reason.
+users before each test. It is replaced if a test has killed, paused, partitioned, added or drained nodes, has given a
+namespace a quota or an eviction policy, or has otherwise changed its initial state.
 
 Cluster options come from these sources, in order of increasing precedence: the ini option `zkv_cluster`, the fixture
 `zkv_cluster_options`, the marker `zkv`, and an indirect parameter of `zkv_cluster`. docs/guide/testing.md has examples.
@@ -99,7 +99,7 @@ def zkv_cluster(
 ) -> Iterator[LocalCluster]:
     """A running `zkv.LocalCluster`, with `kill`, `pause`, `resume`, `partition`, `reconnect`, `add` and so on.
 
-    It has 3 nodes and 2 replicas, unless the marker `zkv`, the fixture `zkv_cluster_options`, the ini option
+    It has 3 nodes, 2 replicas and 16 shards, unless the marker `zkv`, the fixture `zkv_cluster_options`, the ini option
     `zkv_cluster` or an indirect parameter overrides that.
     """
     from zkv import LocalCluster

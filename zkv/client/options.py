@@ -57,12 +57,15 @@ class ClientBase:
             `tcp://127.0.0.1:5550`. Each call repeats this search until a cluster is found.
         timeout_s: the default timeout of a call in seconds, including all retries. The maximum is 120.
         namespace: separates this client's keys, locks and queues from those of other namespaces and from keys without
-            a namespace. Only a user's secret confines a client to it. If None, the namespace in the URL is used.
+            a namespace. A name in braces, such as "{orders}", keeps all keys of the namespace in one shard, which makes
+            transactions faster (see docs/guide/namespaces.md). Any client can open any namespace, unless it has the
+            secret of a user. If None, the namespace in the cluster's address is used.
         read: the read mode. With "primary", the key's primary serves reads. With "any", any in-sync replica does so if
             it holds a read lease and knows that the value is committed; otherwise it redirects the client to the
             primary. With "cached", `get`, `entry`, `exists` and `mget` answer from this process's memory while the
-            primary guarantees that the key is unchanged; a write to such a key waits about 20 ms. These three modes
-            are linearizable. With "stale", any in-sync replica returns a committed value, which may be out of date.
+            primary guarantees that the key is unchanged; a write to such a key waits for up to 22 ms (see
+            docs/guide/cached-reads.md). These three modes are linearizable. With "stale", any in-sync replica returns a
+            committed value, which may be out of date.
         cache_bytes: the most memory that the mode "cached" uses, as a number of bytes or a string such as "64MiB".
             The oldest entries are dropped first. Clients with the same options in one process share one cache.
         hedge: in the modes "any" and "stale", send a read to a second replica if it takes longer than usual. Hedged
@@ -86,13 +89,15 @@ class ClientBase:
     `timedelta`. The client connects on its first call, and needs the manager only for the shard map.
 
     Any call may raise:
-        UsageError: a key, value or argument is invalid. Nothing was sent.
-        AccessDenied: the secret is missing or wrong, or is read-only and the call is a write.
+        UsageError: a key, value or argument is invalid. Nothing was changed.
+        AccessDenied: the secret is missing or wrong, or does not permit the call in this namespace.
+        Unsupported: the call needs a feature that the cluster lacks until it is upgraded.
         ManagerUnreachable, NotFormed: the client could not get a shard map before the deadline.
         ShardUnavailable: every replica of the key's shard is down or not responding.
         TimedOut: the deadline passed.
         ClosedError: the client has been closed.
-    After a failed write, `error.outcome_unknown` is true if the write may have taken effect anyway.
+    A write may also raise OutOfMemory, if the node is full or the namespace has reached its quota. After a failed
+    write, `error.outcome_unknown` is true if the write may have taken effect anyway.
     """
 
     def __init__(

@@ -148,9 +148,9 @@ class Client(
         """Return a pipeline, which queues operations and sends them together.
 
         It sends one message per node, to all nodes in parallel. Results are in the order of the operations, and
-        operations on the same key take effect in that order. By default the first error is raised; if
-        `return_exceptions` is true, each error is returned in place of its result. `timeout_s` and `ack` apply to the
-        whole pipeline.
+        operations on the same key take effect in that order. An operation that fails does not stop the others. By
+        default the first error is raised; if `return_exceptions` is true, each error is returned in place of its
+        result. `timeout_s` and `ack` apply to the whole pipeline.
 
         If `atomic` is true, the operations are one transaction: all take effect at one moment, or none does. If one
         fails, all report its error, which for a condition such as `if_absent` is ConditionFailed.
@@ -178,7 +178,8 @@ class Client(
         nothing is written, and the exception is passed on. See docs/guide/transactions.md for a guide.
 
         `timeout_s` covers all attempts. After an error, `outcome_unknown` tells whether the transaction may have
-        committed. Raises TooLarge if it has more than 262,144 reads and writes or writes more than 64 MiB.
+        committed. Raises TooLarge if it has more than 262,144 reads and writes or writes more than 64 MiB. One shard,
+        and therefore a namespace in braces, allows only 16,384 keys and 36 MiB. The guide lists all limits.
 
         >>> def transfer(tx, source, target, amount):
         ...     if tx.get(source, 0) < amount:
@@ -309,7 +310,8 @@ class Client(
 
         On a cache miss, one caller computes the result while the others, in any process, wait for it. For `stale_s`
         seconds after `ttl_s` has passed, they get the previous result instead of waiting. Exceptions are not cached.
-        While the cluster is unavailable, every caller computes the result itself and gets a RuntimeWarning.
+        While the cluster is unavailable or has no room for the result, every caller computes the result itself and gets
+        a RuntimeWarning. This decorator is unrelated to the read mode "cached".
 
         The cache key is derived from the function's name and all its arguments. Pass `name` to replace the name. Pass
         `key`, a function that takes the same arguments, to identify a call by its return value instead.

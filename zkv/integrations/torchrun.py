@@ -38,8 +38,8 @@ def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
     """Return torch's dynamic rendezvous handler, with its state in keys that begin with `torchrun:ID:`.
 
     `--rdzv-endpoint` names the managers; without it, the cluster is discovered as by `Client()`. `--rdzv-conf` accepts
-    `secret` (a file), `namespace`, and `read_timeout` (the timeout of a call in seconds). Raises UsageError for a
-    setting that neither zkv nor torch's rendezvous uses.
+    `secret` (a file), `namespace`, and `read_timeout` (the timeout of a call in seconds, 60 by default). Raises
+    UsageError for a setting that neither zkv nor torch's rendezvous uses.
     """
     from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 

@@ -117,7 +117,8 @@ class LocalCluster:
         (docs/operating/security.md). A secret is generated unless `secret` names a file. `web` serves a live page at
         `dashboard`; `allow_changes` lets the page edit keys, and `allow_faults` lets it inject faults
         (docs/operating/monitoring.md). `gateway` serves Redis clients at `gateway_url` (docs/guide/gateway.md).
-        `gateway_namespace` implies `gateway`, and names the namespace of its database 0, which defaults to `"redis"`.
+        `gateway_namespace` implies `gateway`, and names the namespace of its database 0, which defaults to `"redis"`. A
+        name in braces, such as `"{redis}"`, keeps all its keys in one shard.
 
         Raises SettingError for invalid or conflicting settings, and LaunchError if the cluster cannot be started.
         """
@@ -219,7 +220,7 @@ class LocalCluster:
 
     @property
     def disturbed(self) -> bool:
-        """Whether the cluster was changed since its start by a method of this object, such as `kill` or `add`."""
+        """Whether this object has killed, paused, partitioned, restarted, added or drained any process."""
         return self._disturbed
 
     def client(self, **options: Any) -> Client:
@@ -237,8 +238,8 @@ class LocalCluster:
     def add_user(self, name: str, *, read: str | Iterable[str] = (), write: str | Iterable[str] = ()) -> str:
         """Add a user with access to these namespaces, and return the path of its secret file.
 
-        Pass that as `secret` to `client`. The namespace "" stands for the keys without one. Raises UsageError if the
-        cluster has no secret, or if a name is invalid or in use.
+        Pass the path as `secret` to `client`. The namespace "" stands for the keys without one. Raises UsageError if
+        the cluster has no secret, or if a name is invalid or in use.
         """
         from zkv.runtime.client.admin_users import grants_of
         from zkv.runtime.transport.secret import read_secrets, write_secrets
@@ -257,9 +258,10 @@ class LocalCluster:
     def set_namespace(self, name: str, *, quota: int | str | None = None, eviction: str | None = None) -> None:
         """Set the quota or the eviction policy of a namespace, and return when the nodes that are up apply it.
 
-        `quota` is a number of bytes, a size such as "2GiB", or "none". `eviction` is "none", "lru", "ttl", or "cluster"
-        for the cluster's setting. An argument that is omitted keeps its value. If the namespace holds more than the
-        quota and evicts, it loses keys at once. Raises UsageError for an invalid name or value.
+        `quota` limits one replica of the namespace (see docs/operating/quotas.md). It is a number of bytes, a size such
+        as "2GiB", or "none" for no quota. The smallest quota is 16 KiB. `eviction` is "none", "lru", "ttl", or
+        "cluster" for the cluster's setting. An argument that is omitted keeps its value. If the namespace holds more
+        than the quota and evicts, it loses keys at once. Raises UsageError for an invalid name or value.
         """
         from zkv.runtime.client.admin_namespaces import NamespaceAdmin, policy_changes
 
@@ -365,8 +367,8 @@ class LocalCluster:
     def drain(self, name: str, *, force: bool = False, wait: bool = True, timeout_s: Duration = 60.0) -> None:
         """Move all replicas off a node, and then stop it.
 
-        `force` allows this even if fewer nodes than `replicas` remain. With `wait`, return only when the process has
-        exited.
+        `force` allows this even if too few nodes for all replicas or too little memory would remain. With `wait`,
+        return only when the process has exited.
 
         Raises AdminRefused (a UsageError) with the reason. With `wait`, also raises TimedOut, ManagerUnreachable, or
         Unavailable if the node dies before it is empty.

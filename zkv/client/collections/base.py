@@ -77,7 +77,7 @@ class CollectionOperations:
 
     @operation
     def clear(self) -> Generator[Step, Any, None]:
-        """Remove all items, in constant time.
+        """Remove all items by deleting the key, which takes constant time.
 
         >>> kv.hash("user:1").clear()
         """

@@ -98,7 +98,8 @@ class BlockingCollections:
 
         If `maxlen` is given, adding entries through this object removes all but the newest `maxlen`. If `max_age_s` is
         given, adding entries stores that limit with the stream. The cluster then removes each entry when it is
-        `max_age_s` seconds old.
+        `max_age_s` seconds old. Both limits also remove entries that a consumer group has not handled, unless you call
+        `Stream.keep_unhandled`.
 
         >>> kv.stream("chat", max_age_s=3600).add("hello") == kv.stream("chat").read()[0].id
         True
@@ -171,7 +172,7 @@ class AwaitingCollections:
     def stream(
         self: CollectionOwner, name: Key, maxlen: int | None = None, max_age_s: Duration | None = None
     ) -> AsyncStream:
-        """Return the stream under the key `name`. Its methods are coroutines.
+        """Return the stream under the key `name`. Its methods are coroutines, except `follow` and `group`.
 
         >>> async def main():
         ...     async with AsyncClient(cluster.manager) as kv:
@@ -238,6 +239,8 @@ class QueuedCollections:
 
     def stream(self: Any, name: Key, maxlen: int | None = None, max_age_s: Duration | None = None) -> QueuedStream:
         """Return the stream under the key `name`. Its methods queue a call and return a `Handle`.
+
+        A pipeline cannot follow the stream or open its consumer groups.
 
         >>> with kv.pipeline() as p:
         ...     handle = p.stream("chat").add("hello", id="5-0")

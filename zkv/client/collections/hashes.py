@@ -92,8 +92,8 @@ class HashOperations(CollectionOperations):
     def incr(self, field: Element, by: float = 1, *, as_integer: bool = False) -> Plan[Any]:
         """Add `by` to the number in `field` and return the sum. A missing field counts as 0.
 
-        If `as_integer` is true, the call counts as Redis does. The field may then also hold decimal text or a whole
-        float, and the sum is stored as a signed 64-bit int.
+        If `as_integer` is true, the call works like the Redis command HINCRBY. `by` must then be an int, the field may
+        also hold decimal text or a whole float, and the sum is stored as a signed 64-bit int.
 
         >>> kv.hash("user:1").incr("logins"), kv.hash("user:1").incr("logins", 10)
         (1, 11)

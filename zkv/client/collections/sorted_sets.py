@@ -120,7 +120,7 @@ class SortedSetOperations(CollectionOperations):
     def pop_min(self, n: int = 1, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Scored]]:
         """Remove and return (member, score) for up to `n` members with the lowest scores, lowest first.
 
-        It returns at most 512 items and about 1 MiB. If the set is empty, wait up to `timeout_s` seconds for a
+        One call returns at most 512 members and about 1 MiB. If the set is empty, wait up to `timeout_s` seconds for a
         member, or indefinitely if it is None. The list is empty if there is none by then.
 
         >>> kv.sorted_set("scores").update({"ada": 30, "bob": 20}), kv.sorted_set("scores").pop_min()

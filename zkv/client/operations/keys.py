@@ -45,6 +45,8 @@ class KeyOperations(MethodHints):
     ) -> One[Any]:
         """Return the value of `key`, or `default` if the key does not exist.
 
+        `read` overrides the client's read mode for this call. Raises WrongType if the key holds a collection.
+
         >>> kv.put("color", "green")
         PutResult(version=..., server='server...')
         >>> kv.get("color"), kv.get("no such key"), kv.get("no such key", "blue")
@@ -142,7 +144,8 @@ class KeyOperations(MethodHints):
         If the condition does not hold, nothing is written and None is returned.
 
         Raises UsageError, before anything is sent, if the value cannot be encoded. Raises TooLarge if the value exceeds
-        the cluster's limit (16 MiB by default), and OutOfMemory if the key's primary has no room for it.
+        the cluster's limit (16 MiB by default), and OutOfMemory if the key's primary or the quota of the namespace has
+        no room for it.
 
         >>> kv.put("owner", "ada", if_absent=True)
         PutResult(version=..., server='server...')
@@ -289,9 +292,9 @@ class KeyOperations(MethodHints):
         An existing key keeps its expiry; `ttl_s` applies only if this call creates the key. If `if_present` is true, a
         missing key is not created and None is returned.
 
-        If `as_integer` is true, the call counts as Redis does. The stored value may then also be decimal text or a
-        whole float, and the sum is stored as a signed 64-bit int. At most one of `ttl_s`, `if_present` and `as_integer`
-        may be given.
+        If `as_integer` is true, the call works like the Redis command INCRBY. `by` must then be an int, the stored
+        value may also be decimal text or a whole float, and the sum is stored as a signed 64-bit int. At most one of
+        `ttl_s`, `if_present` and `as_integer` may be given.
 
         Raises WrongType if the value is not a number, and TooLarge if the sum does not fit into 64 bits or a finite
         float. `ttl_s` and `if_present` raise Unsupported while any process of the cluster runs zkv 0.1.

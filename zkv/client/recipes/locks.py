@@ -142,9 +142,10 @@ class LockOperations:
 
     @property
     def token(self) -> int | None:
-        """The fencing token while the lock is held, and otherwise None.
+        """The fencing token, which is greater than that of every previous holder.
 
-        It is greater than that of every previous holder.
+        It is None before the lock is acquired, and after it has been released or found to be lost. It stays set when
+        the time to live runs out, so use `held` to check whether the lock is still valid.
 
         >>> with kv.lock("report") as lock:
         ...     lock.token > 0
@@ -509,7 +510,7 @@ def _cleanup_steps(key: LockRecord, stamp: LockStamp) -> Generator[Step, Any, No
 
 
 class Lock(LockOperations, Blocking):
-    """A distributed lock with a time to live and a fencing token. See docs/guide/locks.md for a guide.
+    """A distributed lock with a time to live and a fencing token. `Client.lock` returns one.
 
     >>> with kv.lock("report", ttl_s=5) as lock:
     ...     lock.token > 0, lock.held

@@ -52,8 +52,8 @@ class StreamOperations(CollectionOperations):
     def add(self, value: Any, *, id: str | None = None) -> Plan[StreamId]:
         """Add an entry with `value`, and return its id.
 
-        By default, the stream's primary assigns the id. In a transaction it does so at the commit, and None is
-        returned.
+        By default, the stream's primary assigns the id. In a transaction it does so at the commit, and the method
+        returns None.
 
         An explicit `id` must be greater than every id that the stream has had, or UsageError is raised. An id of the
         form "5-*" sets the milliseconds, and lets the primary choose the sequence number.
@@ -73,7 +73,8 @@ class StreamOperations(CollectionOperations):
         """Add an entry for each of `values`, and return a list of their ids.
 
         If `ids` is given, it has the `id` argument of `add` for each value. Up to 512 values and 1 MiB are added
-        atomically. A larger batch takes several requests.
+        atomically. A larger batch takes several requests. In a transaction, the method returns None unless `ids` is
+        given.
 
         >>> kv.stream("chat").add_many(["a", "b"], ids=["5-0", "6-0"])
         ['5-0', '6-0']
@@ -174,7 +175,8 @@ class StreamOperations(CollectionOperations):
     def last_id(self) -> Generator[Step, Any, StreamId]:
         """Return the id of the entry that was added last, even if that entry has been trimmed.
 
-        Pass the result as `after` to `read` or `follow` to get only the entries that are added later.
+        The result is "0-0" if the stream has never existed. Pass the result as `after` to `read` or `follow` to get
+        only the entries that are added later.
 
         >>> kv.stream("chat", maxlen=0).add("hello", id="5-0"), kv.stream("chat").last_id()
         ('5-0', '5-0')
@@ -193,7 +195,8 @@ class StreamOperations(CollectionOperations):
         """Remove old entries, and return how many were removed.
 
         With `maxlen`, remove all but the newest `maxlen` entries. With `before`, remove the entries whose ids are less
-        than that id. At least one of the two must be given.
+        than that id. At least one of the two must be given. After `keep_unhandled`, the call stops at the first entry
+        that a consumer group has not handled.
 
         >>> ids = kv.stream("chat").add_many("abc")
         >>> kv.stream("chat").trim(before=ids[1]), kv.stream("chat").trim(0)
@@ -233,7 +236,8 @@ class StreamOperations(CollectionOperations):
     def keep_unhandled(self, keep: bool = True) -> Generator[Step, Any, None]:
         """Make all trimming stop at the first entry that some group has not handled. `keep=False` undoes this.
 
-        The setting is stored with the stream, so it applies to the `maxlen`, `max_age_s` and `trim` of every client.
+        The setting is stored with the stream, so it applies to the `maxlen`, `max_age_s` and `trim` of every client. A
+        group without workers, or a single dead letter, then makes the stream grow without a limit.
 
         >>> orders = kv.stream("orders", maxlen=1)
         >>> orders.keep_unhandled()
@@ -248,7 +252,9 @@ class StreamOperations(CollectionOperations):
 
     @operation
     def groups(self) -> Generator[Step, Any, dict[str, dict[str, int]]]:
-        """Return a dict that maps the name of each consumer group to its `Group.counts`. This only reads.
+        """Return a dict that maps the name of each consumer group to its `Group.counts`.
+
+        Unlike `group`, this method creates nothing, so it needs only the right to read.
 
         >>> billing = kv.stream("orders").group("billing")
         >>> kv.stream("orders").groups()
@@ -274,7 +280,9 @@ class StreamOperations(CollectionOperations):
 
 
 class Stream(StreamOperations, Blocking):
-    """A log that is stored under one key. Iteration yields the entries that it has now.
+    """A log that is stored under one key. Iterating over it yields its current entries, and does not wait for more.
+
+    `clear` deletes the stream together with its consumer groups and its settings. To keep those, use `trim(0)`.
 
     >>> chat = kv.stream("chat", maxlen=2)
     >>> ids = chat.add_many("abc")
@@ -308,10 +316,11 @@ class Stream(StreamOperations, Blocking):
         """Return the consumer group called `name`, and create it if it does not exist. See docs/guide/groups.md.
 
         A new group gets the entries that are added after this call. If `from_start` is true, it also gets those that
-        the stream has now. An existing group continues where it is. `hide_s`, `tries` and `backoff_s` are as for
-        `Client.queue`.
+        the stream has now. An existing group continues where it is, and ignores `from_start`. A missing stream is
+        created too. `hide_s`, `tries` and `backoff_s` are as for `Client.queue`.
 
-        In a transaction, this method creates nothing, and returns a `TransactionGroup`.
+        Raises UsageError if `name` has more than 180 bytes, and TooLarge if the stream already has 256 other groups. In
+        a transaction, this method creates nothing, and returns a `TransactionGroup`.
 
         >>> billing = kv.stream("orders").group("billing")
         >>> added = kv.stream("orders").add({"total": 30})

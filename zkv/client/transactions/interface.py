@@ -89,10 +89,10 @@ class TransactionOperations(KeyOperations, TransactionView):
         return self._read_version(checked_key(key))
 
     def evaluate_writes(self) -> None:
-        """Make the later writes of this transaction to collections, except streams, return their results.
+        """Make writes to collections return their results for the rest of this transaction.
 
         By default, a write such as `Deque.append` is only sent with the commit, and returns None. After this call, such
-        a write also reads its collection, so it can conflict with other writers.
+        a write also reads its collection, so it can conflict with other writers. Streams are not affected.
 
         >>> kv.transact(lambda tx: (tx.evaluate_writes(), tx.deque("recent").append("lamp")))
         (None, 1)
@@ -271,7 +271,8 @@ class Done(Coroutine[Any, Any, None]):
 class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
     """The object through which the function of `AsyncClient.transact` reads and writes.
 
-    It has the methods of `Transaction`, as coroutines.
+    It has the methods of `Transaction`. They are coroutines, except `evaluate_writes` and those that return a
+    collection or a queue.
 
     >>> async def visit(tx):
     ...     await tx.put("last visitor", "ada")

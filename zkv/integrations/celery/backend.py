@@ -35,7 +35,10 @@ logger = logging.getLogger("celery.backends.zkv")
 
 
 class ZkvBackend(KeyValueStoreBackend):
-    """Stores each task result in a key that expires after `result_expires`."""
+    """The result backend `zkv://`. It stores each task result in a key that expires after `result_expires`.
+
+    It accepts `global_keyprefix` and `retry_policy` in `result_backend_transport_options`.
+    """
 
     key_t = staticmethod(bytes_to_str)
     supports_autoexpire = True

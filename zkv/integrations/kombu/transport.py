@@ -25,7 +25,13 @@ QUEUE_ORDERS: Final = ("round_robin", "priority", "sorted")
 
 
 class Transport(virtual.Transport):
-    """The kombu transport. Its options are `hide_s`, `global_keyprefix` and `queue_order_strategy`."""
+    """The kombu transport `zkv://`, which makes zkv a Celery broker. It accepts these transport options:
+
+    - `hide_s`: the seconds until the messages of a dead consumer are delivered again. The default is 30.
+    - `global_keyprefix`: a prefix for all keys. By default, there is none.
+    - `queue_order_strategy`: how a consumer chooses among its queues. With "round_robin", the default, it takes from
+      them in turn. With "priority" it empties them in the given order, and with "sorted" in the order of their names.
+    """
 
     Channel = Channel
     driver_type = driver_name = "zkv"

@@ -95,7 +95,8 @@ class Job:
     handler of SIGTERM, or `sys.exit(0)`. After five such stops of one job, each further stop counts as a failure.
 
     Entering or leaving the block raises LockLost if this worker was paused for so long that the job was cancelled or
-    taken by another worker. If the process forks inside the block, only the parent completes the job.
+    taken by another worker. Leaving the block also raises it if the job's consumer group or stream has been deleted. If
+    the process forks inside the block, only the parent completes the job.
 
     >>> jobs = kv.queue("jobs")
     >>> name = jobs.put({"page": 1})

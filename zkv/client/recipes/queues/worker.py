@@ -238,6 +238,9 @@ class BlockingWorker(WorkerOperations, Blocking):
 
         Return the `Job`, or None if none becomes ready within `timeout_s` seconds. By default, wait indefinitely.
 
+        Once this object has reached the cluster, the call retries during an outage and emits a RuntimeWarning. It
+        raises Unavailable or TimedOut if the outage lasts beyond `timeout_s`.
+
         >>> kv.queue("jobs").take(timeout_s=0.01)
         """
         return next(iter(self.take_many(1, timeout_s)), None)
@@ -245,7 +248,8 @@ class BlockingWorker(WorkerOperations, Blocking):
     def take_many(self, most: int, timeout_s: Duration | None = None) -> list[Job]:
         """Take up to `most` jobs and return them as a list, as soon as at least one is ready.
 
-        Return an empty list if none becomes ready within `timeout_s` seconds. By default, wait indefinitely.
+        Return an empty list if none becomes ready within `timeout_s` seconds. By default, wait indefinitely. Outages
+        are handled as in `take`.
 
         >>> kv.queue("jobs").take_many(100, timeout_s=0)
         []
