@@ -58,11 +58,12 @@ Examples:
 The output names the server that replied. Each key takes one line: line breaks and other control characters are
 escaped, except by --raw into a pipe or file. Run `zkv-client COMMAND --help` for more examples.
 
-Exit status: 0 success; 1 the key does not exist; 2 usage error; 3 no manager, no server for the key, or the server
-is out of space; 4 timed out (a write may or may not have been applied); 5 the condition was not met and nothing was
-changed; 6 the stored value has the wrong type or would become too large, and the key was not changed; 130
-interrupted; 141 the output pipe was closed. `lock` exits with the status of its command, or one that its --help
-lists. If mput, mdelete or flush fails, it reports how many keys it changed.
+Exit status: 0 success; 1 the key does not exist; 2 usage error; 3 no manager, no server for the key, or no room
+on the server or in the quota of the namespace; 4 timed out (a write may or may not have been applied); 5 the
+condition was not met and nothing was changed; 6 the stored value has the wrong type or would become too large,
+and the key was not changed; 77 the secret is missing or wrong, or does not allow the operation; 130 interrupted;
+141 the output pipe was closed. `lock` exits with the status of its command, or one that its --help lists. If
+mput, mdelete or flush fails, it reports how many keys it changed.
 """
 
 

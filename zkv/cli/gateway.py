@@ -59,7 +59,10 @@ loopback and cannot reach the cluster within 30 seconds of its start.
     show_default=True,
     envvar="ZKV_GATEWAY_NAMESPACE",
     show_envvar=True,
-    help="The namespace of database 0. Database N is NAME.N.",
+    help=(
+        "The namespace of database 0. Database N is NAME.N. A name in braces, such as '{redis}', keeps all keys in one "
+        "shard, which makes transactions faster."
+    ),
 )
 @click.option(
     "--order",
@@ -77,7 +80,10 @@ loopback and cannot reach the cluster within 30 seconds of its start.
     show_default=True,
     envvar="ZKV_GATEWAY_HOLD",
     show_envvar=True,
-    help="Whether commands wait for the end of an outage instead of failing. With auto, those of task queues do.",
+    help=(
+        "Whether commands wait for the end of an outage instead of failing. With auto, only blocking commands and the "
+        "commands of known task queues wait."
+    ),
 )
 @click.option(
     "--tls-cert",

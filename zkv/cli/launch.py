@@ -115,14 +115,22 @@ Examples:
 """
 )
 @click.argument("count", type=click.IntRange(min=1), required=False, metavar="[N]")
-@click.option("--count", "count_", type=click.IntRange(min=1), metavar="N", help="The same as N.  [default: 1]")
+@click.option(
+    "--count",
+    "count_",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Number of nodes to start, instead of the argument N.  [default: 1]",
+)
 @click.option(
     "--zone",
     default="",
     metavar="ZONE",
-    help="The node's zone.  [default: the one of start --zones with the fewest nodes]",
+    help="The node's zone.  [default: the zone in the cluster's --zones that has the fewest nodes]",
 )
-@click.option("--weight", type=float, metavar="W", help="The node's weight.  [default: from start --weights, or 1]")
+@click.option(
+    "--weight", type=float, metavar="W", help="The node's weight.  [default: from the cluster's --weights, or 1]"
+)
 @click.option(
     "--memory-limit",
     type=Size(),
@@ -278,8 +286,8 @@ def restart(what: str, run_dir: Path | None) -> None:
     """Restart the manager, or a node that has exited.
 
     The command returns when the process listens. The manager keeps its port and state; if it is running, it is stopped
-    first. A node recovers the data on its disk, which is used if no other node has it. Otherwise the node is backfilled
-    from the others.
+    first. A node recovers the data on its disk, but the cluster uses that data only for shards that no other node has.
+    The other shards are backfilled from the running nodes.
     """
     reply = call_launcher(run_dir, do="restart", name=what, timeout_s=_START_TIMEOUT_S)
     started = reply if what == MANAGER else reply["nodes"][0]

@@ -183,7 +183,9 @@ TABLE: Final = (
     Limit("Keys and written values of a transaction", TRANSACTION_BYTES, "bytes", "TooLarge"),
     Limit("Keys of a transaction in one shard", SHARE_KEYS, "", "TooLarge"),
     Limit("Entries that a transaction writes in one shard", SHARE_ENTRIES, "", "TooLarge"),
-    Limit("Further entries of the collections that it creates in one shard", SHARE_NEW_ENTRIES, "", "TooLarge"),
+    Limit(
+        "Further entries of the collections that a transaction creates in one shard", SHARE_NEW_ENTRIES, "", "TooLarge"
+    ),
     Limit("Keys and written values of a transaction in one shard", SHARE_BYTES, "bytes", "TooLarge"),
     Limit("Open transactions in one shard", OPEN_TRANSACTIONS, "", "BUSY, with a retry delay"),
     Limit("Open transactions on one node", OPEN_TRANSACTION_BYTES, "bytes", "BUSY, with a retry delay"),

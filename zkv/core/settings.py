@@ -283,7 +283,7 @@ class ClusterSettings:
     round_trip_ms: int = _setting(
         (
             "Longest round-trip time between two members, including the manager; 0 means negligible. The other timing "
-            "settings are validated against it."
+            "settings are validated against it, and the leases of cached reads are longer by twice this value."
         ),
         0,
         unit="ms",
@@ -300,7 +300,13 @@ class ClusterSettings:
         "How long a primary may serve on one lease from its backups.", 600, unit="ms", low=15, high=600_000
     )
     drift_margin: float = _setting(
-        "Maximum difference between the rates of two clocks, as a fraction: 0.1 is 10 percent.", 0.1, low=0.0, high=1.0
+        (
+            "Maximum difference between the rates of two clocks, as a fraction: 0.1 is 10 percent. This includes the "
+            "clocks of clients that use cached reads."
+        ),
+        0.1,
+        low=0.0,
+        high=1.0,
     )
     session_ttl_ms: int = _setting(
         "How long replicas remember a client's writes in order to deduplicate retries.",
@@ -313,10 +319,18 @@ class ClusterSettings:
         "Minimum time for which the version of a deleted key is kept.", 60_000, unit="ms", low=0, high=86_400_000
     )
     timeout_limit_ms: int = _setting(
-        "Longest timeout that a request may have.", 120_000, unit="ms", low=100, high=3_600_000
+        "Longest timeout that a request may have. The Python client allows at most 120 s in any case.",
+        120_000,
+        unit="ms",
+        low=100,
+        high=3_600_000,
     )
     key_limit_bytes: int = _setting(
-        "Maximum size of a key, encoded as UTF-8.", 4096, unit="bytes", low=16, high=MAX_KEY_BYTES
+        "Maximum size of a key, encoded as UTF-8. The key's namespace counts too.",
+        4096,
+        unit="bytes",
+        low=16,
+        high=MAX_KEY_BYTES,
     )
     value_limit_bytes: int = _setting(
         "Maximum size of a value, as encoded for the wire.", 16 * 2**20, unit="bytes", low=1024, high=MAX_VALUE_BYTES
@@ -368,7 +382,8 @@ class ClusterSettings:
     eviction: str = _setting(
         (
             "What a node does at its memory limit. none: refuse the write; lru: evict the least recently used entries; "
-            "ttl: evict the entries that expire soonest."
+            "ttl: evict the entries that expire soonest. This also applies to a namespace at its quota, unless the "
+            "namespace has its own eviction policy."
         ),
         "none",
         choices=("none", "lru", "ttl"),
@@ -391,8 +406,8 @@ class ClusterSettings:
     )
     oldest_client: str = _setting(
         (
-            "Oldest release of the clients that scan or watch the keys of collections. 0.1: clients before 0.3 see a "
-            "collection as the tuple (kind, length); see docs/operating/upgrading.md."
+            "Oldest release of the clients that scan or watch the keys of collections. With 0.1, all clients before "
+            "0.3 see a collection as the tuple (kind, length); see docs/operating/upgrading.md."
         ),
         "0.2",
         choices=("0.1", "0.2"),
@@ -623,7 +638,7 @@ class ManagerConfig:
         env=None,
     )
     keep: str = _setting(
-        "Names of settings, separated by commas, that --amend leaves as they are stored although they are given.",
+        "Names of settings, separated by commas, whose stored values --amend keeps even if new values are given.",
         "",
         env=None,
     )

@@ -74,8 +74,8 @@ def campaign(
     """Run a chaos test: kill, pause and partition processes under load, and check all guarantees.
 
     The report counts operations, faults, acknowledged writes that were lost or applied twice, and stale reads. It also
-    shows how long clients had to wait, and the results of transactions, ranges, collections and a work queue
-    whose clients are killed and interrupted.
+    shows how long clients had to wait, and the results for transactions, ranges, collections, work queues, streams,
+    consumer groups, cached reads and Redis clients. The test also kills, pauses and interrupts clients.
     """
     figures = run_chaos_test(minutes, seed, per_s, history=history, secure=secure, keep=keep, quiet=json_)
     echo(as_json(figures) if json_ else format_report(figures))

@@ -34,9 +34,10 @@ if TYPE_CHECKING:
     cls=Command,
     context_settings=CONTEXT,
     epilog="""\
-The dump has a snapshot of each shard, including value types, TTLs and collections. The snapshots of different shards
-are taken at different times during the dump, but each transaction is in the dump entirely or not at all. The cluster
-keeps serving requests; new transactions across shards wait briefly at the start.
+The dump has a snapshot of each shard, including value types, TTLs, collections and consumer groups. It does not hold
+the cluster's settings, users or quotas. The snapshots of different shards are taken at different times during the dump,
+but each transaction is in the dump entirely or not at all. The cluster keeps serving requests; new transactions across
+shards wait briefly at the start.
 
 The dump is written to FILE.partial, which replaces FILE once it is complete and synced to disk. If the command
 fails or is interrupted, FILE is unchanged. FILE exposes all keys and values, so it is created with mode 0600.

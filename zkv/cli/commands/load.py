@@ -59,8 +59,9 @@ The whole file is verified first, and nothing is loaded from a damaged or trunca
 spooled to a temporary file for this. Keys and values are also checked against the cluster's size limits before the
 first write.
 
-Keys in the dump overwrite existing keys; other keys are kept. A queue or stream is one key, so loading it deletes
-its newer jobs or entries. The command counts the keys that it creates and overwrites, and names such queues and
+Keys in the dump overwrite existing keys; other keys are kept. A queue or stream is one key, so loading it deletes its
+newer jobs or entries. The consumer groups of a stream return to their state in the dump, and deliver again the entries
+that they have handled since. The command counts the keys that it creates and overwrites, and names such queues and
 streams. On a terminal, it first asks for confirmation if the cluster is not empty. The load is recorded in the
 cluster's event log.
 

@@ -19,7 +19,8 @@ from zkv.text.top import NO_NAMESPACE, coverage_warnings, policy_cells
 
 EPILOG: Final = """\
 A quota limits the bytes of one replica of a namespace, in memory and on disk. At its quota, a namespace evicts its own
-keys or refuses writes, according to its eviction policy. A policy applies to exactly one name. If the cluster has a
+keys or refuses writes, according to its eviction policy. A policy applies to exactly one name, so a quota for redis
+does not limit redis.1. The smallest quota is 16KiB, and at most 256 namespaces can have a policy. If the cluster has a
 secret, these commands need its member secret.
 
 Examples:

@@ -85,10 +85,10 @@ def _wait_for_drain(link: AdminLink, name: str, boot: str | None, total: int, *,
     "prepare-stop",
     cls=Command,
     epilog="""\
-The command starts a drain and returns as soon as each of the node's shards has all but one of its replicas (and
-at least min_in_sync) on nodes that are not draining. For a single node of a healthy cluster, it returns
-immediately. If several nodes stop together, it waits for the replicas that must move first. Afterwards, stop the
-node or cancel the drain with `zkv-admin join`. The drain does not apply to the node's next start.
+The command starts a drain. It returns as soon as each of the node's shards has enough replicas on nodes that are not
+draining: all but one, and at least --min-in-sync. For a single node of a healthy cluster, it returns immediately. If
+several nodes stop together, it waits for the replicas that must move first. Afterwards, stop the node or cancel the
+drain with `zkv-admin join`. The drain does not apply to the node's next start.
 
 Exit status: 0 the node can be stopped; 2 the drain was refused; 3 it cannot finish, or --max-wait has passed.
 
@@ -148,10 +148,10 @@ def join(manager: str | None, timeout: float, json_: bool, name: str) -> None:
     cls=Command,
     epilog="""\
 The manager can prove that a process has exited if a launcher started it, or if the node listens directly on the
-manager's machine. Of any other node it knows only that it does not respond, so it waits for data that only this
-node had. Use this command if such a process is gone for good, for example because its machine was removed or its
-container was replaced. Shards that were lost with it can then be recreated with `zkv-admin reset-shards` or by
---on-loss reset.
+manager's machine. If any other node stops responding, the manager cannot tell whether it has exited, and keeps waiting
+for the data that only this node had. Use this command if such a process is gone for good, for example because its
+machine was removed or its container was replaced. Shards that were lost with it can then be recreated with
+`zkv-admin reset-shards` or by --on-loss reset.
 
 A node that is in fact still running may serve stale data, and data that only it holds is discarded when the shards
 are reset. The manager therefore refuses the command for a node that it has heard from recently.

@@ -39,7 +39,8 @@ def _live_options(command: Any) -> Any:
     cls=Command,
     epilog="""\
 The manager stores the new values, so the next start keeps them. The command returns when all nodes that are up have
-applied them. It asks before it lowers the memory limit below what a node holds.
+applied them. It asks before it lowers the memory limit below what a node holds, and before it turns on eviction for a
+namespace that is over its quota.
 
 Examples:
 
@@ -52,7 +53,10 @@ Examples:
 @yes_option
 @slow_admin_options
 def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **options: Any) -> None:
-    """Change the memory limit or the eviction policy of a running cluster."""
+    """Change the memory limit or the eviction policy of a running cluster.
+
+    The command can also change --oldest-client. To limit one namespace, use `zkv-admin namespace set`.
+    """
     changes = {name: value for name, value in options.items() if value is not None}
     with open_admin_link(manager, timeout) as link:
         old = link.settings()

@@ -95,8 +95,8 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     show_envvar=True,
     metavar="K",
     help=(
-        "Replicas of each key, at most N. K replicas survive K - 1 simultaneous node failures.  [default: 3, or from "
-        "--shard-map]"
+        "Replicas of each key, at most N. K replicas survive K - 1 simultaneous node failures.  [default: 3, or N if "
+        "that is lower, or from --shard-map]"
     ),
 )
 @click.option(
@@ -220,7 +220,9 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
 @click.option("--web/--no-web", default=None, help="Also start zkv-web, which serves a live page and metrics.")
 @click.option("--allow-changes", is_flag=True, help="Like --web, and allow the page to edit keys.")
 @click.option(
-    "--allow-faults", is_flag=True, help="Like --web, and allow the page to kill, pause, add and drain nodes."
+    "--allow-faults",
+    is_flag=True,
+    help="Like --web, and allow the page to kill, pause, partition, add and drain nodes.",
 )
 @click.option("--gateway/--no-gateway", default=None, help="Also start zkv-gateway, which serves Redis clients.")
 @click.option(

@@ -53,9 +53,10 @@ Health is one of:
 A stall is a wait that has made no progress for 5 seconds. The status names its node and its cause ("stalls" in JSON).
 Unless the cluster is healthy, lines that start with "what to do" give the next steps.
 
-The status lists the nodes that exceed their memory limit, and those that refuse writes with their largest key. If
-every node has a limit, it also says whether all replicas would still fit after the loss of the largest node
-("fits_after_loss" in JSON; null if unknown).
+The status lists the nodes that exceed their memory limit. It also lists the nodes that refuse writes, and names the
+largest key of each. If every node has a limit, it also says whether all replicas would still fit after the loss of the
+largest node ("fits_after_loss" in JSON; null if unknown). A namespace that refuses writes at its quota is listed too,
+but does not change the health.
 
 Examples:
 
@@ -272,8 +273,9 @@ def map_(manager: str | None, timeout: float, json_: bool) -> None:
     cls=Command,
     epilog="""\
 The event log survives restarts of the manager. Events are numbered, so a script can resume where it stopped.
-Kinds: formed, join, suspect, down, back, death, takeover, fill, healed, drain, drained, move, handover, memory,
-reset, lost, starting, regained, layout, layout_refused, manager, doubt, isolated, pardoned, shunned, users, quota.
+Kinds: formed, join, suspect, down, back, death, takeover, fill, healed, drain, drained, move, handover, memory, full,
+disk, stall, resumed, reset, lost, starting, regained, layout, layout_refused, manager, doubt, isolated, pardoned,
+shunned, features, protocol, settings, users, quota, backup, backup_failed, flush, load.
 
 Examples:
 
@@ -300,8 +302,8 @@ Examples:
 def events(manager: str | None, timeout: float, json_: bool, after: int | None, limit: int, follow: bool) -> None:
     """Print the cluster's event log.
 
-    It records joins, node failures with their evidence, takeovers, backfills, resets and changes of users. With --json,
-    each event is one object on a line.
+    It records joins, node failures with their evidence, takeovers, backfills, resets, stalls, backups, and changes of
+    settings, users and quotas. With --json, each event is one object on a line.
     """
     with open_admin_link(manager, timeout) as link:
         try:

@@ -23,8 +23,9 @@ MAX_LIMIT: Final = 1000
     cls=Command,
     epilog="""\
 Rates come from a sample of the last ten seconds. A key is listed only if it stands out, so an even load has no hot
-keys. Sizes are those of one replica, and include the overhead in memory and any values on disk. The keys and sizes
-of namespaces are exact up to 20,000 keys for each node, and estimated above that or beside large collections.
+keys. Reads that clients answer from their caches are not counted. Sizes are those of one replica, and include the
+overhead in memory and any values on disk. The figures of namespaces are exact if each node has at most 20,000 keys and
+no large collection. Otherwise they are estimated.
 
 With a secret, the command needs the member secret. Exit status 3 also means that no node has reported.
 

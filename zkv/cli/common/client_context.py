@@ -69,7 +69,10 @@ def common_options() -> list[click.Parameter]:
         click.Option(
             ["--namespace"],
             metavar="NAME",
-            help="Use only the keys and locks of this namespace.  [default: NAME in zkv://HOST:PORT/NAME, else none]",
+            help=(
+                "Use only the keys, locks and queues of this namespace. Quote a name in braces, as in '{orders}'.  "
+                "[default: NAME in zkv://HOST:PORT/NAME, else none]"
+            ),
         ),
         click.Option(["--secret"], **SECRET_OPTION),
         click.Option(

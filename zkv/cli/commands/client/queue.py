@@ -315,7 +315,7 @@ reports how many it has revived, and can be repeated.
 @_queue_argument
 @_ids_argument
 @_group_options
-@click.option("--all", "takes_all", is_flag=True, help="Revive all dead letters of the queue.")
+@click.option("--all", "takes_all", is_flag=True, help="Revive all dead letters of the queue or group.")
 def revive(ctx: click.Context, /, name: str, ids: tuple[str, ...], takes_all: bool, **options: Any) -> None:
     """Make dead letters of QUEUE ready again.
 
@@ -335,7 +335,7 @@ reports how many it has discarded, and can be repeated.
 @_queue_argument
 @_ids_argument
 @_group_options
-@click.option("--all", "takes_all", is_flag=True, help="Discard all dead letters of the queue.")
+@click.option("--all", "takes_all", is_flag=True, help="Discard all dead letters of the queue or group.")
 def discard(ctx: click.Context, /, name: str, ids: tuple[str, ...], takes_all: bool, **options: Any) -> None:
     """Remove dead letters from QUEUE.
 
@@ -434,7 +434,7 @@ def _refuse(source: _Source, job_id: str, why: str, status: int) -> NoReturn:
   zkv-client queue show orders 1700000000000-0 --group billing
 
 If the job has failed before, the command also prints the traceback of its last failure. Exit status 1 if the job does
-not exist.
+not exist, or if the group has already handled the entry.
 """)
 @_queue_argument
 @click.argument("job_id", metavar="ID")

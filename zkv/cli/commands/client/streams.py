@@ -157,7 +157,8 @@ COMMAND: Final = command_group(
     _READ._replace(name="list", summary="The same as read."),
     Row(
         "trim",
-        "Remove the oldest entries.",
+        "Remove the oldest entries.\n\nIf the stream keeps unhandled entries, the command stops at the first entry "
+        "that a consumer group has not handled.",
         _trim,
         (_MAXLEN, _id_option("--before", "Remove the entries before this id.")),
     ),

@@ -97,11 +97,12 @@ def _delimiter(_: click.Context, __: click.Parameter, value: str | None) -> str 
   zkv-client import products.csv                 the first column is the key, and the second is the value
   zkv-client import products.csv --dry-run       print what would be stored
   zkv-client import products.csv --key-column sku --as-dict --key-prefix product:
-  zkv-client import redis://localhost:6379/0     copy strings, hashes, lists and sets; needs zkv[redis]
+  zkv-client import redis://localhost:6379/0     copy a Redis database; needs zkv[redis]
 
 The whole source is checked before the first write, which needs temporary disk space in TMPDIR. Existing keys are
 overwritten, and entries that have expired are skipped. An import that stops early reports how many keys it wrote,
-and can be repeated. A Redis password can be given in the URL or in REDISCLI_AUTH.
+and can be repeated. From Redis, the command copies strings, hashes, lists, sets, sorted sets, and streams with
+their consumer groups. A Redis password can be given in the URL or in REDISCLI_AUTH.
 """)
 @click.argument("source", type=UserPath(allow_dash=True, readable=False))
 @click.option("--dry-run", is_flag=True, help="Print the entries as JSON Lines and write nothing; needs no cluster.")
@@ -116,7 +117,9 @@ and can be repeated. A Redis password can be given in the URL or in REDISCLI_AUT
 )
 @click.option("--key-prefix", default="", metavar="TEXT", help="Put TEXT before each key or partition.")
 @ttl_option(help="The TTL of entries that have none.")
-@click.option("--format", type=click.Choice(["jsonl", "csv"]), help="[default: by the file's name or content]")
+@click.option(
+    "--format", type=click.Choice(["jsonl", "csv"]), help="The file's format.  [default: by its name or content]"
+)
 @click.option("--encoding", metavar="NAME", help="The file's encoding.  [default: detected]")
 @click.option(
     "--delimiter", metavar="CHAR", callback=_delimiter, help="CSV: a character or `tab`.  [default: detected]"
