@@ -30,6 +30,8 @@ class NodeQuotas:
         """By namespace, the largest allowance that a write has needed and not found since the last report."""
         self.refused: Counter[str] = Counter()
         """By namespace, the writes that its quota has refused."""
+        self.unanswered_ms: dict[str, float] = {}
+        """Namespace -> when it last asked for room, if a write has waited in vain since its allowance was last set."""
         self.listeners: list[Callable[[], None]] = []
         """The functions that are called after a policy or an allowance has changed."""
 
@@ -44,11 +46,14 @@ class NodeQuotas:
                 name: Allowance(quotas[name]) if name in self.provisional else self.allowances[name] for name in quotas
             }
             self.refused = Counter({name: count for name, count in self.refused.items() if name in quotas})
+            self.unanswered_ms = {name: ms for name, ms in self.unanswered_ms.items() if name in same}
             self._notify()
 
     def allow(self, allowances: Mapping[str, Allowance]) -> None:
         """Replace the allowances of these namespaces, which have a quota."""
         self.provisional.difference_update(allowances)
+        for name in allowances:  # an allowance that equals the old one is an answer too
+            self.unanswered_ms.pop(name, None)
         if any(self.allowances[name] != allowance for name, allowance in allowances.items()):
             self.allowances.update(allowances)
             self._notify()

@@ -16,6 +16,10 @@ applies:
    while the other primaries evict theirs.
 3. The write is refused.
 
+After a write has waited in vain, further writes do not wait for the manager or the other primaries. That ends when the
+next allowance arrives, or when no write has lacked room for `UNANSWERED_MS`. A wait is in vain only if the write still
+lacks room at its end.
+
 Nothing is evicted ahead of need. The manager redistributes the room that a primary frees, so an idle namespace whose
 data is uneven would otherwise lose keys until it was even.
 """
@@ -41,7 +45,6 @@ from zkv.core.node.memory.growth import quota_growth, size_in_memory
 from zkv.core.node.memory.reservations import Reservations
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol import wire
-from zkv.core.quotas import Allowance
 
 MARGIN: Final = 0.02
 """The fraction of its allowance that a primary evicts beyond the need, so that most writes evict nothing."""
@@ -50,7 +53,14 @@ NEARLY_FULL: Final = 0.9
 REQUEST_SHARE: Final = 0.25
 """The fraction of the allowance that one request evicts at most, unless a single write needs more."""
 OTHERS_WAIT_MS: Final = 1000.0
-"""How long a write to a cache waits for the manager and the other primaries."""
+OTHERS_WAIT_ROUND_TRIPS: Final = 4
+"""How long a write to a cache waits for the manager and the other primaries.
+
+The request and the grant take one round trip, and the reduction of the other allowances takes another. Before the
+reduction and before the grant, the manager may have to wait for the confirmation of an earlier message.
+"""
+UNANSWERED_MS: Final = 5000.0
+"""A primary that has not asked for room for this long waits again, because the manager may have come back."""
 FREED_MS: Final = 250.0
 """For this time, and at most for twice as long, the manager may not have told a primary of room that was freed."""
 WAITER_MS: Final = 250.0
@@ -86,8 +96,6 @@ class Quota:
         self._wanted_bytes = 0
         """The largest growth of the writes that have found no room since `_wanted_since_ms`."""
         self._wanted_since_ms = self._wanted_until_ms = self._searched_ms = -inf
-        self._final_allowance: Allowance | None = None
-        """The allowance at the end of the last wait that was in vain."""
         self._spared: Container[Key] = ()
         """The keys of the last request that needed room."""
         self._waiters: dict[bytes, tuple[int, float]] = {}
@@ -254,19 +262,30 @@ class Quota:
         now_ms = self.state.now_ms
         if not self._wanted_bytes or now_ms >= self._wanted_until_ms:
             self._wanted_bytes, self._wanted_since_ms = 0, now_ms
+        elif growth > self._wanted_bytes and self._lacking_bytes(self._wanted_bytes) <= 0:
+            self._wanted_since_ms = now_ms  # the earlier writes have their room, so their wait is over
         self._wanted_bytes, self._wanted_until_ms = max(self._wanted_bytes, growth), now_ms + WANTED_MS
         if self.evictor.policy == "none":  # the manager counts what the transaction has reserved as used already
             growth -= 0 if holder is None else self.reservations.reserved_by(holder)
         else:  # the manager may expect this primary to evict all that it uses, but a reservation cannot be evicted
             self.state.timer.request()
-        self.state.quotas.ask(self.name, self.evictor.own_bytes, growth)
+        self._ask(growth)
+
+    def _ask(self, growth: int) -> None:
+        """Ask the manager for the room for a write."""
+        quotas = self.state.quotas
+        if self._has_waited():
+            quotas.unanswered_ms[self.name] = self.state.now_ms
+        quotas.ask(self.name, self.evictor.own_bytes, growth)
 
     def _has_waited(self) -> bool:
         """Return whether a write has waited for the manager or the other primaries in vain since their last news."""
-        allowance = self.state.quotas.allowances[self.name]
-        if self._wanted_bytes and self._wanted_since_ms + OTHERS_WAIT_MS <= self.state.now_ms < self._wanted_until_ms:
-            self._final_allowance = allowance
-        return allowance == self._final_allowance
+        now_ms, unanswered_ms = self.state.now_ms, self.state.quotas.unanswered_ms
+        wait_ms = OTHERS_WAIT_MS + OTHERS_WAIT_ROUND_TRIPS * self.state.settings.round_trip_ms
+        is_overdue = self._wanted_since_ms + wait_ms <= now_ms < self._wanted_until_ms
+        if is_overdue and self._wanted_bytes and self._lacking_bytes(self._wanted_bytes) > 0:
+            unanswered_ms[self.name] = now_ms
+        return now_ms < unanswered_ms.get(self.name, -inf) + UNANSWERED_MS
 
     def _others_may_evict(self) -> bool:
         return self.evictor.policy != "none" and self.total_bytes > self.evictor.own_bytes and not self._has_waited()
@@ -284,7 +303,7 @@ class Quota:
         need = int(min(sum(possible), max(*possible, REQUEST_SHARE * self.allowed_bytes)))
         if (lacking := self._lacking_bytes(need, holder)) > 0:
             self._spared = spared
-            self.state.quotas.ask(self.name, self.evictor.own_bytes, need)
+            self._ask(need)
             if not self._expects_allowance(need):
                 self._evict(lacking, EVICTED_AT_ONCE if self.evictor.has_victims else EVICTED_AT_ONCE // 8, spared)
 

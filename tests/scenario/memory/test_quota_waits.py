@@ -1,0 +1,128 @@
+"""A cache far below its quota evicts only while its requests for a larger allowance go unanswered (SAFETY 60)."""
+
+import pytest
+
+from tests.scenario.memory.quota_cluster import QUOTA, VALUE, QuotaCluster
+from zkv.core.node.outbox import Outbox
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import QuotaReport
+from zkv.core.quotas import Allowance
+
+LARGE = b"v" * (QUOTA // 7)
+
+
+class Cache:
+    """A cache whose keys are all in one shard, and the primary of that shard."""
+
+    def __init__(self, patch, **settings):
+        self._patch = patch
+        self.cluster = QuotaCluster(**settings)
+        self.cluster.set_policy("cache", eviction="lru")
+        self.node = next(node for node in self.cluster.nodes.values() if 0 in node.core.primary.active)
+        self.quotas = self.node.core.state.quotas
+        self.quota = self.node.core.memory.policies.quotas["cache"]
+
+    def put(self):
+        self.cluster.put(self.cluster.writer.process, {self.cluster.key("cache", 0): LARGE})
+
+    def room_bytes(self):
+        return self.quota.allowed_bytes - self.quota.evictor.own_bytes
+
+    def cut_requests(self):
+        """Lose the primary's reports about quotas. A partition would also make the manager move its shards."""
+        outbox, send = self.node.core.state.outbox, Outbox.send
+
+        def send_others(sender, address, message, *args, **how):
+            if sender is not outbox or not isinstance(message, QuotaReport):
+                send(sender, address, message, *args, **how)
+
+        self._patch.setattr(Outbox, "send", send_others)
+
+    def heal(self):
+        self._patch.undo()
+
+    def wait(self, growth, duration_ms):
+        """Repeat a write that does not fit, as a client does."""
+        for _ in range(duration_ms // 100):
+            assert self.quota.admit(growth) == wire.BUSY
+            self.cluster.advance(100)
+
+    def evicts_at_once_for(self, growth):
+        evicted = self.cluster.evicted()
+        self.quota.evict_for([growth], ())
+        return self.cluster.evicted() > evicted
+
+
+@pytest.fixture
+def cache(monkeypatch):
+    cache = Cache(monkeypatch)
+    cache.put()
+    cache.cluster.advance(2000)
+    return cache
+
+
+def test_wait_that_is_answered_just_in_time_does_not_make_the_next_write_evict(cache):
+    growth = cache.room_bytes() + len(VALUE)
+    cache.cut_requests()
+    cache.wait(growth, 900)
+    cache.quotas.allow({"cache": Allowance(cache.quota.allowed_bytes + len(VALUE))})
+    cache.cluster.advance(300)  # the client repeats the write only after the end of the wait
+    assert cache.quota.admit(growth) == wire.OK
+    assert not cache.evicts_at_once_for(growth + 1)
+
+
+def test_larger_write_does_not_inherit_a_wait_that_has_been_answered(cache):
+    growth = cache.room_bytes() + len(VALUE)
+    cache.cut_requests()
+    cache.wait(growth, 900)
+    cache.quotas.allow({"cache": Allowance(cache.quota.allowed_bytes + len(VALUE))})
+    cache.wait(growth + 1, 900)
+    assert not cache.cluster.evicted()
+
+
+@pytest.mark.parametrize("raised_bytes", [[0], [len(VALUE), 0]], ids=["same", "there and back"])
+def test_cache_waits_again_after_an_answer_that_equals_its_old_allowance(cache, raised_bytes):
+    allowed_bytes = cache.quota.allowed_bytes
+    cache.cut_requests()
+    while not cache.cluster.evicted():
+        cache.put()
+    for size in raised_bytes:
+        cache.quotas.allow({"cache": Allowance(allowed_bytes + size)})
+    assert not cache.evicts_at_once_for(cache.room_bytes() + 1)
+
+
+def test_cache_waits_again_long_after_its_requests_were_lost(cache):
+    """One key replaces another of its size, so the manager has no reason to send a new allowance."""
+    while cache.room_bytes() >= len(LARGE):
+        cache.put()
+        cache.cluster.advance(2000)
+    cache.cut_requests()
+    cache.put()
+    assert cache.cluster.evicted() == 1
+    cache.cluster.advance(1000)
+    cache.heal()
+    cache.cluster.advance(10_000)
+    cache.put()
+    assert cache.cluster.evicted() == 1
+
+
+def test_busy_cache_waits_only_once_for_a_manager_that_is_down(cache):
+    cluster = cache.cluster
+    cluster.crash_manager()
+    while not cluster.evicted():
+        cache.put()
+    for _ in range(15):
+        cluster.advance(1000)
+        began_ms = cluster.clock.now_ms
+        cache.put()
+        assert cluster.clock.now_ms - began_ms < 100
+
+
+@pytest.mark.parametrize("latency_ms", [200, 225, 255])
+def test_cache_on_slow_links_evicts_nothing_far_below_its_quota(monkeypatch, latency_ms):
+    cache = Cache(monkeypatch, round_trip_ms=600, suspect_ms=1500, dead_ms=3000, lease_ms=2000)
+    cache.cluster.network.latency_ms = latency_ms - 15, latency_ms
+    cache.cluster.advance(3000)
+    for _ in range(6):
+        cache.put()
+    assert not cache.cluster.evicted()
