@@ -274,6 +274,13 @@ def test_rule_65_learner_joins_only_after_it_has_answered_a_notice():
     fail_over(bench, "L")
 
 
+def test_rule_65_new_cluster_with_long_leases_outlasts_those_of_a_cluster_that_it_may_have_replaced():
+    managed = ManagedCluster(round_trip_ms=500, suspect_ms=1000, dead_ms=2500, lease_ms=1500)
+    began_ms = managed.clock.now_ms
+    assert managed.until(lambda: any(node.core.primary.active for node in managed.nodes.values()))
+    assert managed.clock.now_ms - began_ms >= (20 + 2 * 500) * (1 + managed.settings.drift_margin)
+
+
 def test_new_cluster_without_caches_waits_neither_when_it_forms_nor_when_it_repairs_a_crash():
     managed = ManagedCluster(nodes=4, replicas=3, shards=16)
     managed.form()

@@ -175,7 +175,9 @@ class MapInstaller:
         """Record that this node has become an in-sync replica of a shard (SAFETY 15, 65)."""
         peers = self.state.peers
         peers.grants.on_joined(shard, self.state.now_ms)
-        if after.changed > 1 and not _was_backfilled(self.boot, before, after):
+        # A new cluster may have replaced another at its address. Its start outlasts only the shortest node leases.
+        may_have_caches = after.changed > 1 or self.state.settings.round_trip_ms > 0
+        if may_have_caches and not _was_backfilled(self.boot, before, after):
             peers.cache_notices.record_notice()  # no primary has needed its grants, so it may have missed the notices
 
     def _change_peers(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
