@@ -80,7 +80,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     "leftover-tombstone": KindInfo("A replica keeps a tombstone that it no longer needs.", (10,)),
     "stuck-call": KindInfo("A client waits past a deadline, or for a dead node.", (26,)),
     "unbounded-step": KindInfo("One step of a node exceeded the bound on its work."),
-    "livelock": KindInfo("A simulation run exceeded its limit of processor time."),
+    "livelock": KindInfo("A simulated node kept stepping without progress, or a run exceeded its processor time."),
     "crash": KindInfo("A process failed with an unexpected exception."),
 }
 

@@ -51,6 +51,8 @@ EMPTY_APPEND: Final = b"\x90"
 """The placeholder for an append that compaction has removed."""
 STEP_DELAY_MS: Final = (0.01, 0.4)
 """Range of the time that a frame waits for its receiver's next step. Frames that wait together share a step."""
+MAX_SILENT_STEPS: Final = 3000
+"""How many steps in a row a node may ask for its next step at once without sending anything."""
 
 
 def op_counter(op: int) -> str:
@@ -246,6 +248,7 @@ class NodeProcess(SimulatedProcess):
         """Number of WAL appends that have been synced."""
         self.knows_time = False
         """Whether the node knew cluster time at the last check."""
+        self._silent_steps = 0
         self.core = sim.create_node_core(name, self.boot, self.endpoint)
         if self.drive is not None:
             is_restored, self.drive.is_restored = self.drive.is_restored, False
@@ -305,7 +308,19 @@ class NodeProcess(SimulatedProcess):
         elif self.core.manager_link.released or self.core.manager_link.rejected:
             self.sim.node_exited(self)
         else:
-            self.wake_at(self.core.next_wake_ms)
+            wake_ms = self.core.next_wake_ms
+            self._check_progress(is_spinning=not out and wake_ms <= now_ms)
+            self.wake_at(wake_ms)
+
+    def _check_progress(self, *, is_spinning: bool) -> None:
+        """Report a node that spins. Its steps would advance virtual time so slowly that the run would seem to hang."""
+        self._silent_steps = self._silent_steps + 1 if is_spinning else 0
+        if self._silent_steps >= MAX_SILENT_STEPS:
+            raise Violation(
+                "livelock",
+                f"{self.pid} has asked for its next step at once {self._silent_steps} times without sending anything, "
+                f"at {self.sim.clock.now_ms:.0f} ms",
+            )
 
     def _lose_power_after_batches(self, out: Sequence[tuple[int | bytes, bytes]]) -> None:
         """Send only the batches of a step, and crash without having stored its WAL records (SAFETY 34)."""
