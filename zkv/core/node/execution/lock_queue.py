@@ -238,8 +238,11 @@ class LockQueue:
 
     # --- leaving ------------------------------------------------------------------------------------------------------
 
-    def serve(self, work_queue: FairQueue) -> None:
-        """Execute the requests whose locks have been released, while the step has time left."""
+    def serve(self, work_queue: FairQueue, *, is_first: bool = False) -> bool:
+        """Execute the requests whose locks have been released, while the step has time left. Return whether all were.
+
+        With `is_first`, which the tick sets, one such request is executed even if no time is left.
+        """
         released = self.state.storage.store.locks.released
         while shards := released & self._by_shard.keys():
             released.clear()
@@ -249,14 +252,16 @@ class LockQueue:
                 writes = place.claims[0][1].writes if place.takes_locks and place.claims else ()
                 if place.waiter is None or not awaited.isdisjoint(writes):  # it is behind a LOCK that still waits
                     continue
-                if not work_queue.has_time:
+                if not work_queue.may_resume(is_first=is_first):
                     released |= shards
                     self.state.timer.request()
-                    return
+                    return False
                 if place.waiter.blocker.is_blocking():
                     awaited.update(writes)
                 else:
+                    is_first = False
                     self._release(place)
+        return True
 
     def tick(self, work_queue: FairQueue) -> float:
         """Execute the requests whose wait is over, while the step has time left. Return the time of the next tick."""
@@ -269,15 +274,18 @@ class LockQueue:
         for place in [place for place in self.places.values() if place.waiter is None]:
             if state.now_ms >= place.until_ms:
                 self._remove(place)
-        self.serve(work_queue)
+        is_done, is_first = self.serve(work_queue, is_first=True), True
         for place in list(self.places.values()):
             if (waiter := place.waiter) is None or (place.claims and state.now_ms < place.until_ms):
                 continue
-            if not work_queue.has_time:
+            if not work_queue.may_resume(is_first=is_first):
                 state.timer.request()
-                break
+                return state.now_ms
             if state.now_ms >= place.until_ms or not waiter.blocker.is_blocking():
+                is_first = False
                 self._release(place)
+        if not is_done:
+            return state.now_ms
         return max(state.now_ms, min((place.until_ms for place in self.places.values()), default=inf))
 
     def _release(self, place: Place) -> None:

@@ -9,6 +9,10 @@ request does not wait for earlier large ones, and a batch does not wait for clie
 Goyal et al., SIGCOMM 1996). Within a lane, senders are served round-robin, and each sender's frames stay in order. The
 sender of a request is identified by its connection, not by the client id that it claims. `order` keeps a request in one
 lane from overtaking a write to its keys in another.
+
+Other queues hold the requests that wait for a takeover, the disk or a lock, and they share the step's time. Invariant:
+in each step, every queue may execute one request whose wait is over, however little time is left. Otherwise, examining
+the requests that still wait could use up every step, and the request for which they wait would never be executed.
 """
 
 from __future__ import annotations
@@ -99,6 +103,10 @@ class FairQueue:
     def has_time(self) -> bool:
         """Whether this step may start more work."""
         return self._clock() < self._ends_ms and not (self.is_throttled or self.is_paused)
+
+    def may_resume(self, *, is_first: bool) -> bool:
+        """Return whether a queue of held requests may execute one. Its first in this step does not need time."""
+        return self.has_time or (is_first and not (self.is_throttled or self.is_paused))
 
     def push(self, arrival: QueuedFrame, *, has_several_users: bool = False) -> bool:
         """Queue a frame. Return False if there is no room for it."""

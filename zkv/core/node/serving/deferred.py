@@ -84,14 +84,19 @@ class DeferredRequests:
             self.state.timer.request()  # any frame may end their wait
         return due_ms
 
-    def serve(self, work_queue: FairQueue) -> None:
-        """Execute the requests other than scans whose wait is over, while the step has time left."""
+    def serve(self, work_queue: FairQueue, *, is_first: bool = False) -> None:
+        """Execute the requests other than scans whose wait is over, while the step has time left.
+
+        With `is_first`, which one call in each step sets, one such request is executed even if no time is left.
+        """
         waiting, self.waiting = self.waiting, deque()
         for request in waiting:
             # The time comes first, because `waits` can give this step more work.
-            if not work_queue.has_time or (self.state.now_ms < request.until_ms and request.waits(request.shards)):
+            may_resume = work_queue.may_resume(is_first=is_first)
+            if not may_resume or (self.state.now_ms < request.until_ms and request.waits(request.shards)):
                 self.waiting.append(request)
             else:
+                is_first = False
                 self._release(request)
 
     def _release(self, request: DeferredRequest) -> None:

@@ -327,9 +327,13 @@ class Overflow:
         """Whether any request has all of its values."""
         return bool(self._ready)
 
-    def ready(self, work_queue: FairQueue) -> Iterator[QueuedFrame]:
-        """Yield the requests that have all of their values, while the step has time left."""
-        while self._ready and work_queue.has_time:
+    def ready(self, work_queue: FairQueue, *, is_first: bool = False) -> Iterator[QueuedFrame]:
+        """Yield the requests that have all of their values, while the step has time left.
+
+        With `is_first`, which one call in each step sets, one such request is yielded even if no time is left.
+        """
+        while self._ready and work_queue.may_resume(is_first=is_first):
+            is_first = False
             held = self._ready.popleft()
             yield held.queued
             self._waiting_bytes -= len(held.queued.frame)
