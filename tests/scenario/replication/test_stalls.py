@@ -8,6 +8,7 @@ import pytest
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.transaction_calls import write_both
 from tests.scenario.transactions.test_transaction_client import ManagedRunner, Stopped, at_call
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.node.context import NodeContext
 from zkv.core.node.events import DiskReport
@@ -17,7 +18,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import shard_of
 from zkv.core.stalls import STALL_MS
-from zkv.sim.checks.true_health import check_blocked_stream
+from zkv.sim.checks.true_health import check_blocked_stream, check_stalls_end
 
 LONG_TIMEOUTS = {"heartbeat_ms": 250, "lease_ms": 2000, "suspect_ms": 30_000, "dead_ms": 60_000}
 """No failure detector acts during a test."""
@@ -97,8 +98,8 @@ def test_takeover_names_the_replica_whose_tail_is_missing():
     assert (health(managed), stalls(managed)) == ("healing", [(primary.name, "takeover", backup.name, 1)])
 
 
-def test_keys_that_stay_locked_degrade_the_cluster():
-    managed = formed(replicas=1)
+def abandon_prepared_transaction(managed):
+    """Leave a prepared intent at a participant that cannot reach its home."""
     runner = ManagedRunner(managed)
 
     def stop():
@@ -108,11 +109,37 @@ def test_keys_that_stay_locked_degrade_the_cluster():
     runner.after = at_call(runner, 2, stop)
     with suppress(Stopped):
         runner.transact(write_both)
+
+
+def test_keys_that_stay_locked_degrade_the_cluster():
+    managed = formed(replicas=1)
+    abandon_prepared_transaction(managed)
     assert managed.until(lambda: stalls(managed))
     (locked,) = (name for name, node in managed.nodes.items() if node.core.state.storage.store.locks.by_shard)
     (home,) = managed.nodes.keys() - {locked}
     assert (health(managed), stalls(managed)) == ("degraded", [(locked, "locks", home, 0)])
     check_recovers(managed)
+
+
+def test_keys_stay_locked_until_their_shards_have_min_in_sync_replicas_again():
+    managed = formed(min_in_sync=2)
+    abandon_prepared_transaction(managed)
+    managed.crash_node("server2")
+    managed.interceptor = None
+    assert managed.until(lambda: stalls(managed))
+    assert stalls(managed) == [("server1", "locks", "", 0)]
+    check_stalls_end(managed, managed.until)
+    managed.start_node("server3")
+    locks = managed.nodes["server1"].core.state.storage.store.locks
+    assert managed.until(lambda: not locks.by_shard and not stalls(managed), 3000.0)
+
+
+def test_simulator_rejects_keys_that_stay_locked_in_writable_shards():
+    managed = formed(replicas=1)
+    abandon_prepared_transaction(managed)
+    assert managed.until(lambda: stalls(managed))
+    with pytest.raises(Violation, match="keys have been locked"):
+        check_stalls_end(managed, managed.until)
 
 
 def test_silent_node_is_named_in_place_of_the_peers_that_wait_for_it():

@@ -30,9 +30,8 @@ def check_stalls_end(sim: SimCluster, wait: Wait) -> None:
 
     def unexplained() -> list[str]:
         gone = {name for name, node in sim.nodes.items() if not _runs(node)}
-        has_lost_shard = any(not any(_runs(sim.by_boot[boot]) for boot in shard.replicas) for shard in sim.map.shards)
         found = sim.manager.core.state.stalls.current if sim.manager.alive else []
-        if has_lost_shard:  # the transactions that it decides keep their locks
+        if _has_unresolvable_locks(sim):
             found = [stall for stall in found if stall["cause"] != stalls.LOCKS]
         return [stall["text"] for stall in found if gone.isdisjoint((stall["node"], stall["peer"]))]
 
@@ -68,6 +67,20 @@ def check_blocked_stream(sim: SimCluster, client: ClientProcess, keys: Sequence[
 
 def _runs(node: NodeProcess) -> bool:
     return node.alive and not node.paused
+
+
+def _has_unresolvable_locks(sim: SimCluster) -> bool:
+    """Return whether a running node has locks whose shard or home has too few replicas to accept a write.
+
+    The nodes release locks by a write in each of those two shards, so the locks rightly remain (SAFETY 27, 47).
+    """
+    running = [sum(_runs(sim.by_boot[boot]) for boot in shard.replicas) for shard in sim.map.shards]
+    return any(
+        min(running[shard], running[lock.intent.home]) < sim.settings.min_in_sync
+        for node in filter(_runs, sim.nodes.values())
+        for shard, locks in node.core.state.storage.store.locks.by_shard.items()
+        for lock in locks.values()
+    )
 
 
 def _is_blocked(sim: SimCluster, primary: NodeProcess, backup: NodeProcess) -> bool:
