@@ -115,6 +115,10 @@ class Liveness:
         assert link.pinged_ms is not None
         return link.pinged_ms + timeout_ms + (link.round_trip.bound_ms or self._contact_ms)
 
+    def is_ping_overdue(self, link: Link) -> bool:
+        """Return whether a node has left a ping unanswered for longer than a round trip takes."""
+        return link.pinged_ms is not None and self.silent_ms(link, 0.0) <= self.state.now_ms
+
     def report_silent_nodes(self) -> None:
         """Report to the manager the nodes that are up according to the map but do not reply to this client."""
         state = self.state

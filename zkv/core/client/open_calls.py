@@ -114,7 +114,7 @@ class OpenCalls:
             welcomed = self.liveness.welcomed_ms is not None
             return failure_outcome.unrouted(call, welcomed=welcomed, mapped=bool(self.state.map.version))
         link = self.state.links.get(self.router.primaries[shard])
-        silent = link is not None and link.pinged_ms is not None and self.paused_ms < REPORT_AFTER_MS
+        silent = link is not None and self.liveness.is_ping_overdue(link) and self.paused_ms < REPORT_AFTER_MS
         absence = self.liveness.pending_peers.absent.get(self.state.map.shards[shard].primary)
         return failure_outcome.expired(
             call, shard, batch, self.state.map, unknown=unknown, silent=silent, absence=absence
