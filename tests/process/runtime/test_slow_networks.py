@@ -50,6 +50,24 @@ def test_cluster_works_with_500_ms_between_all_members(namespaces: Any) -> None:
         assert cluster.wait_healthy()["health"] == "healthy"
 
 
+def test_transaction_commits_with_default_options_and_160_ms_between_all_members(namespaces: Any) -> None:
+    keys = [f"key{number}" for number in range(12)]
+
+    def increment_all(tx: Any) -> None:
+        for key, value in zip(keys, tx.mget(keys), strict=True):
+            tx.put(key, (value or 0) + 1)
+
+    network = Distance("manager", "clients", round_trip_ms=160)
+    with (
+        network,
+        network.entered("clients"),
+        namespaces.NamespacedCluster(network, 3, 2) as cluster,
+        cluster.client() as kv,
+    ):
+        kv.transact(increment_all)
+        assert kv.mget(keys) == [1] * len(keys)
+
+
 def test_client_500_ms_away_works_with_default_options(namespaces: Any) -> None:
     """The first call takes nine round trips, which must fit into the default timeout of five seconds."""
     network = Distance("manager", "clients", round_trip_ms=500, far=["clients"])

@@ -36,6 +36,9 @@ from zkv.sim import processes
 VERSIONS_LEFT: Final = 100
 """How many versions a new primary has left under `versions_nearly_exhausted`."""
 DEFAULT_SENDER_BYTES: Final = fair_queue.SENDER_BYTES
+DEFAULT_WAVE_KEYS: Final = portions.WAVE_KEYS
+FAR_LATENCY_MS: Final = 20.0
+"""The one-way latency from which a transaction that is sent one key at a time may outlast its deadline."""
 
 
 @contextmanager
@@ -89,6 +92,16 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (parts, "AHEAD_ROWS", copy.choice((1, 1, parts.AHEAD_ROWS))),
     ]
     with _overridden(chosen):
+        yield
+
+
+@contextmanager
+def whole_transactions_if_far(latency_ms: float) -> Iterator[None]:
+    """If all links are slow, undo the override that makes a transaction of a few keys count as large.
+
+    Each of its many steps would take two round trips, and `random_limits` also removes the grace time between them.
+    """
+    with _overridden([(portions, "WAVE_KEYS", DEFAULT_WAVE_KEYS)] if latency_ms >= FAR_LATENCY_MS else []):
         yield
 
 

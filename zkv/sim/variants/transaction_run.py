@@ -10,7 +10,7 @@ from zkv.core import operations
 from zkv.core.settings import ClusterSettings
 from zkv.sim.checks.one_shard import ShardChecker
 from zkv.sim.cluster import SimCluster
-from zkv.sim.faults.overrides import is_overloaded
+from zkv.sim.faults.overrides import is_overloaded, whole_transactions_if_far
 from zkv.sim.processes import ClientProcess
 from zkv.sim.run import SimRun
 from zkv.sim.transactions.clients import ClientWorkload
@@ -27,6 +27,8 @@ FAULT_PHASE_SHARE: Final = 0.5
 """The length of the fault phase, relative to that of the run without transactions."""
 PLAIN_PAUSE_MS: Final = 250.0
 """Mean additional pause between two calls of the standard workload."""
+DEFAULT_ROUND_TRIP_MS: Final = 160.0
+"""The longest round trip for which the manual allows `round_trip_ms` to be 0, as it is in these runs."""
 NAMESPACES: Final = {"{shop}": 15, "{shop}.1": 10, "shop": 5, None: 70}
 """The namespaces of the transactions' clients, and the percentage of runs with each."""
 
@@ -80,7 +82,13 @@ class ClientRun(SimRun, Generic[W]):
         self.sim.clock.after(self.rng.expovariate(1 / PLAIN_PAUSE_MS), lambda: next_call(client))
 
     def _stop_faults(self) -> None:
-        self.sim.network.latency_ms = self._latency_ms  # a rare schedule exceeds the `round_trip_ms` of the settings
+        """Also end the latencies that the settings do not allow for, at which nodes abort transactions (SAFETY 47).
+
+        A rare schedule slows all links, and a direct connection may be three times as slow as its link.
+        """
+        self.sim.network.latency_ms = self._latency_ms
+        shortest_ms, longest_ms = self.sim.direct.latency_ms
+        self.sim.direct.latency_ms = shortest_ms, min(longest_ms, DEFAULT_ROUND_TRIP_MS / 2)
         super()._stop_faults()
 
     def _check_silent_failover(self) -> None:
@@ -88,7 +96,8 @@ class ClientRun(SimRun, Generic[W]):
 
     def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
         super()._check_healing(client, keys)
-        self.transactions.check_healed(self._wait)
+        with whole_transactions_if_far(self._latency_ms[0]):
+            self.transactions.check_healed(self._wait)
 
     def _check(self) -> None:
         super()._check()
