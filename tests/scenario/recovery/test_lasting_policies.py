@@ -11,6 +11,7 @@ from zkv.core.client.calls import Call
 from zkv.core.namespaces import prefix_of
 from zkv.core.protocol import wire
 from zkv.core.quotas import MAX_POLICIES, Allowance, Policy
+from zkv.core.shardmap import shard_of
 from zkv.sim.variants.disk_run import DiskCluster
 from zkv.sim.variants.standby_run import StandbyCluster
 
@@ -126,6 +127,21 @@ def test_a_failover_neither_counts_a_shard_twice_nor_forgets_it(cluster):
         assert all(used <= allowed for used, allowed in zip(cluster.used(), cluster.allowed(), strict=True))
         assert sum(cluster.allowed()) <= 1.1 * QUOTA
     cluster.check_divided()
+
+
+def test_a_primary_that_has_most_of_the_room_and_gains_shards_allows_itself_at_most_the_quota(cluster):
+    cluster.change("cart", quota_bytes=QUOTA, eviction="none")
+    cluster.advance(1500)
+    cluster.write("cart", [0], size=70_000)  # its primary asks for room, and gets most of what is left
+    cluster.advance(50)
+    shard_map = cluster.manager.core.map
+    primary = shard_map.name_of(shard_map.shards[shard_of(f"{prefix_of('cart')}key0", 6)].primary)
+    quotas, allowed = cluster.nodes[primary].core.state.quotas, []
+    quotas.listeners.append(lambda: allowed.append(quotas.allowances["cart"].allowed_bytes))
+    for name in sorted(set(NODES) - {primary}):
+        cluster.crash_node(name)
+    cluster.advance(3000)
+    assert 0.9 * QUOTA <= max(allowed) <= QUOTA
 
 
 def test_a_new_node_gets_the_policies_and_its_part(cluster):

@@ -6,8 +6,9 @@
 3. A primary *holds* its allowance, or the namespace's bytes if those are more. Once all primaries together hold at most
    the quota, they keep doing so until the map, the policies or the manager change. Lost, repeated and late messages
    make no difference.
+4. No allowance is greater than its quota, not even one that the node has estimated.
 
-The writes that SAFETY 60 exempts may break the last two. The third then applies again once the manager knows of them.
+The writes that SAFETY 60 exempts may break 2 and 3. The latter then applies again once the manager knows of them.
 """
 
 from __future__ import annotations
@@ -97,7 +98,10 @@ class QuotaChecker:
             self._writing_steps += 1
             if self._writing_steps % RECOUNT_INTERVAL == 0:
                 check_namespace_counts(node, self._sim.counters)
-        for name, allowance in node.core.state.quotas.allowances.items():
+        quotas = node.core.state.quotas
+        for name, allowance in quotas.allowances.items():
+            if allowance.allowed_bytes > (quota := quotas.table.quotas[name]):
+                raise Violation("quota-exceeded", f"{name} has the quota {quota}, but {node.pid} has {allowance}")
             if allowance.allowed_bytes != self._allowed_bytes.get(name) and not is_one_shard(name):
                 self._check_sum(name)
 

@@ -9,6 +9,7 @@ Invariants:
    their bytes, and the node ignores the allowances that the manager has computed from an earlier report.
 2. An allowance is lower than the node's bytes only if those are more than the whole quota, or if the manager has asked
    the node to shrink. A node therefore never evicts keys because of a guess or of a late message.
+3. An allowance is never greater than the quota.
 """
 
 from __future__ import annotations
@@ -127,9 +128,11 @@ class QuotaLink:
         allowed_bytes, others_bytes = state.quotas.allowances[name]
         kept = len(shards_before & self._own_shards)
         room_bytes = max(0, allowed_bytes - bytes_before) * kept // max(1, len(shards_before))
-        left_bytes = max(0, state.quotas.table.quotas[name] - others_bytes - bytes_before)
+        quota_bytes = state.quotas.table.quotas[name]
+        left_bytes = max(0, quota_bytes - others_bytes - bytes_before)
         room_bytes += left_bytes * (len(self._own_shards) - kept) // state.settings.shards
-        return Allowance(used_bytes + room_bytes, max(0, others_bytes + bytes_before - used_bytes))
+        allowed_bytes = min(used_bytes + min(room_bytes, left_bytes), quota_bytes)  # `left_bytes` includes its own room
+        return Allowance(allowed_bytes, max(0, others_bytes + bytes_before - used_bytes))
 
     def on_allowances(self, manager_boot: int, message: Allowances) -> None:
         """Take the allowances that the manager has sent, unless they are outdated."""
