@@ -1,8 +1,7 @@
 """Pipelines, which queue operations of any kind and send them together: one message per node, all nodes in parallel.
 
 Operations on the same key take effect in the order in which they were queued. Operations on different keys are
-independent, and nothing is rolled back. A pipeline saves round trips;
-it is a transaction only with `atomic=True`.
+independent, and nothing is rolled back. A pipeline saves round trips; it is a transaction only with `atomic=True`.
 """
 
 from __future__ import annotations
@@ -215,9 +214,18 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
         self.results = [handle._result if handle._error is None else handle._error for _, handle in queued]
         if not self._return_exceptions:
             for _, handle in queued:
-                if handle._error is not None:
-                    raise handle._error
+                if (error := handle._error) is not None:
+                    if isinstance(error, ZkvError) and not error.outcome_unknown and _may_have_written(queued):
+                        error.outcome_unknown = True  # it now stands for the whole pipeline (SAFETY 25)
+                        error.add_note("Other writes of the pipeline may have taken effect.")
+                    raise error
         return self.results
+
+
+def _may_have_written(queued: _Queued) -> bool:
+    """Return whether any write of an executed pipeline has succeeded, or has an unknown outcome."""
+    errors = (handle._error for plan, handle in queued if is_write(plan))
+    return any(error is None or (isinstance(error, ZkvError) and error.outcome_unknown) for error in errors)
 
 
 def _put_back(undos: list[Procedure[Any]]) -> Procedure[None]:

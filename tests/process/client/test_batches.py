@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -121,6 +122,27 @@ def test_pipeline_keeps_order_of_operations_on_one_key(kv: Client) -> None:
     assert counted == p.results[2::3] == [number // 7 + 1 for number in range(3000)]
     lengths = p.results[0::3]
     assert lengths == sorted(lengths)
+
+
+@pytest.mark.parametrize(
+    ("other", "writes"),
+    [
+        (lambda p: p.incr("n"), True),
+        (lambda p: p.deque("line").append(1), True),
+        (lambda p: p.get("n"), False),
+        (lambda p: p.hash("fields").get("a"), False),
+        (lambda p: p.incr("text"), False),  # it is rejected too
+    ],
+)
+@pytest.mark.parametrize("return_exceptions", [False, True])
+def test_rule_25_error_that_a_pipeline_raises_covers_its_other_writes(kv, other, writes, return_exceptions):
+    kv.put("text", "a")
+    p = kv.pipeline(return_exceptions=return_exceptions)
+    p.incr("text"), other(p)
+    with nullcontext() if return_exceptions else pytest.raises(WrongType):
+        p.execute()
+    assert p.results[0].outcome_unknown == (writes and not return_exceptions)
+    assert (len(kv.keys()) > 1) == writes
 
 
 def test_pipeline_raises_first_error_and_keeps_other_results(kv: Client) -> None:
