@@ -261,12 +261,17 @@ class LocalCluster:
         `quota` limits one replica of the namespace (see docs/operating/quotas.md). It is a number of bytes, a size such
         as "2GiB", or "none" for no quota. The smallest quota is 16 KiB. `eviction` is "none", "lru", "ttl", or
         "cluster" for the cluster's setting. An argument that is omitted keeps its value. If the namespace holds more
-        than the quota and evicts, it loses keys at once. Raises UsageError for an invalid name or value.
+        than the quota and evicts, it loses keys at once. Raises UsageError for an invalid name or value, and TimedOut
+        if a node that is up has not confirmed the change within ten seconds.
         """
         from zkv.runtime.client.admin_namespaces import NamespaceAdmin, policy_changes
 
         with self._admin() as link:
-            NamespaceAdmin(link).change(name, policy_changes(quota, eviction))
+            namespaces = NamespaceAdmin(link)
+            lagging = namespaces.still_up(namespaces.change(name, policy_changes(quota, eviction)))
+        if lagging:
+            problem = f"the change is stored, but {', '.join(lagging)} did not confirm it"
+            raise TimedOut(f"{problem}: repeat the call to wait again", outcome_unknown=True)
 
     def namespaces(self) -> dict[str, dict[str, Any]]:
         """Return the namespaces that have keys or a policy, by name. The name "" stands for the keys without one.

@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.process.cli.test_web import fetch
 from tests.process.support import STEADY, WAIT_S, eventually, run, succeed
 from tests.support.wording import check_wording
-from zkv import LocalCluster, OutOfMemory, UsageError
+from zkv import LocalCluster, OutOfMemory, TimedOut, UsageError
 
 pytestmark = pytest.mark.process
 
@@ -81,6 +81,18 @@ def test_an_invalid_policy_is_refused(cluster, name, policy):
         cluster.set_namespace(name, **policy)
     check_wording(str(caught.value))
     assert name not in [row["name"] for row in cluster.health()["namespaces"]]
+
+
+@pytest.mark.slow
+def test_a_policy_that_a_node_does_not_confirm_times_out():
+    with LocalCluster(2, 2, shards=8, suspect_ms=30_000, dead_ms=60_000) as cluster:  # the paused node stays up
+        cluster.set_namespace("late", eviction="none")
+        cluster.pause("server2")
+        with pytest.raises(TimedOut, match="server2 did not confirm") as caught:
+            cluster.set_namespace("late", eviction="lru")
+        assert caught.value.outcome_unknown
+        cluster.resume("server2")
+        cluster.set_namespace("late", eviction="lru")
 
 
 def test_a_user_can_neither_set_nor_list(cluster):

@@ -118,11 +118,11 @@ def set_(
             confirm_or_refuse(warning, yes=yes, json_=json_)
         with reporting_change(1, "policy", "changed", json_):
             unconfirmed = namespaces.change(name, changes)
-        up = {node["name"] for node in link.status()["nodes"] if node["state"] == "up"} if unconfirmed else set()
+        lagging = namespaces.still_up(unconfirmed)
     fields = {"name": name, **new._asdict(), "unconfirmed": unconfirmed}
     print_result(as_json(fields) if json_ else f"the namespace {name} has {describe_policy(new)}")
     problem = f"the change is stored, but {', '.join(unconfirmed)} did not confirm it"
-    if up.intersection(unconfirmed):
+    if lagging:
         raise CommandFailure(f"{problem} within {timeout:g} s: repeat the command to wait again", EXIT_TIMED_OUT)
     if unconfirmed:
         echo(f"Warning: {problem} yet", err=True)

@@ -7,7 +7,7 @@ still be running: they get the change when they reach the manager again.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from zkv.errors import AccessDenied, Unavailable, ZkvError
@@ -39,6 +39,11 @@ class TableAdmin:
     def unconfirmed(self) -> list[str]:
         """Return the nodes that have not confirmed the last change."""
         return _unconfirmed(self._link.ask(self.progress_verb))
+
+    def still_up(self, nodes: Sequence[str]) -> list[str]:
+        """Return those of these nodes that are up, and that therefore serve without a change that they lack."""
+        members = self._link.status()["nodes"] if nodes else ()
+        return sorted({node["name"] for node in members if node["state"] == "up"}.intersection(nodes))
 
     def _change(self, verb: str, **arguments: Any) -> list[str]:
         try:
