@@ -319,7 +319,8 @@ class ClusterSettings:
         "Minimum time for which the version of a deleted key is kept.", 60_000, unit="ms", low=0, high=86_400_000
     )
     timeout_limit_ms: int = _setting(
-        "Longest timeout that a request may have. The Python client allows at most 120 s in any case.",
+        "Longest timeout that a request may have. Nodes refuse a request only at twice this value, to allow for the "
+        "client's estimate of their clocks. The Python client allows at most 120 s in any case.",
         120_000,
         unit="ms",
         low=100,

@@ -20,7 +20,7 @@ def ineffective_options(given: Options, spec: ClusterSpec, *, has_data_dir: bool
     if "loss_grace_s" in given.settings and settings.on_loss != "reset":
         yield "--loss-grace has no effect without --on-loss reset"
     if given.settings.get("eviction", "none") != "none" and not settings.memory_limit_bytes:
-        yield "--eviction has no effect on nodes without a --memory-limit"
+        yield "without a --memory-limit, --eviction affects only the namespaces that have a quota"
     if "timeout_limit_ms" in given.settings:
         from zkv.client.options import DEFAULT_TIMEOUT_S  # imported late, because commands must start quickly
 
