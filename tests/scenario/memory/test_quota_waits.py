@@ -126,3 +126,12 @@ def test_cache_on_slow_links_evicts_nothing_far_below_its_quota(monkeypatch, lat
     for _ in range(6):
         cache.put()
     assert not cache.cluster.evicted()
+
+
+def test_primary_does_not_ask_for_the_room_of_keys_that_it_has_lost_since_a_write_waited(cache):
+    growth = cache.room_bytes() + len(VALUE)
+    assert cache.quota.admit(growth) == wire.BUSY
+    assert cache.quota.evictor.evict(1, 1, (), include_recent=True)
+    cache.cluster.advance(100)
+    usage = cache.cluster.manager.core.state.allocator._reports_about("cache")[cache.node.core.boot]
+    assert usage.needed_bytes == usage.used_bytes + growth

@@ -7,9 +7,22 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 from zkv.core.node.tick_timer import TickTimer
 from zkv.core.quotas import Allowance, Policy, PolicyTable
+
+
+class Need(NamedTuple):
+    """The room that a write has not found."""
+
+    allowed_bytes: int
+    """The allowance with which it would have fitted."""
+    growth_bytes: int
+
+    def beside(self, used_bytes: int) -> int:
+        """Return the allowance that the write needs now. Keys that have been removed since then need no room."""
+        return min(self.allowed_bytes, used_bytes + self.growth_bytes)
 
 
 class NodeQuotas:
@@ -26,8 +39,8 @@ class NodeQuotas:
         """The namespaces whose quota is new, and is allowed in full until the node has counted its bytes."""
         self.reserved_bytes: Callable[[str], int] = lambda namespace: 0
         """Returns the growth of a namespace that has been admitted but is not stored yet. It is reported as used."""
-        self.needed_bytes: dict[str, int] = {}
-        """By namespace, the largest allowance that a write has needed and not found since the last report."""
+        self.needs: dict[str, Need] = {}
+        """By namespace, the largest need of the writes since the last report."""
         self.refused: Counter[str] = Counter()
         """By namespace, the writes that its quota has refused."""
         self.unanswered_ms: dict[str, float] = {}
@@ -65,10 +78,11 @@ class NodeQuotas:
         """
         if growth_bytes > self.table.quotas[namespace]:
             return  # no eviction could make enough room
-        if namespace not in self.needed_bytes:
+        if namespace not in self.needs:
             self._timer.request()
-        needed_bytes = own_bytes + self.reserved_bytes(namespace) + max(1, growth_bytes)
-        self.needed_bytes[namespace] = max(needed_bytes, self.needed_bytes.get(namespace, 0))
+        growth_bytes = max(1, growth_bytes)
+        need = Need(own_bytes + self.reserved_bytes(namespace) + growth_bytes, growth_bytes)
+        self.needs[namespace] = Need(*map(max, need, self.needs.get(namespace, need)))
 
     def _notify(self) -> None:
         self._timer.request()

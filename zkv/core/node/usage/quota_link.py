@@ -22,6 +22,7 @@ from typing import Final
 from zkv.core import features
 from zkv.core.namespaces import is_one_shard
 from zkv.core.node.manager_link import ManagerLink
+from zkv.core.node.node_quotas import Need
 from zkv.core.node.state import NodeState
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Allowances, QuotaReport
@@ -48,8 +49,8 @@ class QuotaLink:
         """The shards whose primary this node is. They are kept only while there are policies."""
         self._granted: set[str] = set()
         """The namespaces whose allowance has come from a manager."""
-        self._needed: dict[str, tuple[int, float]] = {}
-        """Namespace -> (the allowance that a waiting write needs, until when to ask for it)."""
+        self._needed: dict[str, tuple[Need, float]] = {}
+        """Namespace -> (the room that a waiting write needs, until when to ask for it)."""
         self._reported: dict[str, Usage] = {}
         self._reported_ms = self._examined_ms = -inf
         self._number = 0
@@ -117,7 +118,7 @@ class QuotaLink:
         self._update_own_shards()
         if self._own_shards != before:
             self._needed.clear()
-            quotas.needed_bytes.clear()
+            quotas.needs.clear()
             quotas.allow({name: self._shifted(name, before, size) for name, size in used_bytes.items()})
 
     def _shifted(self, name: str, shards_before: frozenset[int], bytes_before: int) -> Allowance:
@@ -164,7 +165,7 @@ class QuotaLink:
             self._replace_provisional()
         pause_ms = min(REPEAT_MS, max(MIN_PAUSE_MS, PAUSE_PER_MEMBER_MS * len(state.map.members)))
         # Ticks can be frequent, and building the rows takes time for each policy.
-        due_ms = pause_ms + (self._reported_ms if self._has_news or quotas.needed_bytes else self._examined_ms)
+        due_ms = pause_ms + (self._reported_ms if self._has_news or quotas.needs else self._examined_ms)
         if state.now_ms < due_ms:
             return due_ms
         self._examined_ms = state.now_ms
@@ -181,10 +182,13 @@ class QuotaLink:
     def _update_needs(self) -> None:
         quotas, now_ms = self._state.quotas, self._state.now_ms
         needed = self._needed = {name: need for name, need in self._needed.items() if now_ms < need[1]}
-        for name, needed_bytes in quotas.needed_bytes.items():
-            if name in quotas.allowances and needed_bytes >= needed.get(name, (0, 0.0))[0]:
-                needed[name] = needed_bytes, now_ms + WANTED_MS
-        quotas.needed_bytes.clear()
+        for name, need in quotas.needs.items():
+            if name in quotas.allowances and need.beside(self._used_bytes(name)) >= self._needed_bytes(name):
+                needed[name] = need, now_ms + WANTED_MS
+        quotas.needs.clear()
+
+    def _needed_bytes(self, name: str) -> int:
+        return self._needed[name][0].beside(self._used_bytes(name)) if name in self._needed else 0
 
     def _row(self, name: str) -> Usage:
         quotas, ledger = self._state.quotas, self._state.storage.store.ledger
@@ -193,7 +197,7 @@ class QuotaLink:
             ledger.accounts[name].own_keys,
             self._used_bytes(name),
             quotas.allowances.get(name, Allowance(0)).allowed_bytes,
-            self._needed.get(name, (0, 0.0))[0],
+            self._needed_bytes(name),
             quotas.refused[name],
         )
 
