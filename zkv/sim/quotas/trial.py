@@ -73,16 +73,23 @@ class QuotaTrial:
         """Delete all keys of the namespace, and let the primaries report that."""
         if keys := list(self.sizes()):
             self._call(operations.DELETE, keys)
+        self._let_primaries_report()
+
+    def _let_primaries_report(self) -> None:
         self._sim.run(self._sim.clock.now_ms + REPORT_MS + 4 * self._sim.network.latency_ms[1])
 
     def fill(self, *, is_uneven: bool) -> None:
         """Write more than twice the quota, one key at a time."""
         quota_bytes, length = self._quota_bytes, self._quota_bytes // VALUES_PER_QUOTA
+        most_bytes = CLEARLY_UNDER * quota_bytes - length - ENTRY_BYTES
+        has_room = True
         for key in self._new_keys(WRITES, in_one_shard=WRITES // 2 * is_uneven):
+            if not has_room and sum(self.sizes().values()) <= most_bytes:
+                self._let_primaries_report()  # a primary learns of the evictions of the others only from the manager
             before = self.sizes()
             (status,) = self._call(operations.PUT, [key], length)
             after = self.sizes()
-            has_room = sum(before.values()) + length + ENTRY_BYTES <= CLEARLY_UNDER * quota_bytes
+            has_room = sum(before.values()) <= most_bytes
             if status != wire.OK and (has_room or self._evicts):
                 raise Violation("wrong-refusal", f"a write was refused, although {self._describe(before)}")
             if has_room and (lost := sorted(before.keys() - after.keys())):
