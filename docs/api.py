@@ -9,6 +9,7 @@ import textwrap
 from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
+from operator import attrgetter
 from typing import Any, Final
 
 import zkv
@@ -114,8 +115,9 @@ def _with_async_versions(names: tuple[str, ...]) -> Iterator[str]:
 
 def _heading(name: str) -> str:
     """Return the heading of a class or method. `Transaction.queue` needs another anchor than `TransactionQueue`."""
-    is_ambiguous = "." in name and markup.anchor(name) in map(markup.anchor, zkv.__all__)
-    return f"{name} (method)" if is_ambiguous else name
+    if "." not in name or markup.anchor(name) not in map(markup.anchor, zkv.__all__):
+        return name
+    return f"{name} ({'property' if isinstance(attrgetter(name)(zkv), property) else 'method'})"
 
 
 def _linked(names: list[str], prefix: str = "") -> str:
