@@ -75,3 +75,14 @@ def test_any_bytes_are_a_cause():
     assert error_of(EXPIRED_CAUSE).type == "ClaimExpired"
     assert error_of(b"\xff") == JobError("\ufffd", "", "")
     assert error_of(b"a\0b\0c\0d") == JobError("a", "b", "c\0d")
+
+
+@pytest.mark.parametrize("name", ["str", "format_exception"])
+def test_exception_of_a_signal_handler_is_not_taken_for_a_broken_exception(monkeypatch, name):
+    def interrupted_once(*_, **__):
+        monkeypatch.undo()
+        raise TimeoutError
+
+    monkeypatch.setattr(f"zkv.client.recipes.queues.causes.{name}", interrupted_once, raising=False)
+    with pytest.raises(TimeoutError):
+        cause_of(ValueError("the job has failed"))

@@ -5,8 +5,9 @@ A cause is the type, the message and the traceback in UTF-8, separated by NUL. I
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from traceback import format_exception, format_tb
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from zkv.core.protocol.collections import CAUSE_BYTES, EXPIRED_CAUSE
 
@@ -18,6 +19,7 @@ FRAMES: Final = 40
 """The number of frames that are formatted for each exception. More would rarely fit."""
 _SEPARATOR: Final = b"\0"
 _ELLIPSIS: Final = b"..."
+_T = TypeVar("_T")
 
 
 class JobError(NamedTuple):
@@ -65,17 +67,28 @@ def _type_name(error: BaseException) -> str:
 
 
 def _message(error: BaseException) -> str:
-    try:
-        return str(error)
-    except Exception:  # noqa: BLE001
-        return "<exception str() failed>"
+    message = _unless_broken(lambda: str(error))
+    return "<exception str() failed>" if message is None else message
 
 
 def _traceback_parts(error: BaseException) -> list[str]:
+    parts = _unless_broken(lambda: format_exception(error, limit=-FRAMES))
+    return format_tb(error.__traceback__, limit=-FRAMES) if parts is None else parts
+
+
+def _unless_broken(describe: Callable[[], _T]) -> _T | None:
+    """Return the result of `describe`, or None if it fails because `__str__` or `__notes__` of the exception raises.
+
+    Such a failure recurs. One that does not has come from a signal handler, and must reach the program.
+    """
     try:
-        return format_exception(error, limit=-FRAMES)
-    except Exception:  # noqa: BLE001 - an attribute such as `__notes__` has raised
-        return format_tb(error.__traceback__, limit=-FRAMES)
+        return describe()
+    except Exception:
+        try:
+            describe()
+        except Exception:  # noqa: BLE001
+            return None
+        raise
 
 
 def _start(text: str, most_bytes: int) -> bytes:
