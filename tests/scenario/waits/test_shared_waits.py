@@ -307,6 +307,23 @@ def test_rule_55_poll_that_overtakes_a_lost_one_leaves_its_waits_in_doubt():
     assert (outcome(again), interests(bench)) == (WAITING, 1)
 
 
+@pytest.mark.parametrize("limit_ms", [4000, 60_000], ids=["refused polls", "accepted polls"])
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["first wait goes on", "first wait is cancelled"])
+def test_failure_of_the_poll_after_a_lost_one_ends_the_waits_at_once(limit_ms, is_replaced):
+    bench = waiting_cluster(timeout_limit_ms=limit_ms)
+    lost = bench.drop("a", "P", "REQUEST")
+    first = await_change(bench)
+    bench.heal(lost)
+    bench.put("P", S2, "new", timeout_ms=100)
+    if is_replaced:
+        bench.processes["a"].core.abandon(first)
+        bench.resume("a")
+    second = await_change(bench, S2, version=0)
+    bench.advance(DOUBT_MS + 10)
+    assert first.done
+    assert outcome(second) in (DOUBT, version_of(bench, S2))
+
+
 def test_rule_55_waits_end_as_soon_as_a_partition_heals():
     bench = waiting_cluster()
     waits = wait_in_every_way(bench)

@@ -150,6 +150,16 @@ def test_node_refuses_further_clients_until_a_subscription_expires(monkeypatch):
     assert fired(poll(bench, 1, client="v")) == HELD
 
 
+def test_waits_of_a_client_that_a_full_node_refuses_do_not_spin(monkeypatch):
+    monkeypatch.setattr(subscriptions, "WAITING_CLIENTS", 0)
+    bench = waiting_cluster()
+    changes = [await_change(bench, key) for key in (S, S2)]
+    bench.advance(FULL_MS / 2)
+    assert list(map(outcome, changes)) == [WAITING] * 2
+    bench.advance(2 * FULL_MS)
+    assert list(map(outcome, changes)) == [DOUBT] * 2
+
+
 @pytest.mark.parametrize("limit_ms", [100, 1000, 4000])
 def test_waits_work_with_a_low_timeout_limit_at_several_nodes(limit_ms):
     bench = waiting_cluster(timeout_limit_ms=limit_ms)

@@ -95,6 +95,18 @@ class Subscription:
         has_news = bool(self._added or self._removed or self.ending)
         return (has_news and len(self.polls) < 2) or bool(self.interests and not self.polls)
 
+    @property
+    def failed_replacement(self) -> Call | None:
+        """The later of two polls, if it has failed while the earlier one has no reply.
+
+        The subscription cannot continue then, so its waits need not last until the earlier poll times out. They do last
+        if the node has refused that poll as BUSY, because their callers would otherwise ask a full node without pause.
+        """
+        if len(self.polls) < 2 or not (later := self.polls[1].call).done:
+            return None
+        is_busy = any(batch.busy_cause for batch in self.polls[0].call.batches)
+        return later if (later.failures or later.single_result().status) and not is_busy else None
+
     def take_answered(self, now_ms: float) -> SentPoll:
         """Remove and return the oldest poll, which is done."""
         poll, self.overdue_ms = self.polls.popleft(), inf

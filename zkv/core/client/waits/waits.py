@@ -247,7 +247,7 @@ class Waits:
         due_ms = self._deadlines[0][0] if self._deadlines else inf
         for subscription in self._subscriptions.values():
             is_due = subscription.needs_poll or not subscription.polls or subscription.polls[0].call.done
-            due_ms = min(due_ms, 0.0 if is_due else subscription.overdue_ms)
+            due_ms = min(due_ms, 0.0 if is_due or subscription.failed_replacement else subscription.overdue_ms)
         return 0.0 if self._map_call is not None and self._map_call.done else due_ms
 
     def _start_new_calls(self) -> None:
@@ -291,8 +291,8 @@ class Waits:
                 self._end(subscription)
                 return
             self._on_answered(ending)
-        if self.state.now_ms >= subscription.overdue_ms:
-            self._end(subscription)
+        if (failed := subscription.failed_replacement) is not None or self.state.now_ms >= subscription.overdue_ms:
+            self._end(subscription, failed)
 
     def _on_fired(self, subscription: Subscription, number: int, fired: Fired) -> None:
         marks = subscription.marks
