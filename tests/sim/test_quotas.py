@@ -5,8 +5,10 @@ from itertools import count, islice
 import pytest
 
 from tests.sim.test_transactions import put_all
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.namespaces import prefix_of
+from zkv.core.node.memory.quota import Quota
 from zkv.core.protocol import wire
 from zkv.core.quotas import NO_POLICY, Policy
 from zkv.core.settings import ClusterSettings
@@ -14,7 +16,7 @@ from zkv.core.shardmap import shard_of
 from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.quotas.cluster import REFUSED
-from zkv.sim.quotas.step_checks import EVICTED, SUMS_CHECKED
+from zkv.sim.quotas.step_checks import EVICTED, INTEGER_SPARE_BYTES, SUMS_CHECKED
 from zkv.sim.quotas.trial import QuotaTrial
 from zkv.sim.transactions.namespace import clients_in
 from zkv.sim.variants.quota_run import DiskQuotaCluster
@@ -51,6 +53,19 @@ class Cluster(DiskQuotaCluster):
         self.until(lambda: call.done)
         return call
 
+    def write(self, op, keys, value):
+        """Write the same value to keys in one call, and return those that were accepted."""
+        call = self.client.submit(op, keys, [value] * len(keys), 3000.0, ([], None))
+        self.until(lambda: call.done)
+        assert not call.failures
+        return [key for key, status in zip(keys, call.columns()[2], strict=True) if status == wire.OK]
+
+    def fill(self, name, value):
+        """Put a small value under as many keys as the quota admits, and return them."""
+        keys = [f"{prefix_of(name)}{number:03}" for number in range(50)]
+        self.write(operations.PUT, keys, value)  # within one request, integers count at their greatest length
+        return self.write(operations.PUT, keys, value)
+
     def sizes(self, name):
         return QuotaTrial(self, self.wait, name).sizes()
 
@@ -65,6 +80,32 @@ def test_rule_60_namespace_can_use_its_quota_and_no_more(name, eviction):
     QuotaTrial(sim, sim.wait, name).run(is_uneven=True)
     assert (bool(sim.counters[REFUSED]), bool(sim.counters[EVICTED])) == (eviction == "none", eviction != "none")
     assert len(sim.sizes("blog")) == 20
+
+
+@pytest.mark.parametrize("name", ["shop", "{shop}"])
+@pytest.mark.parametrize(
+    ("op", "value"), [(operations.INCR, 0.5), (operations.INCR, 2**40), (operations.PUT, bytes(7))]
+)
+def test_rule_60_integers_of_a_full_namespace_grow_by_at_most_8_bytes_each(name, op, value):
+    sim = Cluster()
+    sim.change(name, Policy(QUOTA, "none"))
+    for _ in range(3):
+        keys = sim.fill(name, 1)
+        assert sim.write(op, keys, value) == keys
+        assert QUOTA < sum(sim.sizes(name).values()) <= QUOTA + INTEGER_SPARE_BYTES * len(keys)
+        assert not sim.write(operations.PUT, keys, bytes(8))
+        sim.wait(bool, 1500.0)
+
+
+@pytest.mark.parametrize(("old", "new"), [(1, bytes(8)), (b"", bytes(1))])
+def test_rule_60_check_detects_growth_that_integers_do_not_explain(monkeypatch, old, new):
+    sim = Cluster()
+    sim.change("{shop}", Policy(QUOTA, "none"))
+    keys = sim.fill("{shop}", old)
+    sim.change("{shop}", Policy(QUOTA // 2, "none"))
+    monkeypatch.setattr(Quota, "has_room", lambda *_: True)
+    with pytest.raises(Violation, match="has grown"):
+        sim.write(operations.PUT, keys[:1], new)
 
 
 def test_rule_60_full_cache_evicts_no_key_of_a_namespace_without_eviction():

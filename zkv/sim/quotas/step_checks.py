@@ -2,7 +2,8 @@
 
 1. A node evicts a key only if the policy of the key's namespace allows that. Unless the node has a memory limit, the
    namespace must also have a quota.
-2. A step leaves a namespace with more bytes at a primary only if they fit into the primary's allowance.
+2. A step leaves a namespace with more bytes at a primary only if they fit into the primary's allowance. Each
+   integer that the step replaces may add `INTEGER_SPARE_BYTES` to that.
 3. A primary *holds* its allowance, or the namespace's bytes if those are more. Once all primaries together hold at most
    the quota, they keep doing so until the map, the policies or the manager change. Lost, repeated and late messages
    make no difference.
@@ -40,6 +41,8 @@ RECOUNT_INTERVAL: Final = 10
 """A node's totals are compared with a recount after one step in so many of those that have applied writes."""
 SHRINKING_MARGIN: Final = 1.02
 """While a cache shrinks to a lowered allowance, its new keys may outweigh the evicted ones by this factor."""
+INTEGER_SPARE_BYTES: Final = 8
+"""The difference between the longest and the shortest integer, which admission counts alike."""
 
 
 class _Before(NamedTuple):
@@ -67,6 +70,8 @@ class QuotaChecker:
         """(shard, version) of the evictions that were checked. Backups apply them again."""
         self._had_ttl: set[Any] = set()
         """The keys that have ever been written with a TTL."""
+        self._had_integer: set[Any] = set()
+        """The keys and members that have been written with an integer in earlier steps."""
         self._divided: dict[str, object] = {}
         """Namespace -> the manager, map version and policies under which the primaries have held at most its quota."""
         self._has_exempt_write = False
@@ -89,12 +94,16 @@ class QuotaChecker:
             self._had_ttl.update(key for key, at in zip(part.keys, part.expiries or (), strict=False) if at)
             if (part.client, part.batch) == (SYSTEM, wire.EVICT_EVENT):
                 self._check_evictions(node, part)
-        if _exempt_writes(node.core) > self._before.exempt_writes or self._claims_beyond_allowance(node, applied):
+        is_exempt = _exempt_writes(node.core) > self._before.exempt_writes
+        is_exempt = is_exempt or self._claims_beyond_allowance(node, applied)
+        if applied and not is_exempt:
+            self._check_growth(node, applied)
+        if is_exempt or self._integers_beyond_allowance(node, applied):
             self._divided.clear()
             self._has_exempt_write = True
-        elif applied:
-            self._check_growth(node, applied)
         if applied:
+            rows = (row for part in applied for row in zip(part.keys, part.values, strict=True))
+            self._had_integer.update(key for key, value in rows if type(value) is int)
             self._writing_steps += 1
             if self._writing_steps % RECOUNT_INTERVAL == 0:
                 check_namespace_counts(node, self._sim.counters)
@@ -109,11 +118,27 @@ class QuotaChecker:
         """Return whether the step has claimed jobs, and a namespace has grown beyond its allowance in it."""
         written = (key for part in applied for key, value in zip(part.keys, part.values, strict=True) if value)
         members = (split_member(key)[1] for key in written if isinstance(key, bytes) and is_member(key))
+        has_claimed = any(suffix.startswith(_CLAIM_SUFFIXES) for suffix in members)
+        return has_claimed and bool(self._grown_beyond_allowance(node))
+
+    def _integers_beyond_allowance(self, node: NodeProcess, applied: list[WritesPart]) -> bool:
+        """Return whether the step has replaced integers of a namespace that has grown beyond its allowance in it."""
+        grown = self._grown_beyond_allowance(node) if applied else []
+        return any(self._replaced_integers(node, applied, name) for name in grown)
+
+    def _grown_beyond_allowance(self, node: NodeProcess) -> list[str]:
         accounts = node.core.state.storage.store.ledger.accounts
-        return any(suffix.startswith(_CLAIM_SUFFIXES) for suffix in members) and any(
-            name in accounts and accounts[name].own_bytes > max(size, self._allowed_bytes[name])
+        return [
+            name
             for name, size in self._before.used_bytes.items()
-        )
+            if name in accounts and accounts[name].own_bytes > max(size, self._allowed_bytes[name])
+        ]
+
+    def _replaced_integers(self, node: NodeProcess, applied: list[WritesPart], name: str) -> int:
+        """Return an upper bound on the number of a namespace's integers that the step has replaced at their primary."""
+        rows = (row for part in applied for row in zip(part.shards, part.keys, strict=True))
+        keys = {key for shard, key in rows if key in self._had_integer and shard in node.core.primary.active}
+        return sum(is_member(key) or owner_of(key) == name for key in keys)  # a member does not name its namespace
 
     def _check_evictions(self, node: NodeProcess, part: WritesPart) -> None:
         settings, is_for_quota = node.core.state.settings, part.watermark == wire.FOR_QUOTA
@@ -145,6 +170,7 @@ class QuotaChecker:
             most_bytes = max(self._allowed_bytes[name], quotas.allowances[name].allowed_bytes, size)
             if (quotas.policies[name].eviction or state.settings.eviction) != "none" and most_bytes == size:
                 most_bytes = int(SHRINKING_MARGIN * size)
+            most_bytes += INTEGER_SPARE_BYTES * self._replaced_integers(node, applied, name)
             if (grown := store.ledger.accounts[name].own_bytes) > most_bytes:
                 raise Violation(
                     "quota-exceeded",

@@ -31,7 +31,9 @@ _LARGEST_NUMBER: Final = 2**63
 def size_in_memory(key: Key, value: Any, expires_ms: int) -> int:
     """Return the memory that an entry will use, or 0 for a tombstone. `value` may be `SPILLED`.
 
-    All numbers count alike, so that a counter can be incremented on a full node.
+    Every integer counts as long as the longest number, so that a counter can be incremented on a full node. The store
+    counts its real length, which is up to 8 bytes less. The result must not depend on the value that is replaced, or a
+    cycle of writes that do not grow could gain those bytes again and again.
     """
     if value is None:
         return 0

@@ -6,6 +6,9 @@ exceptions. A cache that exceeds a lowered allowance may replace keys while it s
 that are put back, and the writes of workers may exceed the allowance by a fixed part of the quota. Published messages
 are not among the namespace's bytes, and have a separate room of the size of the quota.
 
+Growth counts every integer at its greatest length (`size_in_memory`). A write that replaces an integer can therefore
+add up to 8 bytes more than was admitted.
+
 If a write does not fit, the primary asks the manager for a larger allowance, and then does the first of these that
 applies:
 
