@@ -391,5 +391,8 @@ def _check_lost_shards(kv: Client, lost: list[str], kept: list[str]) -> None:
     with pytest.raises(ShardUnavailable) as of_handle:
         failed.result()
     assert of_handle.value is raised.value
-    assert not raised.value.outcome_unknown  # each error of a pipeline belongs to a single operation
+    assert raised.value.outcome_unknown  # repeating the block would increment twice
     assert p.results[1] is raised.value
+    with kv.pipeline(return_exceptions=True) as p:
+        p.incr(kept[0]), p.put(lost[0], 4)
+    assert not p.results[1].outcome_unknown  # an error that is returned belongs to a single operation
