@@ -310,6 +310,25 @@ def test_status_asks_for_the_stopped_replicas_before_it_offers_the_data_of_a_res
     assert cluster.read() == NEW
 
 
+def test_node_is_not_reported_as_diverged_once_its_next_process_has_rejoined():
+    cluster = Durable()
+    backup = cluster.drives["server1"].backup()
+    cluster.restart_nodes()
+    cluster.crash_manager()
+    cluster.stop_nodes()
+    cluster.restore_node("server1", backup)
+    cluster.start_manager()
+    cluster.start_nodes("server1")
+    cluster.advance(20_000)
+    cluster.start_nodes("server2", "server3")
+    cluster.advance(4000)
+    assert cluster.status()["diverged"] == ["server1"]
+    cluster.stop_nodes("server1")
+    cluster.start_nodes("server1")
+    assert cluster.until(cluster.is_healthy)
+    assert "diverged" not in cluster.status()
+
+
 def test_nodes_restored_under_a_newer_manager_keep_their_data():
     cluster = Durable()
     backups = {name: drive.backup() for name, drive in cluster.drives.items()}

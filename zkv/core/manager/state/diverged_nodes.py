@@ -6,13 +6,14 @@ manager's map. It keeps its data, and takes no part in the cluster. No shard is 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from zkv.core.manager.event_log import EventLog, join_names
 from zkv.core.protocol.messages import Join
 from zkv.core.protocol.wire import Header
-from zkv.core.shardmap import ShardMap
+from zkv.core.shardmap import DEAD, Member, ShardMap
 
 TRACKED_LIMIT: Final = 1024
 """Maximum number of nodes, and of map versions, that are remembered."""
@@ -61,9 +62,16 @@ class DivergedNodes:
             node.is_logged = True
             self._log.add("manager", describe_diverged([node.name]), boot=f"{boot:016x}")
 
-    def forget(self, boot: int) -> None:
-        """Record that a process follows the manager's map."""
+    def forget(self, boot: int, members: Mapping[int, Member]) -> None:
+        """Record that a process follows the manager's map.
+
+        Its dead predecessors are forgotten too, because this process has the data that they left on the disk.
+        """
         self._nodes.pop(boot, None)
+        if self._nodes and boot in members:
+            for former in members[boot].former_boots:
+                if former not in members or members[former].state == DEAD:
+                    self._nodes.pop(former, None)
 
     def record_comparison(self, boot: int, version: int, awake_ms: float, *, is_harmless: bool) -> None:
         """Record that the manager keeps its own map after it has seen the map of `boot`, which has this version."""
@@ -72,7 +80,7 @@ class DivergedNodes:
             if len(self._harmless) >= TRACKED_LIMIT:
                 self._harmless.clear()
             self._harmless.add(version)
-            self.forget(boot)
+            self._nodes.pop(boot, None)
         elif boot in self._nodes:
             self._nodes[boot].compared_ms = awake_ms
 

@@ -70,7 +70,7 @@ class MapAdoption:
             if header.kind == wire.JOIN and _keeps_lost_shards(state, join := read(Join, frame)):
                 state.diverged.record(header, state.map, join, state.roster.awake_ms)
             elif version == state.map.version:
-                state.diverged.forget(boot)
+                state.diverged.forget(boot, state.roster.members)
             return True
         if header.kind not in CLIENT_TO_MANAGER:
             self._foreign.record_node(boot)
