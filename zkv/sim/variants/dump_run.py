@@ -48,7 +48,7 @@ ATTEMPTS: Final = 5
 ATTEMPT_MS: Final = 8000.0
 """Time limit of each attempt."""
 ATTEMPT_ROUND_TRIPS: Final = 50
-"""The time limit instead, where round trips are so long that this is more."""
+"""The time limit instead, where round trips are so long that this is more. A dump gets another one for each page."""
 SCAN_ROUND_TRIPS: Final = 4
 """For those attempts, nodes keep an idle scan for at least this many round trips, as the real timeout does."""
 SLOW_ROUND_TRIP_MS: Final = 40.0
@@ -246,12 +246,20 @@ class DumpRun(SimRun):
         """The longest round trip on the healed network."""
         return 2 * self.sim.network.latency_ms[1]
 
+    def _count_pages(self) -> int:
+        """Return the number of full pages that the stored entries make. In some runs a page has only one entry."""
+        sim = self.sim
+        primaries = (sim.by_boot[shard.replicas[0]].core for shard in sim.map.shards)
+        entries = sum(len(core.state.storage.store.tables[shard]) for shard, core in enumerate(primaries))
+        return entries // scan.PAGE_KEYS
+
     def _succeeds(self, command: SimulatedCommand) -> bool:
         """Run the simulation for the time of one attempt, and return whether the command succeeded."""
         sim = self.sim
         name = "dumps" if isinstance(command, SimulatedDump) else "loads"
         before = sim.counters[name]
-        until_ms = sim.clock.now_ms + max(ATTEMPT_MS, ATTEMPT_ROUND_TRIPS * self._round_trip_ms)
+        round_trips = ATTEMPT_ROUND_TRIPS + (self._count_pages() if isinstance(command, SimulatedDump) else 0)
+        until_ms = sim.clock.now_ms + max(ATTEMPT_MS, round_trips * self._round_trip_ms)
         while command.alive and sim.clock.now_ms < until_ms:
             sim.run(sim.clock.now_ms + 100.0)
         command.kill()
