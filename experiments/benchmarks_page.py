@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import median
@@ -134,16 +135,25 @@ def call_of(line: Line) -> str:
     return CALLS.get(line["call"], f"`{line['call']}`")
 
 
+def machines(lines: Iterable[dict[str, Any]]) -> list[str]:
+    """Describe the machine of most experiments, and then each other machine with the experiments that ran on it."""
+    names: defaultdict[str, set[str]] = defaultdict(set)
+    for line in lines:
+        machine = line["machine"]
+        text = "{cpus} cores ({processor}), {memory_gib} GiB of memory, {system}".format(**machine)
+        names[text].add(f"`{line['experiment']}`")
+    usual, *others = sorted(names, key=lambda text: -len(names[text]))
+    return [f"Machine: {usual}.", *(f"Machine for {', '.join(sorted(names[text]))}: {text}." for text in others)]
+
+
 def environment() -> str:
     lines = [line for name in USED for line in recorded(name) if not line.get("quick")]
-    machine = lines[0]["machine"]
     versions = lines[0]["versions"] | lines[0].get("other_versions", {})
     for line in recorded("gateway"):
         versions |= line.get("peers", {})
     first, last = (pick(line["when"] for line in lines)[:10] for pick in (min, max))
     items = (
-        f"Machine: {machine['cpus']} cores ({machine.get('processor', machine['architecture'])}), "
-        f"{machine.get('memory_gib', '?')} GiB of memory, {machine['system']}.",
+        *machines(lines),
         f"Software: {', '.join(f'{name} {version}' for name, version in versions.items())}.",
         f"Dates: {first if first == last else f'{first} to {last}'}.",
         f"Commits: {', '.join(sorted({line['commit'] for line in lines}))}.",

@@ -15,6 +15,15 @@ def test_page_matches_results() -> None:
     assert benchmarks_page.PAGE.read_text(encoding="utf-8") == benchmarks_page.page()
 
 
+def test_method_names_the_experiments_that_ran_on_another_machine() -> None:
+    small = {"cpus": 2, "processor": "Small", "memory_gib": 8, "system": "Linux"}
+    runs = {"top": small | {"processor": "Other"}, "compare": small, "latency": small}
+    assert benchmarks_page.machines({"experiment": name, "machine": runs[name]} for name in runs) == [
+        "Machine: 2 cores (Small), 8 GiB of memory, Linux.",
+        "Machine for `top`: 2 cores (Other), 8 GiB of memory, Linux.",
+    ]
+
+
 def test_readme_headline_matches_results() -> None:
     readme = benchmarks_page.README.read_text(encoding="utf-8")
     assert benchmarks_page.HEADLINE.findall(readme) == [benchmarks_page.headline()]
