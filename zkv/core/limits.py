@@ -190,7 +190,12 @@ TABLE: Final = (
     Limit("Open transactions in one shard", OPEN_TRANSACTIONS, "", "BUSY, with a retry delay"),
     Limit("Open transactions on one node", OPEN_TRANSACTION_BYTES, "bytes", "BUSY, with a retry delay"),
     Limit("Drafts of transactions on one node", DRAFTS, "", "the oldest is dropped, and its client sends it again"),
-    Limit("Size of these drafts", DRAFT_BYTES, "bytes", "the oldest is dropped, and its client sends it again"),
+    Limit(
+        "Size of these drafts, and of the parts of large transactions",
+        DRAFT_BYTES,
+        "bytes",
+        "the oldest draft is dropped; if there is none, the smallest transaction is tried again",
+    ),
     Limit("Keys and prefixes for which one client process waits at once", WAITS, "", "UsageError"),
     Limit(
         "Memory for the waits and watches at one node, of which one client may use an eighth",

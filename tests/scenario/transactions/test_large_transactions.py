@@ -6,12 +6,12 @@ from tests.scenario import harness
 from tests.scenario.collection_calls import C
 from tests.scenario.harness import S2, S, T
 from tests.scenario.transaction_calls import OLD, RESOLVED_MS, Runner, Steps, cluster, put, values
-from tests.scenario.transactions.test_transaction_drafts import take_over
+from tests.scenario.transactions.test_transaction_drafts import LENGTH, drafts_at, send_draft, take_over
 from zkv.client.transactions import portions
 from zkv.core import features
 from zkv.core.limits import GRACE_MS, OLD_TRANSACTION_BYTES, OLD_TRANSACTION_KEYS, SHARE_ENTRIES
-from zkv.core.node.execution import parts, step_executor
-from zkv.core.operations import ATOMIC, COMMIT, INCR, LOCK, PREPARE
+from zkv.core.node.execution import drafts, parts, step_executor
+from zkv.core.operations import ABORT, ATOMIC, COMMIT, INCR, LOCK, PREPARE
 from zkv.core.protocol.steps import Op, TransactionStep
 from zkv.errors import TooLarge, WrongType
 from zkv.sim.checks.step_work import MeteredNode
@@ -125,6 +125,37 @@ def test_step_that_does_not_continue_its_parts_is_a_conflict(op, staged, ops):
     assert send(steps, LOCK, 0, put(S)) == "OK"
     assert send(steps, op, staged, *ops) == "CONFLICT"
     assert values(steps.bench) == OLD
+
+
+@pytest.mark.parametrize(("limit", "value"), [("DRAFTS", 1), ("DRAFT_BYTES", 3500)])
+def test_one_of_two_transactions_commits_if_there_is_no_room_for_the_parts_of_both(monkeypatch, limit, value):
+    monkeypatch.setattr(drafts, limit, value)
+    bench = cluster()
+    first, second = Steps(bench, "t"), Steps(bench, "u")
+    first.lock("s", put(S))
+    second.lock("s", put(S2))
+    for staged in range(3):
+        assert send(first, LOCK, staged, put(S)) == "OK"
+        send(second, LOCK, staged, put(S2))
+    assert (send(second, ATOMIC, 3), send(first, ATOMIC, 3)) == ("CONFLICT", "OK")
+
+
+def test_draft_does_not_displace_the_parts_of_a_transaction(monkeypatch):
+    monkeypatch.setattr(drafts, "DRAFTS", 1)
+    steps = Steps(cluster())
+    steps.lock("s", put(S))
+    assert send(steps, LOCK, 0, put(S)) == "OK"
+    assert send_draft(steps.bench, 0, LENGTH, LENGTH).status == "OK"
+    assert send(steps, ATOMIC, 1) == "OK"
+
+
+@pytest.mark.parametrize("end", [ABORT, ATOMIC, PREPARE])
+def test_end_of_a_step_frees_the_room_of_its_parts(end):
+    steps = Steps(cluster())
+    steps.lock("s", put(S))
+    assert send(steps, LOCK, 0, put(S)) == "OK"
+    assert (steps.abort("s").status if end == ABORT else send(steps, end, 1)) == "OK"
+    assert not drafts_at(steps.bench)
 
 
 def test_node_finishes_only_so_many_entries_in_one_step(monkeypatch):

@@ -12,7 +12,7 @@ again with the start 0.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import ClassVar, Final
 
 from zkv.core.limits import DRAFT_BYTES, DRAFTS
 from zkv.core.node.execution.staging import Staging
@@ -30,7 +30,10 @@ Owner = tuple[int, bytes, Key]
 class Draft:
     """The staged writes of one attempt to one key."""
 
-    def __init__(self, staging: Staging, base: tuple[int, int]) -> None:
+    is_cache: ClassVar[bool] = True
+    """Whether the attempt can continue without it."""
+
+    def __init__(self, staging: Staging, base: tuple[int, ...]) -> None:
         self.staging = staging
         self.base = base
         """The epoch of the shard and the version of the header, on which the writes were evaluated."""
@@ -41,7 +44,7 @@ class Draft:
 
 
 class Drafts:
-    """The drafts of one node."""
+    """The drafts of one node, and the parts of its large steps (`zkv.core.node.execution.parts`)."""
 
     def __init__(self) -> None:
         self._by_owner: dict[Owner, Draft] = {}
@@ -51,7 +54,7 @@ class Drafts:
     def __len__(self) -> int:
         return len(self._by_owner)
 
-    def take(self, owner: Owner, base: tuple[int, int]) -> Draft | None:
+    def take(self, owner: Owner, base: tuple[int, ...]) -> Draft | None:
         """Remove a draft, and return it if it was evaluated on `base`."""
         if (draft := self._by_owner.pop(owner, None)) is None:
             return None
@@ -59,16 +62,31 @@ class Drafts:
         return draft if draft.base == base else None
 
     def keep(self, owner: Owner, draft: Draft, now_ms: float) -> None:
-        """Store a draft that is new or was taken, and drop the least recently used ones beyond the limits."""
+        """Store a draft that is new or was taken, and drop drafts until the limits hold."""
         self._by_owner[owner], draft.used_ms = draft, now_ms
         self._size += draft.size
         while len(self._by_owner) > DRAFTS or self._size > DRAFT_BYTES:
-            self._drop_oldest()
+            self._drop(self._least_needed())
+
+    def discard(self, owner: Owner) -> None:
+        """Drop a draft, if it exists."""
+        if owner in self._by_owner:
+            self._drop(owner)
 
     def drop_idle(self, now_ms: float) -> None:
         """Drop the drafts that have not been used for `IDLE_MS`."""
         while self._by_owner and next(iter(self._by_owner.values())).used_ms <= now_ms - IDLE_MS:
-            self._drop_oldest()
+            self._drop(next(iter(self._by_owner)))
 
-    def _drop_oldest(self) -> None:
-        self._size -= self._by_owner.pop(next(iter(self._by_owner))).size
+    def _least_needed(self) -> Owner:
+        """Return the owner of the least recently used cache or, if there is none, of the smallest parts.
+
+        An attempt that loses its parts begins again. Large transactions send their parts in turn, so if the least
+        recently used were dropped, none would ever finish. Among parts of equal size, the latest are dropped.
+        """
+        drafts = self._by_owner
+        cache = next((owner for owner, draft in drafts.items() if draft.is_cache), None)
+        return cache or min(reversed(drafts), key=lambda owner: drafts[owner].size)
+
+    def _drop(self, owner: Owner) -> None:
+        self._size -= self._by_owner.pop(owner).size

@@ -22,7 +22,7 @@ from zkv.core import operations
 from zkv.core.keys import is_internal
 from zkv.core.limits import SHARE_BYTES, SHARE_ENTRIES, SHARE_NEW_ENTRIES
 from zkv.core.node.collections.collection import Collection
-from zkv.core.node.execution.drafts import ROW_BYTES, Draft
+from zkv.core.node.execution.drafts import ROW_BYTES, Draft, Owner
 from zkv.core.node.execution.staging import MAX_ROWS, MAX_WORK_BYTES, Failed, Row, Staging
 from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.locks import Key
@@ -47,10 +47,20 @@ def result_of(staging: Staging, step_op: Op) -> Result:
     return status, version, result
 
 
-class Parts(Draft):
-    """The parts that a primary has evaluated of one step. The base has the version of the record or intent."""
+def owner_of_parts(key: Key) -> Owner:
+    """Return the name under which `Drafts` keeps the parts of the record or intent with this key."""
+    return 0, b"", key
 
-    def __init__(self, staging: Staging, base: tuple[int, int]) -> None:
+
+class Parts(Draft):
+    """The parts that a primary has evaluated of one step.
+
+    The base is the client, the epoch of the shard, and the version of the record or intent.
+    """
+
+    is_cache = False
+
+    def __init__(self, staging: Staging, base: tuple[int, ...]) -> None:
         super().__init__(staging, base)
         staging.fixed_ms = staging.state.cluster_ms
         self.returns_items = False

@@ -24,7 +24,7 @@ from zkv.core.node.execution.drafts import Drafts
 from zkv.core.node.execution.dump_barrier import DumpBarrier
 from zkv.core.node.execution.item_waits import ItemWaits
 from zkv.core.node.execution.lock_queue import LockQueue
-from zkv.core.node.execution.parts import Parts, Result, result_of
+from zkv.core.node.execution.parts import Parts, Result, owner_of_parts, result_of
 from zkv.core.node.execution.staging import MAX_ROWS, Failed, Row, Staging
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.memory_limit import MemoryLimit
@@ -339,8 +339,8 @@ class StepExecutor:
 
     def _take_parts(self, writer: Writer, shard: int, key: bytes, staged: int) -> Parts:
         """Remove and return the parts of a step, which must have `staged` operations. Raises `Failed`."""
-        base = self._base_of_parts(shard, key)
-        parts = self.drafts.take((writer.client, key, key), base)
+        base = self._base_of_parts(writer, shard, key)
+        parts = self.drafts.take(owner_of_parts(key), base)
         if not staged:
             return Parts(Staging(self.primary, self.memory, shard), base)
         if not isinstance(parts, Parts) or parts.count != staged:
@@ -348,11 +348,11 @@ class StepExecutor:
         return parts
 
     def _keep_parts(self, writer: Writer, shard: int, key: bytes, parts: Parts) -> None:
-        parts.base = self._base_of_parts(shard, key)
-        self.drafts.keep((writer.client, key, key), parts, self.state.now_ms)
+        parts.base = self._base_of_parts(writer, shard, key)
+        self.drafts.keep(owner_of_parts(key), parts, self.state.now_ms)
 
-    def _base_of_parts(self, shard: int, key: bytes) -> tuple[int, int]:
-        return self.state.map.shards[shard].epoch, self.state.storage.store.version(shard, key)
+    def _base_of_parts(self, writer: Writer, shard: int, key: bytes) -> tuple[int, ...]:
+        return writer.client, self.state.map.shards[shard].epoch, self.state.storage.store.version(shard, key)
 
     # --- outcomes -----------------------------------------------------------------------------------------------------
 
@@ -442,6 +442,7 @@ class StepExecutor:
             expiries if any(expiries) else None,
         )
         self.primary.write({}, part)
+        self.drafts.discard(owner_of_parts(keys[-1]))  # parts end with any change of their record or intent
         if self.item_waits.by_key:
             self.item_waits.on_writes(keys)
         if self.lock_queue.places:
