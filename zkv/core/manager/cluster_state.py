@@ -33,7 +33,7 @@ from zkv.core.manager.shards.scheduler import ClusterView, Scheduler
 from zkv.core.manager.shards.starting_shards import StartingShards, expected_after_restart
 from zkv.core.manager.state.diverged_nodes import DivergedNodes
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS, MapRecovery
-from zkv.core.protocol.messages import Active
+from zkv.core.protocol.messages import Active, Filled
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta
 from zkv.core.transport.token_bucket import TokenBuckets
@@ -117,6 +117,12 @@ class ClusterState:
             self._health = None
             self.graceful_moves.end(served)
             self.durations.record_activation(served, self.now_ms)
+
+    def record_backfilled(self, boot: int, report: Filled) -> None:
+        """Record that `boot` has backfilled a learner. If the report has outlasted `boot`, that learner takes over."""
+        self.reports.record_backfilled(self.map, boot, report)
+        if not self.lost_shards.since_ms.keys().isdisjoint(report.shards):
+            self.lost_shards.is_current = False
 
     def resolve_time(self, wall_ms: int) -> None:
         """Determine cluster time if it is not known yet."""

@@ -164,7 +164,7 @@ class FrameHandler:
                     outbox.reply(route, boot, ActiveAck(*active))
             case wire.FILLED:
                 filled = read(Filled, frame)
-                state.reports.record_backfilled(state.map, boot, filled)
+                state.record_backfilled(boot, filled)
                 if state.recovery.is_done:
                     outbox.reply(route, boot, FilledAck(*filled))
             case wire.ACCUSE:

@@ -116,10 +116,11 @@ class MapBuilder:
         """Return the entries that must change in map `version` because members have failed or returned."""
         state = self._state
         roster, reports, liveness = state.roster, state.reports, state.liveness
-        if roster.dirty or not state.lost_shards.is_current:
+        has_changed = roster.dirty or not state.lost_shards.is_current
+        if has_changed:
             lost = state.lost_shards.refresh(state.map, roster.members, reports.backfilled, roster.awake_ms)
             state.durations.record_loss(lost, state.now_ms)
-        if not (roster.dirty or self._postponed or liveness.pairs or reports.exhausted):
+        if not (has_changed or self._postponed or liveness.pairs or reports.exhausted):
             return self._restore_from_disks(version)
         changes = reconfigure(
             state.map,

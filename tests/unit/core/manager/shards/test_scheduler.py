@@ -8,6 +8,7 @@ import pytest
 
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from zkv.core.epochs import COUNTER_RENEW_AT
+from zkv.core.manager.effects import Persist, apply_persist
 from zkv.core.protocol import wire
 
 
@@ -221,6 +222,25 @@ def test_backfilled_learner_takes_over_when_all_replicas_are_dead() -> None:
     harness.report_backfilled("C")
     harness.report_dead("C")
     assert harness.map()[0] == "epoch 4 on A"
+
+
+@pytest.mark.parametrize("was_stored", [False, True], ids=["received", "stored by an earlier manager"])
+def test_learner_takes_over_if_its_backfill_is_reported_after_the_death_of_all_replicas(was_stored: bool) -> None:
+    harness = ManagerHarness("ABC", shards=1, replicas=2, scatter_width=2)
+    harness.report_dead("B")
+    harness.active("C")
+    harness.run(100)
+    harness.active("C")
+    harness.report_dead("C")
+    assert harness.map()[0] == "epoch 3 on C, learners A"
+    if was_stored:
+        harness.disk = apply_persist(harness.disk, Persist(None, backfilled={0: frozenset([boot_of("A")])}))
+        harness.start_manager(2)
+        harness.run(500)
+    else:
+        harness.report_backfilled("C")
+    assert harness.map()[0] == "epoch 4 on A"
+    assert harness.manager.status()["lost_shards"] == 0
 
 
 def test_learner_that_is_not_backfilled_does_not_take_over() -> None:
