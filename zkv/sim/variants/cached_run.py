@@ -55,10 +55,12 @@ class CachedRun:
         self._write_share = rng.choice((0.02, 0.05, 0.15))
         self._recent: deque[Key] = deque(maxlen=RECENT_KEYS)
         self._values = 0
+        self._open_writes: dict[ClientProcess, dict[Call, int]] = {}
+        """The unfinished writes of each client, and how many of their operations have had an unknown outcome."""
         self._rights: dict[ClientProcess, Right] = {}
         """The right with which a user's client reads. No user is granted the namespaces of `OWN_KEYS`."""
         self.sim.node_observers += self.checker.check_node, self._collect_keys
-        self.sim.client_observers.append(self.checker.check_client)
+        self.sim.client_observers += self.checker.check_client, self._check_abandoned
 
     def run(self) -> SimCluster:
         """Execute the run and return the cluster, as `SimRun.run` does."""
@@ -150,6 +152,7 @@ class CachedRun:
         call: Call = client.submit(
             op, keys, values if has_values else None, rng.choice(TIMEOUTS_MS), context, ttls=ttls
         )
+        self._open_writes.setdefault(client, {})[call] = 0
         if rng.random() < ABANDONED_SHARE:
             sim.clock.after(rng.uniform(0.0, 10.0), partial(self._abandon, client, call))
 
@@ -163,11 +166,20 @@ class CachedRun:
             client.wake_in(0.0)
 
     def _on_written(self, client: ClientProcess, call: Call) -> None:
-        """Check that a client serves nothing once it has reported that the outcome of a write is unknown."""
-        if any(failure.unknown for failure in call.failures.values()):
-            self.sim.counters[ABANDONED] += 1
-            for key, _ in served_entries(client):
-                raise Violation(
-                    "out-of-order", f"{client.pid} serves {key!r} after it has abandoned a write (SAFETY 66)"
-                )
+        self._check_abandoned(client)
+        self.sim.counters[ABANDONED] += self._open_writes[client].pop(call) > 0
         self._call_later(client)
+
+    def _check_abandoned(self, client: ClientProcess) -> None:
+        """Check that a client serves nothing after a step in which it has given up a write with an unknown outcome.
+
+        The other keys of that call may take longer, and meanwhile new reads may fill the cache again.
+        """
+        writes = self._open_writes.get(client, {})
+        for call, known in writes.items():
+            writes[call] = sum(failure.unknown for failure in call.failures.values())
+            if writes[call] > known:
+                for key, _ in served_entries(client):
+                    raise Violation(
+                        "out-of-order", f"{client.pid} serves {key!r} after it has abandoned a write (SAFETY 66)"
+                    )
