@@ -209,8 +209,11 @@ def test_eviction_keeps_the_wal_and_leaves_other_pods_ready(kubelet: Kubelet) ->
         assert kubelet.delete(NODES[0]) == [0]
         assert (kubelet.home / NODES[0] / "node" / "extent").exists()
         assert all(kubelet.passes(pod, kind) for pod in NODES[1:] for kind in ("readinessProbe", "livenessProbe"))
+        # The hook starts a drain, which has so little to move that it may finish before the signal arrives.
+        former = {event["boot"] for event in link.events()[0] if event["kind"] == "drain"}
+        assert len(former) == 1
         kubelet.start(NODES[0])
-        assert "drained" not in {event["kind"] for event in link.events()[0]}
+        assert {event["boot"] for event in link.events()[0] if event["kind"] in ("drain", "drained")} == former
         assert link.status()["draining"] == []
 
 
