@@ -10,6 +10,15 @@ Goyal et al., SIGCOMM 1996). Within a lane, senders are served round-robin, and 
 sender of a request is identified by its connection, not by the client id that it claims. `order` keeps a request in one
 lane from overtaking a write to its keys in another.
 
+Time is read from a clock that also runs while the process is paused or waits for a processor. Two invariants keep such
+a node working:
+
+- A frame counts as `MAX_TURN_MS` at most. Otherwise its lane would have to make up for a whole pause, and a backup
+  that serves clients would apply no batch for that long.
+- A backlog gets as much time as the node has spent on everything else since the last step's turn, up to `MAX_TURN_MS`.
+  Otherwise receiving could use up every step, and the node would answer leases but execute almost nothing (receive
+  livelock: Mogul and Ramakrishnan, TOCS 1997).
+
 Other queues hold the requests that wait for a takeover, the disk or a lock, and they share the step's time. Invariant:
 in each step, every queue may execute one request whose wait is over, however little time is left. Otherwise, examining
 the requests that still wait could use up every step, and the request for which they wait would never be executed.
@@ -19,6 +28,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from math import inf
 from typing import Final, NamedTuple
 
 from zkv.core.limits import WAITING_FRAMES
@@ -28,6 +38,8 @@ from zkv.core.shares import Shares
 
 STEP_MS: Final = 5.0
 """A step starts no more work after this time. Finishing the step costs about a thirtieth of it."""
+MAX_TURN_MS: Final = 50.0
+"""The longest time that a backlog gets in one step, or that a frame counts as. It is a small fraction of a lease."""
 SENDER_BYTES: Final = 64 * 1024 * 1024
 """Maximum bytes queued per sender, unless it is a single frame. A peer's stream may have this much in flight."""
 WAITING_BYTES: Final = 512 * 1024 * 1024
@@ -64,6 +76,7 @@ class FairQueue:
     """The queued work of one node. It is true if anything is queued."""
 
     __slots__ = (
+        "_backlog_ms",
         "_batches",
         "_busy",
         "_bytes",
@@ -87,6 +100,8 @@ class FairQueue:
         self._shares = Shares()
         self._clock: Callable[[], float] = float
         self._ends_ms = 0.0
+        self._backlog_ms = inf
+        """When the last `drain` ended, if it left frames in the queue."""
         self.is_throttled = False
         """Whether batches and large requests must wait. The runtime sets this while the WAL cannot keep up."""
         self.is_paused = False
@@ -144,17 +159,19 @@ class FairQueue:
     def drain(self) -> Iterator[QueuedFrame]:
         """Yield frames until the step is out of time. Yield at least one, since receiving may have used the budget."""
         before_ms = self._clock()
+        self._ends_ms = max(self._ends_ms, before_ms + min(before_ms - self._backlog_ms, MAX_TURN_MS))
         while self._busy and not self.is_paused:
             lane = self._small if self.is_throttled else min(self._busy, key=_used_ms)
             if not lane.queues:
-                return
+                break
             yield self._pop(lane)
             now_ms = self._clock()
-            lane.last_ms = now_ms - before_ms
+            lane.last_ms = min(now_ms - before_ms, MAX_TURN_MS)
             lane.used_ms += lane.last_ms
             before_ms = now_ms
             if now_ms >= self._ends_ms:
-                return
+                break
+        self._backlog_ms = before_ms if self._busy else inf
 
     def _pop(self, lane: _Lane) -> QueuedFrame:
         sender = next(iter(lane.queues))

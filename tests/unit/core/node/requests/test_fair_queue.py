@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
 from zkv.core.node.requests import fair_queue
-from zkv.core.node.requests.fair_queue import STEP_MS, FairQueue, QueuedFrame
+from zkv.core.node.requests.fair_queue import MAX_TURN_MS, STEP_MS, FairQueue, QueuedFrame
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Header
 
@@ -28,9 +30,10 @@ def push(queue, source, head, frame):
     return queue.push(QueuedFrame(source, head, frame))
 
 
-def run_step(queue: FairQueue, clock: Clock, each_ms: float) -> list[tuple[int, int]]:
-    """Run one step in which each frame takes `each_ms`, and return the (kind, sender) of the frames executed."""
+def run_step(queue: FairQueue, clock: Clock, each_ms: float, *, other_ms: float = 0.0) -> list[tuple[int, int]]:
+    """Run one step that receives for `other_ms` and takes `each_ms` for a frame. Return each frame's (kind, sender)."""
     queue.begin_step(clock.now_ms, clock)
+    clock.now_ms += other_ms
     done = []
     for queued in queue.drain():
         done.append((queued.header.kind, queued.header.sender))
@@ -85,3 +88,41 @@ def test_wait_estimate_is_time_to_drain_half_of_queue() -> None:
         pass
     run_step(queue, clock, 1.0)
     assert 400 < queue.estimate_wait_ms(b"") < 600
+
+
+@pytest.mark.parametrize("goes_idle", [False, True])
+def test_pause_during_batch_does_not_starve_later_batches(goes_idle) -> None:
+    queue, clock = FairQueue(), Clock()
+    for _ in range(1 if goes_idle else 2):
+        push(queue, b"peer", header(5, wire.BATCH), SMALL)
+    for _ in range(500):
+        push(queue, b"", header(1), SMALL)
+    assert run_step(queue, clock, 3000.0) == [(wire.BATCH, 5)]
+    if goes_idle:
+        push(queue, b"peer", header(5, wire.BATCH), SMALL)
+    resumed_ms = clock.now_ms
+    while (wire.BATCH, 5) not in run_step(queue, clock, 1.0):
+        pass
+    assert clock.now_ms - resumed_ms <= MAX_TURN_MS + STEP_MS
+
+
+@pytest.mark.parametrize(("other_ms", "executed"), [(1.0, 4), (20.0, 20), (3000.0, MAX_TURN_MS)])
+def test_backlog_gets_as_much_time_as_rest_of_step(other_ms, executed) -> None:
+    queue, clock = FairQueue(), Clock()
+    for _ in range(500):
+        push(queue, b"", header(1), SMALL)
+    run_step(queue, clock, 1.0)
+    for _ in range(3):
+        assert len(run_step(queue, clock, 1.0, other_ms=other_ms)) == executed
+
+
+def test_idle_time_does_not_lengthen_next_step() -> None:
+    queue, clock = FairQueue(), Clock()
+    for _ in range(8):
+        push(queue, b"", header(1), SMALL)
+    while queue:
+        run_step(queue, clock, 1.0)
+    clock.now_ms += 1000.0
+    for _ in range(100):
+        push(queue, b"", header(1), SMALL)
+    assert len(run_step(queue, clock, 1.0)) == STEP_MS
