@@ -42,6 +42,18 @@ def test_rule_11_lease_starts_when_request_is_sent() -> None:
     assert bench.serves("P", "s")
 
 
+def test_late_backup_gets_no_more_lease_requests_than_prompt_one() -> None:
+    bench = Bench(s="PB", t="PB")
+    requests = bench.hold("P", "B", "LEASE")
+    bench.advance(LEASE_MS)
+    assert not bench.serves("P", "s")
+    before = len(requests.held)
+    bench.advance(2 * LEASE_MS)
+    assert len(requests.held) - before == 10
+    bench.heal(requests)
+    assert bench.serves("P", "s")
+
+
 def test_rule_11_duplicate_grant_does_not_renew_lease() -> None:
     bench = Bench(s="PB", t="PB")
     grants = bench.hold("B", "P", "GRANT")

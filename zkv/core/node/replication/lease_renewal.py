@@ -17,7 +17,11 @@ from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import CacheLease, Grant, Lease
 
 LEASE_RETRY_MS: Final = 20.0
-"""Interval between lease requests to a peer while its grant is urgently needed."""
+"""Shortest interval between lease requests to a peer while its grant is urgently needed."""
+BACKOFF_FRACTION: Final = 0.25
+"""The interval grows to this fraction of the time for which a request has been unanswered. A peer may be late because
+it is overloaded, and frequent requests would then queue up there until every grant is too old to be of use.
+"""
 
 
 class LeaseRenewal:
@@ -44,8 +48,7 @@ class LeaseRenewal:
             if self.manager_link.is_idle:
                 interval_ms = self.manager_link.idle_delay_ms(settings.dead_ms)
             else:
-                is_awaited = self._needs_grant(peer) or self.backfills.awaits_sync(peer)
-                interval_ms = LEASE_RETRY_MS if is_awaited else settings.lease_ms / 5
+                interval_ms = self._interval_ms(peer)
             if state.now_ms >= leases.requested_ms(peer) + interval_ms:
                 self._request_lease(peer)
             next_ms = (
@@ -55,6 +58,14 @@ class LeaseRenewal:
             )
             due_ms = min(due_ms, next_ms)
         return due_ms
+
+    def _interval_ms(self, peer: int) -> float:
+        """Return the time from the last request to `peer` until the next one, outside idle mode."""
+        leases, renewal_ms = self.state.peers.leases, self.state.settings.lease_ms / 5
+        if not (self._needs_grant(peer) or self.backfills.awaits_sync(peer)):
+            return renewal_ms
+        unanswered_ms = leases.requested_ms(peer) - leases.waiting_since_ms(peer)
+        return max(LEASE_RETRY_MS, min(BACKOFF_FRACTION * unanswered_ms, renewal_ms))
 
     def _request_lease(self, peer: int) -> None:
         peers = self.state.peers
