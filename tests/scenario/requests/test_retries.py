@@ -208,7 +208,7 @@ def duplicate_denies_nothing(later_ms: float) -> None:
     assert write.status == "MAYBE", "the client treats this as the reply to its attempt"
     bench.heal(grants)
     bench.heal(batches)
-    bench.advance(50)
+    bench.advance(130)  # the grants were lost, so the lease returns with the next renewal
     assert bench.get("P", S).value == "one"
 
 

@@ -792,13 +792,13 @@ def rule_07_streams_restarted(patch: Patch) -> None:
 
 @mutation
 def rule_11_old_lease_requests_forgotten(patch: Patch) -> None:
-    """A primary remembers only its last 16 lease requests, so it ignores grants that arrive late."""
+    """A primary remembers only its last two lease requests, so it ignores grants that arrive late."""
     original = patch.set(Leases, "record_request", None)
 
     def record_request(self: Leases, peer: int, now_ms: float) -> int:
         token = int(original(self, peer, now_ms))
         pending = self._peers[peer].pending
-        for old in list(pending)[:-16]:
+        for old in list(pending)[:-2]:
             del pending[old]
         return token
 
