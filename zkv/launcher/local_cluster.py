@@ -425,8 +425,8 @@ class LocalCluster:
         and all last until `reconnect`.
 
         This returns when the nodes have applied the partition. The nodes drop the messages themselves, so clients (and
-        `health`) always reach the manager, and a paused node applies the partition from its first step after `resume`.
-        Messages that are already in flight may still arrive.
+        `health`) always reach the manager. A node that is paused or still starting is not awaited, and applies the
+        partition as soon as it runs. Messages that are already in flight may still arrive.
 
         Raises LaunchError for an unknown name, and UsageError for an impossible combination of sides.
         """

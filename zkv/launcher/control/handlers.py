@@ -163,9 +163,12 @@ def _reachability(supervisor: Controllable) -> dict[str, bool | None]:
 
 
 def _responsive_nodes(supervisor: Controllable) -> dict[int, str]:
-    """Return boot id -> name of the nodes that can confirm a partition change. A paused node applies it on resuming."""
+    """Return boot id -> name of the nodes that can confirm a partition change.
+
+    A node that is paused or still starting cannot, and applies the change in its next step, before it sends anything.
+    """
     return {
         child.boot_id: child.name
         for child in supervisor.nodes.children()
-        if child.up and not child.stopped and child.boot_id is not None
+        if child.up and child.endpoint is not None and not child.stopped and child.boot_id is not None
     }

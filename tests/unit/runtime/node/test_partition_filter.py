@@ -9,6 +9,7 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,6 +18,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.errors import UsageError
 from zkv.launcher.control.channel import ControlReply
+from zkv.launcher.control.handlers import handle
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.partitions import PARTITIONS_LIMIT, Partitions
@@ -315,6 +317,27 @@ def test_launcher_replies_after_all_running_nodes_acknowledge(
     check_wording("\n".join(logged))
     for boot in (12, 13):
         nodes[boot].close()
+
+
+def test_launcher_does_not_wait_for_a_node_that_is_starting(partitions, make_request):
+    """A start can take longer than the time for a confirmation, for example with a large WAL."""
+    launcher, _, _ = partitions
+    starting = node_of("server1", *launcher.register_node("server1", 11))
+    children = [SimpleNamespace(name="server1", boot_id=11, up=True, stopped=False, endpoint=None)]
+    supervisor = SimpleNamespace(partitions=launcher, children=children.copy)
+    supervisor.nodes = supervisor
+    for change, is_cut_off in (({"do": "partition", "names": ["server1"]}, True), ({"do": "reconnect"}, False)):
+        request = make_request()
+        handle(supervisor, change, request.reply)
+        assert request.result() == {"ok": True}
+        starting.reload(Poller())
+        assert starting.active is is_cut_off
+
+    children[0].endpoint = "tcp://127.0.0.1:1"
+    request = make_request()
+    handle(supervisor, {"do": "reconnect"}, request.reply)
+    assert request.result() is None
+    starting.close()
 
 
 def test_node_started_during_partition_is_announced_to_others(
