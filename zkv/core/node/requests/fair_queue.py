@@ -1,8 +1,8 @@
 """Queue requests and batches for later steps. Steps must stay short, because frames are sent only when a step ends.
 
 A request or a batch can take several milliseconds, and hundreds may arrive between two steps. The node executes them
-until the step has lasted `STEP_MS`, and queues the rest here. Leases, grants, acknowledgements and the manager's frames
-are cheap and are never queued.
+until the step has lasted `STEP_MS`, and queues the rest here. Such a backlog can lengthen the next steps by up to
+`MAX_TURN_MS`. Leases, grants, acknowledgements and the manager's frames are cheap and are never queued.
 
 There are three *lanes*: batches from peers, small requests and large requests. Busy lanes get equal time, so a small
 request does not wait for earlier large ones, and a batch does not wait for client requests (start-time fair queueing:
@@ -37,7 +37,7 @@ from zkv.core.protocol.addresses import Address, user_of
 from zkv.core.shares import Shares
 
 STEP_MS: Final = 5.0
-"""A step starts no more work after this time. Finishing the step costs about a thirtieth of it."""
+"""A step without a backlog starts no more work after this time. Finishing the step costs about a thirtieth of it."""
 MAX_TURN_MS: Final = 50.0
 """The longest time that a backlog gets in one step, or that a frame counts as. It is a small fraction of a lease."""
 SENDER_BYTES: Final = 64 * 1024 * 1024
