@@ -1,6 +1,6 @@
 """Run the experiments, and then write the benchmarks page, the README's headline figures, the figures and the report.
 
-This is `make bench`. It takes about 90 minutes on two cores, and the machine must be otherwise idle. With NAMES,
+This is `make bench`. It takes over two hours on two cores, and the machine must be otherwise idle. With NAMES,
 only those experiments run. A failure does not stop the others; the summary at the end lists it, and the exit status
 is 1. An experiment that records nothing keeps its previous results.
 
@@ -42,7 +42,11 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "group_workers": [("failures/group_workers.py", 1800)],
     "celery": [("frameworks/celery_tasks.py --part speed", 200), ("frameworks/celery_tasks.py --part faults", 500)],
     "gateway": [("gateway/speed.py", 600), ("gateway/faults.py", 2400)],
-    "gateway_workers": [("gateway/workers.py", 1800), ("gateway/workers.py --redis", 900)],
+    "gateway_workers": [
+        ("gateway/workers.py --nodes 2", 1800),
+        ("gateway/workers.py --redis", 900),
+        ("gateway/workers.py --library celery --library bullmq --nodes 2 --outage kill --jobs 150 --outage-s 8", 400),
+    ],
     "one_shard": [
         ("gateway/speed.py --part namespaces", 400),
         ("speed/contention.py --part namespaces --seconds 1", 300),

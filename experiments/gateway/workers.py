@@ -5,8 +5,8 @@ of the jobs, the manager and all nodes are paused, or killed and later started a
 is lost if its producer got no error and it never ran. A worker that exits is replaced after the outage, as a supervisor
 would do. A job of BullMQ runs twice if it was active during an outage that outlasts its lock of 30 s, also with Redis.
 
-arq needs an older redis-py than the other libraries, so install it with `pip install --target DIRECTORY arq`, and pass
-`--arq-path DIRECTORY`. BullMQ must be in NODE_PATH. A library that is missing is skipped.
+arq needs an older redis-py than the other libraries, so install it with `pip install --target DIRECTORY arq`, and name
+the directory in `--arq-path` or ARQ_PATH. BullMQ must be in NODE_PATH. A library that is missing is skipped.
 
 \b
     python experiments/gateway/workers.py
@@ -233,7 +233,12 @@ class Trial:
 @click.option("--jobs", type=click.IntRange(min=1), default=2000, show_default=True)
 @click.option("--producers", type=click.IntRange(min=1), default=32, show_default=True)
 @click.option("--nodes", type=click.IntRange(min=1), default=3, show_default=True)
-@click.option("--arq-path", type=click.Path(exists=True, file_okay=False, resolve_path=True), help="Where arq is.")
+@click.option(
+    "--arq-path",
+    envvar="ARQ_PATH",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True),
+    help="Where arq is.",
+)
 def main(
     names: tuple[str, ...],
     uses_redis: bool,
