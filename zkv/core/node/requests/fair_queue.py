@@ -1,8 +1,8 @@
 """Queue requests and batches for later steps. Steps must stay short, because frames are sent only when a step ends.
 
 A request or a batch can take several milliseconds, and hundreds may arrive between two steps. The node executes them
-until the step has lasted `STEP_MS`, and queues the rest here. Such a backlog can lengthen the next steps by up to
-`MAX_TURN_MS`. Leases, grants, acknowledgements and the manager's frames are cheap and are never queued.
+until the step has lasted `STEP_MS`, and queues the rest here. Such a backlog can get up to `MAX_TURN_MS` in each later
+step. Leases, grants, acknowledgements and the manager's frames are cheap and are never queued.
 
 There are three *lanes*: batches from peers, small requests and large requests. Busy lanes get equal time, so a small
 request does not wait for earlier large ones, and a batch does not wait for client requests (start-time fair queueing:
@@ -15,9 +15,10 @@ a node working:
 
 - A frame counts as `MAX_TURN_MS` at most. Otherwise its lane would have to make up for a whole pause, and a backup
   that serves clients would apply no batch for that long.
-- A backlog gets as much time as the node has spent on everything else since the last step's turn, up to `MAX_TURN_MS`.
-  Otherwise receiving could use up every step, and the node would answer leases but execute almost nothing (receive
-  livelock: Mogul and Ramakrishnan, TOCS 1997).
+- A backlog gets as much time as the step has spent on receiving, up to `MAX_TURN_MS`. Otherwise receiving could use up
+  every step, and the node would answer leases but execute almost nothing (receive livelock: Mogul and Ramakrishnan,
+  TOCS 1997). The time between steps does not count, because compaction and the reclaiming of memory use it to keep up
+  with the writers.
 
 Other queues hold the requests that wait for a takeover, the disk or a lock, and they share the step's time. Invariant:
 in each step, every queue may execute one request whose wait is over, however little time is left. Otherwise, examining
@@ -67,7 +68,7 @@ class _Lane:
         self.queues: dict[Address, deque[QueuedFrame]] = {}
         """Sender -> its queue. The first sender is served next."""
         self.last_ms = 0.0
-        """The time that the lane's last frame took."""
+        """The time that the lane's last frame took, up to `MAX_TURN_MS`."""
         self.used_ms = 0.0
         """The lane's virtual time: the time spent on it, which `FairQueue.push` advances after an idle period."""
 
@@ -101,7 +102,7 @@ class FairQueue:
         self._clock: Callable[[], float] = float
         self._ends_ms = 0.0
         self._backlog_ms = inf
-        """When the last `drain` ended, if it left frames in the queue."""
+        """When this step began, if it began with a backlog."""
         self.is_throttled = False
         """Whether batches and large requests must wait. The runtime sets this while the WAL cannot keep up."""
         self.is_paused = False
@@ -113,6 +114,7 @@ class FairQueue:
     def begin_step(self, now_ms: float, clock: Callable[[], float]) -> None:
         """Start the time budget of a step. `clock` returns the current time."""
         self._clock, self._ends_ms = clock, now_ms + STEP_MS
+        self._backlog_ms = now_ms if self._busy else inf
 
     @property
     def has_time(self) -> bool:
@@ -163,15 +165,14 @@ class FairQueue:
         while self._busy and not self.is_paused:
             lane = self._small if self.is_throttled else min(self._busy, key=_used_ms)
             if not lane.queues:
-                break
+                return
             yield self._pop(lane)
             now_ms = self._clock()
             lane.last_ms = min(now_ms - before_ms, MAX_TURN_MS)
             lane.used_ms += lane.last_ms
             before_ms = now_ms
             if now_ms >= self._ends_ms:
-                break
-        self._backlog_ms = before_ms if self._busy else inf
+                return
 
     def _pop(self, lane: _Lane) -> QueuedFrame:
         sender = next(iter(lane.queues))
