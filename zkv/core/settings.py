@@ -222,7 +222,7 @@ CONSTRAINTS: Final = (
     _Constraint(
         "lease_ms >= 3 * heartbeat_ms",
         ("lease_ms", "heartbeat_ms"),
-        "a lease must survive two lost renewals, which are sent at the heartbeat interval",
+        "a lease must outlast two lost heartbeats",
         lambda s: s.lease_ms >= 3 * s.heartbeat_ms,
     ),
     _Constraint(

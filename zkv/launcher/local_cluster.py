@@ -435,7 +435,7 @@ class LocalCluster:
         self._modify(do="partition", names=partition.names, apart_from=partition.apart_from)
 
     def reconnect(self) -> None:
-        """Heal all partitions, and return when the nodes have confirmed it."""
+        """Heal all partitions, and return when all nodes that are not paused or starting have confirmed it."""
         self._call(do="reconnect")
 
     def restart_manager(self) -> None:

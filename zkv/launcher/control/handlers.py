@@ -165,7 +165,7 @@ def _reachability(supervisor: Controllable) -> dict[str, bool | None]:
 def _responsive_nodes(supervisor: Controllable) -> dict[int, str]:
     """Return boot id -> name of the nodes that can confirm a partition change.
 
-    A node that is paused or still starting cannot, and applies the change in its next step, before it sends anything.
+    A node that is paused or still starting cannot. It applies the change before its next step sends anything.
     """
     return {
         child.boot_id: child.name
