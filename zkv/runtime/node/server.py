@@ -248,7 +248,9 @@ class NodeServer:
                 events.append(ValuesRead(self.reader.take_results()))
         out = self.core.step(frames, now_ms(), now_ms, events)
         if self.wal is not None:
+            stepped_ms = now_ms()
             out = self._write_wal(self.wal, out)
+            self.core.work_queue.record_upkeep(now_ms() - stepped_ms)
             if features.WAL_3 in self.core.manager_link.features:
                 self.wal.upgrade_format()
                 if self.wal.format == FORMAT:
@@ -282,7 +284,9 @@ class NodeServer:
         """Maintain the WAL, the listeners and the links."""
         if self.maintenance is not None:
             written_bytes, self._written_bytes = self._written_bytes, 0
+            began_ms = now_ms()
             self.maintenance.step(written_bytes, woke_ms)
+            self.core.work_queue.record_upkeep(now_ms() - began_ms)
         self._direct.tick(self.core.rejections, woke_ms)
         if self._listeners.tick(self.core.rejections, woke_ms):
             self.links.poller.mark_used(self.router)
@@ -562,6 +566,7 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                     gc_tuning.collect_and_freeze()
                     time_ms = now_ms()
                     reclaimer.step(server.core.heap, time_ms)
+                    server.core.work_queue.record_upkeep(now_ms() - time_ms)
                     warning.check(server.core.heap, time_ms)
                 if server.core.manager_link.released:
                     logger.info("%s %s", config.name, DRAINED)

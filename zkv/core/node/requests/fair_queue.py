@@ -15,10 +15,10 @@ a node working:
 
 - A frame counts as `MAX_TURN_MS` at most. Otherwise its lane would have to make up for a whole pause, and a backup
   that serves clients would apply no batch for that long.
-- A backlog gets as much time as the step has spent on receiving, up to `MAX_TURN_MS`. Otherwise receiving could use up
-  every step, and the node would answer leases but execute almost nothing (receive livelock: Mogul and Ramakrishnan,
-  TOCS 1997). The time between steps does not count, because compaction and the reclaiming of memory use it to keep up
-  with the writers.
+- A backlog gets as much time as the node has spent on everything else since the last step's turn, up to `MAX_TURN_MS`.
+  Otherwise receiving could use up every step, and the node would answer leases but execute almost nothing (receive
+  livelock: Mogul and Ramakrishnan, TOCS 1997). Time spent on the WAL and on reclaiming memory does not count, because
+  that work must keep up with the writers.
 
 Other queues hold the requests that wait for a takeover, the disk or a lock, and they share the step's time. Invariant:
 in each step, every queue may execute one request whose wait is over, however little time is left. Otherwise, examining
@@ -102,7 +102,7 @@ class FairQueue:
         self._clock: Callable[[], float] = float
         self._ends_ms = 0.0
         self._backlog_ms = inf
-        """When this step began, if it began with a backlog."""
+        """When the last `drain` ended, if it left frames in the queue, plus the upkeep since then."""
         self.is_throttled = False
         """Whether batches and large requests must wait. The runtime sets this while the WAL cannot keep up."""
         self.is_paused = False
@@ -114,7 +114,10 @@ class FairQueue:
     def begin_step(self, now_ms: float, clock: Callable[[], float]) -> None:
         """Start the time budget of a step. `clock` returns the current time."""
         self._clock, self._ends_ms = clock, now_ms + STEP_MS
-        self._backlog_ms = now_ms if self._busy else inf
+
+    def record_upkeep(self, took_ms: float) -> None:
+        """Record time between steps that was spent on the WAL or on reclaiming memory. It earns a backlog nothing."""
+        self._backlog_ms += took_ms
 
     @property
     def has_time(self) -> bool:
@@ -165,14 +168,15 @@ class FairQueue:
         while self._busy and not self.is_paused:
             lane = self._small if self.is_throttled else min(self._busy, key=_used_ms)
             if not lane.queues:
-                return
+                break
             yield self._pop(lane)
             now_ms = self._clock()
             lane.last_ms = min(now_ms - before_ms, MAX_TURN_MS)
             lane.used_ms += lane.last_ms
             before_ms = now_ms
             if now_ms >= self._ends_ms:
-                return
+                break
+        self._backlog_ms = before_ms if self._busy else inf
 
     def _pop(self, lane: _Lane) -> QueuedFrame:
         sender = next(iter(lane.queues))

@@ -107,7 +107,7 @@ def test_pause_during_batch_does_not_starve_later_batches(goes_idle) -> None:
 
 
 @pytest.mark.parametrize(("other_ms", "executed"), [(1.0, 4), (20.0, 20), (3000.0, MAX_TURN_MS)])
-def test_backlog_gets_as_much_time_as_receiving(other_ms, executed) -> None:
+def test_backlog_gets_as_much_time_as_rest_of_step(other_ms, executed) -> None:
     queue, clock = FairQueue(), Clock()
     for _ in range(500):
         push(queue, b"", header(1), SMALL)
@@ -116,13 +116,17 @@ def test_backlog_gets_as_much_time_as_receiving(other_ms, executed) -> None:
         assert len(run_step(queue, clock, 1.0, other_ms=other_ms)) == executed
 
 
-def test_upkeep_between_steps_earns_a_backlog_no_time():
+@pytest.mark.parametrize(("is_upkeep", "executed"), [(True, STEP_MS), (False, 25)])
+def test_time_between_steps_counts_for_a_backlog_unless_it_is_upkeep(is_upkeep, executed):
     queue, clock = FairQueue(), Clock()
     for _ in range(500):
         push(queue, b"", header(1), SMALL)
+    run_step(queue, clock, 1.0)
     for _ in range(3):
-        assert len(run_step(queue, clock, 1.0)) == STEP_MS
         clock.now_ms += 25.0
+        if is_upkeep:
+            queue.record_upkeep(25.0)
+        assert len(run_step(queue, clock, 1.0)) == executed
 
 
 def test_idle_time_does_not_lengthen_next_step() -> None:
