@@ -4,6 +4,10 @@ ZeroMQ over TCP preserves order, but silently loses whatever is in flight when a
 therefore numbered, the receiver rejects a batch that follows a gap, acknowledgements are cumulative, and the sender
 retransmits from the last acknowledged batch.
 
+A timeout does not prove a loss, because the peer may be overloaded, and duplicates would then delay it further. After a
+timeout, the sender therefore repeats only its newest batch. If earlier ones are lost, the receiver reports the gap
+(tail loss probe: RFC 8985).
+
 For each shard, the receiver refuses entries from an epoch older than the one it knows (fencing). It repeats the refusal
 in every acknowledgement until a batch shows that the sender has the newer map. Otherwise the acknowledgement with the
 refusal could be lost, and the next cumulative one would cover the refused entry.
@@ -33,7 +37,7 @@ RESEND_MAX_MS: Final = 800.0
 GAP_MS: Final = 10.0
 """Minimum interval between retransmissions for a gap. If the round trip is longer, that is used instead."""
 RESEND_BATCHES: Final = 64
-"""Maximum number of batches retransmitted at once, because the peer may merely be slow."""
+"""Maximum number of batches retransmitted at once."""
 
 
 class OutStream:
@@ -206,15 +210,16 @@ class OutStream:
 
     @property
     def overdue_ms(self) -> float:
-        """The time at which the oldest batches are retransmitted unless an acknowledgement arrives."""
+        """The time at which the newest batch is retransmitted unless an acknowledgement arrives."""
         return self.progress_ms + self.round_trip.bound_ms + self.interval_ms
 
     def resend_overdue(self, now_ms: float) -> list[bytes]:
-        """Return the batches to retransmit if the timer has expired, and back off."""
+        """Return the newest batch sent if the timer has expired, and back off."""
         if not self.unacked or now_ms < self.overdue_ms:
             return []
         self.interval_ms = min(2 * self.interval_ms, RESEND_MAX_MS)
-        return self._resend_from_start(now_ms)
+        self.progress_ms = now_ms
+        return [self.unacked[-1 - len(self.waiting)][1]]
 
     def resend_for_gap(self, now_ms: float) -> list[bytes]:
         """Return the batches to retransmit for a gap that the peer has reported. Repeated reports are rate-limited."""

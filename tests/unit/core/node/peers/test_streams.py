@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -56,6 +57,21 @@ def test_retransmission_backs_off_until_ack_arrives() -> None:
     stream.acknowledge(1, now_ms)
     assert stream.interval_ms == RESEND_MS
     assert stream.resend_overdue(now_ms + 10 * RESEND_MAX_MS) == []
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_timeout_repeats_one_batch_and_the_rest_only_if_the_peer_reports_a_gap(is_lost):
+    stream, receiver = OutStream(), InStream()
+    frames = [b"%d" % seq for seq in range(1, 41)]
+    for frame in frames:
+        push(stream, frame=frame)
+    assert stream.resend_overdue(RESEND_MS) == [b"40"]
+    for seq in [40] if is_lost else [*range(1, 41), 40]:
+        receiver.accept(seq)
+    assert receiver.gap is is_lost
+    stream.acknowledge(receiver.received, RESEND_MS)
+    assert stream.continue_resend(RESEND_MS) == []
+    assert stream.resend_for_gap(RESEND_MS) == (frames if is_lost else [])
 
 
 def test_gap_triggers_immediate_but_rate_limited_retransmission() -> None:
