@@ -10,6 +10,9 @@ Goyal et al., SIGCOMM 1996). Within a lane, senders are served round-robin, and 
 sender of a request is identified by its connection, not by the client id that it claims. `order` keeps a request in one
 lane from overtaking a write to its keys in another.
 
+Invariant: between steps, the lanes' virtual times differ by `MAX_TURN_MS` at most. Otherwise a lane that has been
+served alone, because the others were empty or throttled, would later have to wait for just as long.
+
 Time is read from a clock that also runs while the process is paused or waits for a processor. Two invariants keep such
 a node working:
 
@@ -70,7 +73,7 @@ class _Lane:
         self.last_ms = 0.0
         """The time that the lane's last frame took, up to `MAX_TURN_MS`."""
         self.used_ms = 0.0
-        """The lane's virtual time: the time spent on it, which `FairQueue.push` advances after an idle period."""
+        """The lane's virtual time: the time spent on it, which is advanced if the lane was idle or falls behind."""
 
 
 class FairQueue:
@@ -177,6 +180,14 @@ class FairQueue:
             if now_ms >= self._ends_ms:
                 break
         self._backlog_ms = before_ms if self._busy else inf
+        self._level_lanes()
+
+    def _level_lanes(self) -> None:
+        """Advance the lanes that are more than `MAX_TURN_MS` behind another."""
+        lanes = self._batches, self._small, self._large
+        floor_ms = max(map(_used_ms, lanes)) - MAX_TURN_MS
+        for lane in lanes:
+            lane.used_ms = max(lane.used_ms, floor_ms)
 
     def _pop(self, lane: _Lane) -> QueuedFrame:
         sender = next(iter(lane.queues))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import pytest
 
 from zkv.core.node.requests import fair_queue
@@ -139,3 +141,39 @@ def test_idle_time_does_not_lengthen_next_step() -> None:
     for _ in range(100):
         push(queue, b"", header(1), SMALL)
     assert len(run_step(queue, clock, 1.0)) == STEP_MS
+
+
+SENDERS = {"batches": (header(5, wire.BATCH), SMALL), "small": (header(1), SMALL), "large": (header(2), LARGE)}
+
+
+def wait_for_turn_ms(queue, clock, head):
+    """Run steps until a frame with this header has been executed. Return how long that took."""
+    began_ms = clock.now_ms
+    while (head.kind, head.sender) not in run_step(queue, clock, 1.0):
+        pass
+    return clock.now_ms - began_ms
+
+
+@pytest.mark.parametrize(("earlier", "flood"), list(permutations(SENDERS, 2)))
+def test_lane_that_was_busy_alone_is_not_starved_later(earlier, flood):
+    queue, clock = FairQueue(), Clock()
+    for _ in range(500):
+        push(queue, b"earlier", *SENDERS[earlier])
+    while queue:
+        run_step(queue, clock, 1.0)
+    for _ in range(500):
+        push(queue, b"flood", *SENDERS[flood])
+    push(queue, b"earlier", *SENDERS[earlier])
+    assert wait_for_turn_ms(queue, clock, SENDERS[earlier][0]) <= MAX_TURN_MS + STEP_MS
+
+
+def test_small_requests_are_not_starved_after_throttling():
+    queue, clock = FairQueue(), Clock()
+    for _ in range(600):
+        push(queue, b"peer", *SENDERS["batches"])
+        push(queue, b"client", *SENDERS["small"])
+    queue.is_throttled = True
+    for _ in range(100):
+        run_step(queue, clock, 1.0)
+    queue.is_throttled = False
+    assert wait_for_turn_ms(queue, clock, SENDERS["small"][0]) <= MAX_TURN_MS + STEP_MS
