@@ -248,9 +248,7 @@ class NodeServer:
                 events.append(ValuesRead(self.reader.take_results()))
         out = self.core.step(frames, now_ms(), now_ms, events)
         if self.wal is not None:
-            stepped_ms = now_ms()
             out = self._write_wal(self.wal, out)
-            self.core.work_queue.record_upkeep(now_ms() - stepped_ms)
             if features.WAL_3 in self.core.manager_link.features:
                 self.wal.upgrade_format()
                 if self.wal.format == FORMAT:
@@ -345,6 +343,7 @@ class NodeServer:
     def _write_wal(self, wal: WalWriter, out: list[tuple[Address, bytes]]) -> list[tuple[Address, bytes]]:
         """Append the records of a step before any of its frames is sent (SAFETY 34). Return the frames to send."""
         port = self.core.wal
+        began_ms = now_ms()
         if records := port.take_records():
             self._written_bytes += len(records)
             overlaps = wal.durability == "disk" and port.may_send_before_sync
@@ -363,6 +362,7 @@ class NodeServer:
                 wal.request_sync()
         if port.reads_values:
             self._read_values(wal)
+        self.core.work_queue.record_upkeep(now_ms() - began_ms)
         return port.sendable(out)
 
     def _send(self, out: Iterable[tuple[Address, bytes]]) -> None:
