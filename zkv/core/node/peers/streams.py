@@ -61,6 +61,7 @@ class OutStream:
         "round_trip",
         "sent_seq",
         "synced_seq",
+        "timer_ms",
         "unacked",
         "uncommitted",
         "waiting",
@@ -91,6 +92,8 @@ class OutStream:
         retransmission.
         """
         self.progress_ms = 0.0
+        """When the peer last acknowledged a batch, or when `unacked` got its first one if that is later."""
+        self.timer_ms = 0.0
         """When the retransmission timer was last started."""
         self.interval_ms = RESEND_MS
         self.resent_ms = float("-inf")
@@ -131,7 +134,7 @@ class OutStream:
         returns it later.
         """
         if not self.unacked:
-            self.progress_ms = now_ms
+            self.progress_ms = self.timer_ms = now_ms
             self.interval_ms = RESEND_MS
         self.unacked.append((self.last_seq, frame))
         size = len(frame)
@@ -192,7 +195,7 @@ class OutStream:
             self.bytes -= len(unacked.popleft()[1])
         while self.omitted and self.omitted[0][0] <= received:
             self.omitted_bytes -= self.omitted.popleft()[1]
-        self.progress_ms = now_ms
+        self.progress_ms = self.timer_ms = now_ms
         self.interval_ms = RESEND_MS
         return True
 
@@ -211,14 +214,14 @@ class OutStream:
     @property
     def overdue_ms(self) -> float:
         """The time at which the newest batch is retransmitted unless an acknowledgement arrives."""
-        return self.progress_ms + self.round_trip.bound_ms + self.interval_ms
+        return self.timer_ms + self.round_trip.bound_ms + self.interval_ms
 
     def resend_overdue(self, now_ms: float) -> list[bytes]:
         """Return the newest batch sent if the timer has expired, and back off."""
         if not self.unacked or now_ms < self.overdue_ms:
             return []
         self.interval_ms = min(2 * self.interval_ms, RESEND_MAX_MS)
-        self.progress_ms = now_ms
+        self.timer_ms = now_ms
         return [self.unacked[-1 - len(self.waiting)][1]]
 
     def resend_for_gap(self, now_ms: float) -> list[bytes]:
@@ -247,7 +250,7 @@ class OutStream:
 
     def _resend(self, now_ms: float) -> list[bytes]:
         """Return the oldest unacknowledged batches and restart the timer."""
-        self.progress_ms = self.resent_ms = now_ms
+        self.timer_ms = self.resent_ms = now_ms
         again = list(islice(self.unacked, min(RESEND_BATCHES, len(self.unacked) - len(self.waiting))))
         self.resent_seq = again[-1][0]
         return [frame for _, frame in again]

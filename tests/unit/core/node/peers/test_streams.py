@@ -218,3 +218,15 @@ def test_stream_delivers_once_in_order_despite_loss_and_duplication(events: list
     assert len(applied) == out.last_seq
     assert not out.unacked
     assert out.bytes == 0
+
+
+def test_retransmissions_do_not_count_as_progress():
+    stream = OutStream()
+    push(stream, 10.0)
+    push(stream, 20.0)
+    assert stream.resend_overdue(30_000.0)
+    assert stream.resend_for_gap(60_000.0)
+    assert stream.progress_ms == 10.0, "the replication lag is measured from it"
+    assert stream.overdue_ms > 60_000.0
+    stream.acknowledge(1, 60_001.0)
+    assert stream.progress_ms == 60_001.0
