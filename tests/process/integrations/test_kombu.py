@@ -17,7 +17,7 @@ from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after
 from tests.process.support import STEADY, WAIT_S, environment, eventually
 from zkv import LocalCluster, TimedOut, TooLarge, UsageError
 from zkv.integrations.clients import close_all
-from zkv.integrations.kombu import EXCHANGES, QUEUES
+from zkv.integrations.kombu import EXCHANGES, QUEUES, event_loop
 
 pytestmark = [pytest.mark.process, pytest.mark.usefixtures("kv")]
 
@@ -336,3 +336,25 @@ def test_reply_queue_is_read_without_a_scan(connection, monkeypatch):
             replies.get(timeout=0.01)
         replies.put(1)
         assert replies.get(timeout=WAIT_S).payload == 1
+
+
+def test_poller_starts_no_wait_between_a_wake_up_and_the_next_turn_of_the_loop(monkeypatch):
+    tasks, control = (Mock(is_ready=False, declaration=name) for name in ("tasks", "control"))
+    topology = Mock(jobs_to_consume=lambda declaration, _: declaration)
+    waits, wake = [], Mock()
+
+    def wait_for_any(queues, *_):
+        waits.append(set(queues))
+        return ["tasks"]
+
+    monkeypatch.setattr(event_loop, "wait_for_any", wait_for_any)
+    monkeypatch.setattr(event_loop, "WAIT_S", 0)
+    monkeypatch.setattr(event_loop.Poller, "_run", lambda _: None)  # the test makes the thread's steps itself
+    poller = event_loop.Poller(Mock(), topology, wake)
+    for turn in (1, 2):
+        tasks.is_ready = False
+        poller.wait_for(frozenset((tasks, control)))
+        poller._wait_once()
+        poller._wait_once()
+        assert waits == [{"tasks", "control"}] * turn
+        assert (tasks.is_ready, control.is_ready, wake.call_count) == (True, False, turn)

@@ -84,6 +84,8 @@ class Poller:
         for source in sources:
             source.is_ready = True
         if sources:
+            # The loop names the sources again in its next turn. A wait for the others would only be replaced then.
+            self._sources = frozenset()
             self._wake()
 
 
