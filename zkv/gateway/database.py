@@ -29,6 +29,7 @@ from zkv.gateway.holds import IS_HELD
 from zkv.gateway.pacing import in_portions
 from zkv.gateway.plans import Call, Calls, Plan, Procedure, Steps
 from zkv.gateway.resp.replies import CommandError, Reply
+from zkv.gateway.watch_retries import WatchRetries
 from zkv.runtime.clock import now_s
 
 _REJECTIONS: Final = WrongType, TooLarge, ConditionFailed
@@ -173,6 +174,7 @@ class Database:
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
+        self.watch_retries = WatchRetries()
 
     async def execute(self, plan: Plan) -> Reply:
         """Execute a `Call`, `Calls` or `Steps`, and return its reply, also if that is an error."""

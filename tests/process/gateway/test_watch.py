@@ -9,6 +9,8 @@ from tests.process.support import eventually
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from tests.support.processes import free_ports
 from zkv import LocalCluster
+from zkv.client.namespaces import user_key
+from zkv.gateway.watch_retries import WatchRetries
 
 pytestmark = pytest.mark.process
 
@@ -100,3 +102,20 @@ def test_exec_fails_after_a_restart_that_has_lost_the_data():
             assert list(map(execute, watchers, requests)) == [ABORTED] * len(requests)
             assert ask("watch", "w") == OK
             assert execute(ask, ["set", "out", 1]) == [OK]
+
+
+@both_ways
+@pytest.mark.parametrize("exists", [True, False])
+def test_failed_exec_is_delayed_for_the_key_that_has_changed(ask, other, monkeypatch, write, exists):  # noqa: F811
+    delayed = []
+    monkeypatch.setattr(WatchRetries, "delay_s", lambda _, key, *times: delayed.append(user_key(key)) or 0.2)
+    if exists:
+        other("set", "w", 0)
+    ask("watch", "unchanged", "w")
+    other("set", "w", 1)
+    ask.pipeline([["multi"], write])
+    ask.send("exec")
+    eventually(lambda: delayed, "the reply is delayed")
+    other("watch", "w")
+    assert execute(other, ["incr", "w"], ["exists", "out"]) == [2, 0]
+    assert (ask.read(), delayed) == (ABORTED, ["w"])

@@ -174,7 +174,7 @@ class Coordinator:
                 self._busy_shard = attempt.contended[-1] if attempt.contended else None
                 yield from self._abort(attempt)
                 if attempt.written_key in footprint.missing_since:
-                    raise WatchedKeyChanged from None
+                    raise WatchedKeyChanged(changed=attempt.written_key) from None
                 if not self._waits:
                     raise contender.timed_out() from None
             except Exception:

@@ -51,8 +51,10 @@ UNWATCHED: Final[WatchedKeys] = MappingProxyType({})
 class WatchedKeyChanged(ConditionFailed):
     """A watched key may have been written, so the transaction has not committed, and never will."""
 
-    def __init__(self, message: str = "a watched key has changed") -> None:
+    def __init__(self, message: str = "a watched key has changed", *, changed: StoredKey | None = None) -> None:
         super().__init__(message)
+        self.changed = changed
+        """The stored key that has changed, or None if the cluster has been replaced."""
 
 
 def observe(
@@ -101,7 +103,7 @@ def check_versions(watched: WatchedKeys, manager: str, timeout_s: float) -> Many
             raise call_error(call, manager)
         for read, version, exists in zip(watched.values(), *call.columns()[:2], strict=True):
             if read.version != (version if exists else 0):
-                raise WatchedKeyChanged
+                raise WatchedKeyChanged(changed=read.key)
 
     return Many(operations.EXISTS, list(watched), finish, timeout_s=timeout_s, stored=True)
 
@@ -117,7 +119,7 @@ def check_events(
         while token != present.version:
             page: OpResult = yield ask(token, left_s())
             if page.status or (page.value and key in page.value[2]):  # a status means that events are lost
-                raise WatchedKeyChanged
+                raise WatchedKeyChanged(changed=key)
             token = min(page.version, present.version)
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
 from zkv.client.arguments import checked_key
 from zkv.client.namespaces import stored_key
-from zkv.client.transactions.watched_keys import observe
+from zkv.client.transactions.watched_keys import WatchedKeyChanged, observe
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, ZkvError
 from zkv.gateway import limits
@@ -18,6 +19,7 @@ from zkv.gateway.plans import Action, Call, Plan
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Queued, Session, is_small
 from zkv.gateway.table import ALL_KEYS, NO_KEYS, Command, command
+from zkv.runtime.clock import now_s
 
 
 @command("multi", "noscript", "unqueued", keys=NO_KEYS)
@@ -62,6 +64,7 @@ def _publishes(kind: Command) -> bool:
 
 
 async def _execute(session: Session, queued: Queued) -> Reply:
+    began_s = now_s()
     watched, session.watched, session.queued = session.watched, {}, None
     if queued.refusal is not None:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
@@ -86,7 +89,9 @@ async def _execute(session: Session, queued: Queued) -> Reply:
 
     try:
         replies = await session.database.execute_atomically(plans, observed, session.postponed.clear)
-    except ConditionFailed:
+    except ConditionFailed as error:
+        if isinstance(error, WatchedKeyChanged) and error.changed is not None:
+            await asyncio.sleep(session.database.watch_retries.delay_s(error.changed, began_s, now_s()))
         return NULL_ARRAY
     except ZkvError as error:
         return reply_to_exec(error, len(plans))
