@@ -1,37 +1,58 @@
-"""Space out the replies to the EXECs that have failed because of the same watched key.
+"""Space out the retries of the EXECs that have failed because of the same watched key.
 
-Redis clients retry such an EXEC at once. If N of them learned of their failure together, they would all read the same
-version again, and each commit would cost N attempts. Only the reply waits: the EXEC has ended, and holds nothing.
+Redis clients retry such an EXEC at once. If N of them did so together, they would all read the same version again, and
+each commit would cost N attempts. A retry begins with a WATCH, which may come on any connection of the client's pool.
+Each failure therefore makes one later WATCH of its key pass a leaky bucket, before that WATCH reads the key's version.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterable
+from dataclasses import dataclass
+from math import inf
 from typing import Final
 
 from zkv.client.results import StoredKey
 
 INTERVAL_S: Final = 0.008
-"""The time between two replies for one key. It leaves a nearby client enough time for a whole attempt."""
+"""The time between two retries on one key. It leaves a nearby client enough time for a whole attempt."""
 BURST: Final = 4
-"""How many replies may be sent together, so that an occasional conflict is reported at once."""
-LATEST_REPLY_S: Final = 2.0
-"""No reply is delayed beyond this time after its EXEC began, because clients time out after a few seconds."""
+"""How many retries may begin together, so that an occasional conflict causes no delay."""
+MAX_DELAY_S: Final = 2.0
+"""The delay counts towards the time of its command, so this must be less than `limits.DEADLINE_S`."""
 MAX_KEYS: Final = 1024
+
+
+@dataclass(slots=True)
+class _Bucket:
+    failures: int = 0
+    """The failed EXECs for which no WATCH has arrived yet."""
+    empty_s: float = -inf
+    """The time at which the bucket is empty."""
+
+    def delay_s(self, now_s: float) -> float:
+        if not self.failures:
+            return 0.0
+        self.failures -= 1
+        backlog_s = max(0.0, self.empty_s - now_s)
+        self.empty_s = now_s + min(backlog_s + INTERVAL_S, MAX_DELAY_S)
+        return max(0.0, backlog_s - (BURST - 1) * INTERVAL_S)
 
 
 class WatchRetries:
     """A leaky bucket for each of the keys that have most recently failed an EXEC."""
 
     def __init__(self) -> None:
-        self._empty_s: OrderedDict[StoredKey, float] = OrderedDict()
-        """Key -> the time at which its bucket is empty."""
+        self._buckets: OrderedDict[StoredKey, _Bucket] = OrderedDict()
 
-    def delay_s(self, key: StoredKey, began_s: float, now_s: float) -> float:
-        """Record the failure of an EXEC that began at `began_s`, and return how long its reply must wait."""
-        empty_s = max(self._empty_s.pop(key, now_s), now_s)
-        self._empty_s[key] = min(empty_s + INTERVAL_S, now_s + LATEST_REPLY_S)
-        if len(self._empty_s) > MAX_KEYS:
-            self._empty_s.popitem(last=False)
-        reply_s = min(empty_s - (BURST - 1) * INTERVAL_S, began_s + LATEST_REPLY_S)
-        return max(0.0, reply_s - now_s)
+    def record_failure(self, key: StoredKey) -> None:
+        """Record that an EXEC has failed because this watched key has changed."""
+        self._buckets.setdefault(key, _Bucket()).failures += 1
+        self._buckets.move_to_end(key)
+        if len(self._buckets) > MAX_KEYS:
+            self._buckets.popitem(last=False)
+
+    def delay_s(self, keys: Iterable[StoredKey], now_s: float) -> float:
+        """Record a WATCH of these keys, and return how long it must wait."""
+        return max((self._buckets[key].delay_s(now_s) for key in keys if key in self._buckets), default=0.0)

@@ -1,6 +1,7 @@
 """WATCH notices every write to a key, also if the key is missing before and after."""
 
 from contextlib import ExitStack
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -9,8 +10,8 @@ from tests.process.support import eventually
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from tests.support.processes import free_ports
 from zkv import LocalCluster
-from zkv.client.namespaces import user_key
-from zkv.gateway.watch_retries import WatchRetries
+from zkv.gateway import watch_retries
+from zkv.gateway.commands import transactions
 
 pytestmark = pytest.mark.process
 
@@ -106,16 +107,15 @@ def test_exec_fails_after_a_restart_that_has_lost_the_data():
 
 @both_ways
 @pytest.mark.parametrize("exists", [True, False])
-def test_failed_exec_is_delayed_for_the_key_that_has_changed(ask, other, monkeypatch, write, exists):  # noqa: F811
-    delayed = []
-    monkeypatch.setattr(WatchRetries, "delay_s", lambda _, key, *times: delayed.append(user_key(key)) or 0.2)
+def test_failed_exec_delays_the_next_watch_of_the_changed_key(ask, other, monkeypatch, write, exists):  # noqa: F811
+    monkeypatch.setattr(watch_retries, "BURST", 0)
+    monkeypatch.setattr(transactions, "sleep", sleep := AsyncMock())
     if exists:
         other("set", "w", 0)
     ask("watch", "unchanged", "w")
     other("set", "w", 1)
-    ask.pipeline([["multi"], write])
-    ask.send("exec")
-    eventually(lambda: delayed, "the reply is delayed")
-    other("watch", "w")
-    assert execute(other, ["incr", "w"], ["exists", "out"]) == [2, 0]
-    assert (ask.read(), delayed) == (ABORTED, ["w"])
+    assert (execute(ask, write), other("watch", "unchanged")) == (ABORTED, OK)
+    sleep.assert_not_awaited()
+    assert (other("watch", "w"), ask("watch", "w")) == (OK, OK)
+    sleep.assert_awaited_once_with(watch_retries.INTERVAL_S)
+    assert (execute(other, ["incr", "w"]), execute(ask, write)) == ([2], ABORTED)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+from asyncio import sleep
 from contextlib import suppress
 
 from zkv.client.arguments import checked_key
@@ -64,7 +64,6 @@ def _publishes(kind: Command) -> bool:
 
 
 async def _execute(session: Session, queued: Queued) -> Reply:
-    began_s = now_s()
     watched, session.watched, session.queued = session.watched, {}, None
     if queued.refusal is not None:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
@@ -91,7 +90,7 @@ async def _execute(session: Session, queued: Queued) -> Reply:
         replies = await session.database.execute_atomically(plans, observed, session.postponed.clear)
     except ConditionFailed as error:
         if isinstance(error, WatchedKeyChanged) and error.changed is not None:
-            await asyncio.sleep(session.database.watch_retries.delay_s(error.changed, began_s, now_s()))
+            session.database.watch_retries.record_failure(error.changed)
         return NULL_ARRAY
     except ZkvError as error:
         return reply_to_exec(error, len(plans))
@@ -119,7 +118,9 @@ def watch(session: Session, key: bytes, *keys: bytes) -> Plan:
         session.watched.update(dict.fromkeys(new))
         for name in new:
             checked_key(names[name])
-        reads = await client._run(observe(client, new, client.timeout_s))
+        if delay_s := session.database.watch_retries.delay_s(new, now_s()):
+            await sleep(delay_s)
+        reads = await client._run(observe(client, new, client.timeout_s - delay_s))
         session.watched.update((read.key, read) for read in reads)
         return OK
 
