@@ -338,23 +338,26 @@ def test_reply_queue_is_read_without_a_scan(connection, monkeypatch):
         assert replies.get(timeout=WAIT_S).payload == 1
 
 
-def test_poller_starts_no_wait_between_a_wake_up_and_the_next_turn_of_the_loop(monkeypatch):
+@pytest.mark.parametrize("is_loop_busy", [False, True])
+def test_poller_waits_for_the_remaining_queues_only_if_the_loop_stays_busy(monkeypatch, is_loop_busy):
     tasks, control = (Mock(is_ready=False, declaration=name) for name in ("tasks", "control"))
     topology = Mock(jobs_to_consume=lambda declaration, _: declaration)
-    waits, wake = [], Mock()
+    waits = []
 
     def wait_for_any(queues, *_):
         waits.append(set(queues))
-        return ["tasks"]
+        return ["tasks" if "tasks" in queues else "control"]
 
-    monkeypatch.setattr(event_loop, "wait_for_any", wait_for_any)
-    monkeypatch.setattr(event_loop, "WAIT_S", 0)
-    monkeypatch.setattr(event_loop.Poller, "_run", lambda _: None)  # the test makes the thread's steps itself
-    poller = event_loop.Poller(Mock(), topology, wake)
-    for turn in (1, 2):
+    def turn(*_):
         tasks.is_ready = False
         poller.wait_for(frozenset((tasks, control)))
-        poller._wait_once()
-        poller._wait_once()
-        assert waits == [{"tasks", "control"}] * turn
-        assert (tasks.is_ready, control.is_ready, wake.call_count) == (True, False, turn)
+
+    monkeypatch.setattr(event_loop, "wait_for_any", wait_for_any)
+    monkeypatch.setattr(event_loop.Poller, "_run", lambda _: None)  # the test makes the thread's steps itself
+    poller = event_loop.Poller(Mock(), topology, Mock())
+    poller._changed.wait = Mock() if is_loop_busy else turn
+    turn()
+    poller._wait_once()
+    poller._wait_once()
+    assert waits == [{"tasks", "control"}, {"control"} if is_loop_busy else {"tasks", "control"}]
+    assert control.is_ready == is_loop_busy

@@ -23,6 +23,12 @@ from zkv.integrations.kombu.receiver import Receiver, Source
 from zkv.integrations.kombu.topology import Topology
 
 WAIT_S: Final = 10.0
+NEXT_TURN_S: Final = 0.01
+"""How long the thread waits for the loop's next turn after a wake-up, before it waits for the remaining queues.
+
+That turn usually comes at once, and would replace the wait. But if the loop runs a task itself, a revocation or an
+urgent task that arrives meanwhile must be marked before the loop takes its next task.
+"""
 
 
 class Poller:
@@ -78,14 +84,14 @@ class Poller:
             self._queues[source] = self._topology.jobs_to_consume(source.declaration, self._kv)
         ready = wait_for_any([self._queues[source] for source in sources], WAIT_S, self._alarm)
         self._mark_ready([source for source in sources if self._queues[source] in ready])
+        if ready:
+            self._changed.wait(NEXT_TURN_S)
 
     def _mark_ready(self, sources: list[Source]) -> None:
         self._awaited = frozenset()
         for source in sources:
             source.is_ready = True
         if sources:
-            # The loop names the sources again in its next turn. A wait for the others would only be replaced then.
-            self._sources = frozenset()
             self._wake()
 
 
