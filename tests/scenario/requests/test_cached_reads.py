@@ -197,6 +197,16 @@ def test_node_lease_shrinks_while_many_requests_recall_keys():
     assert read(bench, [S])[0].node_lease.duration_ms == 20
 
 
+def test_namespace_in_one_shard_has_its_whole_allowance_of_recalls_at_one_node():
+    bench, (kept, *keys) = caching(), [f"{prefix_of('{flags}')}{number}" for number in range(21)]
+    read(bench, [kept, *keys])
+    durations = []
+    for key in keys:
+        bench.put("P", key, 1)
+        durations.append(read(bench, [kept])[0].node_lease.duration_ms)
+    assert (durations[:5], durations[-1]) == ([20] * 5, 5)
+
+
 def test_node_lease_shrinks_although_each_write_recalls_the_only_held_key():
     bench = caching()
     started_ms = bench.now_ms

@@ -15,7 +15,7 @@ from math import inf
 from typing import Final
 
 from zkv.core.limits import MIB
-from zkv.core.namespaces import Key, owner_of
+from zkv.core.namespaces import Key, is_one_shard, owner_of
 from zkv.core.node.context import NodeContext
 from zkv.core.node.sizes import size_of
 from zkv.core.protocol.cached_reads import KEY_LEASE_MS, NODE_LEASE_MS, NodeLease
@@ -105,7 +105,8 @@ class CacheLeases:
             log.recalled_ms.popleft()
         if not (log and log.recalled_ms):
             return full_ms
-        share = min(1.0, LEASES_PER_S / (len(log.recalled_ms) * len(context.map.members)))
+        primaries = 1 if is_one_shard(namespace) else len(context.map.members)
+        share = min(1.0, LEASES_PER_S / (len(log.recalled_ms) * primaries))
         return share * full_ms if share * NODE_LEASE_MS >= MIN_LEASE_MS else 0.0
 
     def hold(self, namespace: str | None, key: Key, duration_ms: int, limit_bytes: int, *, is_shared: bool) -> bool:
