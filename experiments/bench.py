@@ -41,7 +41,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "groups": [("speed/groups.py", 600), ("speed/group_sizes.py", 600)],
     "group_workers": [("failures/group_workers.py", 1800)],
     "celery": [("frameworks/celery_tasks.py --part speed", 400), ("frameworks/celery_tasks.py --part faults", 900)],
-    "gateway": [("gateway/speed.py", 1200), ("gateway/faults.py", 2400)],
+    "gateway": [("gateway/speed.py", 1200), ("gateway/faults.py --jobs 1000", 2400)],
     "gateway_workers": [
         ("gateway/workers.py --nodes 2", 1800),
         ("gateway/workers.py --redis", 900),
