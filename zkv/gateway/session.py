@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, Protocol
 
+from zkv.client.contention.key_queues import Ticket
 from zkv.client.transactions.watched_keys import WatchedKey
 from zkv.errors import TimedOut, ZkvError
 from zkv.gateway import limits, table
@@ -105,6 +106,8 @@ class Session:
         self.queued: Queued | None = None
         self.watched: dict[Name, WatchedKey | None] = {}
         """Key with its namespace -> the state that WATCH has seen, or None if it has failed."""
+        self.retry_turn: Ticket | None = None
+        """The turn that its WATCH has taken (see `watch_retries`)."""
         self.subscriptions = 0
         self.is_blocked = False
         """Whether a command is waiting for an item or an entry."""
@@ -125,6 +128,12 @@ class Session:
         """The selected database."""
         assert self.account is not None
         return self.account.database(self.database_number)
+
+    def end_retry_turn(self) -> None:
+        """Let the next retry on the watched keys begin. Otherwise the turn ends by itself a little later."""
+        if self.retry_turn is not None:
+            self.retry_turn.release()
+            self.retry_turn = None
 
     def end_subscriptions(self) -> None:
         """End all subscriptions without a reply. The end of the connection does that by itself."""

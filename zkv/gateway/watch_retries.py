@@ -1,58 +1,80 @@
-"""Space out the retries of the EXECs that have failed because of the same watched key.
+"""Let the retries of EXECs that have failed on the same watched keys take turns.
 
-Redis clients retry such an EXEC at once. If N of them did so together, they would all read the same version again, and
+Redis clients retry such an EXEC at once. If N of them did so together, they would all read the same versions again, and
 each commit would cost N attempts. A retry begins with a WATCH, which may come on any connection of the client's pool.
-Each failure therefore makes one later WATCH of its key pass a leaky bucket, before that WATCH reads the key's version.
+Each failure therefore makes one later WATCH of its key wait for a turn, before that WATCH reads any version.
+
+A turn is no lock: only other retries wait for it, and every EXEC checks its watched keys.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable
-from dataclasses import dataclass
-from math import inf
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 
+from zkv.client.contention.key_queues import KeyQueues, Ticket
 from zkv.client.results import StoredKey
+from zkv.runtime.clock import now_ms
 
-INTERVAL_S: Final = 0.008
-"""The time between two retries on one key. It leaves a nearby client enough time for a whole attempt."""
-BURST: Final = 4
-"""How many retries may begin together, so that an occasional conflict causes no delay."""
-MAX_DELAY_S: Final = 2.0
-"""The delay counts towards the time of its command, so this must be less than `limits.DEADLINE_S`."""
+TURN_S: Final = 0.1
+"""The longest turn. Its client may be slow, or may never send an EXEC."""
+MAX_WAIT_S: Final = 2.0
+"""A retry goes ahead without a turn after this time, which must be less than `limits.DEADLINE_S`."""
+CONTENDED_MS: Final = 5000.0
+"""How long a key counts as contended after it has failed an EXEC."""
 MAX_KEYS: Final = 1024
 
 
-@dataclass(slots=True)
-class _Bucket:
-    failures: int = 0
+class _Contention(NamedTuple):
+    failures: int
     """The failed EXECs for which no WATCH has arrived yet."""
-    empty_s: float = -inf
-    """The time at which the bucket is empty."""
-
-    def delay_s(self, now_s: float) -> float:
-        if not self.failures:
-            return 0.0
-        self.failures -= 1
-        backlog_s = max(0.0, self.empty_s - now_s)
-        self.empty_s = now_s + min(backlog_s + INTERVAL_S, MAX_DELAY_S)
-        return max(0.0, backlog_s - (BURST - 1) * INTERVAL_S)
+    until_ms: float
 
 
 class WatchRetries:
-    """A leaky bucket for each of the keys that have most recently failed an EXEC."""
+    """The contended keys of one database, and the retries that wait for them."""
 
     def __init__(self) -> None:
-        self._buckets: OrderedDict[StoredKey, _Bucket] = OrderedDict()
+        self._contended: OrderedDict[StoredKey, _Contention] = OrderedDict()
+        """In the order of their last failures."""
+        self._queues = KeyQueues(now_ms)
 
     def record_failure(self, key: StoredKey) -> None:
         """Record that an EXEC has failed because this watched key has changed."""
-        self._buckets.setdefault(key, _Bucket()).failures += 1
-        self._buckets.move_to_end(key)
-        if len(self._buckets) > MAX_KEYS:
-            self._buckets.popitem(last=False)
+        earlier = self._contended.pop(key).failures if key in self._contended else 0
+        self._contended[key] = _Contention(earlier + 1, now_ms() + CONTENDED_MS)
+        if len(self._contended) > MAX_KEYS:
+            self._contended.popitem(last=False)
 
-    def delay_s(self, keys: Iterable[StoredKey], now_s: float) -> float:
-        """Record a WATCH of these keys, and return how long it must wait."""
-        return max((self._buckets[key].delay_s(now_s) for key in keys if key in self._buckets), default=0.0)
+    async def take_turn(self, watched: Iterable[StoredKey]) -> Ticket | None:
+        """Wait for a turn if a WATCH of these keys counts as a retry. Return the ticket that can end the turn early."""
+        if not (keys := self._count_retry(watched)):
+            return None
+        ticket, granted = self._queues.new_ticket(), asyncio.Event()
+        ticket.wake = granted.set
+        try:
+            if not ticket.try_take((), keys):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(MAX_WAIT_S):
+                        await granted.wait()
+        finally:
+            if ticket.has_turn:
+                asyncio.get_running_loop().call_later(TURN_S, ticket.release)
+            else:
+                ticket.release()
+        return ticket
+
+    def _count_retry(self, watched: Iterable[StoredKey]) -> list[StoredKey]:
+        """Match a WATCH with one failure, and return its contended keys. Return none if no failure is left for it."""
+        contended = self._contended
+        while contended and next(iter(contended.values())).until_ms <= now_ms():
+            contended.popitem(last=False)
+        keys = [key for key in watched if key in contended]
+        for key in keys:
+            if failures := contended[key].failures:
+                contended[key] = contended[key]._replace(failures=failures - 1)
+                return keys
+        return []

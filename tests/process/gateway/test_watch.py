@@ -1,7 +1,6 @@
 """WATCH notices every write to a key, also if the key is missing before and after."""
 
 from contextlib import ExitStack
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -11,7 +10,6 @@ from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from tests.support.processes import free_ports
 from zkv import LocalCluster
 from zkv.gateway import watch_retries
-from zkv.gateway.commands import transactions
 
 pytestmark = pytest.mark.process
 
@@ -107,15 +105,17 @@ def test_exec_fails_after_a_restart_that_has_lost_the_data():
 
 @both_ways
 @pytest.mark.parametrize("exists", [True, False])
-def test_failed_exec_delays_the_next_watch_of_the_changed_key(ask, other, monkeypatch, write, exists):  # noqa: F811
-    monkeypatch.setattr(watch_retries, "BURST", 0)
-    monkeypatch.setattr(transactions, "sleep", sleep := AsyncMock())
+@pytest.mark.parametrize("end", ["multi exec", "multi discard", "unwatch"])
+def test_retry_reads_versions_when_the_one_before_it_has_ended(ask, gateway, monkeypatch, write, exists, end):
+    for limit in ("TURN_S", "MAX_WAIT_S", "CONTENDED_MS"):
+        monkeypatch.setattr(watch_retries, limit, 600_000)
     if exists:
-        other("set", "w", 0)
-    ask("watch", "unchanged", "w")
-    other("set", "w", 1)
-    assert (execute(ask, write), other("watch", "unchanged")) == (ABORTED, OK)
-    sleep.assert_not_awaited()
-    assert (other("watch", "w"), ask("watch", "w")) == (OK, OK)
-    sleep.assert_awaited_once_with(watch_retries.INTERVAL_S)
-    assert (execute(other, ["incr", "w"]), execute(ask, write)) == ([2], ABORTED)
+        ask("set", "w", 0)
+    with RawClient(gateway.port) as rival:
+        assert (ask("watch", "unchanged", "w"), rival("watch", "w"), ask("set", "w", 1)) == (OK, OK, OK)
+        assert (execute(ask, write), execute(rival, write)) == (ABORTED, ABORTED)
+        ask("watch", "w")
+        rival.send("watch", "w")
+        assert [ask("incr", "w") for _ in range(3)] == [2, 3, 4]
+        ask.pipeline([[name] for name in end.split()])
+        assert (rival.read(), execute(rival, ["incr", "w"])) == (OK, [5])

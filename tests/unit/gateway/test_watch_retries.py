@@ -1,44 +1,86 @@
-"""The retries of EXECs that fail on one watched key are spaced out, within bounds of time and memory."""
+"""The retries of EXECs that fail on the same watched keys take turns, within bounds of time and memory."""
+
+import asyncio
 
 import pytest
 
-from zkv.gateway.limits import DEADLINE_S
-from zkv.gateway.watch_retries import BURST, INTERVAL_S, MAX_DELAY_S, MAX_KEYS, WatchRetries
+from zkv.gateway import watch_retries
+from zkv.gateway.watch_retries import CONTENDED_MS, MAX_KEYS, WatchRetries
 
 
-def retry(retries, count, key="k", now_s=0.0):
-    for _ in range(count):
-        retries.record_failure(key)
-    return [retries.delay_s(["unchanged", key], now_s) for _ in range(count)]
+class Retries(WatchRetries):
+    """Runs each WATCH as a task, until it has finished or waits."""
+
+    def __init__(self, runner):
+        super().__init__()
+        self.runner = runner
+
+    def settle(self):
+        for _ in range(3):
+            self.runner.run(asyncio.sleep(0))
+
+    def watch(self, *keys):
+        task = self.runner.get_loop().create_task(self.take_turn(keys))
+        self.settle()
+        return task
+
+    def retry(self, changed, *others):
+        self.record_failure(changed)
+        return self.watch(changed, *others)
+
+    def finish(self, task):
+        task.result().release()
+        self.settle()
 
 
-def test_retries_beyond_a_burst_begin_one_at_a_time():
-    assert retry(WatchRetries(), BURST + 100) == pytest.approx([0] * BURST + [n * INTERVAL_S for n in range(1, 101)])
+@pytest.fixture
+def retries(monkeypatch):
+    monkeypatch.setattr(watch_retries, "TURN_S", 600)
+    monkeypatch.setattr(watch_retries, "MAX_WAIT_S", 600)
+    monkeypatch.setattr(watch_retries, "now_ms", lambda: 0.0)
+    with asyncio.Runner() as runner:
+        yield Retries(runner)
 
 
-def test_occasional_retries_and_those_on_other_keys_begin_at_once():
-    retries = WatchRetries()
-    retry(retries, 100, "busy")
-    assert not any(retry(retries, 1, now_s=n * INTERVAL_S)[0] for n in range(1000))
+def test_a_hundred_retries_begin_one_at_a_time_and_in_order(retries):
+    tasks = [retries.retry("k") for _ in range(100)]
+    for number, task in enumerate(tasks, 1):
+        assert sum(other.done() for other in tasks) == number
+        retries.finish(task)
+    assert not retries._queues
 
 
-def test_each_failure_delays_only_one_watch():
-    retries = WatchRetries()
-    retry(retries, 100)
-    assert retries.delay_s(["k"], 0.0) == 0
+def test_retry_waits_for_all_its_contended_keys_and_for_no_others(retries):
+    tasks = [retries.retry("a", "unchanged"), retries.retry("b", "unchanged"), retries.retry("c", "a")]
+    assert [task.done() for task in tasks] == [True, True, False]
 
 
-def test_delay_is_bounded_and_ends_with_the_contention():
-    retries = WatchRetries()
-    assert max(retry(retries, 10_000)) <= MAX_DELAY_S < DEADLINE_S
-    assert retry(retries, 1, now_s=MAX_DELAY_S) == [0]
+def test_each_failure_makes_only_one_watch_wait(retries):
+    retries.retry("k")
+    assert retries.watch("k").result() is None
 
 
-def test_keys_that_have_not_failed_for_the_longest_time_are_forgotten():
-    retries = WatchRetries()
-    retry(retries, 100, "busy")
-    retry(retries, 100, "old")
-    for number in range(MAX_KEYS):
-        retry(retries, 1, str(number))
-        assert retry(retries, 1, "busy") != [0]
-    assert retry(retries, 1, "old") == [0]
+@pytest.mark.parametrize("limit", ["TURN_S", "MAX_WAIT_S"])
+def test_retry_goes_ahead_if_the_one_before_it_never_ends(retries, monkeypatch, limit):
+    monkeypatch.setattr(watch_retries, limit, 0.01)
+    first = retries.retry("k")
+    second = retries.runner.run(asyncio.wait_for(retries.retry("k"), 60))
+    assert first.result().has_turn == (limit == "MAX_WAIT_S")
+    assert not second.queued_for
+
+
+def test_cancelled_retry_leaves_the_queue(retries):
+    first, cancelled, last = (retries.retry("k") for _ in range(3))
+    cancelled.cancel()
+    retries.settle()
+    retries.finish(first)
+    assert last.result().has_turn
+
+
+def test_failures_are_forgotten_beyond_the_limits_of_keys_and_time(retries, monkeypatch):
+    for number in range(MAX_KEYS + 1):
+        retries.record_failure(str(number))
+    assert retries.watch("0").result() is None
+    assert retries.watch("1").result().has_turn
+    monkeypatch.setattr(watch_retries, "now_ms", lambda: CONTENDED_MS)
+    assert retries.watch("2").result() is None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from asyncio import sleep
 from contextlib import suppress
 
 from zkv.client.arguments import checked_key
@@ -19,6 +18,7 @@ from zkv.gateway.plans import Action, Call, Plan
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Queued, Session, is_small
 from zkv.gateway.table import ALL_KEYS, NO_KEYS, Command, command
+from zkv.gateway.watch_retries import MAX_WAIT_S
 from zkv.runtime.clock import now_s
 
 
@@ -41,6 +41,7 @@ def discard(session: Session) -> Plan:
 
     async def run() -> Reply:
         session.queued, session.watched = None, {}
+        session.end_retry_turn()
         return OK
 
     return Action(run)
@@ -94,6 +95,8 @@ async def _execute(session: Session, queued: Queued) -> Reply:
         return NULL_ARRAY
     except ZkvError as error:
         return reply_to_exec(error, len(plans))
+    finally:
+        session.end_retry_turn()
     if refusals := await session.finish_commit():
         for at, (kind, request) in enumerate(queued.requests):
             if _publishes(kind) and (refusal := refusals.get((request[1], request[2]))):
@@ -118,9 +121,11 @@ def watch(session: Session, key: bytes, *keys: bytes) -> Plan:
         session.watched.update(dict.fromkeys(new))
         for name in new:
             checked_key(names[name])
-        if delay_s := session.database.watch_retries.delay_s(new, now_s()):
-            await sleep(delay_s)
-        reads = await client._run(observe(client, new, client.timeout_s - delay_s))
+        began_s = now_s()
+        if len(new) == len(session.watched):  # otherwise the keys of an earlier WATCH could change during the wait
+            session.retry_turn = await session.database.watch_retries.take_turn(new)
+        waited_s = min(now_s() - began_s, MAX_WAIT_S) if session.retry_turn else 0.0
+        reads = await client._run(observe(client, new, client.timeout_s - waited_s))
         session.watched.update((read.key, read) for read in reads)
         return OK
 
@@ -131,6 +136,7 @@ def watch(session: Session, key: bytes, *keys: bytes) -> Plan:
 def unwatch(session: Session) -> Plan:
     async def run() -> Reply:
         session.watched = {}
+        session.end_retry_turn()
         return OK
 
     return Action(run)
