@@ -115,3 +115,18 @@ def test_bound_is_never_too_low_and_one_busy_key_does_not_raise_that_of_others(m
         dropped.add(0, key, version)
     assert [dropped.newest(0, key) for key in ("a", "b", "c", "busy")] == [5, 5, 5, 9]
     assert dropped.newest(1, "busy") == 0
+
+
+@pytest.mark.parametrize(("key", "takes_turn"), [(S, False), (T, True)], ids=["one shard", "across shards"])
+def test_batch_takes_a_turn_on_its_watched_keys_only_across_shards(key, takes_turn):
+    watcher, found = Watcher(cluster()), []
+
+    def look(op):
+        if op in (operations.ATOMIC, operations.PREPARE):
+            writer = watcher.runner._shared_state().queues.new_ticket()
+            found.append(not writer.try_take((), [MISSING]))
+            writer.release()
+
+    watcher.runner.before = look
+    assert watcher.commits(key=key)
+    assert set(found) == {takes_turn}

@@ -46,8 +46,14 @@ class Contender:
         """The number of shards of the cluster, which the coordinator sets before the first attempt."""
         self.function: Hashable = None
         """Identifies the code of the transaction's function, if it has one."""
+        self.is_batch = False
+        """Whether it is an atomic batch, which fails instead of running again if a key that it has read is written."""
         self.expected_keys: Collection[StoredKey] = ()
-        """The keys whose versions the caller has fixed. A wait for one of them could only make it fail later."""
+        """The keys whose versions the caller has fixed. A wait for one of them could only make it fail later.
+
+        Watched keys are not among them. The gateway lets few retries run at once, so the wait for those keys is short,
+        and a batch that has lost then needs only one read instead of a commit across shards.
+        """
         self.may_lock = True
         """False once the nodes have denied it a lock. It can then still commit if it only reads."""
         self._first_read: Sequence[StoredKey] | None = None
@@ -109,7 +115,7 @@ class Contender:
             return False
         keys, shards = [*footprint.reads, *(step_op.key for step_op in footprint.ops)], footprint.shares(self.shards)
         spans_shards = len(shards) > 1
-        if not spans_shards and (self.expected_keys or not footprint.requests):
+        if not spans_shards and (self.is_batch or not footprint.requests):
             return False  # a single step that is not run again needs no turn, and those of many callers share a request
         writes = [step_op.key for step_op in footprint.ops if step_op.op in operations.WRITES]
         if self.expected_keys:

@@ -386,7 +386,8 @@ def execute_atomically(
     coordinator = Coordinator(client, limit_ms, rng, waits=waits)
     expectations = [plan for plan in plans if type(plan) is Expectation]
     coordinator.watched = watched
-    coordinator.contender.expected_keys = {*watched, *(stored_key(client.namespace, plan.key) for plan in expectations)}
+    coordinator.contender.is_batch = True
+    coordinator.contender.expected_keys = {stored_key(client.namespace, plan.key) for plan in expectations}
 
     def body(footprint: Footprint, _: TransactionAttempt) -> Generator[Step, Any, None]:
         footprint.needs_versions = True
