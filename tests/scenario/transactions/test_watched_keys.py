@@ -117,9 +117,10 @@ def test_bound_is_never_too_low_and_one_busy_key_does_not_raise_that_of_others(m
     assert dropped.newest(1, "busy") == 0
 
 
-@pytest.mark.parametrize(("key", "takes_turn"), [(S, False), (T, True)], ids=["one shard", "across shards"])
-def test_batch_takes_a_turn_on_its_watched_keys_only_across_shards(key, takes_turn):
+@pytest.mark.parametrize(("key", "is_silent", "takes_turn"), [(S, False, False), (T, False, True), (T, True, False)])
+def test_batch_takes_a_turn_on_its_watched_keys_only_across_shards_that_answer(key, is_silent, takes_turn):
     watcher, found = Watcher(cluster()), []
+    watcher.runner._shared_state().is_silent = lambda _: is_silent
 
     def look(op):
         if op in (operations.ATOMIC, operations.PREPARE):

@@ -46,14 +46,13 @@ class Contender:
         """The number of shards of the cluster, which the coordinator sets before the first attempt."""
         self.function: Hashable = None
         """Identifies the code of the transaction's function, if it has one."""
-        self.is_batch = False
-        """Whether it is an atomic batch, which fails instead of running again if a key that it has read is written."""
-        self.expected_keys: Collection[StoredKey] = ()
-        """The keys whose versions the caller has fixed. A wait for one of them could only make it fail later.
+        self.is_watching_batch = False
+        """Whether it is a batch with watched keys. Across shards, it takes a turn on them unless a shard is silent.
 
-        Watched keys are not among them. The gateway lets few retries run at once, so the wait for those keys is short,
-        and a batch that has lost then needs only one read instead of a commit across shards.
+        A batch that has lost then needs only one read, and does not abort the commit of another.
         """
+        self.expected_keys: Collection[StoredKey] = ()
+        """The keys whose versions the caller has fixed. A wait for one of them could only make it fail later."""
         self.may_lock = True
         """False once the nodes have denied it a lock. It can then still commit if it only reads."""
         self._first_read: Sequence[StoredKey] | None = None
@@ -115,8 +114,10 @@ class Contender:
             return False
         keys, shards = [*footprint.reads, *(step_op.key for step_op in footprint.ops)], footprint.shares(self.shards)
         spans_shards = len(shards) > 1
-        if not spans_shards and (self.is_batch or not footprint.requests):
+        if not spans_shards and (self.expected_keys or self.is_watching_batch or not footprint.requests):
             return False  # a single step that is not run again needs no turn, and those of many callers share a request
+        if self.is_watching_batch and any(map(self._shared.is_silent, shards)):
+            return False
         writes = [step_op.key for step_op in footprint.ops if step_op.op in operations.WRITES]
         if self.expected_keys:
             keys, writes = ([key for key in named if key not in self.expected_keys] for named in (keys, writes))
@@ -130,6 +131,8 @@ class Contender:
         yield from self._wait()
         if needs_room and any(map(self._shared.is_silent, shards)):
             self.ticket.give_up(COMMITTING)
+            if self.is_watching_batch:
+                self.ticket.release()
         return is_stale
 
     # --- at the nodes -------------------------------------------------------------------------------------------------

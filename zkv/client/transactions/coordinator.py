@@ -386,7 +386,7 @@ def execute_atomically(
     coordinator = Coordinator(client, limit_ms, rng, waits=waits)
     expectations = [plan for plan in plans if type(plan) is Expectation]
     coordinator.watched = watched
-    coordinator.contender.is_batch = True
+    coordinator.contender.is_watching_batch = bool(watched)
     coordinator.contender.expected_keys = {stored_key(client.namespace, plan.key) for plan in expectations}
 
     def body(footprint: Footprint, _: TransactionAttempt) -> Generator[Step, Any, None]:
