@@ -69,7 +69,7 @@ def _calls_of(plan: Plan) -> Sequence[Call]:
     return (plan,) if type(plan) is Call else plan.calls if type(plan) is Calls else ()
 
 
-def _valid(keys: Iterable[Name]) -> Iterator[StoredKey]:
+def valid_keys(keys: Iterable[Name]) -> Iterator[StoredKey]:
     """Yield the checked form of each valid key. The command that uses another one reports the error."""
     for key in keys:
         with suppress(UsageError):
@@ -283,7 +283,7 @@ class Database:
     ) -> Reply:
         """Run a transaction when it is its turn on all of `keys`, and return its result."""
         until_s = until_s or now_s() + limits.DEADLINE_S
-        valid = [key async for portion in in_portions(list(keys)) for key in _valid(portion)]
+        valid = [key async for portion in in_portions(list(keys)) for key in valid_keys(portion)]
 
         async def run(tx: AsyncTransaction) -> Reply:
             tx.evaluate_writes()

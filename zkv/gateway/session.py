@@ -129,6 +129,11 @@ class Session:
         assert self.account is not None
         return self.account.database(self.database_number)
 
+    def discard_transaction(self) -> None:
+        """Forget the queued commands and the watched keys."""
+        self.queued, self.watched = None, {}
+        self.end_retry_turn()
+
     def end_retry_turn(self) -> None:
         """Let the next retry on the watched keys begin. Otherwise the turn ends by itself a little later."""
         if self.retry_turn is not None:
@@ -291,7 +296,7 @@ class Session:
         """Return whether these are copies of an abandoned write. If they belong to an EXEC, that is then discarded."""
         is_resent = self.host.holds.abandoned.take(fingerprint(self._machine, self.database_number, requests))
         if is_resent and self.queued is not None:
-            self.queued, self.watched = None, {}
+            self.discard_transaction()
         return is_resent
 
     def _take_writes(self, following: Plan) -> list[list[Request]]:

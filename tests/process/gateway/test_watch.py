@@ -1,11 +1,12 @@
 """WATCH notices every write to a key, also if the key is missing before and after."""
 
+import socket
 from contextlib import ExitStack
 
 import pytest
 
 from tests.process.gateway.test_transactions import ABORTED, both_ways, execute, other  # noqa: F401
-from tests.process.support import eventually
+from tests.process.support import WAIT_S, eventually
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from tests.support.processes import free_ports
 from zkv import LocalCluster
@@ -103,19 +104,47 @@ def test_exec_fails_after_a_restart_that_has_lost_the_data():
             assert execute(ask, ["set", "out", 1]) == [OK]
 
 
-@both_ways
-@pytest.mark.parametrize("exists", [True, False])
-@pytest.mark.parametrize("end", ["multi exec", "multi discard", "unwatch"])
-def test_retry_reads_versions_when_the_one_before_it_has_ended(ask, gateway, monkeypatch, write, exists, end):
+@pytest.fixture
+def rivals(gateway, monkeypatch):
+    """Three clients of a gateway whose turns and waits do not end by themselves."""
     for limit in ("TURN_S", "MAX_WAIT_S", "CONTENDED_MS"):
-        monkeypatch.setattr(watch_retries, limit, 600_000)
+        monkeypatch.setattr(watch_retries, limit, 600_000 if limit.endswith("_MS") else 2 * WAIT_S)
+    with ExitStack() as stack:
+        yield [stack.enter_context(RawClient(gateway.port)) for _ in range(3)]
+
+
+def fail_all(clients, *requests):
+    for client in clients:
+        client("watch", "unchanged", "w")
+    clients[0]("set", "w", 1)
+    assert all(execute(client, *requests) == ABORTED for client in clients)
+
+
+@pytest.mark.parametrize("write", ["set", "append"], ids=["batch", "transaction"])
+@pytest.mark.parametrize("exists", [True, False])
+@pytest.mark.parametrize("end", ["multi exec", "multi nonsense exec", "multi discard", "unwatch", "reset"])
+def test_retry_reads_versions_when_the_one_before_it_has_ended(rivals, write, exists, end):
+    first, second, _ = rivals
     if exists:
-        ask("set", "w", 0)
-    with RawClient(gateway.port) as rival:
-        assert (ask("watch", "unchanged", "w"), rival("watch", "w"), ask("set", "w", 1)) == (OK, OK, OK)
-        assert (execute(ask, write), execute(rival, write)) == (ABORTED, ABORTED)
-        ask("watch", "w")
-        rival.send("watch", "w")
-        assert [ask("incr", "w") for _ in range(3)] == [2, 3, 4]
-        ask.pipeline([[name] for name in end.split()])
-        assert (rival.read(), execute(rival, ["incr", "w"])) == (OK, [5])
+        first("set", "w", 0)
+    fail_all(rivals, [write, "w", 0])
+    first("watch", "w")
+    second.send("watch", "w")
+    assert [first("incr", "w") for _ in range(3)] == [2, 3, 4]
+    first.pipeline([[name] for name in end.split()])
+    assert (second.read(), execute(second, ["incr", "w"])) == (OK, [5])
+
+
+def test_retry_whose_client_has_left_keeps_no_turn(rivals):
+    first, leaving, last = rivals
+    fail_all(rivals, ["incr", "w"])
+    first("watch", "w")
+    leaving.send("watch", "w")
+    leaving.socket.shutdown(socket.SHUT_WR)
+    assert [first("incr", "w") for _ in range(3)] == [2, 3, 4]
+    assert (first("unwatch"), last("watch", "w")) == (OK, OK)
+
+
+def test_retries_that_write_no_watched_key_take_no_turns(rivals):
+    fail_all(rivals, ["get", "w"], ["incr", "out"], ["publish", "news", 1], ["eval", "return 1", 0])
+    assert [client("watch", "w") for client in rivals] == [OK] * 3

@@ -122,7 +122,7 @@ def leave(session: Session, *ignored: bytes) -> Plan:
 def reset(session: Session) -> Plan:
     async def run() -> Reply:
         session.end_subscriptions()
-        session.queued, session.watched = None, {}
+        session.discard_transaction()
         session.protocol, session.database_number, session.name = 2, 0, b""
         session.has_unchecked_login = False
         if session.account is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container, Sequence
 from contextlib import suppress
 
 from zkv.client.arguments import checked_key
@@ -11,7 +12,8 @@ from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.budget import ReplyBudget
-from zkv.gateway.data import all_stored
+from zkv.gateway.data import Name, all_stored
+from zkv.gateway.database import keys_of, valid_keys
 from zkv.gateway.failures import reply_to, reply_to_exec
 from zkv.gateway.pacing import in_portions
 from zkv.gateway.plans import Action, Call, Plan
@@ -40,8 +42,7 @@ def discard(session: Session) -> Plan:
         raise CommandError("ERR DISCARD without MULTI")
 
     async def run() -> Reply:
-        session.queued, session.watched = None, {}
-        session.end_retry_turn()
+        session.discard_transaction()
         return OK
 
     return Action(run)
@@ -50,14 +51,28 @@ def discard(session: Session) -> Plan:
 @command("exec", "noscript", "unqueued", keys=NO_KEYS)
 def execute(session: Session, *unexpected: bytes) -> Plan:
     async def abort() -> Reply:
-        session.queued, session.watched = None, {}
+        session.discard_transaction()
         raise CommandError("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
 
     if unexpected:  # a client assumes that any reply to EXEC has ended the transaction
         return Action(abort)
     if (queued := session.queued) is None:
         raise CommandError("ERR EXEC without MULTI")
-    return Action(lambda: _execute(session, queued))
+
+    async def run() -> Reply:
+        try:
+            return await _execute(session, queued)
+        finally:
+            session.end_retry_turn()
+
+    return Action(run)
+
+
+def _may_write_any(session: Session, queued: Queued, plans: Sequence[Plan], watched: Container[Name]) -> bool:
+    """Return whether an EXEC may write one of these stored keys. Otherwise its retries cannot fail each other."""
+    namespace = session.database.client.namespace
+    writing = (plan for plan, (kind, _) in zip(plans, queued.requests, strict=True) if "write" in kind.flags)
+    return any(stored_key(namespace, key) in watched for plan in writing for key in valid_keys(keys_of(plan)))
 
 
 def _publishes(kind: Command) -> bool:
@@ -90,13 +105,12 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     try:
         replies = await session.database.execute_atomically(plans, observed, session.postponed.clear)
     except ConditionFailed as error:
-        if isinstance(error, WatchedKeyChanged) and error.changed is not None:
-            session.database.watch_retries.record_failure(error.changed)
+        changed = error.changed if isinstance(error, WatchedKeyChanged) else None
+        if changed is not None and _may_write_any(session, queued, plans, observed):
+            session.database.watch_retries.record_failure(changed)
         return NULL_ARRAY
     except ZkvError as error:
         return reply_to_exec(error, len(plans))
-    finally:
-        session.end_retry_turn()
     if refusals := await session.finish_commit():
         for at, (kind, request) in enumerate(queued.requests):
             if _publishes(kind) and (refusal := refusals.get((request[1], request[2]))):
@@ -124,6 +138,8 @@ def watch(session: Session, key: bytes, *keys: bytes) -> Plan:
         began_s = now_s()
         if len(new) == len(session.watched):  # otherwise the keys of an earlier WATCH could change during the wait
             session.retry_turn = await session.database.watch_retries.take_turn(new)
+            if session.peer.ended.done():  # its EXEC will probably never come
+                session.end_retry_turn()
         waited_s = min(now_s() - began_s, MAX_WAIT_S) if session.retry_turn else 0.0
         reads = await client._run(observe(client, new, client.timeout_s - waited_s))
         session.watched.update((read.key, read) for read in reads)
