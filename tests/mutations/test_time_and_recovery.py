@@ -58,7 +58,7 @@ class Dumper:
         self._bench = bench
         self._sink = io.BytesIO()
         scan_ids = count(1)
-        self._writer = SnapshotWriter(self._sink, DUMP_HEAD, lambda bits: next(scan_ids), Cut([0], has_tuples=False))
+        self._writer = SnapshotWriter(self._sink, DUMP_HEAD, lambda bits: next(scan_ids), Cut([0], False, [None]))
 
     def fetch_page(self, primary):
         request = self._writer.next_request()

@@ -469,7 +469,7 @@ ABORT: Final = _add_step(28, "abort")
 STEPS: Final = frozenset((ATOMIC, LOCK, PREPARE, COMMIT, FINISH, ABORT))
 
 BARRIER: Final = add(29, "barrier", kind="dump control", result="the shard's state", feature=features.TRANSACTIONS)
-"""Read a shard's mark for a dump, and block new transactions for the milliseconds in the operand (SAFETY 49)."""
+"""Read a shard's state for a dump, and pause transactions or writes for the milliseconds in the operand (SAFETY 49)."""
 RELEASE: Final = add(30, "release", kind="dump control", feature=features.TRANSACTIONS)
 """End the block at the shard's primary, and keep the dump's copies only of the shards from the operand on."""
 DUMP_CONTROL: Final = frozenset((BARRIER, RELEASE))

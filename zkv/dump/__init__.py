@@ -2,7 +2,7 @@
 
 format         the file format: reader and writer
 snapshots      decides which pages a dump fetches, and writes them (pure)
-barrier        finds a moment at which no transaction is partly applied (pure)
+barrier        fixes the moment that a dump shows (pure)
 ephemeral      lists the ephemeral keys of a cluster (pure)
 dumping        runs `barrier` and `snapshots` through a client
 saving         dumps the keys of a flush, and deletes those that have not changed since

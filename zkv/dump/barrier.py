@@ -1,19 +1,25 @@
-"""Finds a moment at which no transaction is partly applied, and has the nodes keep it for a dump (SAFETY 49).
+"""Fixes the moment that a dump shows, and has the nodes keep their shards as they were then (SAFETY 49).
 
 `zkv.core.node.execution.dump_barrier` is the nodes' part. This module does no I/O: its methods are procedures
 (`zkv.client.plans`).
 
 A dump's operations (docs/internals/protocol.md) name their shards, have the dump's prefix as their key, and are
-reads. A shard's *mark* is the version of its internal key with the id `mark`, or 0.
+reads. A *round* sends BARRIER to all shards, with a `Round` as its value. Each reply's value is
+`[has prepared transactions, has tuple keys, position]`. The operand is a time of at most 5000 ms, for which the node
+answers BUSY to a LOCK or PREPARE that would create a record. The next round ends that time early.
 
-1. Send BARRIER to all shards, once for each round. The reply's version is the mark, and its value is
-   `[has prepared transactions, has tuple keys]`. For the milliseconds in the operand, at most 5000, the node answers
-   BUSY to a LOCK or PREPARE that would create a record.
-2. Send RELEASE to one shard of each primary, which ends the block. The operand is the lowest shard that the dump still
-   needs. Repeat this every few seconds, and at the end with the number of shards. A node keeps copies
-   of shards for the clients that have most recently sent BARRIER or RELEASE.
-3. Read each shard with SCAN_FROZEN, adding 2**42 to the value. The *count* of a page is then the mark of its snapshot.
-   If that is not the mark from step 1, start again.
+1. Send DRAIN with the time 0, so that no node pauses before all have answered.
+2. Repeat DRAIN until no transaction is prepared.
+3. Send HOLD. The nodes also defer writes for the time in the operand. If a transaction is prepared, return to step 2.
+4. Send CONFIRM with the time 0. A shard reports its position from step 3 again only if no client has written a dumped
+   key since. If one reports another position, start again.
+5. Read each shard with SCAN_FROZEN, adding 2**42 to the value. If a page has another position, start again.
+6. Meanwhile, send RELEASE to one shard of each primary every few seconds. The operand is the lowest shard that the dump
+   still needs, and at the end the number of shards. A node keeps copies of shards for the clients that have most
+   recently sent BARRIER or RELEASE.
+
+A node before zkv 0.5 ignores the round, holds no writes and reports no position. For its shards, compare the *marks*
+instead, which keeps only transactions whole. The mark is the version of a BARRIER's reply, and the *count* of a page.
 
 With 2**42, the prefix of a namespace selects all its keys; the empty name stands for those outside namespaces. A
 SCAN_FROZEN of `keys.EPHEMERAL_LIST` lists the ephemeral keys, with the value false for those already deleted.
@@ -31,20 +37,21 @@ from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.durations import Duration
+from zkv.core.protocol.dump_rounds import CONFIRM, DRAIN, HOLD, Round
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ProtocolError, Unavailable, Unsupported, ZkvError
 
-BLOCK_MS: Final = 500
-"""How long one round blocks new transactions. The first adds a millisecond for every `SHARDS_PER_MS` shards."""
-SHARDS_PER_MS: Final = 16
-BLOCK_ROUNDS: Final = 4
+PAUSE_MS: Final = 50
+"""How long a node pauses if the next round does not arrive, and how long an attempt waits for open transactions."""
+PAUSE_ROUNDS: Final = 4
 DRAIN_ROUNDS: Final = 10
-"""Where rounds are slow, as between distant nodes, a block lasts so many rounds, and the wait so many more."""
-POLL_S: Final = 0.005
-DRAIN_MS: Final = 2500.0
-"""Maximum wait for the open transactions. The nodes resolve that of a dead client in little more than a second."""
-UNBLOCKED_S: Final = 1.0
-"""If they have not ended by then, transactions are admitted for this long before the next attempt."""
+"""After the first attempt, those times are at least so many of the fastest rounds, which distant nodes need."""
+SHORT_ATTEMPTS: Final = 5
+"""So many attempts outlast the transaction of a dead client. Each further one doubles the times."""
+POLL_S: Final = 0.002
+FIRST_RETRY_S: Final = 0.1
+MAX_RETRY_S: Final = 5.0
+"""The delay before another attempt, or another cut, doubles up to this limit. Nothing is paused meanwhile."""
 RENEW_MS: Final = 2000.0
 """Interval at which the nodes are told which copies the dump still needs."""
 RELEASE_TIMEOUT_S: Final = 1.0
@@ -57,6 +64,21 @@ class Cut(NamedTuple):
     """The mark of each shard."""
     has_tuples: bool
     """Whether there are tuple keys or collections."""
+    positions: Sequence[int | None]
+    """The position of each shard, or None if its primary runs a release before 0.5."""
+
+    def fits(self, shard: int, position: int | None, mark: int) -> bool:
+        """Return whether a shard with this position and mark is as it was in the cut."""
+        return mark == self.marks[shard] if self.positions[shard] is None else position == self.positions[shard]
+
+
+def _agree(held: Cut, confirmed: Cut) -> bool:
+    """Return whether no shard has changed between two rounds."""
+    return all(map(held.fits, range(len(held.marks)), confirmed.positions, confirmed.marks))
+
+
+def _delay_after(failures: int) -> Pause:
+    return Pause(min(MAX_RETRY_S, FIRST_RETRY_S * 2 ** (failures - 1)))
 
 
 class Barrier:
@@ -73,47 +95,62 @@ class Barrier:
         self._clock = clock
         self._released_ms = clock()
         self._is_supported = True
+        self._round_number = int(1000 * clock())
+        """It starts above the numbers of the client's earlier dumps."""
+        self._fastest_ms = inf
+        """The duration of the fastest round. Unlike that of the last round, a silent node cannot increase it."""
+        self._cuts = 0
 
     def find_cut(self, attempts: int) -> Generator[Step, Any, Cut]:
-        """Block new transactions until the open ones have ended, and return the cut. Raises ZkvError."""
+        """Pause the writes of all nodes at once, and return the cut. Raises ZkvError."""
+        if self._cuts:  # shards may still be moving
+            yield _delay_after(self._cuts)
+        self._cuts += 1
         for attempt in range(attempts):
             if attempt:
-                yield Pause(UNBLOCKED_S)
+                yield _delay_after(attempt)
             try:
-                cut = yield from self._drain()
+                cut = yield from self._attempt(attempt)
             except Unsupported:  # if transactions are enabled during the dump, it notices their marks
-                self._is_supported = False
-                return Cut([0] * len(self._map.shards), has_tuples=False)
+                self._is_supported, shards = False, len(self._map.shards)
+                return Cut([0] * shards, has_tuples=False, positions=[None] * shards)
             self._is_supported = True
-            yield from self.release(0)
             if cut is not None:
                 return cut
+            yield from self._round(DRAIN, 0)
         raise Unavailable(
-            f"transactions were still open after {attempts} waits of at least {DRAIN_MS / 1000:g} s: nothing was "
-            "saved; `zkv status` shows the oldest, retry when it has ended"
+            f"in {attempts} attempts, a transaction stayed open or a node answered too late: nothing was saved; "
+            "`zkv status` shows the oldest transaction and the state of the nodes, retry when the cluster is stable"
         )
 
-    def _drain(self) -> Generator[Step, Any, Cut | None]:
-        """Read the marks until two successive rounds agree. Return None if that takes too long."""
-        shards = range(len(self._map.shards))
-        block_ms, began_ms = BLOCK_MS + len(shards) // SHARDS_PER_MS, self._clock()
-        fastest_ms = inf
-        previous: Sequence[int] | None = None
+    def _attempt(self, attempt: int) -> Generator[Step, Any, Cut | None]:
+        """Return a cut, or None if transactions stay open or a pause has ended too early."""
+        cut, _ = yield from self._round(DRAIN, 0)
+        round_ms, factor = self._fastest_ms if attempt else 0.0, 2 ** max(0, attempt + 1 - SHORT_ATTEMPTS)
+        pause_ms = int(factor * max(PAUSE_MS, PAUSE_ROUNDS * round_ms))
+        deadline_ms = self._clock() + factor * max(PAUSE_MS, DRAIN_ROUNDS * round_ms)
+        kind = DRAIN if any(cut.marks) else HOLD  # without marks, there has been no transaction
         while True:
-            sent_ms = self._clock()
-            marks, states = yield self.plan(operations.BARRIER, shards, None, [block_ms] * len(shards))
-            fastest_ms = min(fastest_ms, self._clock() - sent_ms)
-            block_ms = max(BLOCK_MS, int(BLOCK_ROUNDS * fastest_ms))
-            if not all(type(state) is list and len(state) == 2 for state in states):
-                raise ProtocolError("a node replied to a barrier with a malformed state")
-            is_drained = not any(has_prepared for has_prepared, _ in states)
-            if is_drained and (marks == previous or not any(marks)):  # without marks, there has been no transaction
-                return Cut(marks, any(has_tuples for _, has_tuples in states))
-            if self._clock() >= began_ms + DRAIN_MS + DRAIN_ROUNDS * fastest_ms:
+            cut, has_prepared = yield from self._round(kind, pause_ms)
+            if kind == HOLD and not has_prepared:
+                confirmed, _ = yield from self._round(CONFIRM, 0)
+                return cut if _agree(cut, confirmed) else None
+            if has_prepared and self._clock() >= deadline_ms:
                 return None
-            previous = marks if is_drained else None
-            if not is_drained:
+            if has_prepared and kind == DRAIN:
                 yield Pause(POLL_S)
+            kind = DRAIN if has_prepared else HOLD
+
+    def _round(self, kind: int, pause_ms: int) -> Generator[Step, Any, tuple[Cut, bool]]:
+        """Send BARRIER to all shards. Return what they report, and whether any has a prepared transaction."""
+        self._round_number += 1
+        count, sent_ms, value = len(self._map.shards), self._clock(), Round(self._round_number, kind).packed()
+        marks, states = yield self.plan(operations.BARRIER, range(count), [value] * count, [pause_ms] * count)
+        self._fastest_ms = min(self._fastest_ms, self._clock() - sent_ms)
+        if not all(type(state) is list and len(state) >= 2 for state in states):
+            raise ProtocolError("a node replied to a barrier with a malformed state")
+        positions = [state[2] if len(state) > 2 else None for state in states]
+        return Cut(marks, any(state[1] for state in states), positions), any(state[0] for state in states)
 
     def renew(self, first_needed: int) -> Generator[Step, Any, None]:
         """Call `release` if that is due, so that the nodes know that the dump is still running."""
@@ -121,7 +158,7 @@ class Barrier:
             yield from self.release(first_needed)
 
     def release(self, first_needed: int) -> Generator[Step, Any, None]:
-        """End the block, and let the nodes drop their copies of the shards before `first_needed`."""
+        """End any pause, and let the nodes drop their copies of the shards before `first_needed`."""
         if self._is_supported:
             shards = [owned[0] for owned in self._map.by_primary.values()]
             with suppress(ZkvError):  # both also expire

@@ -10,7 +10,7 @@ restarts as the shard's next attempt.
 Several shards are in progress at once, to keep all nodes busy. Their number is small, because each frozen scan makes
 its node retain overwritten entries in memory. It is halved after a restart, and grows again as shards complete.
 
-A snapshot must also have the mark that its shard had in the dump's cut (SAFETY 49). If it has another, all shards
+A snapshot must also show its shard as it was in the dump's cut (SAFETY 49). If it does not, all shards
 restart from a new cut. The end blocks, after which a shard cannot restart, are therefore written last.
 """
 
@@ -30,6 +30,7 @@ ATTEMPTS: Final = 10
 """Maximum number of snapshot attempts for one shard, and of cuts."""
 SCAN_ID_BITS: Final = 40
 """Width of the id that distinguishes the scans of one client."""
+SEVERAL_MOMENTS: Final = "some nodes run a release before 0.5, so the dump shows its shards at different moments"
 
 
 class Dumped(NamedTuple):
@@ -44,6 +45,8 @@ class Dumped(NamedTuple):
     """Number of bytes written."""
     restarts: int
     """Number of times that a shard's snapshot was restarted."""
+    is_one_moment: bool = True
+    """False if some nodes run a release before 0.5, so that the snapshots are of different moments."""
 
 
 class PageRequest(NamedTuple):
@@ -109,9 +112,10 @@ class SnapshotWriter:
         self._in_progress: list[_Shard] = []
         self._requested: list[_Shard] = []
         self._restarts = self._keys = 0
-        self._marks, self._cuts = cut.marks, 1
+        self._cut, self._cuts = cut, 1
+        self._is_one_moment = None not in cut.positions
         self.has_lost_cut = False
-        """Whether a snapshot has had another mark than the cut. `restart_all` must then precede the next request."""
+        """Whether a snapshot has not fitted the cut. `restart_all` must then precede the next request."""
         self._writer = DumpWriter(sink, has_tuples=cut.has_tuples)
         self._writer.head(head)
 
@@ -124,7 +128,7 @@ class SnapshotWriter:
     def state(self) -> Dumped:
         """The progress so far."""
         count = len(self._shards)
-        return Dumped(count - self._remaining, count, self._keys, self._writer.bytes, self._restarts)
+        return Dumped(count - self._remaining, count, self._keys, self._writer.bytes, self._restarts, self._is_one_moment)
 
     @property
     def first_needed(self) -> int:
@@ -136,7 +140,8 @@ class SnapshotWriter:
         self._restarts += len(self._shards) - len(self._waiting)
         self._remaining, self._keys = len(self._shards), 0
         self._waiting, self._in_progress = deque(self._shards), []
-        self._marks, self._cuts, self.has_lost_cut = cut.marks, self._cuts + 1, False
+        self._cut, self._cuts, self.has_lost_cut = cut, self._cuts + 1, False
+        self._is_one_moment = None not in cut.positions
 
     def next_request(self) -> PageRequest:
         """Return the next pages to fetch."""
@@ -179,7 +184,7 @@ class SnapshotWriter:
         keys, versions, values, expiries, cursor, mark = page
         if not keys and cursor == shard.cursor:
             return True  # the node had no time or space for this page, so its version is meaningless
-        if (mark or 0) != self._marks[shard.number]:  # a node of zkv 0.1 sends None
+        if not self._cut.fits(shard.number, version, mark or 0):  # a node of zkv 0.1 sends None
             self.has_lost_cut = True
             return False
         if shard.position is None:

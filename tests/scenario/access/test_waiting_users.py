@@ -20,6 +20,7 @@ from zkv.core.keys import TUPLE_PREFIX
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.execution.dump_barrier import MAX_DUMPS, USER_BLOCK_MS, USER_PERIOD_MS
 from zkv.core.protocol import wire
+from zkv.core.protocol.dump_rounds import HOLD, Round
 from zkv.core.protocol.steps import Op
 from zkv.core.protocol.waits import ITEM, KEY, PREFIX
 
@@ -37,6 +38,17 @@ def test_rule_56_dumps_of_users_hold_up_transactions_only_briefly():
         assert world.send("owner", single(PUT)).status == "OK"
         world.advance(pause_ms)
     assert 0 < pause_ms * sum(blocked) <= 2 * USER_BLOCK_MS
+
+
+@pytest.mark.parametrize(("user", "namespace"), [("reader", "shop2"), ("neighbour", "shop")])
+def test_rule_56_dump_of_a_user_holds_only_its_namespace_and_only_briefly(user, namespace):
+    world, held_ms = GuardedNode(), 0
+    for turn in range(int(USER_PERIOD_MS / 100)):
+        order = Order(ops.BARRIER, [prefix_of(namespace)], [Round(turn, HOLD).packed()], [2**40], [0])
+        assert world.send(user, order, client=CLIENT + 1).status == "OK"
+        held_ms += 100 * (world.send("owner", single(PUT)).status != "OK")
+        world.advance(100)
+    assert held_ms == (USER_BLOCK_MS if user == "reader" else 0)
 
 
 def test_rule_56_dumps_of_users_do_not_displace_that_of_an_operator():

@@ -171,6 +171,7 @@ def test_frozen_scan_restarts_after_compaction_drops_its_values(bench: Bench, di
     for segment in (1, 2, 3):
         disk.clean(segment)
     bench.put("P", S, "new")
+    disk.read()
     again = bench.scan("P", mode=wire.SCAN_FROZEN)
     assert again.version == 0
     assert again.value[0] == []
@@ -179,6 +180,18 @@ def test_frozen_scan_restarts_after_compaction_drops_its_values(bench: Bench, di
     last = bench.scan("P", mode=wire.SCAN_FROZEN)
     assert last.version > first.version
     assert sorted(last.value[2]) == [f"1{LONG}", f"2{LONG}", "new"]
+
+
+def test_frozen_scan_reads_values_that_were_moved_or_are_in_a_retired_segment(bench: Bench, disk: Disk) -> None:
+    first, retired = bench.scan("P", mode=wire.SCAN_FROZEN), disk.segments[3]
+    bench.put("P", S3, "new")
+    for segment in (1, 2, 3):
+        disk.clean(segment)
+    disk.segments[3] = retired
+    for _ in range(2):
+        disk.read()
+        last = bench.scan("P", mode=wire.SCAN_FROZEN)
+    assert (last.version, sorted(last.value[2])) == (first.version, [f"{number}{LONG}" for number in range(3)])
 
 
 def test_value_moved_by_compaction_during_read_is_read_again(bench: Bench, disk: Disk) -> None:

@@ -41,6 +41,32 @@ class Dumper(Runner):
         return [entries[S], entries[T]]
 
 
+class MarkDumper(Dumper):
+    """Names no rounds, so that it and the nodes take each other for zkv 0.4, and rely on marks."""
+
+    def _run(self, plan):
+        if getattr(plan, "op", None) == BARRIER:
+            plan.values = None
+        return super()._run(plan)
+
+
+both_dumpers = pytest.mark.parametrize("kind", [Dumper, MarkDumper])
+
+
+def delay_hold_at_q(dumper, action):
+    """Deliver the first HOLD to Q only after `action`."""
+
+    def submit(call):
+        del dumper.submit
+        fault = dumper.bench.hold("c", "Q", "REQUEST")
+        dumper.submit(call)
+        action()
+        dumper.bench.heal(fault)
+
+    has_marks = bool(dumper.bench.node("P").state.storage.store.locks.marks)
+    dumper.at(BARRIER, 3 if has_marks else 2, lambda: setattr(dumper, "submit", submit))
+
+
 def marked_cluster():
     """Return a cluster in which a transaction has written S2 and T2, so that both shards have a mark."""
     bench = cluster()
@@ -68,9 +94,10 @@ def copies(bench):
 
 
 @pytest.mark.parametrize("make", [cluster, marked_cluster])
-def test_rule_49_transaction_between_two_snapshots_is_left_out(make):
+@both_dumpers
+def test_rule_49_transaction_between_two_snapshots_is_left_out(make, kind):
     bench = make()
-    dumper = Dumper(bench)
+    dumper = kind(bench)
     dumper.at(SCAN, 2, Steps(bench).run)
     assert dumper.both() == OLD
     assert values(bench) == NEW
@@ -95,24 +122,17 @@ def test_rule_49_lost_copy_restarts_all_shards():
 
 def test_rule_49_new_primary_writes_the_mark_again():
     bench = marked_cluster()
-    dumper = Dumper(bench)
+    dumper = MarkDumper(bench)
     dumper.at(SCAN, 2, lambda: (fail_over_t(bench), Steps(bench).run()))
     assert dumper.both() == NEW
 
 
-def test_rule_49_transaction_within_a_round_is_noticed():
+@both_dumpers
+def test_rule_49_transaction_within_a_round_is_noticed(kind):
     """The BARRIER to Q is delayed until the block at P has expired and a transaction has run."""
     bench = marked_cluster()
-    dumper, fault = Dumper(bench), bench.hold("c", "Q", "REQUEST")
-
-    def submit(call):
-        del dumper.submit
-        dumper.submit(call)
-        bench.advance(600)
-        Steps(bench).run()
-        bench.heal(fault)
-
-    dumper.submit = submit
+    dumper = kind(bench)
+    delay_hold_at_q(dumper, lambda: (bench.advance(600), Steps(bench).run()))
     assert dumper.both() == NEW
 
 
@@ -169,7 +189,7 @@ def test_release_ends_only_the_block_of_its_own_dump():
     for client in "de":
         block(bench, 500, client)
     for client, status in (("d", "BUSY"), ("e", "OK")):
-        bench.op(RELEASE, "P", [""], None, operands=[0], shards=[0], client=client)
+        assert bench.op(RELEASE, "P", [""], None, operands=[0], shards=[0], client=client).versions == [0]
         assert Steps(bench).prepare("s", put(S)).status == status
 
 
@@ -211,7 +231,7 @@ def test_internal_keys_are_not_counted():
 
 def test_format_is_raised_only_by_tuple_keys():
     bench = marked_cluster()
-    dumper = Dumper(bench)
+    dumper = MarkDumper(bench)
     dumper.at(SCAN, 1, lambda: bench.put("P", [ROW1], ["row"]))
     for version in (1, 2):  # the first dump meets the key after it has written its version
         assert dumper.dump().keys() == {S, S2, T, T2, ROW1}

@@ -122,6 +122,7 @@ CASES = {
         "refused_attempts": {".state.storage.sessions.refused_attempts": {(CLIENT, 9): None}},
         "session.records": {"batch": 5},
         "admission_status": {"batch": 2},
+        "holds_until_ms": {".dispatcher.scans.dumps.holds_until_ms": float("inf")},
         "cache_leases": HELD,
         "has_room": {".state.storage.limit_bytes": 1, ".memory.has_room": lambda growth: False},
         "is_within_quota": {".memory.policies.quotas": {"": SimpleNamespace(has_room=lambda growth: False)}},

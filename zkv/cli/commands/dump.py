@@ -34,10 +34,9 @@ if TYPE_CHECKING:
     cls=Command,
     context_settings=CONTEXT,
     epilog="""\
-The dump has a snapshot of each shard, including value types, TTLs, collections and consumer groups. It does not hold
-the cluster's settings, users or quotas. The snapshots of different shards are taken at different times during the dump,
-but each transaction is in the dump entirely or not at all. The cluster keeps serving requests; new transactions across
-shards wait briefly at the start.
+The dump shows all keys at one moment, including value types, TTLs, collections and consumer groups. Each transaction is
+in it entirely or not at all. It does not hold the cluster's settings, users or quotas. The cluster keeps serving
+requests; writes wait briefly at the start.
 
 The dump is written to FILE.partial, which replaces FILE once it is complete and synced to disk. If the command
 fails or is interrupted, FILE is unchanged. FILE exposes all keys and values, so it is created with mode 0600.
@@ -59,6 +58,7 @@ def dump(file: str, namespace: str | None, manager: str | None, timeout: float, 
     """Write all keys to FILE, or to standard output (-)."""
     manager = resolve_managers_for(manager, namespace)
     from zkv.dump.atomic_file import AtomicFile
+    from zkv.dump.snapshots import SEVERAL_MOMENTS
 
     started_s = time.monotonic()
     with ExitStack() as stack:
@@ -88,6 +88,8 @@ def dump(file: str, namespace: str | None, manager: str | None, timeout: float, 
     text = f"{counted(done.keys, 'key')} of {counted(done.shards, 'shard')} dumped to {file}: "
     text += f"{byte_count(done.bytes)} in {seconds:.1f} s{restarts}"
     summary = as_json(fields) if json_ else text
+    if not done.is_one_moment:
+        echo(f"Warning: {SEVERAL_MOMENTS}", err=True)
     if namespace and not done.keys:
         echo(f"Warning: the namespace {namespace!r} has no keys", err=True)
     if file == STDIO:

@@ -84,6 +84,7 @@ class FastPath:
         self.steps = dispatcher.steps
         self.guard = dispatcher.guard
         self._cache_grants = dispatcher.cache_grants
+        self._dumps = dispatcher.scans.dumps
         self._validate_step = dispatcher.handlers["step"].validate
         self.fragments = fragments
         self.backup = backup
@@ -287,6 +288,7 @@ class FastPath:
             or (client, batch) in storage.sessions.refused_attempts
             or batch in session.records
             or admission_status(session, batch)
+            or state.now_ms < self._dumps.holds_until_ms
             or (state.cache_leases.is_active and state.cache_leases.concerns(keys[0]))
             or ((storage.limit_bytes or state.wal.disk.is_full) and not self.memory.has_room(self._max_growth))
             or (self._policies.quotas and op not in _EXECUTED and not self._policies.is_within_quota(keys[0], value))

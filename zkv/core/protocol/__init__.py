@@ -8,6 +8,7 @@ streams     the ids of a stream's entries, its stored state, and the result of a
 groups      how a stream stores its consumer groups, and the results of their verbs
 waits       the long poll through which a client waits for anything at a node
 cached_reads the leases with which a client may answer reads from its memory
+dump_rounds the rounds in which a dump fixes its moment
 usage       the figures on memory and keys that monitoring tools ask a node for
 stand_ins   values that replace those headers for clients of zkv 0.1
 codegen     generation of the encoder and the validating decoder of a record

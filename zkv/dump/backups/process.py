@@ -26,6 +26,7 @@ from zkv.dump.backups.directory import BackupDirectory
 from zkv.dump.backups.retention import Backup, removable, scheduled
 from zkv.dump.dumping import dump
 from zkv.dump.format import BadDump, Sink
+from zkv.dump.snapshots import SEVERAL_MOMENTS
 from zkv.errors import AccessDenied, ManagerUnreachable, Unavailable, ZkvError
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.clock import now_s
@@ -173,7 +174,8 @@ class BackupProcess:
         if lost := link.status()["lost_shards"]:
             raise Unavailable(f"a backup would lack {counted(lost, 'lost shard')}: see `zkv status`")
         with Client(manager, timeout_s=self._timeout_s) as kv:
-            dump(kv, sink, cluster_ms=cluster_ms)
+            if not dump(kv, sink, cluster_ms=cluster_ms).is_one_moment:
+                log.warning(SEVERAL_MOMENTS)
         if (shard_map := link.map()).cluster != self._cluster:
             raise Unavailable("another cluster has replaced the one that was being dumped")
         return _lineage_of(shard_map)

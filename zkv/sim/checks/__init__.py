@@ -15,6 +15,7 @@
 - `true_health`: the status reports a stall while it lasts, and no longer.
 - `room`: how long a write may wait at a full node.
 - `step_work`: the work of a node's step is bounded.
+- `dump_moment`: a dump shows all shards at one moment.
 - `write_ledger`: dumps are consistent snapshots.
 - `rule_coverage`: which safety rules a run has exercised.
 

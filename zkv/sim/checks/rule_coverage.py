@@ -59,7 +59,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     46: ("transactions aborted by nodes", "intents discarded by nodes"),
     47: ("intents applied by nodes", "takeovers"),
     48: ("transactions with an unknown outcome", "retries found"),
-    49: ("bank totals checked in dumps", "shards copied for dumps"),
+    49: ("bank totals checked in dumps", "shards copied for dumps", "writes held for dumps", "dump moments checked"),
     50: ("transactions on collections", "results compared with the model", "takeovers"),
     51: ("members collected", "takeovers", "backfills reported"),
     52: ("items popped", "retries found"),

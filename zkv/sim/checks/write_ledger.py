@@ -38,7 +38,7 @@ class DumpedShard:
     shard: int
     position: int
     began_ms: float
-    """When the dump last read the marks of the shards."""
+    """When the dump last had the shards pinned."""
     ended_ms: float
     """When the last page arrived."""
     cluster_ms: int
@@ -76,6 +76,10 @@ class WriteLedger:
     def reset(self, shard: int, version: int, now_ms: float) -> None:
         """Record that a shard was reset. `version` is lower than all later versions."""
         self._resets[shard].append((version, now_ms))
+
+    def last_reset(self, shard: int, by_ms: float) -> int:
+        """Return the version of a shard's last reset up to a time, or 0."""
+        return max((version for version, when_ms in self._resets[shard] if when_ms <= by_ms), default=0)
 
     def check(self, snapshots: list[DumpedShard], history: History, shard_of: Callable[[str], int]) -> None:
         """Raise `Violation` unless each snapshot has every key's newest commit up to the snapshot's position."""

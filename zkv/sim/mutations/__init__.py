@@ -4,6 +4,7 @@
 - `transaction_catalog`, `collection_catalog`: mutations that break the safety rules of transactions and collections.
 - `wait_catalog`, `user_catalog`: mutations that break the safety rules of shared waits and of users.
 - `group_catalog`: mutations that break the safety rules of consumer groups.
+- `dump_catalog`: mutations that let a dump show a state that the cluster has never had.
 - `cache_catalog`: mutations that break the safety rules of cached reads.
 - `namespace_catalog`: mutations that break the safety rules of namespaces in braces, and of quotas.
 - `missing_key_catalog`: mutations that overlook a write to a key that is missing before and after it.

@@ -35,6 +35,7 @@ from zkv.sim.mutations import (  # noqa: F401
     access_catalog,
     cache_catalog,
     collection_catalog,
+    dump_catalog,
     group_catalog,
     health_catalog,
     missing_key_catalog,

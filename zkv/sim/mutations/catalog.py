@@ -35,7 +35,6 @@ from zkv.core.manager.state.leadership import Leadership
 from zkv.core.node import abandoned_timeline, map_installer
 from zkv.core.node.cluster_clock import ClusterClock as NodeClock
 from zkv.core.node.entries import is_live
-from zkv.core.node.execution.dump_barrier import DumpBarrier
 from zkv.core.node.execution.order import RequestOrder
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.frames.from_peers import PeerFrames
@@ -73,7 +72,6 @@ from zkv.core.node.wal.recovery import RecoveredShards
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump import load_batches
-from zkv.dump.barrier import Barrier
 from zkv.dump.load_batches import Batches
 from zkv.dump.snapshots import SnapshotWriter
 from zkv.sim.faults import random_reconfig
@@ -923,26 +921,6 @@ def rule_28_fast_path_ignores_expiry(patch: Patch) -> None:
 def dump_snapshot_continues_after_takeover(patch: Patch) -> None:
     """The snapshot of a shard continues after a takeover, with the current data of the new primary."""
     patch.edit(SnapshotWriter, "_write_page", "shard.position != version", "False")
-
-
-@dump_mutation
-def rule_49_marks_not_compared(patch: Patch) -> None:
-    """A dump accepts the snapshot of a shard that a transaction has entered since the cut."""
-    patch.edit(SnapshotWriter, "_write_page", "(mark or 0) != self._marks[shard.number]", "False")
-
-
-@dump_mutation
-def rule_49_mark_written_once(patch: Patch) -> None:
-    """A new primary leaves the mark of a shard as it is."""
-    old = "self._unread.get(shard) == epoch"
-    new = f"{old} or wire.epoch_of(self.state.storage.store.locks.marks.get(shard, 0)) not in (0, epoch)"
-    patch.edit(DumpBarrier, "before_prepare", old, new)
-
-
-@dump_mutation
-def rule_49_one_round(patch: Patch) -> None:
-    """A dump takes the marks of a single round as its cut."""
-    patch.edit(Barrier, "_drain", "marks == previous", "True")
 
 
 @dump_mutation

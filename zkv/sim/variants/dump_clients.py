@@ -19,6 +19,7 @@ from zkv.checkers.violations import Violation
 from zkv.client.plans import Procedure
 from zkv.core import operations
 from zkv.core.protocol import wire
+from zkv.core.protocol.dump_rounds import HOLD, KINDS
 from zkv.core.protocol.messages import Hello, Welcome, encode, read
 from zkv.dump.dumping import Dumped, dump_procedure
 from zkv.dump.format import BadDump, DumpWriter, End, Entries, Foot, Head, Reader
@@ -127,7 +128,9 @@ class SimulatedDump(SimulatedCommand):
         self._requested: Sequence[int] = ()
         """The shards whose pages are being fetched."""
         self._cut_ms = sim.clock.now_ms
-        """When the last round of the barrier began. Every snapshot is from a later time."""
+        """When the last HOLD began. Every snapshot is from a later time."""
+        self.names_rounds = rng.random() < 0.8
+        """If not, the nodes treat the dump as one of zkv 0.4, and it treats them as nodes of that release."""
         self._last: dict[int, tuple[float, int]] = {}
         """Shard -> (true time, highest cluster time of any node) when its last page arrived."""
         super().__init__(sim, pid, on_done)
@@ -167,7 +170,10 @@ class SimulatedDump(SimulatedCommand):
     def _before_call(self, _: ClientProcess, plan: Any) -> None:
         self._requested = plan.shards if plan.op == operations.SCAN else ()
         if plan.op == operations.BARRIER:
-            self._cut_ms = self.sim.clock.now_ms
+            if plan.values[0] % KINDS == HOLD:
+                self._cut_ms = self.sim.clock.now_ms
+            if not self.names_rounds:
+                plan.values = None
 
     def _on_progress(self, state: Dumped) -> None:
         self._state = state

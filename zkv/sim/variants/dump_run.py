@@ -5,6 +5,7 @@ paused too, and an interrupted load may be repeated. The run checks the followin
 
 - Each snapshot of a shard shows the shard at one instant, no earlier than the start of the snapshot
   (`zkv.sim.checks.write_ledger`). Its entries count as reads in the history.
+- All snapshots of a dump are of the same moment (`zkv.sim.checks.dump_moment`).
 - An interrupted dump is recognised as incomplete.
 - A finished load has put all entries of its dump and nothing else, as ordinary writes in the history. These entries
   expire when the dumped ones would have, or later by at most the duration of the put.
@@ -27,6 +28,7 @@ from zkv.core import operations
 from zkv.core.node.serving import scan
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
+from zkv.sim.checks.dump_moment import check_one_moment
 from zkv.sim.checks.write_ledger import LedgerRow, WriteLedger
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess
@@ -270,7 +272,10 @@ class DumpRun(SimRun):
         assert ledger is not None
         snapshots = []
         for dump in self.dumps:
-            for snapshot in dump.snapshots():
+            if (complete := dump.snapshots()) and dump.names_rounds:
+                check_one_moment(complete, sim.history, ledger)
+                sim.counters["dump moments checked"] += 1
+            for snapshot in complete:
                 snapshots.append(snapshot)
                 for key, (version, value, _) in snapshot.rows.items():
                     times = snapshot.began_ms, value, snapshot.ended_ms

@@ -123,7 +123,7 @@ def _queue_lists(rights: Rights, request: ClientRequest) -> ClientRequest:
 
 
 def _dump_control(rights: Rights, request: ClientRequest) -> ClientRequest:
-    """The dump reads the namespace that the keys name. `DumpBarrier` limits how long it holds up transactions."""
+    """The dump reads the namespace that the keys name. `DumpBarrier` limits how long it holds up others."""
     for prefix in set(request.keys):
         rights.check_namespace(owner_of_prefix(prefix) if prefix else None, False)
     return request

@@ -17,5 +17,6 @@ The steps of transactions (SAFETY 42 to 49), which `zkv.client.transactions` dri
 - `item_waits`: the long polls of blocking pops, which a commit wakes.
 - `resolver`: finishes the participants of committed transactions, and resolves those that clients have left.
 - `resolve_routes`: delivers the messages of `resolver`, through relays if two nodes cannot reach each other.
-- `dump_barrier`: keeps transactions out of a running dump.
+- `dump_barrier`: keeps the shards as they were at one moment for a running dump.
+- `hold_budget`: limits the time for which dumps hold writes.
 """

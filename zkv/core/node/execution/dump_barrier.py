@@ -1,35 +1,43 @@
-"""Keep transactions across shards out of a running dump (SAFETY 49). `zkv.dump.barrier` is the client's part.
+"""Keep the shards as they were at one moment for a running dump (SAFETY 49). `zkv.dump.barrier` is the client's part.
 
-A shard's *mark* is an internal entry that a PREPARE writes if a dump may have read the previous mark. A dump that sees
-the same mark twice therefore knows that no transaction was prepared in the shard in between.
+A dump blocks new transactions until none is prepared. It then has the nodes *hold* writes and *pin* their shards, and
+asks in a second round whether a client has written since. A pinned shard is copied before its next write, and the
+dump's scan reads the copy, which shares the entries with the table. Blocks, holds and copies serve only progress,
+because the dump compares positions. A node may therefore drop them at any time.
 
-A dump first blocks new transactions, until it has read the marks of all shards at a moment without prepared ones. Each
-of these reads *pins* the shard: its table is copied before the mark changes, and the dump's scan reads the copy. A copy
-shares the entries with the table, and a shard that no transaction enters is never copied. The block and the copies
-serve only progress, so a node may drop them at any time.
+The dumps of zkv 0.2 to 0.4 name no rounds, and compare *marks* instead. A shard's mark is an internal entry that a
+PREPARE writes if such a dump may have read the previous one. For these dumps, only a PREPARE has a shard copied.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from math import inf
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zkv.core import operations
-from zkv.core.keys import mark_key
+from zkv.core.keys import is_internal, mark_key
+from zkv.core.namespaces import Key, split
+from zkv.core.node.execution.hold_budget import HoldBudget
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.chores import fits_into_step
 from zkv.core.node.storage.copies import TableCopy
 from zkv.core.node.storage.selections import Selection, namespace_of_dump
+from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import user_of
+from zkv.core.protocol.dump_rounds import CONFIRM, HOLD, Round
+from zkv.core.protocol.messages import WritesPart
 
 MAX_BLOCK_MS: Final = 5000.0
-"""Maximum duration of a block. If it is renewed beyond that, transactions are admitted for the same time."""
+"""Maximum duration of a block or a hold. If it is renewed beyond that, requests are admitted for the same time."""
 USER_BLOCK_MS: Final = 500.0
 USER_PERIOD_MS: Final = 4000.0
-"""The dumps of all users together block transactions for at most `USER_BLOCK_MS` in this time (SAFETY 56)."""
+"""The dumps of all users together block transactions for at most `USER_BLOCK_MS` in this time (SAFETY 56).
+They hold the writes to a namespace for at most as long.
+"""
 MAX_DUMPS: Final = 4
 """Maximum number of dumps for which a node keeps copies. Another one displaces the least recently active, first
 among those of the user that has the most.
@@ -37,10 +45,12 @@ among those of the user that has the most.
 MAX_WAITING_COPIES: Final = 8
 """A pin is dropped instead of copying its shard if so many copies of the shard have not been begun yet."""
 MAX_SELECTED_ENTRIES: Final = 1024
-"""A PREPARE copies only the dumped namespace if that has at most so many entries in the shard."""
+"""A write copies only the dumped namespace if that has at most so many entries in the shard."""
 IDLE_MS: Final = 30_000.0
 """The copies of a dump are dropped when it has sent neither BARRIER nor RELEASE for this long."""
 
+WAITS_FOR_DUMP: Final = "a dump is briefly holding writes"
+"""The cause that a reply names when a write could not wait for the end of a hold."""
 OLD_DUMP: Final = (
     "this release of zkv cannot dump a cluster that has tuple keys or collections, or has run transactions across "
     "shards: use the release that the cluster runs"
@@ -63,11 +73,26 @@ class _Dump:
 
     def __init__(self, user: int | None) -> None:
         self.user, self.is_of_user = user, bool(user)
-        self.used_ms = self.blocks_until_ms = -inf
+        self.used_ms = self.blocks_until_ms = self.holds_until_ms = -inf
         self.namespace: str | None = None
         """What is dumped, or None for everything. The copies may lack other namespaces."""
         self.pinned: dict[int, Snapshot | None] = {}
-        """Shard -> its copy, or None while its mark has not changed."""
+        """Shard -> its copy, or None while it needs none."""
+        self.round: Round | None = None
+        """The newest round, or None for the dump of an earlier release."""
+        self.unwritten: dict[int, tuple[int, int]] = {}
+        """Shard -> its epoch and position when it was pinned, unless a client has written to it before CONFIRM."""
+
+    def has_any(self, keys: Iterable[Key]) -> bool:
+        """Return whether one of these keys is dumped. A member changes only together with its header (SAFETY 50)."""
+        return any(not is_internal(key) and self.namespace in (None, split(key)[0] or "") for key in keys)
+
+    def record_writes(self, rows: Iterable[tuple[int, Key]]) -> None:
+        """Record that a client writes these keys, each of which follows its shard."""
+        if self.round is not None and self.round.kind == HOLD:
+            for shard, key in rows:
+                if shard in self.unwritten and self.has_any((key,)):
+                    del self.unwritten[shard]
 
 
 class DumpBarrier:
@@ -82,13 +107,23 @@ class DumpBarrier:
         """When the last period of `USER_PERIOD_MS` began."""
         self._unread: dict[int, int] = {}
         """Shard -> the epoch in which this node wrote its mark, if no dump has read that mark."""
+        self._operator_budget = HoldBudget(MAX_BLOCK_MS, 2 * MAX_BLOCK_MS)
+        self._user_budget = HoldBudget(USER_BLOCK_MS, USER_PERIOD_MS)
+        self.holds_until_ms = -inf
+        """No write is held from this time on. Read-only for other classes."""
+        self._step_ms, self._copied = -inf, 0
+        """The last step that has copied shards at once, and the number of their entries."""
+
+    @property
+    def has_dumps(self) -> bool:
+        """Whether `before_write` must be called."""
+        return bool(self._dumps)
 
     # --- dumps --------------------------------------------------------------------------------------------------------
 
     def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> None:
         """Execute the BARRIER or RELEASE operations at the positions `chosen`."""
-        store, now_ms, operands = self.state.storage.store, self.state.now_ms, request.operands or ()
-        versions, values = reply.columns()
+        now_ms, operands = self.state.now_ms, request.operands or ()
         if not self._has_block(of_users=False):
             self._blocked_since_ms = now_ms
         dump = self._dumps.pop(request.client, None) or _Dump(user_of(reply.route))
@@ -97,29 +132,66 @@ class DumpBarrier:
             first_needed = min(operands)
             dump.blocks_until_ms = -inf
             dump.pinned = {shard: copy for shard, copy in dump.pinned.items() if shard >= first_needed}
+            self._end_hold(dump)
+            reply.columns()  # the operations have no results, but each needs a version
         else:
-            if (namespace := namespace_of_dump(request.keys[0])) != dump.namespace:
-                dump.namespace, dump.pinned = namespace, {}
-            dump.blocks_until_ms = now_ms + min(max(operands), MAX_BLOCK_MS)
-            if dump.is_of_user and now_ms >= self._user_period_ms + USER_PERIOD_MS:
-                self._user_period_ms = now_ms
-            for at in chosen:
-                shard = reply.shards[at]
-                dump.pinned[shard] = None
-                self._unread.pop(shard, None)
-                versions[at] = store.locks.marks.get(shard, 0)
-                values[at] = [any(store.locks.prepared(shard)), self._needs_format_2(shard)]
-        if dump.pinned:
+            this = Round.unpacked(request.values[0]) if request.values else None
+            if _is_new(this, dump.round):
+                self._begin_round(dump, this, namespace_of_dump(request.keys[0]), min(max(operands), MAX_BLOCK_MS))
+            self._report_shards(dump, this, reply, chosen)
+        if dump.pinned or request.op == operations.BARRIER:
             self._dumps[request.client] = dump
         if len(self._dumps) > MAX_DUMPS:
             users = [dump.user for dump in self._dumps.values() if dump.is_of_user]
             del self._dumps[max(self._dumps, key=lambda client: users.count(self._dumps[client].user))]
+        self.holds_until_ms = max((dump.holds_until_ms for dump in self._dumps.values()), default=-inf)
+
+    def _begin_round(self, dump: _Dump, this: Round | None, namespace: str | None, pause_ms: float) -> None:
+        """Replace the block and the hold of the previous round. Only the CONFIRM of a HOLD keeps its pins."""
+        now_ms = self.state.now_ms
+        self._end_hold(dump)
+        confirmed = Round(this.number - 1, HOLD) if this is not None and this.kind == CONFIRM else this
+        if namespace != dump.namespace or dump.round != confirmed:
+            dump.pinned, dump.unwritten = {}, {}
+        dump.namespace, dump.round, dump.blocks_until_ms = namespace, this, now_ms + pause_ms
+        if pause_ms and dump.is_of_user and now_ms >= self._user_period_ms + USER_PERIOD_MS:
+            self._user_period_ms = now_ms
+        if this is not None and this.kind == HOLD:
+            dump.holds_until_ms = self._budget_of(dump).take(namespace, pause_ms, now_ms)
+
+    def _end_hold(self, dump: _Dump) -> None:
+        self._budget_of(dump).give_back(dump.namespace, dump.holds_until_ms - self.state.now_ms)
+        dump.holds_until_ms = -inf
+
+    def _budget_of(self, dump: _Dump) -> HoldBudget:
+        return self._user_budget if dump.is_of_user else self._operator_budget
+
+    def _report_shards(self, dump: _Dump, this: Round | None, reply: PendingReply, chosen: Iterable[int]) -> None:
+        """Put the state of each chosen shard into the reply to a BARRIER, and pin the shard if the round does that."""
+        store, (versions, values) = self.state.storage.store, reply.columns()
+        for at in chosen:
+            shard = reply.shards[at]
+            versions[at] = store.locks.marks.get(shard, 0)
+            values[at] = [any(store.locks.prepared(shard)), self._needs_format_2(shard)]
+            if this is None:
+                dump.pinned[shard] = None
+                self._unread.pop(shard, None)
+                continue
+            present = self.state.map.shards[shard].epoch, store.positions[shard]
+            if this.kind == HOLD and this == dump.round:
+                dump.pinned[shard], dump.unwritten[shard] = None, present
+            epoch, position = dump.unwritten.get(shard, present)
+            values[at].append(position if this == dump.round and epoch == present[0] else present[1])
 
     def snapshot(self, client: int, shard: int, prefix: str | bytes) -> Snapshot | None:
         """Return the copy of a shard that is kept for the dump of `client`, if it has what `prefix` names."""
         dump = self._dumps.get(client)
         copy = dump.pinned.get(shard) if dump and dump.namespace in (None, namespace_of_dump(prefix)) else None
-        return copy if copy is not None and copy.epoch == self.state.map.shards[shard].epoch else None
+        if dump is None or copy is None:
+            return None
+        epoch = self.state.map.shards[shard].epoch
+        # A dump with rounds accepts only a position that was committed, and that means the same in every epoch.
+        return copy._replace(epoch=epoch) if dump.round is not None or copy.epoch == epoch else None
 
     def present(self, shard: int, copy: TableCopy) -> Snapshot:
         """Return a shard as it is now, given a copy of it that has just been begun."""
@@ -154,6 +226,23 @@ class DumpBarrier:
         store = self.state.storage.store
         return shard in store.index or shard in store.collections.members
 
+    # --- writes -------------------------------------------------------------------------------------------------------
+
+    def holds(self, keys: Collection[Key]) -> bool:
+        """Return whether a request that writes these keys must wait."""
+        return any(self.state.now_ms < dump.holds_until_ms and dump.has_any(keys) for dump in self._dumps.values())
+
+    def before_write(self, part: WritesPart) -> None:
+        """Copy the pinned shards that are about to change.
+
+        The node's own writes, such as expiry, cannot be held. They count as having happened after the dump's moment.
+        """
+        dumps = [dump for dump in self._dumps.values() if dump.round is not None and dump.pinned]
+        for shard in dict.fromkeys(part.shards) if dumps else ():
+            self._copy_for(dumps, shard)
+        for dump in dumps if part.client != SYSTEM else ():
+            dump.record_writes(zip(part.shards, part.keys, strict=True))
+
     # --- transactions -------------------------------------------------------------------------------------------------
 
     def blocks_new_transactions(self) -> bool:
@@ -167,26 +256,46 @@ class DumpBarrier:
         now_ms = self.state.now_ms
         return any(now_ms < dump.blocks_until_ms and dump.is_of_user == of_users for dump in self._dumps.values())
 
-    def before_prepare(self, shard: int) -> list[tuple[bytes, int, int]]:
-        """Copy a shard for the dumps that have pinned it, and return the rows that the PREPARE must also write."""
+    def before_prepare(self, shard: int, rows: Sequence[Sequence[Any]]) -> list[tuple[bytes, int, int]]:
+        """Record that a transaction prepares `rows`, and return the rows that the PREPARE must also write."""
+        for dump in self._dumps.values():
+            dump.record_writes((shard, row[0]) for row in rows)
         epoch = self.state.map.shards[shard].epoch
         if self._unread.get(shard) == epoch:
             return []
         self._unread[shard] = epoch
-        if waiting := [dump for dump in self._dumps.values() if shard in dump.pinned and dump.pinned[shard] is None]:
-            self._copy_for(waiting, shard)
+        self._copy_for(self._dumps.values(), shard)
         return [(mark_key(shard), 0, 0)]
 
-    def _copy_for(self, dumps: list[_Dump], shard: int) -> None:
-        """Give each of the dumps a copy of the shard, or drop their pins if too many copies are waiting."""
-        store, namespaces = self.state.storage.store, {dump.namespace for dump in dumps}
-        selection = Selection(store, namespaces.pop() if len(namespaces) == 1 else None)
-        copy = selection.copy_entries(shard, MAX_SELECTED_ENTRIES, with_members=True)
-        if copy is None and store.copier.count_waiting(shard) >= MAX_WAITING_COPIES:
+    def _copy_for(self, candidates: Iterable[_Dump], shard: int) -> None:
+        """Give a copy of a shard to the dumps that need one, or drop their pins if too many copies are waiting."""
+        if not (dumps := [dump for dump in candidates if shard in dump.pinned and dump.pinned[shard] is None]):
+            return
+        namespaces = {dump.namespace for dump in dumps}
+        if (copy := self._begin_copy(shard, namespaces.pop() if len(namespaces) == 1 else None)) is None:
             for dump in dumps:
                 del dump.pinned[shard]
             return
         self.state.counters["shards copied for dumps"] += 1
-        snapshot = self.present(shard, copy or store.copier.copy_entries(shard))
+        snapshot = self.present(shard, copy)
         for dump in dumps:
             dump.pinned[shard] = snapshot
+
+    def _begin_copy(self, shard: int, namespace: str | None) -> TableCopy | None:
+        """Begin a copy of a shard. One step can write to all shards, so it leaves most copies to chores."""
+        store = self.state.storage.store
+        if self._step_ms != self.state.now_ms:
+            self._step_ms, self._copied = self.state.now_ms, 0
+        has_time, copy = fits_into_step(self._copied + 1), None
+        if has_time:
+            copy = Selection(store, namespace).copy_entries(shard, MAX_SELECTED_ENTRIES, with_members=True)
+        if copy is None and store.copier.count_waiting(shard) < MAX_WAITING_COPIES:
+            copy = store.copier.copy_entries(shard, has_time=has_time)
+        if copy is not None and copy.is_complete:
+            self._copied += copy.count
+        return copy
+
+
+def _is_new(this: Round | None, newest: Round | None) -> bool:
+    """Return whether a request begins a round. One that was resent must not prolong the pause."""
+    return this is None or newest is None or this.number > newest.number

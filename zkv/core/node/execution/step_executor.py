@@ -171,7 +171,7 @@ class StepExecutor:
             is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, used)
             stored = key, packed, 0
             result = self.apply(
-                writer, shard, [*self.dumps.before_prepare(shard), stored], wire.pack(StepResult(0, results))
+                writer, shard, [*self.dumps.before_prepare(shard, rows), stored], wire.pack(StepResult(0, results))
             )
             if prepared := self.state.storage.store.locks.find(shard, key):
                 prepared.growth, prepared.is_postponed = growth, is_postponed

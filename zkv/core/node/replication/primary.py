@@ -55,6 +55,8 @@ class Primary:
         """The shards for which a replica has reported a newer epoch. They are not served until that epoch is known."""
         self.before_write: Callable[[WritesPart], None] | None = None
         """Is told of each write while clients have shared waits here."""
+        self.before_dumped_write: Callable[[WritesPart], None] | None = None
+        """Is told of each write while a dump runs (SAFETY 49)."""
         self.deactivated: set[int] = set()
         """The shards that this node has stopped serving since the last `Watches.tick`."""
         self.groups: dict[Group, None] = {}
@@ -162,6 +164,8 @@ class Primary:
         """
         if self.before_write is not None:
             self.before_write(part)
+        if self.before_dumped_write is not None:
+            self.before_dumped_write(part)
         if short is None:
             self.state.storage.apply(part)
             self._replicate(waits, part)

@@ -12,7 +12,8 @@ from math import ceil
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.node.execution.lock_queue import FindBlocker, LockQueue, QueueFull
+from zkv.core.node.execution.dump_barrier import WAITS_FOR_DUMP, DumpBarrier
+from zkv.core.node.execution.lock_queue import MARGIN_MS, FindBlocker, LockQueue, QueueFull
 from zkv.core.node.execution.order import RequestOrder
 from zkv.core.node.execution.validation import limit_details
 from zkv.core.node.memory.memory_limit import MemoryLimit
@@ -82,6 +83,21 @@ class Admission:
             self.deduplicator.ensure_session(request, reply.route)  # so that a release can withdraw the write
         else:
             reply.busy_ms, reply.busy_cause = ceil(wait_ms), WAITS_FOR_CACHES
+            self.refuse_attempt(request, reply, wire.BUSY)
+
+    def wait_for_dump(self, request: ClientRequest, reply: PendingReply, dumps: DumpBarrier) -> None:
+        """Defer a write until no dump holds writes any more, or else refuse it (SAFETY 49)."""
+        state = self.state
+        state.counters["writes held for dumps"] += 1
+        wait_ms = min(dumps.holds_until_ms, reply.deadline_ms - MARGIN_MS) - state.now_ms
+
+        def waits(_: Sequence[int]) -> bool:
+            return state.now_ms < dumps.holds_until_ms
+
+        if request.may_wait_for_lock and wait_ms > 0 and self.deferred.defer((), request.arrival, waits, wait_ms):
+            self.deduplicator.ensure_session(request, reply.route)  # so that a release can withdraw the write
+        else:
+            reply.busy_cause = WAITS_FOR_DUMP
             self.refuse_attempt(request, reply, wire.BUSY)
 
     def waits_for_disk(self, request: ClientRequest, names: Iterable[Name]) -> bool:

@@ -1,12 +1,13 @@
 """Hold requests that cannot be executed yet, for a short time and up to a memory limit.
 
-A request is deferred in six cases:
+A request is deferred in these cases:
 
 - An earlier write of its client to one of its keys is held (see `order`).
 - Its shard is being taken over. That takes two round trips; a refusal and a retry would cost the client as much and the
   node more.
 - It is a write with early acknowledgement, and a backup still holds a read lease.
 - It is a write, and clients may still serve one of its keys from their caches (see `cache_leases`).
+- It is a write, and a dump is fixing its moment (see `dump_barrier`).
 - It is a put of many keys, which makes the primary delete other keys (see `bulk_puts`).
 - It is a scan, and other clients are active. Each scan delays them by a millisecond or two, so scans are spaced out.
 """

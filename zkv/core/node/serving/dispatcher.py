@@ -2,8 +2,8 @@
 
 The dispatcher does what is the same for all kinds: it parses the frame, refuses a request that is forbidden, late or
 beyond the node's capacity (SAFETY 25, 26, 56), and keeps it from overtaking a write of its client (SAFETY 24). It holds
-back a write while a client may serve one of its keys from a cache (SAFETY 63). It also creates the components that only
-the handlers use.
+back a write while a client may serve one of its keys from a cache (SAFETY 63), and while a dump fixes its moment
+(SAFETY 49). It also creates the components that only the handlers use.
 """
 
 from __future__ import annotations
@@ -158,12 +158,14 @@ class Dispatcher:
         if self._is_refused(request, reply, busy_ms):
             return
         # The recall comes first, so that its wait runs during that for earlier writes.
-        leases = self.state.cache_leases
+        leases, dumps = self.state.cache_leases, self.scans.dumps
         free_ms = self.recall(request) if leases.is_active and reply.writes else -inf
         if request.client in self.order.by_client and self.admission.waits_for_earlier_writes(request, reply):
             return
         if free_ms > self.state.now_ms:
             self.admission.wait_for_caches(request, reply, free_ms)
+        elif self.state.now_ms < dumps.holds_until_ms and reply.writes and dumps.holds(written_keys(request)):
+            self.admission.wait_for_dump(request, reply, dumps)
         else:
             handler.serve(request, reply)
 

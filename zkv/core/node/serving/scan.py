@@ -364,6 +364,7 @@ class Scans:
         self.examined += examined
         values: Sequence[StoredEntry] | None = None
         if scan.mode != wire.SCAN_KEYS:
+            entries = state.storage.overflow.relocated(shard, keys, entries)
             if state.storage.overflow.is_gone(entries):  # compaction outran a frozen scan; the client restarts it
                 self.dumps.drop_copy(client, shard)
                 return 0, retry_page

@@ -108,9 +108,9 @@ class Copier:
         """Begin a copy of the keys of a shard."""
         return self._copy(shard, with_entries=False)
 
-    def copy_entries(self, shard: int) -> TableCopy:
-        """Begin a copy of the present entries of a shard."""
-        return self._copy(shard, with_entries=True)
+    def copy_entries(self, shard: int, *, has_time: bool = True) -> TableCopy:
+        """Begin a copy of the present entries of a shard. Without `has_time`, a chore copies even a small table."""
+        return self._copy(shard, with_entries=True, has_time=has_time)
 
     def copy_of(self, keys: Collection[Key], entries: Iterable[StoredEntry] | None = None) -> TableCopy:
         """Return a complete copy of a limited number of keys, and of their entries if these are given."""
@@ -140,13 +140,13 @@ class Copier:
         """Return the number of copies of a shard that have not been dropped, and so keep its objects in memory."""
         return len(self._in_use.get(shard, ()))
 
-    def _copy(self, shard: int, *, with_entries: bool) -> TableCopy:
-        self._in_use[shard].add(copy := self._begin(shard, with_entries=with_entries))
+    def _copy(self, shard: int, *, with_entries: bool, has_time: bool = True) -> TableCopy:
+        self._in_use[shard].add(copy := self._begin(shard, with_entries=with_entries, has_time=has_time))
         return copy
 
-    def _begin(self, shard: int, *, with_entries: bool) -> TableCopy:
+    def _begin(self, shard: int, *, with_entries: bool, has_time: bool) -> TableCopy:
         table = self._tables[shard]
-        if fits_into_step(len(table)):
+        if has_time and fits_into_step(len(table)):
             return self.copy_of(table, table.values() if with_entries else None)
         if shard not in self._waiting or self._waiting[shard][0] is not table:  # the shard may have been cleared
             self._waiting[shard] = self._acquire(shard), []

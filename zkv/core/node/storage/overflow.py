@@ -106,7 +106,9 @@ class Overflow:
         self.is_behind = False
         """Whether the last call of `spill` has left values that it should have spilled."""
         self.oldest_segment = 0
-        """The oldest WAL segment that still exists."""
+        """The oldest WAL segment that must still exist. The runtime keeps older ones for a while."""
+        self._deleted_segment = -1
+        """The newest of those older segments from which a read has failed."""
         self.damage: WalLocation | None = None
         """The location of a value that could not be read back intact. If this is set, the runtime must stop."""
         self.fetched = 0
@@ -279,11 +281,16 @@ class Overflow:
         size = size_of_all_stored(entries)
         return size + sum(map(spilled_length, entries)) if self.store.spilled_bytes else size
 
+    def relocated(self, shard: int, keys: Sequence[str | bytes], entries: list[StoredEntry]) -> list[StoredEntry]:
+        """Return entries of a snapshot, in their present form if they are current. Compaction may have moved them."""
+        if not self.was_on:
+            return entries
+        pairs = zip(entries, self.store.entries_in(shard, keys), strict=True)
+        return [new if spilled_length(old) and version_of(new) == version_of(old) else old for old, new in pairs]
+
     def is_gone(self, entries: Iterable[StoredEntry]) -> bool:
-        """Return whether compaction has deleted the segment of any of these entries since they were looked up."""
-        return any(
-            (location := location_of(entry)) is not None and location.segment < self.oldest_segment for entry in entries
-        )
+        """Return whether the segment of any of these entries is known to have been deleted since their lookup."""
+        return any(location.segment <= self._deleted_segment for location in filter(None, map(location_of, entries)))
 
     def _read(self, entry: bytes) -> _Reading:
         if entry not in self._readings:
@@ -304,6 +311,8 @@ class Overflow:
             self._store_value(entry, whole, reading)
         elif location.segment >= self.oldest_segment:
             self.damage = location
+        else:
+            self._deleted_segment = max(self._deleted_segment, location.segment)
         for request in reading.requests:
             request.left -= 1
             if not request.left:

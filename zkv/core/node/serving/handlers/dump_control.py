@@ -1,4 +1,4 @@
-"""Serve BARRIER and RELEASE, with which a dump keeps transactions out of its snapshot (SAFETY 49)."""
+"""Serve BARRIER and RELEASE, with which a dump fixes the moment that it shows (SAFETY 49)."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.protocol.wire import Malformed
 
 
 class DumpControlHandler(PrimaryHandler):
@@ -24,6 +25,8 @@ class DumpControlHandler(PrimaryHandler):
         """Check that the request has its operands."""
         validation.check_shard_read(self.state.settings, request, "a barrier needs times, and a release needs shards")
         validation.check_ack(request)
+        if request.values and type(request.values[0]) is not int:
+            raise Malformed("invalid round of a barrier: expected an integer")
         return request
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
@@ -34,6 +37,7 @@ class DumpControlHandler(PrimaryHandler):
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
         """Execute the chosen operations. The reply waits for everything that was written to their shards."""
         self._dumps.execute(reply, request, chosen)
+        self.primary.before_dumped_write = self._dumps.before_write if self._dumps.has_dumps else None
         waits: dict[Group, int] = {}
         self.primary.depend_on_groups(waits, request.shards)
         return waits

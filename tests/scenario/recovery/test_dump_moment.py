@@ -1,0 +1,130 @@
+"""Tests that a dump shows one moment, and pauses writes only briefly (SAFETY 49)."""
+
+import pytest
+
+from tests.scenario.harness import S2, S, T
+from tests.scenario.recovery.test_dumping import Dumper, MarkDumper, copies, delay_hold_at_q, fail_over_t
+from tests.scenario.transaction_calls import NEW, OLD, Steps, cluster, put
+from zkv.core.namespaces import prefix_of
+from zkv.core.node.storage import chores
+from zkv.core.operations import BARRIER, SCAN
+from zkv.core.protocol.dump_rounds import CONFIRM, HOLD, Round
+from zkv.dump.barrier import PAUSE_MS
+
+
+def write_in_order(bench, primary_of_t="Q"):
+    assert bench.put("P", S, NEW[0]).status == "OK"
+    assert bench.put(primary_of_t, T, NEW[1]).status == "OK"
+
+
+def position_in_round(bench, number, kind, prefix=""):
+    value, pause_ms = Round(number, kind).packed(), PAUSE_MS if kind == HOLD else 0
+    return bench.op(BARRIER, "P", [prefix], [value], operands=[pause_ms], shards=[0], client="d").value[2]
+
+
+def test_rule_49_writes_between_two_snapshots_are_left_out():
+    dumper = Dumper(bench := cluster())
+    dumper.at(SCAN, 2, lambda: write_in_order(bench))
+    assert dumper.both() == OLD
+    assert (dumper.done.restarts, dumper.done.is_one_moment, copies(bench)) == (0, True, [])
+
+
+def test_dump_of_older_nodes_knows_that_it_is_not_of_one_moment():
+    dumper = MarkDumper(cluster())
+    assert dumper.both() == OLD
+    assert not dumper.done.is_one_moment
+
+
+@pytest.mark.parametrize(("op", "number"), [(BARRIER, 3), (SCAN, 1), (SCAN, 2)])
+def test_rule_49_write_at_a_new_primary_restarts_the_dump(op, number):
+    dumper = Dumper(bench := cluster())
+    dumper.at(op, number, lambda: (fail_over_t(bench), write_in_order(bench, "C")))
+    assert dumper.both() == NEW
+
+
+def test_copy_outlives_the_loss_of_a_backup():
+    dumper = Dumper(bench := cluster())
+    dumper.at(SCAN, 2, lambda: (write_in_order(bench), bench.change(t="Q"), bench.advance(1000)))
+    assert dumper.both() == OLD
+
+
+def test_rule_49_silent_node_does_not_prolong_the_pause_of_the_others():
+    def meanwhile():
+        write = bench.put("P", S2, "held")
+        assert (write.status != "OK", bench.get("P", S).status) == (True, "OK")
+        bench.advance(PAUSE_MS + 1)
+        assert write.status == "OK"
+        for turn in range(20):
+            Steps(bench, f"t{turn}").run()
+            write_in_order(bench)
+            bench.advance(100)
+
+    dumper = Dumper(bench := cluster())
+    delay_hold_at_q(dumper, meanwhile)
+    assert dumper.both() == NEW
+
+
+def test_nothing_is_paused_before_all_nodes_have_answered():
+    dumper = Dumper(bench := cluster())
+    dumper.at(BARRIER, 2, lambda: (Steps(bench).run(), write_in_order(bench)))
+    assert dumper.both() == NEW
+
+
+def test_resent_round_does_not_prolong_the_pause():
+    bench = cluster()
+    for _ in range(2):
+        position_in_round(bench, 1, HOLD)
+        bench.advance(0.6 * PAUSE_MS)
+    write_in_order(bench)
+
+
+def test_confirmation_releases_the_writes_in_order_and_can_be_resent():
+    held = position_in_round(bench := cluster(), 1, HOLD)
+    writes = [bench.put("P", S, number) for number in range(3)]
+    assert position_in_round(bench, 2, CONFIRM) == held
+    assert ([write.status for write in writes], bench.get("P", S).value) == (["OK"] * 3, 2)
+    position_in_round(bench, 1, HOLD)  # a delayed duplicate
+    write_in_order(bench)
+    assert position_in_round(bench, 2, CONFIRM) == held
+
+
+@pytest.mark.parametrize("write", [write_in_order, lambda bench: Steps(bench).prepare("s", put(S))])
+def test_rule_49_write_after_an_expired_hold_is_reported(write):
+    held = position_in_round(bench := cluster(), 3, HOLD)
+    position_in_round(bench, 2, CONFIRM)  # delayed since an earlier attempt
+    bench.advance(PAUSE_MS + 1)
+    write(bench)
+    assert position_in_round(bench, 4, CONFIRM) != held
+
+
+def test_expiry_during_a_hold_does_not_void_it():
+    bench = cluster()
+    bench.touch("P", S, 10)
+    held = position_in_round(bench, 1, HOLD)
+    bench.advance(30)
+    assert bench.get("P", S).value is None
+    assert position_in_round(bench, 2, CONFIRM) == held < bench.node("P").state.storage.store.positions[0]
+
+
+def test_dump_of_a_namespace_ignores_the_writes_of_others():
+    held = position_in_round(bench := cluster(), 1, HOLD, prefix_of("blog"))
+    write_in_order(bench)
+    assert position_in_round(bench, 2, CONFIRM, prefix_of("blog")) == held
+
+
+def test_write_to_many_shards_leaves_most_copies_to_chores(monkeypatch):
+    def overwrite():
+        with monkeypatch.context() as patch:
+            patch.setattr(chores, "STEP_COST", 1)
+            patch.setattr(chores.Chores, "advance", lambda self: None)
+            bench.put("P", [S, T], NEW)
+            assert bench.node("P").state.storage.store.copier.count_waiting(1) == 1
+
+    bench = cluster(t="PB")
+    dumper = Dumper(bench)
+    dumper.at(SCAN, 1, overwrite)
+    assert dumper.both() == OLD
+
+
+def test_round_that_is_no_integer_is_refused():
+    assert cluster().op(BARRIER, "P", [""], ["x"], operands=[1], shards=[0]).status == "REFUSED"
