@@ -232,7 +232,7 @@ def test_release_keeps_logs_and_acquire_rotates_them(tmp_path: Path) -> None:
     run_dir.acquire()
     run_dir.write({"nodes": []})
     run_dir.state.mkdir()
-    (run_dir.state / "map").touch()
+    (run_dir.state / "manager.sqlite").touch()
     run_dir.log("server1").write_text("said\n")
     run_dir.release()
     assert sorted(path.name for path in run_dir.path.iterdir()) == ["lock", "server1.log"]

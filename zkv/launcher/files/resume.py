@@ -210,6 +210,15 @@ def _export_placement(data_dir: Path) -> str | None:
         with suppress(ZkvError, DamagedState, OSError), closing(Sqlite(data_dir / MANAGER)) as state:
             stored = StatePages(state.read()[1]).stored
             if stored is not None and stored.layout:
-                write_atomically(data_dir / "shard-map.json", stored.layout)
-                return str(data_dir / "shard-map.json")
+                return str(_write_placement(data_dir, stored.layout))
     return None
+
+
+def _write_placement(data_dir: Path, layout: str) -> Path:
+    """Write a placement, and return its file. A file with other content is kept, because a user may have edited it."""
+    file, number = data_dir / "shard-map.json", 1
+    while file.exists() and file.read_bytes() != layout.encode():
+        number += 1
+        file = data_dir / f"shard-map-{number}.json"
+    write_atomically(file, layout)
+    return file

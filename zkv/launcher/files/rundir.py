@@ -190,8 +190,8 @@ class RunDir:
                 time.sleep(0.002)
 
     def _clear(self, *, logs: bool) -> None:
-        shutil.rmtree(self.state, ignore_errors=True)
         for path in [
+            *self.state.glob("manager.sqlite*"),
             self.cluster_file,
             self.partitions_file,
             self.socket,
@@ -199,6 +199,8 @@ class RunDir:
         ]:
             with contextlib.suppress(OSError):
                 path.unlink()
+        with contextlib.suppress(OSError):  # a user may have chosen this directory for data or backups
+            self.state.rmdir()
         for log in self.path.glob("*.log") if logs else ():
             with contextlib.suppress(OSError):
                 log.replace(log.with_suffix(_OLD_LOG))
