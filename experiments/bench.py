@@ -59,6 +59,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "memory": [("memory/memory.py --part bytes", 120), ("memory/memory.py --part eviction --accesses 80000", 200)],
     "full_cache": [("memory/full_cache.py", 1200)],
     "large_shard": [("memory/large_shard.py", 900)],
+    "backup_delay": [("latency/backup_delay.py", 400)],
     "quotas": [("memory/quotas.py", 300)],
     "top": [("speed/top.py", 400)],
     "idle": [("latency/idle.py --gets 0", 60), ("latency/idle.py --gets 0 --wal --secret", 60)],

@@ -49,6 +49,7 @@ USED: Final = (
     "memory",
     "full_cache",
     "large_shard",
+    "backup_delay",
     "quotas",
     "top",
     "idle",
@@ -681,6 +682,24 @@ def quotas() -> str:
     return f"\n## Quotas\n\n{method}\n\n{table(head, rows)}\n"
 
 
+def backup_delay() -> str:
+    """Return the whole section with its heading, or "" if the experiment has not been recorded."""
+    if not (lines := lines_of("backup_delay", quick=False)):
+        return ""
+    line = lines[-1]
+    method = paragraph(
+        f"Three nodes keep two replicas of {line['keys']:,} keys with a WAL. {line['writers']} asyncio tasks overwrite "
+        f"random keys, and each waits for {line['think_ms']:g} ms on average between its writes. `zkv admin backup` "
+        f"runs on the same machine. The command is `{line['command']}`."
+    )
+    head = ["writes", "duration, s", "per second", "median, ms", "99th percentile, ms", "longest, ms"]
+    rows = [
+        (label, *(number(line[phase][name]) for name in ("seconds", "writes_per_s", "p50_ms", "p99_ms", "longest_ms")))
+        for phase, label in (("baseline", "without a backup"), ("backup", "during a backup"))
+    ]
+    return f"\n## Writes during a backup\n\n{method}\n\n{table(head, rows)}\n"
+
+
 def large_shard() -> str:
     """Return the whole section with its heading, or "" if the experiment has not been recorded."""
     if not (lines := lines_of("large_shard", quick=False) or lines_of("large_shard")):
@@ -812,6 +831,7 @@ def page() -> str:
         memory,
         full_cache,
         large_shard,
+        backup_delay,
         quotas,
         top,
         idle,
