@@ -86,7 +86,10 @@ async def measure(manager: str, directory: Path, keys: int, think_ms: float) -> 
 @click.option("--keys", default=KEYS, show_default=True, type=click.IntRange(1))
 @click.option("--think-ms", default=50.0, show_default=True, help="The mean time that a writer waits between writes.")
 def main(keys: int, think_ms: float) -> None:
-    with tempfile.TemporaryDirectory(prefix="zkv-backup-") as top, LocalCluster(3, 2, data_dir=f"{top}/data") as cluster:
+    with (
+        tempfile.TemporaryDirectory(prefix="zkv-backup-") as top,
+        LocalCluster(3, 2, data_dir=f"{top}/data") as cluster,
+    ):
         with cluster.client(timeout_s=30) as kv:
             fill(kv, range(keys), VALUE_BYTES)
         found = asyncio.run(measure(cluster.manager, Path(top, "backups"), keys, think_ms))

@@ -128,7 +128,9 @@ class SnapshotWriter:
     def state(self) -> Dumped:
         """The progress so far."""
         count = len(self._shards)
-        return Dumped(count - self._remaining, count, self._keys, self._writer.bytes, self._restarts, self._is_one_moment)
+        return Dumped(
+            count - self._remaining, count, self._keys, self._writer.bytes, self._restarts, self._is_one_moment
+        )
 
     @property
     def first_needed(self) -> int:

@@ -27,7 +27,7 @@ from zkv.core.backups import BackupSchedule
 from zkv.dump.atomic_file import AtomicFile
 from zkv.dump.backups.directory import LOCK_FILE, BackupDirectory
 from zkv.dump.backups.process import BackupProcess
-from zkv.dump.backups.retention import name_of
+from zkv.dump.backups.retention import name_of, schedule_id
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.clock import now_ms
 
@@ -97,10 +97,11 @@ def test_secret_of_a_user_is_refused_because_its_backup_would_be_partial(cluster
 
 
 def test_only_old_backups_of_this_cluster_are_removed_and_only_on_request(cluster, tmp_path):
-    foreign = {"notes.txt": b"a", "backup.zkv": b"b", name_of(1, "20200101T000000Z", 7, 0, 5, 1): b"c"}
+    schedule = schedule_id(None, None)
+    foreign = {"notes.txt": b"a", "backup.zkv": b"b", name_of(1, "20200101T000000Z", 7, 0, 5, 1, schedule): b"c"}
     for name, content in foreign.items():
         (tmp_path / name).write_bytes(content)
-    link = tmp_path / name_of(0, "20200101T000000Z", int(cluster.health()["cluster"], 16), 0, 5, 1)
+    link = tmp_path / name_of(0, "20200101T000000Z", int(cluster.health()["cluster"], 16), 0, 5, 1, schedule)
     link.symlink_to("notes.txt")
     for _ in range(3):
         assert back_up(cluster, f"--backup-dir={tmp_path}", "--backup-keep=9").returncode == 0
@@ -121,6 +122,17 @@ def test_manual_backup_stays_beside_a_schedule_and_does_not_count_for_it(cluster
     assert "--forget --name manual" in succeed("admin", "status", *flags_of(cluster))
     back_up(cluster, "--forget", "--name", "manual")
     assert status_of(cluster)["name"] == "test"
+
+
+@pytest.mark.parametrize("other", [(), ("--backup-every=1d",), ("--backup-every=1h", "--name=second")])
+def test_schedule_neither_removes_nor_counts_the_backups_of_another(cluster, tmp_path, other):
+    arguments = f"--backup-dir={tmp_path}", "--backup-keep=1", "--once", *other
+    back_up(cluster, *arguments)
+    hourly = process_for(cluster, tmp_path)
+    hourly.step(), hourly.run_once(), hourly.run_once()
+    assert numbers_in(tmp_path) == [1, 3, 4]
+    back_up(cluster, *arguments)
+    assert numbers_in(tmp_path) == [3, 4, 5]
 
 
 def fill_disk(file, data):

@@ -6,12 +6,14 @@ from hypothesis import strategies as st
 
 from zkv.core.manager.admin.backup_reports import PROTECTED_LIMIT
 from zkv.dump.backups.directory import BackupDirectory
-from zkv.dump.backups.retention import name_of, parse_name, removable, to_protect
+from zkv.dump.backups.retention import name_of, parse_name, removable, schedule_id, scheduled, to_protect
 from zkv.dump.format import DumpWriter, Entries, Head
+
+HOURLY, DAILY = schedule_id(None, 3600), schedule_id(None, 86400)
 
 
 def backup(number, keys, *, lineage=0, size=1000):
-    return parse_name(name_of(number, "20261229T095200Z", 7, lineage, keys, size))
+    return parse_name(name_of(number, "20261229T095200Z", 7, lineage, keys, size, HOURLY))
 
 
 def rotate(backups, keep):
@@ -76,8 +78,8 @@ def test_abandoned_attempts_of_a_dump_do_not_count_as_data(tmp_path):
         return 0
 
     directory = BackupDirectory(str(tmp_path))
-    _, inflated = directory.add(lambda sink: write(sink, 4))
-    _, plain = directory.add(lambda sink: write(sink, 1))
+    _, inflated = directory.add(lambda sink: write(sink, 4), HOURLY)
+    _, plain = directory.add(lambda sink: write(sink, 1), HOURLY)
     assert inflated.bytes > 3 * plain.bytes
     assert [(each.data_bytes, each.is_protected) for each in directory.backups()] == [(plain.bytes, False)] * 2
 
@@ -102,3 +104,10 @@ def test_newest_backups_stay_and_the_protected_ones_are_bounded(counts, keep):
     kept = keys_after(counts, keep)
     assert kept[-keep:] == counts[-keep:]
     assert len(kept) <= keep + PROTECTED_LIMIT
+
+
+def test_backups_of_release_0_4_are_displaced_one_by_one_and_only_by_a_sole_schedule():
+    old = [parse_name(backup(number, 5).name.replace(f"-{HOURLY}", "")) for number in range(3)]
+    hourly, daily = backup(3, 5), backup(4, 5)._replace(schedule=DAILY)
+    assert [removable(scheduled([*old, hourly], 7, HOURLY), keep) for keep in (1, 3, 4)] == [old[:1], old[:1], []]
+    assert scheduled([*old, hourly, daily], 7, HOURLY) == [hourly]

@@ -25,8 +25,9 @@ if TYPE_CHECKING:
 
 EPILOG: Final = """\
 Each backup is a dump of all namespaces, which `zkv-admin load` restores. It gets its name only after it was read back
-and verified, and only then are old backups removed. Other files, the backups of other clusters, manual backups and
-protected backups are never removed. The last backup before a loss of data is protected, up to a limit of 10.
+and verified, and only then are old backups of the same schedule removed. A schedule is identified by its --name, or
+without that option by its interval. Other files, the backups of other clusters, manual backups and protected backups
+are never removed. The last backup before a loss of data is protected, up to a limit of 10.
 `zkv-admin status` shows the age of the last good backup, and any failure.
 
 With --backup-every, the command runs until it is stopped, and repeats a backup that has failed. Otherwise it makes one
@@ -76,9 +77,10 @@ def backup(
     from zkv.runtime.client.discovery import find_manager
     from zkv.runtime.node.host_and_zone import host_of
 
+    is_named = bool(name)
     name = name or (MANUAL if backup_every is None else f"{host_of(os.environ)}:{schedule.directory}")
     # The managers of a launcher's cluster can move, and its run directory says where they are.
-    process = BackupProcess(schedule, name, (lambda: managers) if manager else find_manager, timeout)
+    process = BackupProcess(schedule, name, (lambda: managers) if manager else find_manager, timeout, is_named=is_named)
     if ready_fd is not None:
         os.write(ready_fd, b"\n")
     if once or backup_every is None:

@@ -78,10 +78,11 @@ class BackupDirectory:
         found = filter(None, map(parse_name, names))
         return sorted(backup._replace(is_protected=backup.name + PROTECTED_SUFFIX in names) for backup in found)
 
-    def add(self, write: Callable[[Sink], int], *, is_manual: bool = False) -> tuple[Backup, DumpSummary]:
+    def add(self, write: Callable[[Sink], int], schedule: str) -> tuple[Backup, DumpSummary]:
         """Add a backup and return it, and protect the last one before a loss. The caller must hold the lock.
 
-        `write` writes a dump and returns the cluster's lineage. Raises its errors, and BadDump.
+        `write` writes a dump and returns the cluster's lineage. `schedule` is "" for a manual backup. Raises the errors
+        of `write`, and BadDump.
         """
         unverified, utc = self.path / UNVERIFIED_FILE, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         try:
@@ -89,11 +90,11 @@ class BackupDirectory:
             summary = self.verify(UNVERIFIED_FILE)
             backups, cluster = self.backups(), summary.head.cluster
             number = 1 + max((backup.number for backup in backups), default=0)
-            name = name_of(number, utc, cluster, lineage, summary.keys, summary.data_bytes, is_manual=is_manual)
-            new = Backup(number, name, cluster, lineage, summary.keys, summary.data_bytes, is_manual)
+            name = name_of(number, utc, cluster, lineage, summary.keys, summary.data_bytes, schedule)
+            new = Backup(number, name, cluster, lineage, summary.keys, summary.data_bytes, not schedule, schedule)
             with self._timer:
-                if not is_manual:
-                    self._protect(to_protect(scheduled(backups, cluster), new))
+                if schedule:
+                    self._protect(to_protect(scheduled(backups, cluster, schedule), new))
                 unverified.rename(self.path / name)
         except BaseException:
             with self._timer, suppress(OSError):

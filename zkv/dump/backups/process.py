@@ -1,10 +1,10 @@
 """Makes the backups of one schedule, and reports their state to the manager.
 
-Invariant: backups are removed only by the process that has just verified a newer one of the same cluster, and has held
+Invariant: backups are removed only by the process that has just verified a newer one of the same schedule, and has held
 the directory's lock since before it began that one. So a failed attempt removes nothing.
 
-The next backup is due one interval after the start of the newest good one in the directory, whichever process wrote it.
-Restarts therefore neither postpone backups nor add any, and two processes on one directory share the work. Ages are
+The next backup is due one interval after the start of the schedule's newest good one, whichever process wrote it.
+Restarts therefore neither postpone backups nor add any, and two processes of one schedule share the work. Ages are
 measured in cluster time and waits on the boot clock, so setting a wall clock has no effect.
 """
 
@@ -23,7 +23,7 @@ from zkv.core.backups import TEXT_LIMIT, BackupReport, BackupSchedule, GoodBacku
 from zkv.core.shardmap import ShardMap
 from zkv.core.text import one_line
 from zkv.dump.backups.directory import BackupDirectory
-from zkv.dump.backups.retention import Backup, removable, scheduled
+from zkv.dump.backups.retention import Backup, removable, schedule_id, scheduled
 from zkv.dump.dumping import dump
 from zkv.dump.format import BadDump, Sink
 from zkv.dump.snapshots import SEVERAL_MOMENTS
@@ -54,12 +54,22 @@ _ADVICE: Final = {
 class BackupProcess:
     """The work of `zkv admin backup`. Each method that contacts the cluster may raise AccessDenied."""
 
-    def __init__(self, schedule: BackupSchedule, name: str, find_manager: Callable[[], str], timeout_s: float) -> None:
+    def __init__(
+        self,
+        schedule: BackupSchedule,
+        name: str,
+        find_manager: Callable[[], str],
+        timeout_s: float,
+        *,
+        is_named: bool = False,
+    ) -> None:
         """`name` identifies the schedule to the manager. `timeout_s` applies to each request and wait.
 
-        `find_manager` returns the managers' endpoints, which may change while the process runs.
+        `find_manager` returns the managers' endpoints, which may change while the process runs. `is_named` means that
+        `name` is not a default, so that it also identifies the schedule in the directory.
         """
         self._schedule = schedule
+        self._id = "" if schedule.keep is None else schedule_id(name if is_named else None, schedule.every_s)
         self.watchdog = DiskWatchdog(log, f"the backups in {schedule.directory}", "backups wait for it")
         """Logs that the directory's disk hangs. A caller that has a log starts and closes it."""
         self._directory = BackupDirectory(schedule.directory, self.watchdog.background)
@@ -146,7 +156,7 @@ class BackupProcess:
 
     def _postpone(self, cluster_ms: int, then_s: float) -> bool:
         """Return whether a good backup is recent enough at `cluster_ms`, and if so, set the time of the next one."""
-        own = scheduled(self._directory.backups(), self._cluster)
+        own = scheduled(self._directory.backups(), self._cluster, self._id)
         if not own or (own[-1] != self._checked and not self._adopt(own[-1])):
             return False
         good = self.report.good
@@ -181,7 +191,7 @@ class BackupProcess:
         return _lineage_of(shard_map)
 
     def _add_backup(self, write: Callable[[Sink], int], started_s: float) -> None:
-        backup, summary = self._directory.add(write, is_manual=self._schedule.keep is None)
+        backup, summary = self._directory.add(write, self._id)
         duration_s = round(now_s() - started_s, 3)
         self._checked, self._due_s = backup, started_s + self._every_s
         self._succeed(GoodBackup(backup.name, summary.head.cluster_ms, backup.keys, summary.bytes, duration_s))
@@ -191,7 +201,7 @@ class BackupProcess:
     def _remove_old_backups(self) -> None:
         if self._schedule.keep is None:
             return
-        own = scheduled(self._directory.backups(), self._cluster)
+        own = scheduled(self._directory.backups(), self._cluster, self._id)
         for backup in removable(own, self._schedule.keep):
             try:
                 self._directory.remove(backup)
@@ -242,7 +252,7 @@ class BackupProcess:
             self._due_s = 0.0
         if backups is None or self._schedule.keep is None:
             return
-        spared = [backup for backup in scheduled(backups, self._cluster) if backup.is_protected]
+        spared = [backup for backup in scheduled(backups, self._cluster, self._id) if backup.is_protected]
         newest = spared[-1].name if spared else ""
         if newest > self.report.newest_protected:
             path = self._directory.path / newest

@@ -2,12 +2,13 @@
 
 A name says all that the decisions need, so there is no index that could be lost or disagree with the directory:
 
-    zkv-000017-20261229T095200Z-3f2a9c0d11e45b67-9be01c72-1234keys-56789bytes.zkv
-        number time (UTC)       cluster          lineage
+    zkv-000017-20261229T095200Z-3f2a9c0d11e45b67-9be01c72-51c7e0a4-1234keys-56789bytes.zkv
+        number time (UTC)       cluster          lineage  schedule
 
 Backups are ordered by their numbers. The time is only for people, because a clock can jump. The bytes exclude the
 attempts that the dump has abandoned, which can make up most of its file. The name of a *manual* backup ends with
-`-manual.zkv`. Such a backup belongs to no schedule, so it is neither counted, compared nor removed.
+`-manual.zkv`. Such a backup belongs to no schedule, so it is neither counted, compared nor removed. The names
+that zkv 0.4 wrote lack the schedule.
 
 When a new backup shows that data may have been lost, the last one before the loss becomes *protected*, so that backups
 of the damaged cluster cannot displace it.
@@ -19,6 +20,7 @@ other data. Their number is bounded by protecting no further ones.
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -28,7 +30,8 @@ LOSS_FACTOR: Final = 2
 DECLINE_FACTOR: Final = 1.01
 """A smaller difference between two backups is taken for the usual fluctuation."""
 _NAME: Final = re.compile(
-    r"zkv-([0-9]{6,})-[0-9]{8}T[0-9]{6}Z-([0-9a-f]{16})-([0-9a-f]{8})-([0-9]+)keys-([0-9]+)bytes(-manual)?\.zkv"
+    r"zkv-([0-9]{6,})-[0-9]{8}T[0-9]{6}Z-([0-9a-f]{16})-([0-9a-f]{8})(?:-([0-9a-f]{8}))?"
+    r"-([0-9]+)keys-([0-9]+)bytes(-manual)?\.zkv"
 )
 
 
@@ -43,32 +46,42 @@ class Backup(NamedTuple):
     keys: int
     data_bytes: int
     is_manual: bool
+    schedule: str
+    """The `schedule_id` of its schedule, or "" for a manual backup and for one of zkv 0.4."""
     is_protected: bool = False
 
 
-def name_of(
-    number: int, utc: str, cluster: int, lineage: int, keys: int, data_bytes: int, *, is_manual: bool = False
-) -> str:
-    """Return the name of a backup. `utc` is a time such as 20261229T095200Z."""
-    return f"zkv-{number:06}-{utc}-{cluster:016x}-{lineage:08x}-{keys}keys-{data_bytes}bytes{'-manual' * is_manual}.zkv"
+def schedule_id(given_name: str | None, every_s: float | None) -> str:
+    """Return what identifies a schedule in a directory: the name that it was given, or else its interval.
+
+    The default name would not do, because it has the host's name, which changes with each start of a container.
+    """
+    return f"{zlib.crc32(ascii(given_name or float(every_s or 0)).encode()):08x}"
+
+
+def name_of(number: int, utc: str, cluster: int, lineage: int, keys: int, data_bytes: int, schedule: str = "") -> str:
+    """Return the name of a backup, which is manual if it has no `schedule`. `utc` is like 20261229T095200Z."""
+    start, size = f"zkv-{number:06}-{utc}-{cluster:016x}-{lineage:08x}", f"{keys}keys-{data_bytes}bytes"
+    return f"{start}-{schedule}-{size}.zkv" if schedule else f"{start}-{size}-manual.zkv"
 
 
 def parse_name(name: str) -> Backup | None:
     """Return the backup in a file, or None if `name_of` has not produced its name."""
     if not (found := _NAME.fullmatch(name)):
         return None
-    return Backup(
-        int(found[1]), name, int(found[2], 16), int(found[3], 16), int(found[4]), int(found[5]), bool(found[6])
-    )
+    number, cluster, lineage, schedule, keys, size, manual = found.groups("")
+    return Backup(int(number), name, int(cluster, 16), int(lineage, 16), int(keys), int(size), bool(manual), schedule)
 
 
-def scheduled(backups: Sequence[Backup], cluster: int) -> list[Backup]:
-    """Return the backups of one cluster, without the manual ones."""
-    return [backup for backup in backups if backup.cluster == cluster and not backup.is_manual]
+def scheduled(backups: Sequence[Backup], cluster: int, schedule: str) -> list[Backup]:
+    """Return the backups of one schedule. They include those of zkv 0.4, unless the cluster has another schedule."""
+    found = [backup for backup in backups if backup.cluster == cluster and not backup.is_manual]
+    is_alone = all(backup.schedule in (schedule, "") for backup in found)
+    return [backup for backup in found if is_alone or backup.schedule == schedule]
 
 
 def to_protect(backups: Sequence[Backup], new: Backup) -> list[Backup]:
-    """Return those of one cluster's sorted backups that become protected when `new` is added.
+    """Return those of one schedule's sorted backups that become protected when `new` is added.
 
     The last one does if shards were reset since, or if it has more than `LOSS_FACTOR` times the data of `new`. A loss
     can also span backups, as when one is made during a flush. So the start of an unbroken decline is compared too.
@@ -102,6 +115,10 @@ def _exceeds(backup: Backup, other: Backup, factor: float) -> bool:
 
 
 def removable(backups: Sequence[Backup], keep: int) -> list[Backup]:
-    """Return those of one cluster's sorted backups that are neither among the newest `keep` nor protected."""
+    """Return those of one schedule's sorted backups that are neither among the newest `keep` nor protected.
+
+    A new backup displaces at most one of zkv 0.4, because those may be of a schedule that has not run again yet.
+    """
     assert keep >= 1
-    return [backup for backup in backups[:-keep] if not backup.is_protected]
+    old = [backup for backup in backups[:-keep] if not backup.is_protected]
+    return [backup for backup in old if not backup.schedule][:1] + [backup for backup in old if backup.schedule]
