@@ -15,8 +15,8 @@ TOTALS_COMPARED: Final = "totals of a namespace compared"
 
 def check_namespace_counts(process: NodeProcess, counters: Counter[str]) -> None:
     """Raise `Violation` unless a node's ledger follows from its tables, in its primary and backup shards alike."""
-    store = process.core.state.storage.store
-    ledger, index_bytes = store.ledger, 0
+    storage = process.core.state.storage
+    store, ledger, index_bytes, optional_bytes = storage.store, storage.store.ledger, 0, 0
 
     def compare(what: str, found: object, implied: object) -> None:
         if found != implied:
@@ -29,7 +29,9 @@ def check_namespace_counts(process: NodeProcess, counters: Counter[str]) -> None
             expected = set(sizes) if ledger.is_listed(name) else listed.intersection(sizes)
             compare(f"the keys of {name!r} in shard {shard}", listed, expected)
             counters[LISTS_COMPARED] += bool(listed)
-            index_bytes += LIST_BYTES * bool(listed) + LISTED_KEY_BYTES * len(listed)
+            list_bytes = LIST_BYTES * bool(listed) + LISTED_KEY_BYTES * len(listed)
+            index_bytes += list_bytes
+            optional_bytes += 0 if name in ledger.accounts else list_bytes
             if ledger.is_counted(name):
                 account = ledger.accounts[name]
                 totals = account.bytes.get(shard, 0), account.keys.get(shard, 0)
@@ -37,6 +39,8 @@ def check_namespace_counts(process: NodeProcess, counters: Counter[str]) -> None
                 compare(f"the bytes and keys of {name!r} in shard {shard}", totals, implied)
                 counters[TOTALS_COMPARED] += bool(sizes)
     compare("the size of its lists of keys", ledger.index_bytes, index_bytes)
+    needed_bytes = store.bytes - optional_bytes + storage.overflow.overhead_bytes + storage.sessions.excess_bytes
+    compare("the memory that counts against its limit", storage.used_bytes, needed_bytes)
     own = [shard for shard, entry in enumerate(process.core.map.shards) if entry.primary == process.boot]
     for name, account in ledger.accounts.items():
         implied = sum(account.bytes.get(shard, 0) for shard in own), sum(account.keys.get(shard, 0) for shard in own)

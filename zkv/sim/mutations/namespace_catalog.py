@@ -11,6 +11,7 @@ from zkv.core.node.memory.growth import size_in_memory
 from zkv.core.node.memory.quota import Quota
 from zkv.core.node.memory.reservations import Reservations
 from zkv.core.node.storage.ledger import Ledger
+from zkv.core.node.storage.storage import Storage
 from zkv.core.node.wal.port import WalPort
 from zkv.core.protocol import wire
 from zkv.core.quotas import PolicyTable
@@ -93,6 +94,16 @@ def rule_60_reduction_not_awaited(patch: Patch) -> None:
 def rule_60_transactions_reserve_nothing(patch: Patch) -> None:
     """Other writes may use the room that a prepared transaction needs."""
     patch.set(Reservations, "add", lambda self, key, growth, *, is_postponed=False: None)
+
+
+@quota_mutation
+def rule_60_lists_of_keys_displace_data(patch: Patch) -> None:
+    """The optional lists of keys count against the memory limit."""
+
+    def used_bytes(self: Storage) -> int:
+        return self.store.bytes + self.overflow.overhead_bytes + self.sessions.excess_bytes
+
+    patch.set(Storage, "used_bytes", property(used_bytes))
 
 
 @quota_mutation

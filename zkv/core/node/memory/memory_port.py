@@ -30,8 +30,8 @@ class MemoryPort:
 
     @property
     def used_bytes(self) -> int:
-        """The memory that counts against the limit."""
-        return self._state.storage.used_bytes
+        """The memory that counts against the limit, and that of the optional lists of keys."""
+        return self._state.storage.used_bytes + self._state.storage.store.ledger.optional_bytes
 
     def change_count(self) -> int:
         """Return a number that changes when entries are written or removed."""

@@ -7,6 +7,9 @@ namespace therefore stays *unlisted*. Keys outside namespaces count as the names
 The list of a tracked namespace also has the size with which each key is counted in the totals. Measuring a key again is
 therefore always harmless, so writes need not know how far the first count has come.
 
+All other lists are *optional*, because they only make scans faster. They do not count against the memory limit. They
+use memory that the data leaves free, and the ledger gives them up when the data needs it (`fit_into`).
+
 Invariants, which hold between any two changes of the store:
 
 1. If `is_listed(namespace)`, its list in a shard has exactly its keys in that shard's table, including tombstones.
@@ -44,6 +47,8 @@ MEASURE_COST: Final = 24
 """The cost of listing and measuring one key (see `chores`)."""
 _SHARED_SIZES: Final = tuple(range(4096))
 """The lists share these objects, so that the size of a small entry takes no memory of its own."""
+_OPTIONAL: Final = MARKER
+"""Stands for all namespaces that are not tracked, in the request for a pass. No namespace has this name."""
 _NO_KEYS: Final[Mapping[Any, Any]] = MappingProxyType({})
 
 KeyList = LargeDict[int]
@@ -104,6 +109,7 @@ class Ledger:
 
     __slots__ = (
         "_counts",
+        "_given_up_bytes_per_key",
         "_in_pass",
         "_lists",
         "_own_shards",
@@ -112,6 +118,7 @@ class Ledger:
         "_waiting",
         "accounts",
         "index_bytes",
+        "optional_bytes",
         "unlisted",
     )
 
@@ -121,6 +128,10 @@ class Ledger:
         """The tracked namespaces. Read-only for other classes."""
         self.index_bytes = 0
         """The memory of the lists. It is a part of the store's `bytes`, but not of any account."""
+        self.optional_bytes = 0
+        """The part of `index_bytes` that belongs to namespaces that are not tracked."""
+        self._given_up_bytes_per_key = 0.0
+        """What the optional lists took for each key of the store when they were given up, or 0 while they are kept."""
         self.unlisted: str | None = ""
         self._unlisted_starts: dict[type, Any] = _starts_of(None)
         """Key type -> the beginnings of the stored keys that need no list, if the unlisted namespace has a name."""
@@ -138,14 +149,16 @@ class Ledger:
     def track(self, namespaces: Collection[str]) -> None:
         """Track exactly these namespaces from now on. Chores count the keys that a new one already has."""
         for namespace in sorted(self.accounts.keys() - namespaces):
-            del self.accounts[namespace]
             self._drop_lists(namespace)  # their sizes would become stale
+            del self.accounts[namespace]
             self._request_pass(namespace)
         for namespace in sorted(set(namespaces) - self.accounts.keys()):
+            may_have_keys = namespace in self._counts or not self.is_listed(namespace)
+            self.optional_bytes -= _size_of([lists[namespace] for lists in self._lists.values() if namespace in lists])
             self.accounts[namespace] = Account()
             if namespace == self.unlisted:
                 self._set_unlisted(None)
-            elif namespace in self._counts:
+            elif may_have_keys:
                 self._request_pass(namespace)
 
     def is_counted(self, namespace: str) -> bool:
@@ -168,7 +181,12 @@ class Ledger:
 
     def is_listed(self, namespace: str) -> bool:
         """Return whether the lists of a namespace are complete."""
-        return namespace != self.unlisted and namespace not in self._in_pass and namespace not in self._waiting
+        if namespace not in self.accounts and (self._given_up_bytes_per_key or self._needs_pass(_OPTIONAL)):
+            return False
+        return namespace != self.unlisted and not self._needs_pass(namespace)
+
+    def _needs_pass(self, namespace: str) -> bool:
+        return namespace in self._in_pass or namespace in self._waiting
 
     def keys_in(self, namespace: str, shard: int) -> Collection[Key]:
         """Return the list of a namespace in a shard. This is not a copy, and it is valid only until the next write."""
@@ -186,7 +204,7 @@ class Ledger:
 
         The ledger calls this as its lists grow. Others call it when members are added, and from time to time.
         """
-        if not self._counts or (entries := self._store.count()) < REVIEW_KEYS:
+        if not self._counts or self._given_up_bytes_per_key or (entries := self._store.count()) < REVIEW_KEYS:
             return
         if grown is not None and grown not in self.accounts and 2 * self._counts.get(grown, 0) > entries:
             self._set_unlisted(grown)
@@ -194,6 +212,18 @@ class Ledger:
             listed = (self.index_bytes - LIST_BYTES * sum(map(len, self._lists.values()))) // LISTED_KEY_BYTES
             if self._store.count_keys() - listed < MIN_UNLISTED_SHARE * entries:
                 self._set_unlisted(None)
+
+    def fit_into(self, room_bytes: float) -> None:
+        """Give up the optional lists if they exceed `room_bytes`, and make them again once they would take half."""
+        if self.optional_bytes > room_bytes:
+            self._given_up_bytes_per_key = self.optional_bytes / max(1, self._store.count_keys())
+            self._grow(_OPTIONAL, -self.optional_bytes)
+            for shard, lists in self._lists.items():
+                self._lists[shard] = {name: lists.pop(name) for name in sorted(lists.keys() & self.accounts.keys())}
+                self._store.chores.add(self._free_cleared(lists))
+        elif self._given_up_bytes_per_key and 2 * self._given_up_bytes_per_key * self._store.count_keys() <= room_bytes:
+            self._given_up_bytes_per_key = 0.0
+            self._request_pass(_OPTIONAL)
 
     def _set_unlisted(self, namespace: str | None) -> None:
         former, self.unlisted, self._unlisted_starts = self.unlisted, namespace, _starts_of(namespace)
@@ -206,11 +236,13 @@ class Ledger:
         dropped = [lists.pop(namespace) for lists in self._lists.values() if namespace in lists]
         count = sum(map(len, dropped))
         add_to(self._counts, namespace, -count)
-        self._grow(-LISTED_KEY_BYTES * count - LIST_BYTES * len(dropped))
+        self._grow(namespace, -_size_of(dropped))
         if not fits_into_step(count):
             self._store.chores.add(_empty_all(dropped))
 
-    def _grow(self, size: int) -> None:
+    def _grow(self, namespace: str, size: int) -> None:
+        if namespace not in self.accounts:
+            self.optional_bytes += size
         self.index_bytes += size
         self._store.bytes += size
 
@@ -249,12 +281,14 @@ class Ledger:
                 self._add(namespace, shard, key)
 
     def _add(self, namespace: str, shard: int, key: Key) -> None:
+        if self._given_up_bytes_per_key and namespace not in self.accounts:
+            return
         lists = self._lists.get(shard) or self._lists.setdefault(shard, {})
         if (keys := lists.get(namespace)) is None:
             keys = lists[namespace] = {}
         elif key in keys:
             return
-        self._grow(LISTED_KEY_BYTES if keys else LISTED_KEY_BYTES + LIST_BYTES)
+        self._grow(namespace, LISTED_KEY_BYTES if keys else LISTED_KEY_BYTES + LIST_BYTES)
         keys[key] = 0
         count = self._counts[namespace] = self._counts.get(namespace, 0) + 1
         if count % REVIEW_KEYS == 0:
@@ -268,7 +302,7 @@ class Ledger:
             keys = lists[namespace]
             if keys.pop(key, None) is not None:
                 add_to(self._counts, namespace, -1)
-                self._grow(-LISTED_KEY_BYTES if keys else -LISTED_KEY_BYTES - LIST_BYTES)
+                self._grow(namespace, -LISTED_KEY_BYTES if keys else -LISTED_KEY_BYTES - LIST_BYTES)
                 if not keys:
                     del lists[namespace]
 
@@ -326,7 +360,8 @@ class Ledger:
                 account.own_bytes -= size
                 account.own_keys -= keys
         if lists := self._lists.pop(shard, None):
-            self._grow(-LISTED_KEY_BYTES * sum(map(len, lists.values())) - LIST_BYTES * len(lists))
+            self._grow(_OPTIONAL, -_size_of(lists.values()))
+            self.optional_bytes += _size_of([lists[name] for name in lists.keys() & self.accounts.keys()])
             self._store.chores.add(self._free_cleared(lists))
 
     def _free_cleared(self, lists: dict[str, KeyList]) -> Chore:
@@ -371,15 +406,21 @@ class Ledger:
 
     def _visit(self, shard: int, keys: Sequence[Key]) -> int:
         """List and measure those of `keys` that the present pass is for. Return how many had to be examined."""
-        if (namespace := common_owner(keys)) is not None and namespace not in self._in_pass:
+        is_for_all = _OPTIONAL in self._in_pass
+        if not is_for_all and (namespace := common_owner(keys)) is not None and namespace not in self._in_pass:
             return 0
         table = self._store.view(shard)
         for key in keys:
-            if (namespace := self._listed_owner(key)) in self._in_pass and key in table:
+            namespace = self._listed_owner(key)
+            if namespace is not None and (is_for_all or namespace in self._in_pass) and key in table:
                 self._add(namespace, shard, key)
                 if namespace in self.accounts:
                     self._measure(namespace, shard, key)
         return len(keys)
+
+
+def _size_of(lists: Collection[KeyList]) -> int:
+    return LISTED_KEY_BYTES * sum(map(len, lists)) + LIST_BYTES * len(lists)
 
 
 def _starts_of(namespace: str | None) -> dict[type, Any]:

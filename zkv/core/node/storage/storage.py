@@ -41,6 +41,10 @@ from zkv.core.protocol.messages import (
     WritesPart,
 )
 
+LISTS_THRESHOLD: Final = 0.9
+"""The fraction of the memory limit that the data and the optional lists of the `ledger` may use together."""
+SMALL_LISTS: Final = 0.01
+"""The fraction of the limit that these lists may always use, so that a small namespace in a full cache keeps them."""
 SPLIT_CHECK_MS: Final = 200.0
 """Interval at which the node looks for tables that must be split."""
 
@@ -89,7 +93,13 @@ class Storage:
     @property
     def used_bytes(self) -> int:
         """The memory that counts against the limit."""
-        return self.store.bytes + self.overflow.overhead_bytes + self.sessions.excess_bytes
+        store = self.store
+        return store.bytes - store.ledger.optional_bytes + self.overflow.overhead_bytes + self.sessions.excess_bytes
+
+    def fit_lists(self) -> None:
+        """Keep the optional lists of the `ledger` within the memory that the data leaves free."""
+        free_bytes = LISTS_THRESHOLD * self.limit_bytes - self.used_bytes + self.overflow.spillable_bytes
+        self.store.ledger.fit_into(max(free_bytes, SMALL_LISTS * self.limit_bytes) if self.limit_bytes else inf)
 
     @property
     def is_under_pressure(self) -> bool:
@@ -234,6 +244,7 @@ class Storage:
         if self._context.now_ms >= self._split_ms:
             self._split_ms = self._context.now_ms + SPLIT_CHECK_MS
             self.store.copier.split_large()
+            self.fit_lists()
         self.store.chores.advance()
         if self.overflow.is_behind:
             self.overflow.spill()

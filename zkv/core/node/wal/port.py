@@ -118,6 +118,8 @@ class WalPort:
                     except wire.UNPARSABLE:
                         if not is_incomplete:  # otherwise the record may refer to a map lost in a gap
                             raise
+            if self.state.storage.store.ledger.optional_bytes:
+                self.state.storage.fit_lists()
             self.state.storage.store.chores.finish()  # a cleared shard must be freed before replay fills it again
             self.state.storage.overflow.record_locations(records, body, segment, begin)
             if self.state.storage.store.bytes > lowest_bytes + DROP_AFTER_BYTES:

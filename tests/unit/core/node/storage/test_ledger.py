@@ -36,13 +36,15 @@ def fill(store: Store, namespace: str, keys: int, shard: int = 0) -> list[str | 
 
 
 def assert_agrees(store: Store, own: set[int]) -> None:
-    book, lists = store.ledger, []
+    book, lists, optional_bytes = store.ledger, [], 0
     for shard in range(len(store.tables)):
         found = recount(store, shard)
         for namespace in NAMESPACES:
             sizes, listed = found.get(namespace, {}), book.keys_in(namespace, shard)
             assert set(listed) == set(sizes) if book.is_listed(namespace) else set(listed) <= set(sizes)
             lists += [listed] if listed else []
+            if listed and namespace not in book.accounts:
+                optional_bytes += LIST_BYTES + LISTED_KEY_BYTES * len(listed)
             if book.is_counted(namespace):
                 account = book.accounts[namespace]
                 assert account.bytes.get(shard, 0) == sum(sizes.values())
@@ -51,6 +53,7 @@ def assert_agrees(store: Store, own: set[int]) -> None:
         assert account.own_bytes == sum(account.bytes.get(shard, 0) for shard in own)
         assert account.own_keys == sum(account.keys.get(shard, 0) for shard in own)
     assert book.index_bytes == LIST_BYTES * len(lists) + LISTED_KEY_BYTES * sum(map(len, lists))
+    assert book.optional_bytes == optional_bytes
     if not store.cleared:
         entries = sum(store.size_of_entry(*item) for table in store.tables for item in table.items())
         ordered = store.index.count() + store.collections.members.count()
@@ -107,7 +110,7 @@ def spill_or_drop(store: Store, rng: random.Random, shard: int) -> None:
             )
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(12))
 def test_ledger_agrees_with_a_recount_after_every_change(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name, value in ((chores, "STEP_COST", 16), (chores, "PORTION_ITEMS", 4), (ledger, "STEP_COST", 16)):
         monkeypatch.setattr(module, name, value)  # so that tables are layered, and passes take many steps
@@ -131,6 +134,8 @@ def test_ledger_agrees_with_a_recount_after_every_change(seed: int, monkeypatch:
             store.copier.copy_entries(shard)
         elif chance < 0.85 and next(defragmenting, None) is None:
             defragmenting = store.defragment()
+        elif chance > 0.94 and seed >= 4:
+            store.ledger.fit_into(rng.choice((0, 3000, 10**9, 10**9)))
         for _ in range(rng.randrange(8)):
             store.chores.advance()
         assert_agrees(store, own)
