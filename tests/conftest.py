@@ -30,6 +30,7 @@ pytest_plugins = [
 EXTENDED = (
     "tests/compat/test_backups_with_release.py",
     "tests/compat/test_collections_with_release.py",
+    "tests/compat/test_full_node_of_release.py",
     "tests/compat/test_groups_with_release.py",
     "tests/compat/test_manager_state.py",
     "tests/compat/test_manual_of_release.py",
@@ -39,6 +40,7 @@ EXTENDED = (
     "tests/compat/test_refused_start.py",
     "tests/compat/test_restore_with_release.py",
     "tests/compat/test_stored_data.py::test_run_directory",
+    "tests/compat/test_stored_tenants.py",
     "tests/compat/test_stored_users.py",
     "tests/compat/test_transactions_with_release.py",
     "tests/compat/test_undo_with_release.py",

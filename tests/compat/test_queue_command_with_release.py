@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from contextlib import nullcontext
 
 import pytest
 
@@ -48,16 +49,17 @@ def check_named_jobs(jobs, version):
             jobs.put(1, id="a")
 
 
-def check_groups_and_causes(kv):
-    """Groups are refused, and a job that fails is released without its cause."""
+def check_groups_and_causes(kv, version):
+    """Before 0.4, groups are refused, and a job that fails is released without its cause."""
     events, jobs = kv.stream("events"), kv.queue("failing", tries=1)
+    is_older = version in ("0.1.0", "0.2.0", "0.3.0")
     for call in (lambda: events.group("g"), events.groups, events.keep_unhandled, lambda: events.discard("5-0")):
-        with pytest.raises(Unsupported):
+        with pytest.raises(Unsupported) if is_older else nullcontext():
             call()
     jobs.put(1)
     with pytest.raises(KeyError), jobs.take(WAIT_S):
         raise KeyError
-    assert [(job.value, job.error) for job in jobs.dead()] == [(1, None)]
+    assert [(job.value, job.error and job.error.type) for job in jobs.dead()] == [(1, None if is_older else "KeyError")]
 
 
 @pytest.mark.parametrize("commit", UPGRADABLE)
@@ -85,7 +87,7 @@ def test_queues_of_an_earlier_release_are_shown_and_revived(commit):
             monitor = QueueMonitor(kv)
             monitor.poll()
             check_named_jobs(kv.queue("named"), UPGRADABLE[commit])
-            check_groups_and_causes(kv)
+            check_groups_and_causes(kv, UPGRADABLE[commit])
         assert [summary[:4] for summary in monitor.view.queues.values()] == [(3, 1, 1, 0)]
 
 

@@ -16,10 +16,11 @@ import sys
 import tempfile
 import time
 from base64 import b64decode
+from contextlib import chdir
 from importlib.util import find_spec
 from pathlib import Path
 
-from tests.compat import contents, interface, write_data_types
+from tests.compat import contents, interface, tenant_data, write_data_types
 from tests.compat.releases import ROOT, extract
 from tests.compat.support import FIXTURES, WAIT_S, cli, cli_json, etcd_call, server, set_origin, write_json
 
@@ -155,6 +156,36 @@ def write_users(target, scratch):
     set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
 
 
+def write_tenants(target, scratch):
+    """Write what 0.4 added: a run directory with quotas and a grant in braces, its dump, its export and its backups."""
+    from zkv import LocalCluster
+
+    run_dir = scratch / "tenants"
+    target.mkdir()
+    with LocalCluster(2, 2, shards=4, secure=True, run_dir=run_dir, data_dir=run_dir / "data") as cluster:
+        flags = "--manager", cluster.manager, "--secret", cluster.secret
+        shutil.copy(cluster.add_user("shop", write=tenant_data.IN_BRACES), target / "shop.secret")
+        for name, (quota, eviction) in tenant_data.POLICIES.items():
+            cluster.set_namespace(name, quota=quota, eviction=eviction)
+        tenant_data.store(cluster.client)
+        cli("admin", "dump", target / "dump.zkv", *flags)
+        cli("client", "export", target / "export.jsonl", *flags)
+
+        backup = "admin", "backup", "--backup-dir=backups", "--name=host1:/srv/backups", *flags
+        scheduled = "--backup-every=1d", "--once"
+        with chdir(target):
+            with cluster.client(namespace="lost") as lost:
+                lost.mput(dict.fromkeys(map(str, range(2000)), 1))
+                cli(*backup, *scheduled)  # the loss that follows protects this one
+                lost.flush()
+            for options in (scheduled, scheduled, ()):
+                cli(*backup, *options)
+        facts = {"namespaces": cli_json("admin", "namespace", "list", *flags)}
+    write_json(target / "facts.json", facts)
+    copy_run_directory(run_dir, target)
+    set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
+
+
 def copy_run_directory(run_dir, target):
     shutil.copytree(run_dir / "data", target / "run" / "data")
     shutil.copy(run_dir / "lock", target / "run")
@@ -210,6 +241,8 @@ def write_all(target):
         write_cluster(target, Path(scratch))
         if hasattr(LocalCluster, "add_user"):
             write_users(target / "users", Path(scratch))
+        if hasattr(LocalCluster, "set_namespace"):
+            write_tenants(target / "tenants", Path(scratch))
     if (target / "run").exists():  # these features are as old as data directories
         write_etcd(target)
         write_places(target)

@@ -14,6 +14,7 @@ SECONDS = {
     "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*CachedCall*": 70,
     "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*Transaction*": 35,
     "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*": 15,
+    "tests/compat/test_manual_of_release.py::test_page*": 10,
     "tests/compat/test_upgrade.py::*": 25,
     "tests/process/dump/test_load_memory.py::*": 12,
     "tests/docs/test_standby_managers.py::*": 20,
