@@ -64,6 +64,8 @@ JOB_CAUSES: Final = "job-causes"
 """Nodes store why the last attempt at a job of a queue has failed."""
 CACHED_READS: Final = "cached-reads"
 """Nodes execute CACHED_GET and CACHED_EXISTS, and a new primary waits for the leases that its predecessor gave."""
+REPLACEMENTS: Final = "replacements"
+"""Nodes execute the operations REPLACE and ROOM."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -86,6 +88,7 @@ SUPPORTED: Final = frozenset(
         ONE_SHARD,
         QUEUE_VIEWS,
         QUOTAS,
+        REPLACEMENTS,
         RESOLVE_RELAYS,
         SHARED_WAITS,
         STREAMS,

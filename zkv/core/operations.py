@@ -556,8 +556,6 @@ READ_SERIES: Final = add(
 )
 """SERIES whose operations are evaluated but not applied."""
 ALL_SERIES: Final = frozenset((SERIES, READ_SERIES))
-PACKED: Final = STEPS | ALL_SERIES | {COLLECTION, EVALUATE, DRAFT}
-"""Operations whose values hold further operations."""
 POLL: Final = add(42, "poll", kind="poll", value=True, result="the interests that fired", feature=features.SHARED_WAITS)
 """The long poll that all waits of a client at one node share (`zkv.core.protocol.waits`)."""
 LONG_POLLS: Final = frozenset((WATCH, AWAIT, POLL))
@@ -591,6 +589,22 @@ CACHED_EXISTS: Final = add(
 )
 CACHED_READS: Final = {CACHED_GET: GET, CACHED_EXISTS: EXISTS}
 """The reads whose results a client may cache (`zkv.core.protocol.cached_reads`), and their ordinary forms."""
+REPLACE: Final = add(
+    49,
+    "replace",
+    kind="collection",
+    effect="transact",
+    reads="metadata",
+    value=True,
+    ttl=True,
+    result="the new generation",
+    feature=features.REPLACEMENTS,
+)
+"""Build a collection aside, and swap it for the key's value when it is complete (`zkv.core.protocol.replacements`)."""
+ROOM: Final = add(50, "room", kind="usage", result="the limits and their use", feature=features.REPLACEMENTS)
+"""Read how much room the namespace of the key has at a primary (`zkv.core.protocol.usage`)."""
+PACKED: Final = STEPS | ALL_SERIES | {COLLECTION, EVALUATE, DRAFT, REPLACE}
+"""Operations whose values hold further operations."""
 
 
 def label_of(op: int) -> str:

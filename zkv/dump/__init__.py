@@ -13,7 +13,9 @@ preview        finds out what a load would do to a running cluster
 loading        sends those batches through a client
 sorting        assembles the collections of a dump from their members
 dumped_streams converts the members of a stream and its groups to the items of a copy
-rebuilding     writes collections through their calls
+rebuilding     turns copies of collections into calls
+replacing      sends those calls, so that each collection replaces its key whole (pure)
+room           checks that a load fits, and counts what the cluster has evicted
 scratch        the temporary database of loads and imports
 tally          counts a command's writes by outcome
 atomic_file    an output file that appears only when it is complete

@@ -40,10 +40,7 @@ class DumpedStream:
         self._key, self._length, self._members, self._now_ms = key, length, members, now_ms
 
     def around(self, entries: Iterator[Item]) -> Iterator[Item]:
-        """Yield all items of the stream, given its entries.
-
-        The positions of the groups come first, so that a worker that runs during the load gets no entry again.
-        """
+        """Yield all items of the stream, given its entries."""
         state = self._unpacked(StreamState.unpacked, self._value(STATE), "the state")
         summary = self._unpacked(StreamSummary.unpacked, self._value(SUMMARY), "the summary")
         groups = {name: self._unpacked(GroupRecord.unpacked, value, "a group") for name, value in self._members(GROUP)}

@@ -10,8 +10,9 @@ import random
 import tempfile
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import chain
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 from zkv.client.namespaces import stored_key
@@ -42,7 +43,8 @@ from zkv.dump.load_batches import (
     stored_size,
     verify,
 )
-from zkv.dump.rebuilding import Copy, ItemLimits, Rebuilder, require_collections
+from zkv.dump.rebuilding import Copy, ItemLimits, can_replace, replace_in_transaction, require_collections
+from zkv.dump.replacing import Replacer
 from zkv.dump.scratch import temporary_database
 from zkv.dump.selection import EVERYTHING, Selection
 from zkv.dump.sorting import SortedCollections
@@ -136,7 +138,7 @@ def check_limits(
             if not 0 < copy.expires_ms <= now_ms:
                 _check_size(settings, "key", stored_size(copy.key), copy.key)
                 envelope_bytes = ENVELOPE_BYTES if is_messages(copy.key) else 0
-                for item in copy.items:
+                for item in copy.items():
                     item_limits.check(copy.key, copy.kind, item)
                     _check_size(settings, "value", stored_size(item[1]) - envelope_bytes, copy.key, "an item")
             selected += 1
@@ -209,6 +211,16 @@ def load(
     return loaded._replace(left_out=batches.left_out, coordination=batches.coordination)
 
 
+def writes_of(
+    source: ByteSource, contents: DumpSummary, selection: Selection, now_ms: Callable[[], int]
+) -> Iterator[LoadBatch | Copy]:
+    """Yield what `load` writes. The items of a copy can be read only until the iteration ends."""
+    with temporary_database() as db:
+        collections = SortedCollections(db, now_ms)
+        yield from Batches(source, contents, selection, collections=collections)
+        yield from collections
+
+
 def ephemeral_keys(kv: Client) -> frozenset[str | bytes]:
     """Return the ephemeral keys that exist in the cluster, for `Selection.in_use`. Raises ZkvError."""
 
@@ -239,15 +251,18 @@ def write_batches(
     errors: list[ZkvError] = []
     total = Loaded(0, 0, 0, 0)
 
-    def collect_results(max_pending: int, max_bytes: int = 0) -> None:
+    def report(loaded: Loaded) -> None:
         nonlocal total
+        total = Loaded(*map(sum, zip(total, loaded, strict=True)))
+        show(sum(total))
+
+    def collect_results(max_pending: int, max_bytes: int = 0) -> None:
         while len(pending) > max_pending or sum(sent.value_bytes for sent in pending) > max_bytes:
             size, _, future = pending.popleft()
             loaded, unknown, error = future.result()
             tally.end(size, WriteCounts(loaded.keys, unknown, loaded.expired + loaded.kept))
             errors.extend([error] if error else [])
-            total = Loaded(*map(sum, zip(total, loaded, strict=True)))
-            show(sum(total))
+            report(loaded)
 
     pool = ThreadPoolExecutor(CONCURRENT_CALLS, thread_name_prefix="zkv-load")
     try:
@@ -268,15 +283,44 @@ def write_batches(
         pool.shutdown(wait=False, cancel_futures=True)
     if not errors:
         try:
-            for loaded in Rebuilder(kv, now_ms, tally, if_absent=if_absent, timeout_s=timeout_s).write(collections):
-                total = Loaded(*map(sum, zip(total, loaded, strict=True)))
-                show(sum(total))
+            _write_collections(kv, collections, now_ms, tally, report, if_absent=if_absent, timeout_s=timeout_s)
         except ZkvError as error:
             errors.append(error)
     if failure := main_error(errors):
         failure.outcome_unknown = bool(tally.counts.done or tally.counts.unknown)  # as for any call with many writes
         raise failure
     return total
+
+
+def _write_collections(
+    kv: Client,
+    collections: Iterable[Copy],
+    now_ms: Callable[[], int],
+    tally: WriteTally,
+    report: Callable[[Loaded], None],
+    *,
+    if_absent: bool,
+    timeout_s: Duration | None,
+) -> None:
+    def unexpired() -> Iterator[Copy]:
+        for copy in collections:
+            if 0 < copy.expires_ms <= now_ms():
+                tally.end(0, WriteCounts(skipped=1))
+                report(Loaded(0, 1, 0, 0))
+            else:
+                yield copy
+
+    if (first := next(others := unexpired(), None)) is None:
+        return
+    copies = chain([first], others)
+    if can_replace(kv, first.key):
+        kv._run(Replacer(kv.manager, now_ms, tally, report, if_absent=if_absent, timeout_s=timeout_s).write(copies))
+        return
+    for copy in copies:
+        with tally.sending(1):
+            done = int(replace_in_transaction(kv, copy, now_ms, if_absent=if_absent, timeout_s=timeout_s))
+        tally.end(1, WriteCounts(done, skipped=1 - done))
+        report(Loaded(done, 0, 1 - done, 0))
 
 
 class _Outcome(NamedTuple):

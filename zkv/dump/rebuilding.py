@@ -1,11 +1,6 @@
-"""Writes copies of collections through their calls, for loads and imports.
+"""Turns copies of collections into the calls that create them, and finds out which calls a cluster supports.
 
-A collection replaces its key: the key is deleted, and the items are added in order, one call at a time. Small
-collections share their requests. A collection that cannot be finished is deleted again if the cluster still answers, so
-that a repetition with `if_absent` does not take it for complete.
-
-A waiting worker creates its stream again as soon as that is deleted. `if_absent` therefore does not keep a stream that
-has never had an entry, but writes the copy into it.
+`zkv.dump.replacing` sends the calls. A cluster before zkv 0.5 gets them in a transaction instead.
 """
 
 from __future__ import annotations
@@ -13,16 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zkv.client.collections.calls import call_plan, result_of
 from zkv.client.collections.stored_items import JOB_LENGTH, Item, adding_call, replies_of
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import Many
-from zkv.client.streams.copies import has_failed, needs_groups, writing_calls
+from zkv.client.plans import Many, One
+from zkv.client.streams.copies import needs_groups, writing_calls
 from zkv.core import operations
-from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.calls import Call
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
 from zkv.core.namespaces import split
@@ -37,21 +31,19 @@ from zkv.core.protocol.collections import (
     QUEUE,
     SET,
     STREAM,
-    verb_of,
 )
 from zkv.core.protocol.groups import StreamInfo
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.shardmap import ShardMap
-from zkv.dump.load_batches import Loaded, stored_size
-from zkv.dump.tally import WriteCounts, WriteTally
-from zkv.errors import TooLarge, Unsupported, WrongType, ZkvError
+from zkv.dump.load_batches import stored_size
+from zkv.errors import TooLarge, Unsupported, WrongType
 
 if TYPE_CHECKING:
     from zkv.client import Client
+    from zkv.client.transactions.interface import Transaction
 
 CALL_ITEMS: Final = MAX_ITEMS // 4
 """Maximum number of items in one call, which other clients of the node may have to wait for."""
-CLEANUP_TIMEOUT_S: Final = 1.0
 _SETS: Final = ("set.length",)
 _GROUPS: Final = ("stream.info",)
 _CAUSES: Final = "queue.dead_with_causes", 0, 0
@@ -66,16 +58,8 @@ class Copy(NamedTuple):
     """In stored form."""
     kind: int
     expires_ms: int
-    items: Iterator[Item]
-
-
-class _Begun(NamedTuple):
-    """A collection with the calls that remain to be sent."""
-
-    key: str | bytes
-    kind: int
-    expires_ms: int
-    calls: Iterator[tuple[bytes, int]]
+    items: Callable[[], Iterator[Item]]
+    """Each call starts at the first item."""
 
 
 def require_collections(kv: Client, namespace: str | None, kind: int = HASH) -> None:
@@ -168,112 +152,50 @@ def _parts(items: Iterable[Item]) -> Iterator[list[Item]]:
     yield part
 
 
-class Rebuilder:
-    """Writes collections. The arguments are those of `zkv.dump.loading.load`."""
+def calls_of(copy: Copy, supports: Callable[[Sequence[Any]], bool] = lambda _: True) -> Iterator[tuple[bytes, int]]:
+    """Yield each packed call with its number of items. A cluster of zkv 0.3 gets no totals of streams and no causes."""
+    items = copy.items()
+    if copy.kind == STREAM:
+        return ((wire.pack(call), count) for call, count in writing_calls(items, _parts, partial(supports, _GROUPS)))
+    if copy.kind == QUEUE:
+        items = (job if len(job) == JOB_LENGTH or supports(_CAUSES) else job[:-1] for job in items)
+    return ((adding_call(copy.kind, part), len(part)) for part in _parts(items))
 
-    def __init__(
-        self, kv: Client, now_ms: Callable[[], int], tally: WriteTally, *, if_absent: bool, timeout_s: Duration | None
-    ) -> None:
-        self._kv, self._now_ms, self._tally = kv, now_ms, tally
-        self._if_absent, self._timeout_s = if_absent, timeout_s
-        self._supported_kinds: set[int] = set()
-        self._supported: dict[Sequence[Any], bool] = {}
 
-    def write(self, copies: Iterable[Copy]) -> Iterator[Loaded]:
-        """Write the collections, and yield the outcome of each group of them. Raises ZkvError."""
-        group: list[_Begun] = []
-        items = size = 0
-        for copy in copies:
-            if 0 < copy.expires_ms <= self._now_ms():
-                self._tally.end(0, WriteCounts(skipped=1))
-                yield Loaded(0, 1, 0, 0)
-                continue
-            if copy.kind not in self._supported_kinds:
-                require_collections(self._kv, split(copy.key)[0], copy.kind)  # before its key is deleted
-                self._supported_kinds.add(copy.kind)
-            calls, first, is_full = self._calls(copy), [], False
-            while not is_full and (call := next(calls, None)):  # so only the last of a group can be large
-                first.append(call)
-                items, size = items + call[1], size + len(call[0])
-                is_full = items >= CALL_ITEMS or size >= PAGE_BYTES
-            group.append(_Begun(copy.key, copy.kind, copy.expires_ms, chain(first, calls)))
-            if is_full:
-                yield self._write_group(group)
-                group, items, size = [], 0, 0
-        if group:
-            yield self._write_group(group)
+def can_replace(kv: Client, key: str | bytes) -> bool:
+    """Return whether the cluster executes REPLACE. It is asked about the namespace of a stored key."""
+    try:
+        kv._run(Many(operations.ROOM, [key], lambda call, _: replies_of(call, kv.manager), operands=[0], stored=True))
+    except Unsupported:
+        return False
+    return True
 
-    def _calls(self, copy: Copy) -> Iterator[tuple[bytes, int]]:
-        """Yield each call with its number of items. A cluster of zkv 0.3 gets no totals of streams and no causes."""
-        if copy.kind == STREAM:
-            calls = writing_calls(copy.items, _parts, partial(self._supports, copy.key, _GROUPS))
-            return ((wire.pack(call), count) for call, count in calls)
-        items = copy.items
-        if copy.kind == QUEUE:
-            items = (job if len(job) == JOB_LENGTH or self._supports(copy.key, _CAUSES) else job[:-1] for job in items)
-        return ((adding_call(copy.kind, part), len(part)) for part in _parts(items))
 
-    def _supports(self, key: str | bytes, call: Sequence[Any]) -> bool:
-        if call not in self._supported:
-            self._supported[call] = _supports(self._kv, key, call)
-        return self._supported[call]
+def replace_in_transaction(
+    kv: Client, copy: Copy, now_ms: Callable[[], int], *, if_absent: bool, timeout_s: Duration | None
+) -> bool:
+    """Write a copy to a cluster that lacks REPLACE. Return False if its key is kept. Raises ZkvError."""
+    key = split(copy.key)[1] if kv.namespace else copy.key
+    supports = {
+        call: _supports(kv, copy.key, call) for call in {QUEUE: [_CAUSES], STREAM: [_GROUPS]}.get(copy.kind, ())
+    }
 
-    def _write_group(self, group: list[_Begun]) -> Loaded:
-        kept = len(group)
-        if self._if_absent:
-            found = self._send(operations.EXISTS, group)
-            existing = {collection.key for collection, reply in zip(group, found, strict=True) if reply.value}
-            streams = [each.key for each in group if each.kind == STREAM and each.key in existing]
-            existing -= unused_streams(self._kv, streams, self._timeout_s)
-            group = [collection for collection in group if collection.key not in existing]
-        kept -= len(group)
-        self._tally.end(0, WriteCounts(skipped=kept))
-        self._tally.begin(len(group))
-        if not self._if_absent:
-            self._send(operations.DELETE, group)
-        try:
-            self._add_items(group)
-        except BaseException:
-            with suppress(ZkvError):
-                self._send(operations.DELETE, group, timeout_s=CLEANUP_TIMEOUT_S)
-            raise
-        self._tally.end(len(group), WriteCounts(len(group)))
-        return Loaded(len(group), 0, kept, 0)
+    def replace(tx: Transaction) -> bool:
+        is_present = if_absent and tx._run(One(operations.EXISTS, key, lambda reply, _: reply.value))
+        if is_present and not (copy.kind == STREAM and unused_streams(kv, [copy.key], timeout_s)):
+            return False
+        if not is_present:
+            tx._run(One(operations.DELETE, key, lambda *_: None))
+        for packed, _ in calls_of(copy, supports.__getitem__):
+            tx._run(tx._call_collection(key, call := wire.unpack(packed), is_blind=True))
+            if is_present and call[0] == "group.create":  # a worker may have created it first
+                tx._run(tx._call_collection(key, ("group.seek", *call[1:-1]), is_blind=True))
+        if copy.expires_ms:
+            tx._run(One(operations.TOUCH, key, lambda *_: None, ttl_ms=max(1, copy.expires_ms - now_ms())))
+        return True
 
-    def _add_items(self, group: list[_Begun]) -> None:
-        self._set_expiries(self._send_next_calls(group))
-        unfinished = continued = self._send_next_calls(group)
-        while unfinished:
-            unfinished = self._send_next_calls(unfinished)
-        self._set_expiries(continued)  # if one has expired meanwhile, the later calls have created it again
-
-    def _send_next_calls(self, group: list[_Begun]) -> list[_Begun]:
-        """Send the next call of each collection that has one, and return those collections."""
-        calls = [(collection, call) for collection in group for call, _ in islice(collection.calls, 1)]
-        group = [collection for collection, _ in calls]
-        self._send(operations.COLLECTION, group, values=[call for _, call in calls])
-        return group
-
-    def _set_expiries(self, group: list[_Begun]) -> None:
-        expiring = [collection for collection in group if collection.expires_ms]
-        self._send(
-            operations.TOUCH, expiring, ttls=[max(1, collection.expires_ms - self._now_ms()) for collection in expiring]
-        )
-
-    def _send(self, op: int, group: Sequence[_Begun], **options: Any) -> list[OpResult]:
-        keys = [collection.key for collection in group]
-
-        def finish(call: Call, shard_map: ShardMap) -> list[OpResult]:
-            replies = replies_of(call, self._kv.manager)
-            if op == operations.COLLECTION:
-                for collection, value, reply in zip(group, options["values"], replies, strict=True):
-                    result = result_of(reply, collection.key, shard_map)
-                    if collection.kind == STREAM and has_failed(verb_of(value), result):
-                        raise ZkvError(
-                            f"another client changed the stream {name_of(collection.key).describe()} while it was "
-                            "being copied: stop its writers, and repeat the command"
-                        )
-            return replies
-
-        options.setdefault("timeout_s", self._timeout_s)
-        return self._kv._run(Many(op, keys, finish, stored=True, **options)) if keys else []
+    try:
+        return kv.transact(replace, timeout_s=timeout_s)
+    except TooLarge:
+        what = f"the {KIND_NAMES[copy.kind]} {name_of(copy.key).describe()}"
+        raise Unsupported(f"{what} is too large for a transaction, and so needs zkv 0.5: {_UPGRADE}") from None

@@ -66,12 +66,13 @@ class SortedCollections:
     def __iter__(self) -> Iterator[Copy]:
         for owner, packed, kind, length, expires_ms in self._db.execute("SELECT * FROM headers"):
             key = msgpack.unpackb(packed)
-            items = self._jobs(owner) if kind == QUEUE else self._items(owner, kind)
-            items = _complete(key, items, int(length))
-            if kind == STREAM:
-                stream = DumpedStream(key, int(length), partial(self._members, owner), self._now_ms)
-                items = stream.around(items)
-            yield Copy(key, kind, int(expires_ms), items)
+            yield Copy(key, kind, int(expires_ms), partial(self._all_items, owner, key, kind, int(length)))
+
+    def _all_items(self, owner: str, key: str | bytes, kind: int, length: int) -> Iterator[Item]:
+        items = _complete(key, self._jobs(owner) if kind == QUEUE else self._items(owner, kind), length)
+        if kind == STREAM:
+            return DumpedStream(key, length, partial(self._members, owner), self._now_ms).around(items)
+        return items
 
     def _members(self, owner: str, start: bytes) -> Iterator[tuple[bytes, Any]]:
         """Yield the rest of each suffix that begins with `start`, in order, with its value."""
@@ -92,7 +93,7 @@ class SortedCollections:
         for name, state in self._members(owner, JOB_STATE):
             if type(state) is bytes and len(state) == JOB_FIELDS.size:
                 row = owner, JOB_FIELDS.unpack(state)[2].to_bytes(8), name, state
-                self._db.execute("REPLACE INTO jobs VALUES (?, ?, ?, ?)", row)
+                self._db.execute("INSERT OR IGNORE INTO jobs VALUES (?, ?, ?, ?)", row)
         for name, state in self._db.execute(_JOBS, (owner,)):
             line, priority, _, due_ms, tries, _ = JOB_FIELDS.unpack(state)
             delay_ms = 0 if line == READY_LINE else min(max(0, due_ms - self._now_ms()), TTL_LIMIT_MS)

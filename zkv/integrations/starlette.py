@@ -139,16 +139,18 @@ class SessionMiddleware:
 
         Return None if the session has ended in the meantime, so that a slow request cannot undo a logout.
         """
-        if (session.renews or not session) and token:
-            if not (await self.kv.delete(self._key(token))).existed and session:
-                return None
-            token = None
         if not session:
+            if token:
+                await self.kv.delete(self._key(token))
             return self._cookie("null", 0)
         max_age = ceil(self.max_age.total_seconds()) if isinstance(self.max_age, timedelta) else self.max_age
         ttl_s = FORTNIGHT_S if max_age is None else max(max_age, 0.001)
-        new = token or BOUND_ID_PREFIX + secrets.token_urlsafe(32)
-        saved = await self.kv.put(self._key(new), dict(session), if_present=bool(token), ttl_s=ttl_s)
+        new = token if token and not session.renews else BOUND_ID_PREFIX + secrets.token_urlsafe(32)
+        saved = await self.kv.put(self._key(new), dict(session), if_present=new == token, ttl_s=ttl_s)
+        # The old id is deleted last, so that the session survives if it cannot be saved under the new one.
+        if token and new != token and not (await self.kv.delete(self._key(token))).existed:
+            await self.kv.delete(self._key(new))
+            return None
         return self._cookie(new, max_age) if saved else None
 
     def _key(self, token: str) -> str:

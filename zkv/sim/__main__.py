@@ -66,7 +66,15 @@ from zkv.sim.quotas import step_checks, trial
 from zkv.sim.quotas.cluster import SPREAD
 from zkv.sim.run import SimRun
 from zkv.sim.transactions import watched_reads
-from zkv.sim.variants import dump_transaction_run, group_run, limiter_run, quota_run, transaction_run, user_run
+from zkv.sim.variants import (
+    dump_transaction_run,
+    group_run,
+    limiter_run,
+    load_run,
+    quota_run,
+    transaction_run,
+    user_run,
+)
 from zkv.sim.variants.bulk_run import BulkRun
 from zkv.sim.variants.cached_run import CachedRun
 from zkv.sim.variants.disk_run import DiskRun
@@ -140,6 +148,7 @@ REQUIRED_COUNTERS: Final = (
         op_counter(op)
         for op in operations.TABLE
         if op not in (*limiter_run.OPS, *transaction_run.OPS, *operations.DUMP_CONTROL, operations.RENEW)
+        and op != operations.REPLACE
         and operations.TABLE[op].kind not in ("usage", "queue list", "cached read")
     ),
 )
@@ -265,6 +274,7 @@ VARIANTS: Final = {
     "transactions": Variant(transaction_run.choose_run, TRANSACTION_COUNTERS, 4),
     "watched": Variant(transaction_run.choose_watched_run, watched_reads.COUNTERS, 1),
     "groups": Variant(group_run.choose_run, GROUP_COUNTERS, 9),
+    "loads": Variant(load_run.choose_run, load_run.COUNTERS, 19),
     "users": Variant(user_run.choose_run, USER_COUNTERS, 7),
     "quotas": Variant(quota_run.choose_run, QUOTA_COUNTERS, 5),
     "bulk": Variant(BulkRun, ("runs with much data",), 2),
@@ -433,6 +443,7 @@ def _variant_option(name: str, what: str) -> Callable[[Callable[..., None]], Cal
 @_variant_option("--transactions", "Add transactions and ranges; some of these seeds have disks or standbys")
 @_variant_option("--watched", "Add transactions, some of which watch keys or may not take locks")
 @_variant_option("--groups", "Add consumer groups and their workers; some of these seeds have disks or standbys")
+@_variant_option("--loads", "Load over live collections, and interrupt the loads; some of these seeds have disks")
 @_variant_option("--users", "Add, change and remove users; some of these seeds have disks or standbys")
 @_variant_option("--quotas", "Set, lower and remove quotas; some of these seeds have disks, standbys or transactions")
 @_variant_option("--cached", "Add clients that cache their reads, also to any other variant except --bulk")

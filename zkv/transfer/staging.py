@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgpack
 
 from zkv.client.arguments import TTL_LIMIT_S, checked_key
+from zkv.client.collections.stored_items import Item
 from zkv.client.namespaces import stored_key, user_key
 from zkv.core.namespaces import is_reserved, split
 from zkv.core.protocol import wire
@@ -52,6 +54,7 @@ class ImportStaging:
         self._now_ms = now_ms
         self._duplicates = duplicates
         self.keys = 0
+        self.namespaces: set[str] = set()
         self.repeated = 0
         """The number of records whose key had appeared before."""
         self._unfinished: Record | None = None
@@ -108,6 +111,7 @@ class ImportStaging:
         """Add the row of a key, and return whether it is kept."""
         if self._db.execute("INSERT OR IGNORE INTO records VALUES (?, ?, ?, ?, ?, ?)", row).rowcount:
             self.keys += 1
+            self.namespaces.add(record.namespace or "")
             return True
         self.repeated += 1
         if self._duplicates == "last":
@@ -147,9 +151,11 @@ class ImportStaging:
     def collections(self) -> Iterator[Copy]:
         """Yield the collections for writing. A TTL starts when its collection is yielded."""
         for record, packed, kind in self._select("kind"):
-            items = (item for part in self._parts(packed, kind) for item in part.items)
-            ordered = self._streams.in_order(packed, items) if kind == STREAM else items
-            yield Copy(_stored_key(record), kind, self._expiry(record), ordered)
+            yield Copy(_stored_key(record), kind, self._expiry(record), partial(self._items, packed, kind))
+
+    def _items(self, key: bytes, kind: int) -> Iterator[Item]:
+        items = (item for part in self._parts(key, kind) for item in part.items)
+        return self._streams.in_order(key, items) if kind == STREAM else items
 
     def _select(self, condition: str) -> Iterator[tuple[Record, bytes, int]]:
         """Yield (record, packed key, kind of collection or 0). The record of a collection has no meaningful value."""

@@ -1,7 +1,7 @@
 """Checks the parts of the streams of an import, and puts their items into the order for writing.
 
 A source names a gap where it has found it, and lists the groups after the entries. A copy is written with its final
-bounds and the positions of its groups first, so that followers and workers that run meanwhile get no entry again.
+bounds and the positions of its groups first.
 """
 
 from __future__ import annotations

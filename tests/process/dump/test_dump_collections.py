@@ -8,7 +8,7 @@ import pytest
 from tests.support.collections import JOBS, KEYS, call, contents, fill
 from zkv import Client, TooLarge
 from zkv.core.settings import ClusterSettings
-from zkv.dump import rebuilding
+from zkv.dump import replacing
 from zkv.dump.dumping import dump
 from zkv.dump.format import Members, Reader
 from zkv.dump.loading import check_limits, count, load, verify
@@ -57,11 +57,11 @@ def test_load_rebuilds_collections_with_each_option(steady_cluster, monkeypatch)
         assert kv.ttl("long") == pytest.approx(1000, abs=100)
         assert run(lambda: now_ms() + 2_000_000, selection=Selection("long")).expired == 1
 
-        def fail_after_first(self, copy, calls=rebuilding.Rebuilder._calls):
-            yield next(calls(self, copy))
+        def fail_after_first(copy, instalments=replacing.instalments_of, **options):
+            yield next(instalments(copy, **options))
             raise TimedOut("no reply")
 
-        monkeypatch.setattr(rebuilding.Rebuilder, "_calls", fail_after_first)
+        monkeypatch.setattr(replacing, "instalments_of", fail_after_first)
         with pytest.raises(TimedOut):
             run(selection=Selection("long"))
-        assert not kv.exists("long")
+        assert contents(kv) == before

@@ -236,9 +236,10 @@ def test_undo_names_the_collections_that_were_created_again(zkv, kv, monkeypatch
     listed = [(each["kind"], each["length_in_file"]) for each in result["kept_collections"]]
     assert (listed, result["items_not_loaded"]) == ([("queue", 3), ("deque", 2), ("stream", 1)], 6)
     monkeypatch.setattr(preview, "REWOUND_LISTED", 2)
-    text = zkv("admin", "load", "file.zkv", "--if-absent")
+    undo = zkv("admin", "load", "file.zkv", "--if-absent", how=run)
+    assert undo.returncode == 5
     for part in "queue 'mail'", "3 jobs", "deque 'line'", "1 item of 1 more collection", "--into":
-        assert part in text
+        assert part in undo.stdout
     assert load(zkv)["kept_collections"] == []
 
 
@@ -253,7 +254,17 @@ def test_undo_warns_of_a_collection_that_is_created_during_the_load(zkv, kv, mon
         return result
 
     monkeypatch.setattr(preview, "preview", compare_and_write)
-    assert "--into" in load(zkv, "--if-absent")["warning"]
+    undo = zkv("admin", "load", "file.zkv", "--if-absent", "--json", how=run)
+    assert undo.returncode == 5
+    assert "--into" in json.loads(undo.stdout)["warning"]
+
+
+def test_skipping_a_collection_that_was_never_deleted_fails_only_if_it_is_named(zkv, kv):
+    kv.queue("mail").put(1)
+    zkv("admin", "dump", "file.zkv")
+    kv.queue("mail").put(2)
+    assert load(zkv, "--if-absent")["incomplete"] is None
+    assert zkv("admin", "load", "file.zkv", "--if-absent", "--queue", "mail", how=run).returncode == 5
 
 
 def test_keys_that_are_written_after_the_save_are_not_deleted(zkv, kv, monkeypatch):

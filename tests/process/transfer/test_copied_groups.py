@@ -13,7 +13,8 @@ from zkv.client.collections.stored_items import ItemPages
 from zkv.core.protocol.collections import EXPIRED_CAUSE
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GROUP_NAME_BYTES, GroupCounts, StreamInfo
 from zkv.core.protocol.streams import ZERO_ID
-from zkv.dump.rebuilding import Rebuilder
+from zkv.errors import GroupDeleted
+from tests.process.transfer.test_copied_streams import after_instalment
 from zkv.transfer import redis_server
 
 # ruff: noqa: F811
@@ -69,15 +70,28 @@ def test_worker_that_runs_during_a_copy_gets_only_what_the_group_had_not_handled
     add_numbers(kv.stream("s"), range(1, 1201))
     (do := caller(kv))("group.create", b"g", entry(1190), -1, False)
     tools[0]()
+    kv.delete("s")
     taken = []
 
     def work():
         do("group.create", b"g", ZERO_ID, -1, True)
         taken.extend(row[3] for row in do("group.take", b"g", 100, HOUR_MS, 5))
 
-    after_call(monkeypatch, Rebuilder, "_send_next_calls", work)
+    after_instalment(monkeypatch, work)
     tools[1]()
     assert taken == list(range(1191, 1201))
+
+
+def test_worker_of_a_group_that_the_copy_lacks_creates_it_again(kv, tools, monkeypatch):
+    add_numbers(stream := kv.stream("s"), range(1, 1201))
+    tools[0]()
+    group, taken = stream.group("newer"), []
+    after_instalment(monkeypatch, lambda: (stream.add("new"), taken.append(group.take().value)))
+    tools[1]()
+    assert (taken[0], taken[-1]) == ("new", 1)
+    stream.group("newer").delete()
+    with pytest.raises(GroupDeleted):
+        group.take(timeout_s=0)
 
 
 @pytest.mark.parametrize("tool", TOOLS)
@@ -93,7 +107,9 @@ def test_if_absent_fills_a_stream_that_a_worker_has_created_again(tool, kv, run,
     if tool == "dump":
         planned = json.loads(run(*restore, "--if-absent", "--dry-run", "--json").stdout)
         assert (planned["keys"], planned["kept"], planned["kept_collections_total"]) == (1, 2, 2)
-    done = json.loads(run(*restore, "--if-absent", "--json").stdout)
+    kv.stream("s").group("newer")
+    done = json.loads(run(*restore, "--if-absent", "--json", status=5 if tool == "dump" else 0).stdout)
+    assert sorted(kv.stream("s").groups()) == ["g", "newer"]
     assert (done["keys"], done["kept"]) == (1, 2)
     assert [job.value for job in group.take_many(9, timeout_s=0)] == [2, 3]
     assert (len(kv.stream("trimmed")), kv.get("other kind")) == (0, 1)

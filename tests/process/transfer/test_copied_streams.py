@@ -10,7 +10,7 @@ from tests.process.transfer.test_redis_import import READER, source, url_of  # n
 from tests.process.transfer.test_transfer import needs_redis
 from zkv import EntriesLost
 from zkv.client.collections.stored_items import ItemPages
-from zkv.dump.rebuilding import Rebuilder
+from zkv.dump.tally import WriteTally
 from zkv.transfer import redis_server, redis_source
 
 pytestmark = pytest.mark.process
@@ -66,6 +66,10 @@ def after_call(monkeypatch, owner, name, action):
     monkeypatch.setattr(owner, name, lambda *arguments: (original(*arguments), action())[0])
 
 
+def after_instalment(monkeypatch, action):
+    after_call(monkeypatch, WriteTally, "end", action)
+
+
 def test_copy_continues_ids_reports_gaps_and_keeps_the_maximum_age(kv, run, tools):
     add_numbers(kv.stream("trimmed", maxlen=2), range(1, 6))
     kv.stream("empty", maxlen=0, max_age_s=1000).add("gone", id=f"{FUTURE}-7")
@@ -99,19 +103,21 @@ def test_followers_see_no_silent_gap_or_repetition_during_a_copy(kv, tools, monk
             early.poll(0)
         with suppress(EntriesLost):
             assert running.poll(0) is None
-        while entry := resumed.poll(0):
-            values.append(entry.value)
+        with suppress(EntriesLost):  # it has read the old stream, and is told of the swap
+            while entry := resumed.poll(0):
+                values.append(entry.value)
 
-    after_call(monkeypatch, Rebuilder, "_send_next_calls", look)
+    after_instalment(monkeypatch, look)
     tools[1]()
     assert values == list(range(1151, 1201))
 
 
-def test_writer_during_a_copy_makes_it_fail(kv, tools, monkeypatch):
-    add_numbers(kv.stream("s"), range(1, 4))
+def test_writer_during_a_copy_adds_to_the_old_stream_and_then_to_the_new_one(kv, tools, monkeypatch):
+    add_numbers(kv.stream("s"), range(1, 1201))
     tools[0]()
-    after_call(monkeypatch, Rebuilder, "_send_next_calls", lambda: kv.stream("s").add("new"))
-    assert "stop its writers" in tools[1](status=3).stderr
+    after_instalment(monkeypatch, lambda: kv.stream("s").add("new"))
+    tools[1]()
+    assert [entry.value for entry in kv.stream("s")] == [*range(1, 1201), "new"]
 
 
 @pytest.mark.parametrize(

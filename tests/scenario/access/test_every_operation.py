@@ -127,7 +127,7 @@ def other_cases(world, namespace, form):
         *(Order(op, [key]) for op in (*sorted(ops.REPLICA_READS), ops.AWAIT)),
         *(Order(op, [key], None, [0]) for op in ops.CACHED_READS),
         Order(ops.GET, [key, row]),
-        Order(ops.SIZE, [key], None, [0], [0]),
+        *(Order(op, [key], None, [0], [0]) for op in (ops.SIZE, ops.ROOM)),
         Order(ops.RANGE, [partition], [END], [20]),
         *(Order(ops.SCAN, [prefix], [mode], [0], [0]) for mode in range(1 << wire.SCAN_MODE_BITS)),
         Order(ops.SCAN, [whole], [wire.FOR_DUMP | wire.SCAN_FROZEN], [0], [0]),
@@ -137,6 +137,8 @@ def other_cases(world, namespace, form):
         *(Order(op, [whole], None, [1], [0]) for op in (ops.BARRIER, ops.RELEASE)),
     ]
     yield from (Case(ops.label_of(order.op), order, False) for order in reads)
+    instalment = wire.pack([0, 0, [wire.pack(["deque.push", [VALUE], False, None])], True, False])
+    yield Case("replace", Order(ops.REPLACE, [key], [instalment]), True)
     span = RangeRead(partition, partition + END, 1, range_digest([row], [version]))
     for op in (ops.ATOMIC, ops.LOCK, ops.PREPARE):
         yield Case(f"a read in {ops.label_of(op)}", step(op, 0, reads=[Read(row, version)]), op != ops.ATOMIC)

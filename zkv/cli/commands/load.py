@@ -26,9 +26,10 @@ from zkv.cli.common.dump_context import (
     read_cluster_ms,
     resolve_managers_for,
 )
-from zkv.cli.common.load_text import describe_effect, preview_fields, warning_lines
+from zkv.cli.common.load_text import describe_effect, eviction_lines, preview_fields, warning_lines
 from zkv.cli.common.options import (
     CONTEXT,
+    EXIT_CONDITION,
     Command,
     CommandFailure,
     UserPath,
@@ -48,6 +49,7 @@ from zkv.text.render import as_json, byte_count, counted
 if TYPE_CHECKING:
     from zkv.dump.loading import DumpSummary, Loaded
     from zkv.dump.preview import Preview
+    from zkv.dump.room import Evictions, RoomCheck
     from zkv.dump.selection import Selection
 
 
@@ -56,8 +58,8 @@ if TYPE_CHECKING:
     context_settings=CONTEXT,
     epilog="""\
 The whole file is verified first, and nothing is loaded from a damaged or truncated one. Input from a pipe is
-spooled to a temporary file for this. Keys and values are also checked against the cluster's size limits before the
-first write.
+spooled to a temporary file for this. Keys and values are also checked against the cluster's size limits, quotas and
+memory limit before the first write. Each key is replaced whole or stays as it was, even if the load fails.
 
 Keys in the dump overwrite existing keys; other keys are kept. A queue or stream is one key, so loading it deletes its
 newer jobs or entries. The consumer groups of a stream return to their state in the dump, and deliver again the entries
@@ -72,6 +74,9 @@ higher after the load than they were in the dumped cluster.
 
 Loading is idempotent and can be repeated after an error or an interruption. A load that stops early reports how
 many keys were loaded, were not loaded, or have an unknown outcome.
+
+The exit status is 5 if a key named with --key or --queue is skipped or evicted, if keys of the namespace named with
+--namespace are evicted, or if --if-absent skips a collection that was deleted and created again since the dump.
 
 Examples:
 
@@ -131,6 +136,7 @@ def load(
 ) -> None:
     """Load the keys from FILE, or from standard input (-)."""
     from zkv.dump.loading import count
+    from zkv.dump.room import Evictions
 
     started_s = time.monotonic()
     tally = WriteTally()
@@ -146,7 +152,7 @@ def load(
         selection = selection._replace(namespace=namespace, into=into, with_locks=with_locks)
         _require_keys(dump, selection)
         compare = partial(_preview, dump, selection, timeout_s=timeout, if_absent=if_absent, quiet=json_)
-        preview, obstacle = None, ""
+        preview, obstacle, evictions, late = None, "", Evictions(), 0
         if dry_run:
             try:
                 preview = compare(_responding(find_cluster(), timeout))
@@ -159,10 +165,13 @@ def load(
             tally.total = None if selection.is_partial else contents.keys
             tally.total = _check_limits(dump, selection, to, timeout, quiet=json_)
             preview = compare(to)
+            room = stack.enter_context(_room_check(dump, selection, to, timeout))
+            room.require(if_absent=if_absent)
             if not (if_absent or yes or json_):
                 _confirm(to, preview)
             with _key_bar("loaded", json_) as show:
                 done = _load(dump, to, timeout, selection, if_absent=if_absent, show=show, tally=tally)
+            evictions = room.evictions()
         seconds = time.monotonic() - started_s
         warning = None
         if selection.is_partial and done.left_out == contents.keys:
@@ -174,10 +183,11 @@ def load(
             )
         if warning and not json_:
             echo(f"Warning: {warning}", err=True)
+        shortfall = None if dry_run else _shortfall(selection, done, preview, evictions, late)
         if json_:
             fields = {"file": file, "dry_run": dry_run, **done._asdict(), **preview_fields(preview), "warning": warning}
             fields |= {"bytes": contents.bytes, "seconds": round(seconds, 3), "in_file": dump_fields(contents)}
-            echo(as_json(fields))
+            echo(as_json(fields | evictions._asdict() | {"incomplete": shortfall}))
         elif dry_run:
             echo(_format_dry_run(dump, selection, done, preview, obstacle))
         else:
@@ -185,6 +195,10 @@ def load(
             effect = "" if if_absent else f", {describe_effect(preview)}"
             what = f"{counted(done.keys, 'key')} loaded from {file} ({byte_count(contents.bytes)}) in {seconds:.1f} s"
             echo("\n".join([what + effect + _describe_skipped(selection, done), *warning_lines(preview, is_done=True)]))
+            for line in eviction_lines(evictions):
+                echo(f"Warning: {line}")
+    if shortfall:
+        raise CommandFailure(f"the load is incomplete: {shortfall}", EXIT_CONDITION)
 
 
 TIME_POLL_S: Final = 0.1
@@ -324,6 +338,32 @@ def _preview(
     with Client(manager, timeout_s=timeout_s) as kv, _key_bar("compared", quiet) as show:
         selection = selection._replace(in_use=ephemeral_keys(kv))
         return preview(kv, dump.rewind(), dump.contents, selection, cluster_ms, if_absent=if_absent, show=show)
+
+
+@contextmanager
+def _room_check(dump: _Dump, selection: Selection, manager: str, timeout_s: float) -> Iterator[RoomCheck]:
+    from zkv.client import Client
+    from zkv.dump.loading import ClusterTime, writes_of
+    from zkv.dump.room import RoomCheck
+
+    clock = ClusterTime(_wait_for_cluster_time(manager, timeout_s, dump.contents)).now_ms
+    target = selection.namespace if selection.into is None else selection.into
+    namespaces = [target or ""] if selection.is_partial else list(dump.contents.namespaces)
+    with Client(manager, timeout_s=timeout_s) as kv:
+        yield RoomCheck(kv, lambda: writes_of(dump.rewind(), dump.contents, selection, clock), namespaces, clock)
+
+
+def _shortfall(
+    selection: Selection, done: Loaded, preview: Preview | None, evictions: Evictions, late: int
+) -> str | None:
+    """Say what was asked for and is not back. `late` keys were skipped because programs created them meanwhile."""
+    if selection.keys and (skipped := done.expired + done.kept + done.coordination):
+        return f"it has skipped {counted(skipped, 'key')} of those that you named"
+    if evictions.missing and (selection.keys or selection.namespace is not None):
+        return f"the cluster lacks {counted(evictions.missing, 'key')} of those that you selected"
+    if recreated := max(0, late) + (preview.recreated if preview else 0):
+        return f"it has skipped {counted(recreated, 'key')} that had been deleted and created again"
+    return None
 
 
 def _confirm(manager: str, preview: Preview) -> None:

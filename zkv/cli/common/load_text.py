@@ -12,6 +12,7 @@ from zkv.text.tuple_keys import key_to_json
 if TYPE_CHECKING:
     from zkv.core.namespaces import Key
     from zkv.dump.preview import KeptCollection, Preview, Rewound
+    from zkv.dump.room import Evictions
 
 
 def describe_effect(preview: Preview) -> str:
@@ -26,6 +27,20 @@ def warning_lines(preview: Preview, *, is_done: bool = False) -> list[str]:
         lines.append(f"the same applies to {counted(others, 'more queue or stream', 'more queues or streams')}")
     lines += _describe_kept(preview, "not restored" if is_done else "would not be restored")
     return [f"Warning: {line}" for line in lines]
+
+
+def eviction_lines(evictions: Evictions) -> list[str]:
+    """Return a line that says what the cluster has evicted during a load or an import, if there is anything."""
+    evicted, missing = evictions
+    if missing is None:
+        return ["the cluster may have evicted keys, but has not answered when asked: check `zkv status`"]
+    if not (evicted or missing):
+        return []
+    what = f"evicted {counted(evicted, 'key')}" if evicted else "may have evicted keys"
+    return [
+        f"the cluster {what} meanwhile, and now lacks {counted(missing, 'key')} of the source: "
+        "to keep all keys, raise the quota or the memory limit"
+    ]
 
 
 def _describe_kept(preview: Preview, outcome: str) -> list[str]:

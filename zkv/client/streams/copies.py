@@ -191,12 +191,9 @@ def writing_calls(
     in_parts: Callable[[Iterable[Item]], Iterable[Sequence[Item]]],
     stores_totals: Callable[[], bool] = lambda: True,
 ) -> Iterator[tuple[Call, int]]:
-    """Yield the calls that create a stream, each with its number of items. `has_failed` interprets their results.
+    """Yield the calls that create a stream, each with its number of items.
 
     Only the first of `items` may be a `Bounds`. `stores_totals` tells whether the cluster can store its totals.
-
-    The trimmed position is written before the entries, so that a follower that starts meanwhile is told of a gap. The
-    maximum age is written last, so that the unfinished stream does not expire.
     """
     items = iter(items)
     bounds = Bounds.of(next(items))
@@ -223,17 +220,9 @@ def writing_calls(
 def _group_calls(part: GroupPart) -> Iterator[tuple[Call, int]]:
     if part.position is not None:
         yield ("group.create", part.name, part.position, part.entries_read, True), 1
-        yield ("group.seek", part.name, part.position, part.entries_read), 1  # a worker may have created it first
     for start in range(0, len(part.consumers), BRIEF_ITEMS):
         yield ("consumer.create", part.name, names := part.consumers[start : start + BRIEF_ITEMS]), len(names)
     for start in range(0, len(part.pending), CLAIMS_AT_ONCE):
         yield ("group.put", part.name, runs := part.pending[start : start + CLAIMS_AT_ONCE], 0), 4 * len(runs)
     if part.trimmed:
         yield ("group.put", part.name, (), part.trimmed), 1
-
-
-def has_failed(verb: str, result: Any) -> bool:
-    """Return whether the result of one of the `writing_calls` shows that another client has changed the copy."""
-    if verb in ("stream.keep", "stream.set_last"):
-        return bool(result)
-    return result is None or result is False

@@ -6,6 +6,7 @@ steps       the steps of a transaction, and its stored records and intents
 collections the header of a collection, and the calls on it
 streams     the ids of a stream's entries, its stored state, and the result of a read
 groups      how a stream stores its consumer groups, and the results of their verbs
+replacements how a load builds a collection aside, and swaps it in
 waits       the long poll through which a client waits for anything at a node
 cached_reads the leases with which a client may answer reads from its memory
 dump_rounds the rounds in which a dump fixes its moment

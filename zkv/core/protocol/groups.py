@@ -23,6 +23,8 @@ from zkv.core.protocol.streams import ZERO_ID
 
 SUMMARY: Final = b"\1"
 DELETED: Final = b"A"
+SWAP_VERSION: Final = SUMMARY + b"v"
+"""The suffix of the version at which a stream that was built aside has replaced its key. Other streams have none."""
 GROUP: Final = b"B"
 SCOPE: Final = b"C"
 NUMBER_BYTES: Final = 8

@@ -29,6 +29,7 @@ from zkv.core.protocol.codegen import (
 )
 from zkv.core.protocol.collections import FORGED_HEADER, VERBS, is_header, read_call, verb_of
 from zkv.core.protocol.messages import CODECS
+from zkv.core.protocol.replacements import Instalment, read_instalment
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import shard_of
 
@@ -216,6 +217,8 @@ def features_within(op: int, packed: bytes, ttl_ms: int = 0) -> set[str]:
     elif op in operations.STEPS:
         reads, ranges, ops = CODECS[TransactionStep].decode(wire.unpack(packed))[:3]
         keys = [read.key for read in reads] + [inner.key for inner in ops] + [span.low for span in ranges]
+    elif op == operations.REPLACE:
+        ops = [Op(operations.COLLECTION, "", call) for call in Instalment(*wire.unpack(packed)).calls]
     elif op in operations.ALL_SERIES:
         ops = [Op(inner, "", *arguments) for inner, *arguments in wire.unpack(packed)]
     else:
@@ -234,6 +237,8 @@ def read_collection_ops(op: int | bytes, key: Any, packed: Any, ttl_ms: int = 0)
     """Return the operations in the value of an operation of the kind "collection". Raises one of `wire.UNPARSABLE`."""
     if op == operations.COLLECTION:
         return [Op(operations.COLLECTION, key, read_call(packed), 0, ttl_ms)]
+    if op == operations.REPLACE:
+        return [Op(operations.REPLACE, key, read_instalment(packed), 0, ttl_ms)]
     if op in operations.ALL_SERIES:
         return _read_series(key, packed)
     value = wire.unpack_foreign(packed) if type(packed) is bytes and len(packed) <= STEP_BYTES else None

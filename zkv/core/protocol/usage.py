@@ -1,11 +1,13 @@
-"""The results of the operations USAGE and SIZE, which monitoring tools send.
+"""The results of the operations USAGE, SIZE and ROOM, which monitoring tools and loads send.
 
 USAGE names any shard of which the receiver is the primary, and an empty key. Its value is a `str` that lists up to
 `NAMESPACES_LIMIT` namespaces, separated by commas. It returns a `NodeUsage`, as an array.
 
 SIZE names a key and its shard. It returns the bytes that one replica uses for the key, in memory and on disk, or nil.
 
-Neither needs a lease, waits for a lock or ends idle mode. Both may show uncommitted writes, and miss the writes of a
+ROOM names any shard of which the receiver is the primary, and any key of a namespace. It returns a `Room`, as an array.
+
+None needs a lease, waits for a lock or ends idle mode. All may show uncommitted writes, and miss the writes of a
 transaction that has just committed.
 """
 
@@ -37,6 +39,24 @@ class NodeTotals(NamedTuple):
     peak_bytes: int
     expired: int
     evicted: int
+
+
+class Room(NamedTuple):
+    """The result of ROOM."""
+
+    quota_bytes: int
+    """The quota of the whole namespace. If it has none, this and the next three fields are 0."""
+    namespace_bytes: int
+    """What the namespace has in the shards of this primary."""
+    namespace_evicts: bool
+    namespace_evicted: int
+    max_bytes: int
+    """The memory up to which the node admits writes, or 0 if it has no limit or spills values to disk."""
+    used_bytes: int
+    """Its memory without what is about to be freed, or 0 for a user."""
+    node_evicts: bool
+    node_evicted: int | None
+    """The number of keys that it has evicted from all namespaces, or nil for a user."""
 
 
 class NodeUsage(NamedTuple):

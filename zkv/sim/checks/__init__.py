@@ -17,6 +17,7 @@
 - `step_work`: the work of a node's step is bounded.
 - `dump_moment`: a dump shows all shards at one moment.
 - `write_ledger`: dumps are consistent snapshots.
+- `whole_keys`: a load leaves each key with its old value or its new one.
 - `rule_coverage`: which safety rules a run has exercised.
 
 The checks rest on these records:

@@ -5,6 +5,7 @@
 - `wait_catalog`, `user_catalog`: mutations that break the safety rules of shared waits and of users.
 - `group_catalog`: mutations that break the safety rules of consumer groups.
 - `dump_catalog`: mutations that let a dump show a state that the cluster has never had.
+- `load_catalog`: mutations with which a load leaves a key missing or incomplete.
 - `cache_catalog`: mutations that break the safety rules of cached reads.
 - `namespace_catalog`: mutations that break the safety rules of namespaces in braces, and of quotas.
 - `missing_key_catalog`: mutations that overlook a write to a key that is missing before and after it.

@@ -7,6 +7,7 @@
 - `dump_transaction_run`: dumps beside transactions, of which no complete dump may hold a part.
 - `group_run`: consumer groups, in some seeds together with disks or standby managers.
 - `limiter_run`: expiring counters, as rate limiters use them.
+- `load_run`: loads and imports replace live collections, and are interrupted.
 - `operated_cluster`: the operator of the runs with quotas or users.
 - `quota_run`: quotas and eviction policies of namespaces are set, lowered and removed.
 - `standby_run`: several managers share an unreliable state store.

@@ -19,7 +19,7 @@ from zkv.sim.transactions.workload import TransactionWorkload
 from zkv.sim.variants.disk_run import DiskRun
 from zkv.sim.variants.standby_run import StandbyRun
 
-OPS: Final = (operations.RANGE, *sorted(operations.PACKED), operations.AWAIT, operations.KIND)
+OPS: Final = (operations.RANGE, *sorted(operations.PACKED - {operations.REPLACE}), operations.AWAIT, operations.KIND)
 LIMITED_SHARE: Final = 0.3
 """The fraction of runs without disks that have a memory limit."""
 LIMITS_BYTES: Final = (2000, 3000, 5000)

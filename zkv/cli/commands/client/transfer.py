@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import click
@@ -145,8 +146,10 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
 
     SOURCE is a file, - for standard input, or a redis:// URL. A file may be compressed with gzip, bzip2 or xz.
     """
+    from zkv.cli.common.load_text import eviction_lines
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
     from zkv.dump.loading import ClusterTime, write_batches
+    from zkv.dump.room import RoomCheck
     from zkv.dump.scratch import temporary_database
     from zkv.dump.selection import is_coordination_entry
     from zkv.dump.tally import WriteTally
@@ -202,6 +205,10 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
         else:
             tally.total = staging.keys
             with context.open(subscribe=True) as kv, counter(f"{{:,}} of {staging.keys:,} keys imported") as show:
+                room = RoomCheck(
+                    kv, lambda: chain(staging.batches(), staging.collections()), staging.namespaces, now_ms
+                )
+                room.require(if_absent=if_absent)
                 keys, expired, kept, *_ = write_batches(
                     kv,
                     staging.batches(),
@@ -211,6 +218,9 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
                     tally=tally,
                     collections=staging.collections(),
                 )
+                evictions = room.evictions()
+            fields |= evictions._asdict()
+            notes += eviction_lines(evictions)
         fields |= {"ok": True, "keys": keys, "expired": expired, "kept": kept, "duplicates": staging.repeated}
         echo(as_json({**fields, "notes": notes}) if context.json else _summary(fields, notes), err=dry_run)
 

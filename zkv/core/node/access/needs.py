@@ -68,6 +68,11 @@ def _sizes(rights: Rights, request: ClientRequest) -> ClientRequest:
     return request
 
 
+def _room(rights: Rights, request: ClientRequest) -> ClientRequest:
+    """The operand 1 leaves out the figures of the whole node, which would show the sizes of other namespaces."""
+    return _sizes(rights, request)._replace(operands=[1] * len(request.keys))
+
+
 def _ranges(rights: Rights, request: ClientRequest) -> ClientRequest:
     """Each operation reads keys that begin with the partition of its lower bound."""
     rights.check_keys(list(map(partition_prefix, request.keys)), False)
@@ -186,7 +191,8 @@ DECLARATIONS: Final[dict[int, Declaration]] = {
     **_declare(_written_keys, "PUT PUT_IF_ABSENT PUT_IF_PRESENT PUT_IF_VERSION PUT_KEEPING_TTL GETSET APPEND"),
     **_declare(_written_keys, "PUT_VALUE PUT_VALUE_IF_PRESENT DELETE DELETE_IF_VERSION TOUCH RENEW"),
     **_declare(_written_keys, "INCR INCR_WITH_TTL INCR_IF_PRESENT INCR_INTEGER"),
-    **_declare(_calls, "COLLECTION EVALUATE DRAFT SERIES READ_SERIES"),
+    **_declare(_room, "ROOM"),
+    **_declare(_calls, "COLLECTION EVALUATE DRAFT SERIES READ_SERIES REPLACE"),
     **_declare(_ranges, "RANGE"),
     **_declare(_sizes, "SIZE"),
     **_declare(_scans, "SCAN"),

@@ -165,7 +165,7 @@ def create(
     must not be made.
     """
     if (group := Group.find(stream, name)) is not None:
-        return False, group.record.position, stream.generation
+        return False, group.record.position, streams.first_version(stream)
     if not (makes_stream or stream.exists):
         return None
     if (summary := summary_of(stream)).groups >= MAX_GROUPS:
@@ -175,7 +175,7 @@ def create(
     stream.put(GROUP + name, record.packed())
     stream.put(SUMMARY, summary._replace(groups=summary.groups + 1, last_number=record.number).packed())
     streams.save(stream, state)
-    return True, record.position, stream.generation
+    return True, record.position, streams.first_version(stream)
 
 
 @verb

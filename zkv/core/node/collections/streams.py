@@ -18,7 +18,7 @@ from zkv.core.node.collections.group_runs import summary_of
 from zkv.core.node.sizes import ENTRY_BYTES, size_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import BRIEF_ITEMS, STREAM, Header
-from zkv.core.protocol.groups import SUMMARY, StreamInfo
+from zkv.core.protocol.groups import SUMMARY, SWAP_VERSION, StreamInfo
 from zkv.core.protocol.streams import (
     ENTRY,
     MAX_ID,
@@ -47,6 +47,11 @@ def state_of(stream: Collection) -> StreamState:
     if stream.earlier is not None and (packed := stream.earlier.get(STATE)) is not None:
         end, is_exact = max(end, StreamState.unpacked(packed).end), True
     return StreamState(end, end, ZERO_ID, is_exact, unpack_id(end)[0], 0)
+
+
+def first_version(stream: Collection) -> int:
+    """Return the generation that clients are told. Workers rely on it to exceed the versions of all earlier streams."""
+    return int(stream.get(SWAP_VERSION)) if SWAP_VERSION in stream else stream.generation
 
 
 def state_key(shard: int, header: Header | None) -> bytes | None:
@@ -143,7 +148,7 @@ def info(stream: Collection) -> StreamInfo | None:
     """Return the totals of a stream, or None if it does not exist."""
     if not stream.exists:
         return None
-    summary, totals = summary_of(stream), (stream.generation, stream.length, state_of(stream).own_last)
+    summary, totals = summary_of(stream), (first_version(stream), stream.length, state_of(stream).own_last)
     added = summary.removed + stream.length
     return StreamInfo(*totals, added, summary.max_deleted, summary.groups, summary.keeps_unhandled)
 

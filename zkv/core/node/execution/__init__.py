@@ -10,6 +10,7 @@ The steps of transactions (SAFETY 42 to 49), which `zkv.client.transactions` dri
 - `collection_executor`: executes the calls on collections that are not part of a transaction.
 - `drafts`: keeps the staged changes of open transactions between their calls.
 - `parts`: evaluates a large step in several requests.
+- `replacement`: builds a collection aside for a load, and swaps it in.
 - `trimmer`: removes the entries of streams that are too old, and streams that have no others.
 - `blockers`: finds the locks for which a request must wait.
 - `lock_queue`: holds the requests that wait for a lock.

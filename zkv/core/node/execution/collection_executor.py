@@ -15,6 +15,7 @@ from zkv.core import operations
 from zkv.core.limits import KIB, SHARE_BYTES, SHARE_ENTRIES, SHARE_NEW_ENTRIES
 from zkv.core.node.execution import drafts
 from zkv.core.node.execution.drafts import Draft
+from zkv.core.node.execution.replacement import Replacement
 from zkv.core.node.execution.room import admit_put_back, admit_writes
 from zkv.core.node.execution.staging import Failed, Staging
 from zkv.core.node.execution.step_executor import StepExecutor, Writer
@@ -84,6 +85,8 @@ class CollectionExecutor:
         if request.op == operations.DRAFT:
             return self._packed(self._continue_draft(request.client, shard, key, request.values[at]))
         ops: Sequence[Op] = request.values[at]
+        if request.op == operations.REPLACE:
+            return self._replace(shard, request, at, ops[0])
         try:
             return self._stage_and_apply(shard, request, at, ops)
         except Failed as failure:
@@ -110,6 +113,15 @@ class CollectionExecutor:
             raise Failed(wire.UNMET, packed)  # only the latest attempt may report that nothing changed (SAFETY 24)
         writer = wire.new_tuple(Writer, (request.client, request.batch, request.watermark, request.index_at(at)))
         return steps.apply(writer, shard, staging.rows, ExtType(CODE_POPPED, packed) if staging.pops else packed)
+
+    def _replace(self, shard: int, request: ClientRequest, at: int, op: Op) -> Any:
+        replacement = Replacement(self.steps.primary, self.steps.memory, shard, op.key)
+        try:
+            rows, generation = replacement.prepare(op.value, op.ttl_ms and self.state.cluster_ms + op.ttl_ms)
+        finally:
+            self._handled_bytes += _work_of(replacement)
+        writer = Writer(request.client, request.batch, request.watermark, request.index_at(at))
+        return self.steps.apply(writer, shard, rows, wire.pack(generation))
 
     def _admit(self, staging: Staging, request: ClientRequest, at: int) -> None:
         """Raise `Failed` unless there is room for the staged writes of a call."""

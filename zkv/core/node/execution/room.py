@@ -56,6 +56,16 @@ def admit_ahead(
         quota.reservations.add(holder, growth)
 
 
+def admit_aside(memory: MemoryLimit, staging: Staging, rows: Sequence[Row], key: Key, aside_bytes: int) -> None:
+    """Like `admit_writes`, for members of a collection that is to replace `key`.
+
+    `aside_bytes` is the size of such members in its namespace. They have a separate room of the size of the quota.
+    """
+    if (quota := memory.policies.quota_of(key)) and aside_bytes > max(quota.quota_bytes, quota.evictor.own_bytes):
+        raise Failed(quota.refuse(), [0, quota.details])
+    _admit_to_node(memory, staging, rows, [key], None)
+
+
 def admit_put_back(memory: MemoryLimit, staging: Staging, spared: Sequence[Key]) -> None:
     """Like `admit_writes`, for popped items that return. Other writes may have taken their room, so they get more."""
     memory.state.counters["writes that put items back"] += 1

@@ -64,6 +64,7 @@ class Evictor:
     def __init__(self, primary: Primary, protected: ProtectedKeys, namespace: str | None = None) -> None:
         self.state = primary.state
         self.primary = primary
+        self.evicted = 0
         self.protected = protected
         self.namespace = namespace
         self._account = Account() if namespace is None else self.state.storage.store.ledger.accounts[namespace]
@@ -173,6 +174,7 @@ class Evictor:
         if victims:
             self.primary.remove(victims, wire.EVICT_EVENT, is_for_quota=is_for_quota)
             state.stats.evicted += len(victims)
+            self.evicted += len(victims)
             state.counters["entries evicted"] += len(victims)
         return len(victims)
 

@@ -37,6 +37,8 @@ class GarbageCollector:
     def tick(self) -> float:
         """Delete some garbage, if that is due. Return the time of the next tick."""
         garbage = self.state.storage.store.collections.garbage
+        if unfinished := self.state.storage.store.collections.unfinished:
+            unfinished.drop_stale(self.state.map, self.state.now_ms)
         if not garbage or not (shards := sorted(garbage.keys() & self.primary.active)):
             self._debt.cancel()
             return inf
@@ -60,9 +62,10 @@ class GarbageCollector:
         return rows[: len(leading_page(key for _, key in rows))]  # members can be long
 
     def _unused(self, shard: int) -> Iterator[bytes]:
-        """Return the anchors of a shard's garbage, except for the generations that a transaction may yet commit."""
+        """Return the anchors of a shard's garbage, except for the generations that may yet get their header."""
         store = self.state.storage.store
-        return filterfalse(store.locks.anchors_in(shard).__contains__, store.collections.garbage[shard])
+        awaited = store.locks.anchors_in(shard) | store.collections.unfinished.anchors_in(shard)
+        return filterfalse(awaited.__contains__, store.collections.garbage[shard])
 
     def _may_write(self, shard: int) -> bool:
         return accepts_writes(self.primary, shard) and not self.primary.is_out_of_versions

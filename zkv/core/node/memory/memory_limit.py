@@ -212,6 +212,10 @@ class MemoryLimit:
         excess = self._bytes_over(max_bytes)
         return excess if excess <= 0 else excess - self._leaving_bytes()
 
+    def lasting_bytes(self) -> int:
+        """Return the memory that a load must expect to stay in use. It supersedes what an earlier one has left."""
+        return max(0, int(self._lasting_excess(0)) - self.state.storage.store.collections.unfinished_bytes())
+
     def _leaving_bytes(self) -> int:
         """Return the memory of the garbage, and of the tombstones that a node drops when it is short of memory.
 
@@ -225,7 +229,7 @@ class MemoryLimit:
         tombstones = [size for at, size in store.tombstone_bytes.items() if has_evicted or not shards[at].learners]
         registry, locks = store.collections, store.locks
         ahead = (registry.garbage_size_of(at, locks.anchors_in(at)) for at in locks.by_shard if at in registry.garbage)
-        return sum(tombstones) + sum(registry.garbage_bytes.values()) - sum(ahead)
+        return sum(tombstones) + sum(registry.garbage_bytes.values()) - sum(ahead) - registry.unfinished_bytes()
 
     # --- sizes --------------------------------------------------------------------------------------------------------
 

@@ -28,6 +28,7 @@ Indexes, which are derived from the tables:
 
 What a write leaves behind:
 
+- `unfinished`: the collections that loads are building aside.
 - `dropped_tombstones`: how recently a key may have been deleted, after its tombstone is gone.
 - `tails`: the entries that are not yet known to be committed.
 - `sessions`: the stored results of each client's writes, which make retries idempotent.

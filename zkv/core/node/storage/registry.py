@@ -23,6 +23,7 @@ from zkv.core.node.storage.large_keys import LargeKeys
 from zkv.core.node.storage.ledger import REVIEW_KEYS, Ledger
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.trim_schedule import TrimSchedule
+from zkv.core.node.storage.unfinished import UnfinishedCollections
 from zkv.core.protocol.collections import QUEUE, STREAM
 from zkv.core.protocol.groups import GROUP, SCOPE
 
@@ -60,6 +61,7 @@ class Registry:
         "queue_bytes",
         "spilled",
         "trims",
+        "unfinished",
     )
 
     def __init__(self, entry_of: Callable[[int, Key], StoredEntry], ledger: Ledger) -> None:
@@ -101,6 +103,7 @@ class Registry:
         self.large = LargeKeys(self.whole_size)
         """The anchors of the largest generations."""
         self.trims = TrimSchedule()
+        self.unfinished = UnfinishedCollections()
 
     def live_anchor(self, shard: int, name: Key) -> bytes | None:
         """Return the anchor of the generation that the header under a key names, or None."""
@@ -123,6 +126,11 @@ class Registry:
     def garbage_size_of(self, shard: int, anchors: Iterable[bytes]) -> int:
         """Return the part of `garbage_bytes` that belongs to these generations."""
         return sum(self._sizes[shard][anchor] for anchor in anchors if anchor in self.garbage.get(shard, ()))
+
+    def unfinished_bytes(self) -> int:
+        """Return the part of `garbage_bytes` that belongs to the `unfinished` collections."""
+        rows = self.unfinished.items()
+        return sum(self.garbage_size_of(at, [member_prefix(at, each.header.generation)]) for (at, _), each in rows)
 
     def spilled_size_of(self, shard: int, name: Key) -> int:
         """Return the length of the spilled values of the collection under a key."""
@@ -311,6 +319,7 @@ class Registry:
                 chores.free(table, table.popitem)
         if streams := self._streams.pop(shard, None):
             chores.free(streams, streams.pop)
+        self.unfinished.drop_shard(shard)
         self._queues.clear(shard, chores)
         self._grouped.clear(shard, chores)
         self.queue_bytes -= self._queue_bytes.pop(shard, 0)

@@ -1,4 +1,4 @@
-"""Serve USAGE and SIZE, which `zkv.core.protocol.usage` specifies. A user sees only what it may read (SAFETY 56)."""
+"""Serve USAGE, SIZE and ROOM (`zkv.core.protocol.usage`). A user sees only what it may read (SAFETY 56)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from zkv.core.node.serving.handlers.base import RequestHandler
 from zkv.core.node.usage.census import Census
 from zkv.core.node.usage.reporter import UsageReporter
 from zkv.core.protocol import wire
-from zkv.core.protocol.usage import NAMESPACES_LIMIT, Keyspace, NodeTotals, NodeUsage
+from zkv.core.protocol.usage import NAMESPACES_LIMIT, Keyspace, NodeTotals, NodeUsage, Room
 from zkv.core.protocol.wire import Malformed
 from zkv.core.quotas import NO_POLICY
 
@@ -31,7 +31,7 @@ class UsageHandler(RequestHandler):
         validation.check_shard_read(self.state.settings, request, "a request for usage needs the operand 0")
         validation.check_values(request)
         validation.check_ack(request)
-        if request.op == operations.SIZE:
+        if request.op != operations.USAGE:
             return request
         if any(type(names) is not str or names.count(",") >= NAMESPACES_LIMIT for names in request.values or ()):
             raise Malformed(f"invalid request for usage: expected a str that lists up to {NAMESPACES_LIMIT} namespaces")
@@ -51,6 +51,8 @@ class UsageHandler(RequestHandler):
                 reply.set_status(at, wire.NOT_READY if is_primary else wire.MOVED)
             elif request.op == operations.SIZE:
                 values[at] = self._size_of(shard, key)
+            elif request.op == operations.ROOM:
+                values[at] = self._room_for(key, is_confined=any(request.operands or ()))
             else:
                 assert request.values is not None
                 values[at] = self._usage(census, key, request.values[at])
@@ -60,6 +62,20 @@ class UsageHandler(RequestHandler):
     def _size_of(self, shard: int, key: Key) -> int | None:
         store = self.state.storage.store
         return store.sizes_of(shard, key)[0] if is_live(store.entry(shard, key), self.state.cluster_ms) else None
+
+    def _room_for(self, key: Key, *, is_confined: bool) -> Room:
+        memory, storage = self.admission.memory, self.state.storage
+        quota = memory.policies.quota_of(key)
+        return Room(
+            quota_bytes=quota.quota_bytes if quota else 0,
+            namespace_bytes=quota.evictor.own_bytes if quota else 0,
+            namespace_evicts=quota is not None and quota.evictor.policy != "none",
+            namespace_evicted=quota.evictor.evicted if quota else 0,
+            max_bytes=0 if storage.overflow.max_bytes else int(memory.max_bytes),
+            used_bytes=0 if is_confined else memory.lasting_bytes(),
+            node_evicts=storage.limit_bytes > 0 and memory.policies.evicts,
+            node_evicted=None if is_confined else self.state.stats.evicted,
+        )
 
     def _usage(self, census: Census | None, prefix: Key, namespaces: list[str]) -> NodeUsage:
         state = self.state

@@ -1,0 +1,159 @@
+"""Evaluate an instalment of REPLACE (`zkv.core.protocol.replacements`, SAFETY 51).
+
+Each instalment writes members of a new generation ahead, and only the last one writes the header. Unlike a transaction,
+a replacement takes no lock and has no limit on its size, because it does not depend on the value that it replaces.
+
+The node needs room for both collections until the last instalment. A quota admits only their difference, and only
+then, so it evicts nothing for a collection that is never finished.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from zkv.core import operations
+from zkv.core.keys import member_prefix
+from zkv.core.namespaces import owner_of
+from zkv.core.node.collections import ended_streams, streams
+from zkv.core.node.collections.collection import Collection
+from zkv.core.node.collections.group_runs import summary_of
+from zkv.core.node.execution import room
+from zkv.core.node.execution.staging import Failed, Row, Staging
+from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.storage.locks import Key
+from zkv.core.node.storage.unfinished import PER_NAMESPACE, Unfinished
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import STREAM, VERBS, Header, Verb, header_of
+from zkv.core.protocol.groups import GROUP, SCOPE, SWAP_VERSION, GroupRecord
+from zkv.core.protocol.replacements import INVALID, KEPT, LOST, Instalment, has_failed
+from zkv.core.protocol.steps import Op
+from zkv.core.protocol.streams import STATE, ZERO_ID, unpack_id
+
+
+class Replacement(Staging):
+    """One instalment. Its calls see the unfinished collection in place of the key's value."""
+
+    def __init__(self, primary: Primary, memory: MemoryLimit, shard: int, key: Key) -> None:
+        super().__init__(primary, memory, shard)
+        self._key = key
+        self._unfinished = self._store.collections.unfinished
+
+    def prepare(self, instalment: Instalment, expires_ms: int) -> tuple[list[Row], int]:
+        """Return the admitted rows, which the caller must apply at once, and their generation. Raises `Failed`."""
+        self._resume(instalment)
+        try:
+            collection = self._build(instalment)
+            rows = self._swap(collection, expires_ms) if instalment.is_last else self._set_aside(collection, instalment)
+        except Failed as failure:
+            if failure.status in wire.FAILED:  # otherwise the client sends this instalment again
+                self._forget()
+            raise
+        return rows, collection.generation
+
+    def _forget(self) -> None:
+        if self._unfinished.pop((self._shard, self._key), None):
+            self.state.timer.request()
+
+    def _resume(self, instalment: Instalment) -> None:
+        """Continue after the earlier instalments. A first one supersedes what a killed loader has left."""
+        self._unfinished.drop_stale(self.state.map, self.state.now_ms)
+        if not instalment.number:
+            self._forget()
+            self._entries[self._key] = 0, None, 0
+            return
+        earlier = self._unfinished.get((self._shard, self._key))
+        if earlier is None or (earlier.header.generation, earlier.instalments) != instalment[:2]:
+            self.state.counters["replacements lost"] += 1
+            raise Failed(wire.UNMET, wire.pack(LOST))
+        self._unfinished[self._shard, self._key] = earlier._replace(used_ms=self.state.now_ms)
+        self._entries[self._key] = 0, earlier.header.packed(), 0
+        collection = Collection(self.state, self._shard, earlier.header, self._key)
+        self._collections[collection.generation] = collection
+        self._pubsub_growth = self._store.collections.whole_size(self._shard, collection.prefix)
+        if earlier.stream_state is not None:
+            collection.put(STATE, earlier.stream_state)
+
+    def _open(self, verb: Verb, header: Header | None, key: Key) -> Collection:
+        """Let no call omit optional data for lack of room, because the collection is admitted or refused whole."""
+        collection = super()._open(verb, header, key)
+        collection.has_spare_room = collection.has_room_for_workers = None
+        return collection
+
+    def _build(self, instalment: Instalment) -> Collection:
+        """Stage the calls, and return the new collection."""
+        calls, kind = list(instalment.calls), VERBS[instalment.calls[0][0]].kind
+        if instalment.if_absent and self._store.value(self._shard, self._key) is not None:
+            if kind != STREAM or (unused := self._unused_stream()) is None:
+                raise Failed(wire.UNMET, wire.pack(KEPT))
+            calls += _inheriting_calls(unused) if instalment.is_last else ()
+        for call in calls:
+            result = self.evaluate(Op(operations.COLLECTION, self._key, call))[2]
+            if self._entries[self._key][1] is None or (kind == STREAM and has_failed(call[0], result)):
+                raise Failed(wire.UNMET, wire.pack(INVALID))
+        assert self._called is not None
+        return self._called
+
+    def _unused_stream(self) -> Collection | None:
+        """Return the stored stream if it has never had an entry."""
+        header = header_of(self._store.value(self._shard, self._key))
+        if header is None or header.kind != STREAM:
+            return None
+        stream = Collection(self.state, self._shard, header, self._key)
+        return stream if streams.state_of(stream).own_last == ZERO_ID else None
+
+    def _members(self, collection: Collection) -> list[Row]:
+        """Return the last staged row of each member, except for the state of a stream."""
+        rows = {row[0]: row for row in self.rows}
+        rows.pop(self._key, None)
+        rows.pop(streams.state_key(self._shard, collection.header) or self._key, None)
+        return list(rows.values())
+
+    def _set_aside(self, collection: Collection, instalment: Instalment) -> list[Row]:
+        rows = self._members(collection) or [(collection.prefix, self._key, 0)]  # a retry needs a result (SAFETY 24)
+        registry, namespace = self._store.collections, owner_of(self._key)
+        siblings = {name: each for name, each in self._unfinished.items() if owner_of(name[1]) == namespace}
+        if not instalment.number and len(siblings) >= PER_NAMESPACE:
+            raise Failed(wire.BUSY)
+        aside_bytes = sum(
+            registry.whole_size(shard, member_prefix(shard, each.header.generation))
+            for (shard, _), each in siblings.items()
+        )
+        room.admit_aside(self._memory, self, rows, self._key, aside_bytes)
+        self._unfinished[self._shard, self._key] = Unfinished(
+            collection.header,
+            collection.get(STATE) if collection.kind == STREAM else None,
+            instalment.number + 1,
+            self.state.map.shards[self._shard].epoch,
+            self.state.now_ms,
+        )
+        self.state.counters["instalments written aside"] += 1
+        return rows
+
+    def _swap(self, collection: Collection, expires_ms: int) -> list[Row]:
+        rows = self._members(collection) + (self._last_rows_of(collection) if collection.kind == STREAM else [])
+        rows.append((self._key, collection.header.packed(), expires_ms))
+        self.may_grow |= not self._pubsub  # the earlier instalments count now, even if this one adds nothing
+        room.admit_writes(self._memory, self, rows, [self._key])
+        self._forget()
+        return rows
+
+    def _last_rows_of(self, stream: Collection) -> list[Row]:
+        """Return the members of a stream that depend on what has happened to its predecessor meanwhile."""
+        state, (end, is_exact) = streams.state_of(stream), ended_streams.end_of(self._store, self._shard, self._key)
+        if is_exact and unpack_id(end)[0] >= self.state.cluster_ms:  # the clock would assign these ids again
+            state = state._replace(last=max(state.last, end), clock_ms=max(state.clock_ms, unpack_id(end)[0]))
+        rows: list[Row] = [(stream.prefix + STATE, state.packed(), 0)]
+        if not stream.is_new and not 0 < self.stored_version(self._key) < stream.generation:
+            rows.append((stream.prefix + SWAP_VERSION, self._new_generation(), 0))
+        return rows
+
+
+def _inheriting_calls(stream: Collection) -> list[Sequence[Any]]:
+    """Return the calls that give another stream the groups of this one, and its promise to keep unhandled entries."""
+    calls: list[Sequence[Any]] = [("stream.keep", True)] * summary_of(stream).keeps_unhandled
+    for suffix in stream.select(GROUP, SCOPE):
+        record = GroupRecord.unpacked(stream.get(suffix))
+        calls.append(("group.create", suffix[len(GROUP) :], record.position, record.entries_read, True))
+    return calls

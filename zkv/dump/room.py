@@ -1,0 +1,217 @@
+"""Finds out whether a load or an import fits before it writes, and afterwards what the cluster has evicted.
+
+The sizes are estimates that err on the low side, so that no load is refused that would have fitted. A node may
+therefore still refuse a key later, as it may if programs take the room meanwhile. That key then stays as it was.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from zkv.client.collections.stored_items import Item, replies_of
+from zkv.client.namespaces import stored_key
+from zkv.client.plans import FetchMap, Many
+from zkv.core import operations
+from zkv.core.client.calls import Call
+from zkv.core.gateway_keys import is_pubsub
+from zkv.core.key_names import name_of
+from zkv.core.keys import NUMBER_BYTES, member_prefix
+from zkv.core.namespaces import Key, split
+from zkv.core.node.execution.validation import PAGES_LIMIT
+from zkv.core.node.memory.growth import size_in_memory
+from zkv.core.protocol.collections import DEQUE, JOB_FIELDS, QUEUE, SORTED_SET, STREAM, Header
+from zkv.core.protocol.usage import Room
+from zkv.core.shardmap import ShardMap, shard_of
+from zkv.dump.load_batches import BATCH_KEYS, LoadBatch
+from zkv.dump.rebuilding import Copy
+from zkv.dump.replacing import instalments_of
+from zkv.errors import OutOfMemory, Unsupported, ZkvError
+
+if TYPE_CHECKING:
+    from zkv.client import Client
+
+Source = Callable[[], Iterable[LoadBatch | Copy]]
+"""Returns what a load writes, in order."""
+_ANCHOR: Final = member_prefix(0, 0)
+_POSITION: Final = bytes(8)
+
+
+class Evictions(NamedTuple):
+    """What the cluster has evicted during a load."""
+
+    evicted: int | None = 0
+    """The number of keys, whether they were loaded or not. None if the cluster does not tell."""
+    missing: int | None = 0
+    """The number of the source's keys that do not exist after these evictions. None if the cluster has not answered."""
+
+
+class _Write(NamedTuple):
+    key: Key
+    size: int
+    kind: int = operations.PLAIN_VALUE
+    is_built_aside: bool = False
+    if_absent: bool = False
+
+
+class RoomCheck:
+    """The room for one load, which writes to `namespaces`. `now_ms` returns the cluster time. Raises ZkvError."""
+
+    def __init__(self, kv: Client, source: Source, namespaces: Iterable[str], now_ms: Callable[[], int]) -> None:
+        self._kv, self._source, self._namespaces, self._now_ms = kv, source, sorted(namespaces), now_ms
+        self._map, self._rooms = self._ask_primaries()
+
+    def _ask_primaries(self) -> tuple[ShardMap, dict[tuple[str, int], Room]]:
+        """Return the map, and the room by namespace and node. Nodes before zkv 0.5 and silent nodes are omitted."""
+        shard_map: ShardMap = self._kv._run(FetchMap(None))
+        shards = {shard.primary: at for at, shard in enumerate(shard_map.shards) if shard.replicas}
+        rooms: dict[tuple[str, int], Room] = {}
+
+        def finish(call: Call, _: ShardMap) -> dict[int, Room]:
+            _, values, _, nodes = call.columns()
+            return {nodes[at]: Room(*values[at]) for at in range(call.count) if at not in call.failures}
+
+        for name in self._namespaces:
+            keys, zeros = [stored_key(name or None, "")] * len(shards), [0] * len(shards)
+            plan = Many(operations.ROOM, keys, finish, operands=zeros, shards=list(shards.values()), stored=True)
+            try:
+                found = self._kv._run(plan)
+            except Unsupported:
+                break
+            rooms |= {(name, node): room for node, room in found.items()}
+            if not (shards := {node: shard for node, shard in shards.items() if node in found}):
+                break
+        return shard_map, rooms
+
+    def _writes(self) -> Iterator[_Write]:
+        for part in self._source():
+            now_ms = self._now_ms()
+            if not isinstance(part, Copy):
+                for key, value, expires_ms in zip(part.keys, part.values, part.expiries, strict=True):
+                    if not 0 < expires_ms <= now_ms:
+                        yield _Write(key, _least_size(key, value, expires_ms), if_absent=part.if_absent)
+            elif not (0 < part.expires_ms <= now_ms or is_pubsub(part.key)):
+                yield _Write(part.key, least_size_of(part), part.kind, not next(instalments_of(part))[0].is_last)
+
+    def _read(self, op: int, writes: Sequence[_Write]) -> list[Any]:
+        keys = [write.key for write in writes]
+        plan = Many(op, keys, lambda call, _: replies_of(call, self._kv.manager), stored=True)
+        if op == operations.SIZE:
+            plan.operands, plan.shards = [0] * len(keys), [shard_of(key, len(self._map.shards)) for key in keys]
+        return [reply.value for reply in self._kv._run(plan)]
+
+    # --- before the load ----------------------------------------------------------------------------------------------
+
+    def require(self, *, if_absent: bool) -> None:
+        """Raise OutOfMemory if a quota or a node lacks the room for the load."""
+        if not any(room.quota_bytes or room.max_bytes for room in self._rooms.values()):
+            return
+        # Most loads fit even if they free nothing, and then the sizes of the existing keys are not needed.
+        is_tight = self._shortage((write, 0) for write in self._writes())
+        if is_tight and (shortage := self._shortage(self._with_present_sizes(if_absent))):
+            raise OutOfMemory(shortage)
+
+    def _with_present_sizes(self, if_absent: bool) -> Iterator[tuple[_Write, int]]:
+        writes = self._writes()
+        while page := list(islice(writes, PAGES_LIMIT)):
+            rows = zip(page, self._read(operations.SIZE, page), strict=True)
+            yield from ((write, size or 0) for write, size in rows if not (size and (if_absent or write.if_absent)))
+
+    def _shortage(self, writes: Iterable[tuple[_Write, int]]) -> str:
+        """Describe the limit that these writes would exceed most, or return "". Each comes with the size it frees."""
+        in_namespace: Counter[str] = Counter()
+        for (name, _), each in self._rooms.items():
+            in_namespace[name] += each.namespace_bytes
+        at_node = Counter({node: each.used_bytes for (_, node), each in self._rooms.items()})
+        worst: tuple[float, str] = 0, ""
+        for write, freed in writes:
+            name, shard = split(write.key)[0] or "", self._map.shards[shard_of(write.key, len(self._map.shards))]
+            if not shard.replicas or (room := self._rooms.get((name, shard.primary))) is None:
+                continue
+            size = write.size
+            in_namespace[name] += size - freed
+            at_node.update(dict.fromkeys(shard.replicas, size - freed))
+            needed = size if room.namespace_evicts else in_namespace[name]
+            if size > freed and (lacking := needed - (room.quota_bytes or inf)) > worst[0]:
+                worst = lacking, _describe_quota(name, needed, room)
+            is_aside = freed > 0 and write.is_built_aside
+            needed = (size if room.node_evicts else at_node[shard.primary]) + freed * is_aside
+            if (size > freed or is_aside) and (lacking := needed - (room.max_bytes or inf)) > worst[0]:
+                node = self._map.name_of(shard.primary)
+                worst = lacking, _describe_node(node, needed, room, write.key if is_aside else None)
+        return worst[1]
+
+    # --- after the load -----------------------------------------------------------------------------------------------
+
+    def evictions(self) -> Evictions:
+        """Return what has been evicted since this object was created."""
+        if self._rooms and not any(room.namespace_evicts or room.node_evicts for room in self._rooms.values()):
+            return Evictions()
+        try:
+            evicted = self._count_evicted()
+            return Evictions(evicted, 0 if evicted == 0 else self._count_missing())
+        except ZkvError:  # the load itself has succeeded
+            return Evictions(None, None)
+
+    def _count_evicted(self) -> int | None:
+        rooms = self._ask_primaries()[1] if self._rooms else {}
+        if not rooms or rooms.keys() != self._rooms.keys():
+            return None
+        counts: dict[tuple[str | None, int], int] = {}
+        for (name, node), room in rooms.items():
+            before = self._rooms[name, node]
+            if room.node_evicts and room.node_evicted is not None:
+                counts[None, node] = room.node_evicted - (before.node_evicted or 0)
+            elif room.node_evicts:
+                return None
+            else:
+                counts[name, node] = max(0, room.namespace_evicted - before.namespace_evicted)
+        return sum(counts.values())
+
+    def _count_missing(self) -> int:
+        """Count the keys that do not exist. A queue is never evicted, and its workers may have emptied it."""
+        writes, missing = (write for write in self._writes() if write.kind != QUEUE), 0
+        while page := list(islice(writes, BATCH_KEYS)):
+            missing += self._read(operations.EXISTS, page).count(False)
+        return missing
+
+
+def _describe_quota(namespace: str, needed: int, room: Room) -> str:
+    return (
+        f"the namespace {namespace!r} would need at least {needed:,} bytes, and its quota is {room.quota_bytes:,}: "
+        "raise the quota, delete keys, or select fewer keys"
+    )
+
+
+def _describe_node(node: str, needed: int, room: Room, replaced: Key | None) -> str:
+    both = "" if replaced is None else f" while it holds both the old and the new {name_of(replaced).describe()}"
+    return (
+        f"{node} would need at least {needed:,} bytes{both}, and its memory limit allows {room.max_bytes:,}: "
+        "raise --memory-limit, delete keys, or select fewer keys"
+    )
+
+
+def least_size_of(copy: Copy) -> int:
+    """Return a low estimate of the memory that a collection takes at one replica."""
+    members = (member for item in copy.items() for member in _members_of(copy.kind, item))
+    size = _least_size(copy.key, Header(copy.kind, 0, 0, 0).packed(), copy.expires_ms) + _least_size(_ANCHOR, copy.key)
+    return size + sum(_least_size(_ANCHOR + suffix, value) for suffix, value in members)
+
+
+def _members_of(kind: int, item: Item) -> list[tuple[bytes, Any]]:
+    """Return (suffix, value) of about the size of each member in which a node stores an item."""
+    name, value = item[:2]
+    if kind == SORTED_SET:
+        return [(name, value), (name + bytes(NUMBER_BYTES), True)]
+    if kind == QUEUE:
+        return [(name, value), (name, bytes(JOB_FIELDS.size)), (_POSITION, name)]
+    return [] if kind == STREAM and not name else [(_POSITION if kind == DEQUE else name, value)]
+
+
+def _least_size(key: Key, value: Any, expires_ms: int = 0) -> int:
+    """Return the size of an entry, with an integer at its shortest, and a text no larger than in UTF-8."""
+    size = size_in_memory(key, True if type(value) is int else value, expires_ms)
+    return min(size, size_in_memory(key, value.encode(), expires_ms)) if type(value) is str else size
