@@ -32,6 +32,7 @@ from zkv.sim.__main__ import (
 )
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 from zkv.sim.transactions import watched_reads
+from zkv.sim.variants import load_run
 
 SEEDS = (*range(1, 18), 19, 21, 46, 47, 91, 98, 110, 1004, 1007, 1012)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
@@ -117,6 +118,10 @@ def test_watched_variant_passes_with_full_coverage() -> None:
 
 def test_group_variant_passes_with_full_coverage() -> None:
     run_until_covered(GROUP_SEEDS, GROUP_COUNTERS, groups=1)
+
+
+def test_load_variant_passes_with_full_coverage() -> None:
+    run_until_covered((1, 2, 3), load_run.COUNTERS, loads=1)
 
 
 def test_user_variant_passes_with_full_coverage() -> None:

@@ -176,9 +176,7 @@ def replace_in_transaction(
 ) -> bool:
     """Write a copy to a cluster that lacks REPLACE. Return False if its key is kept. Raises ZkvError."""
     key = split(copy.key)[1] if kv.namespace else copy.key
-    supports = {
-        call: _supports(kv, copy.key, call) for call in {QUEUE: [_CAUSES], STREAM: [_GROUPS]}.get(copy.kind, ())
-    }
+    supports = {call: copy.kind in (QUEUE, STREAM) and _supports(kv, copy.key, call) for call in (_CAUSES, _GROUPS)}
 
     def replace(tx: Transaction) -> bool:
         is_present = if_absent and tx._run(One(operations.EXISTS, key, lambda reply, _: reply.value))
@@ -186,7 +184,7 @@ def replace_in_transaction(
             return False
         if not is_present:
             tx._run(One(operations.DELETE, key, lambda *_: None))
-        for packed, _ in calls_of(copy, supports.__getitem__):
+        for packed, _ in calls_of(copy, lambda call: supports[tuple(call)]):
             tx._run(tx._call_collection(key, call := wire.unpack(packed), is_blind=True))
             if is_present and call[0] == "group.create":  # a worker may have created it first
                 tx._run(tx._call_collection(key, ("group.seek", *call[1:-1]), is_blind=True))

@@ -71,7 +71,7 @@ class RoomCheck:
         rooms: dict[tuple[str, int], Room] = {}
 
         def finish(call: Call, _: ShardMap) -> dict[int, Room]:
-            _, values, _, nodes = call.columns()
+            _versions, values, _statuses, nodes = call.columns()
             return {nodes[at]: Room(*values[at]) for at in range(call.count) if at not in call.failures}
 
         for name in self._namespaces:

@@ -22,7 +22,7 @@ from tests.process.client.conftest import (
     patient_client,  # noqa: F401
 )
 from tests.process.support import STEADY, eventually
-from zkv import AsyncClient, Client, LocalCluster
+from zkv import AsyncClient, Client, LocalCluster, TooLarge
 from zkv.integrations.cachelib import ZkvCache
 from zkv.integrations.clients import close_all
 from zkv.integrations.django import SessionStore
@@ -93,6 +93,8 @@ def test_starlette_session_resists_fixation_and_revival(cluster: LocalCluster, k
             await visit("logout", request.cookies["session"])
         if "login" in scope["path"]:
             renew_session(request)
+        if "huge" in scope["path"]:
+            request.session["huge"] = bytes(2**24)
         if "logout" in scope["path"]:
             request.session.clear()
         await JSONResponse(None)(scope, receive, send)
@@ -108,6 +110,8 @@ def test_starlette_session_resists_fixation_and_revival(cluster: LocalCluster, k
     async def main() -> None:
         first = await visit("a", "planted")
         assert await visit("b", first) == first != "planted"
+        with pytest.raises(TooLarge):  # a renewal that fails keeps the session
+            await visit("huge login", first)
         second = await visit("login", first)
         assert second != first
         assert [entry.value for entry in kv.scan()] == [{"seen": ["a", "b", "login"]}]

@@ -4,7 +4,16 @@ import json
 
 import pytest
 
-from tests.process.transfer.test_copied_streams import TOOLS, add_numbers, after_call, cluster, kv, run, tools  # noqa: F401
+from tests.process.transfer.test_copied_streams import (  # noqa: F401
+    TOOLS,
+    add_numbers,
+    after_call,
+    after_instalment,
+    cluster,
+    kv,
+    run,
+    tools,
+)
 from tests.process.transfer.test_redis_import import READER, source, url_of  # noqa: F401
 from tests.process.transfer.test_transfer import needs_redis
 from tests.support.collections import JOBS
@@ -14,7 +23,6 @@ from zkv.core.protocol.collections import EXPIRED_CAUSE
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GROUP_NAME_BYTES, GroupCounts, StreamInfo
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.errors import GroupDeleted
-from tests.process.transfer.test_copied_streams import after_instalment
 from zkv.transfer import redis_server
 
 # ruff: noqa: F811

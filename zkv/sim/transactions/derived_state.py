@@ -81,6 +81,8 @@ def _check_lists(process: NodeProcess) -> None:
         for name in names:
             if header := header_of(unpack_entry(store.tables[shard].get(name, ABSENT))[1]):
                 prefix = member_prefix(shard, header.generation)
+                if store.value(shard, prefix) is None and process.boot not in process.core.map.shards[shard].replicas:
+                    continue  # a learner can have a header and an earlier generation before it gets this anchor
                 if header.kind == QUEUE:
                     queues.append((shard, header.generation, name))
                 elif header.kind == STREAM and registry.members.select(shard, prefix + GROUP, prefix + SCOPE, 1):

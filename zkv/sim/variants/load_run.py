@@ -44,7 +44,7 @@ from zkv.sim.mutations.patch import Patch
 from zkv.sim.processes import MANAGER_PID, ClientProcess, op_counter
 from zkv.sim.transactions.clients import PAUSES_MS, SETTLE_MS, ClientWorkload, Wait
 from zkv.sim.variants.disk_run import DiskRun
-from zkv.sim.variants.transaction_run import ClientRun
+from zkv.sim.variants.transaction_run import FAULT_PHASE_SHARE, ClientRun
 
 KEYS: Final = {f"live {name}".encode(): kind for kind, name in KIND_NAMES.items()}
 """Each key with the kind that it usually has."""
@@ -85,7 +85,7 @@ class LoadWorkload(ClientWorkload):
 
     def __init__(self, sim: SimCluster, in_fault_phase: Callable[[], bool], *, expires: bool = True) -> None:
         super().__init__(sim, in_fault_phase, expires=expires)
-        self._fault_rate = self.rng.choice((0.02, 0.05, 0.1))
+        self._fault_rate = self.rng.choice((0.02, 0.1, 0.2))
         self._editions = count(1)
         self._dump = b""
         sim.node_observers.append(partial(whole_keys.check_step, KEYS))
@@ -128,7 +128,7 @@ class LoadWorkload(ClientWorkload):
     def _operate(self, client: ClientProcess) -> Procedure[None]:
         rng = self.rng
         keys = rng.sample(list(KEYS), rng.randint(1, 3))
-        if rng.random() < 0.1:
+        if rng.random() < (0.1 if self._dump else 0.4) and self.sim.counters[whole_keys.CHECKED]:
             sink = io.BytesIO()
             options: dict[str, Any] = {"timeout_s": 2.0, "clock": client.now_ms, "new_scan_id": rng.getrandbits}
             yield from dump_procedure(MANAGER_PID, sink, 0, lambda _: None, **options)
@@ -200,6 +200,7 @@ class LoadRun(ClientRun[LoadWorkload]):
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         self.faults.mean_ms /= 3  # unlike a transaction, a replacement needs only one shard
+        self.fault_phase_ms /= FAULT_PHASE_SHARE
 
     def run(self, fault_phase_ms: float | None = None) -> SimCluster:
         self.namespace, patch = None, Patch()
