@@ -6,13 +6,13 @@ import pytest
 
 from tests.compat.releases import is_available, source_of
 from tests.compat.test_upgrade import launch
-from tests.process.support import STEADY, WAIT_S, as_flags, succeed
+from tests.process.support import STEADY, WAIT_S, as_flags, run, succeed
 from zkv import Client
 
 pytestmark = pytest.mark.process
 
 
-@pytest.mark.parametrize("release", ["e55a988b", "9dc49daa"])
+@pytest.mark.parametrize("release", ["e55a988b", "9dc49daa", "676ffb17"])
 def test_flush_is_saved_and_undone_in_cluster_of_release(release, tmp_path):
     if not is_available(release):
         pytest.skip("needs git history and click 8.4")
@@ -28,5 +28,15 @@ def test_flush_is_saved_and_undone_in_cluster_of_release(release, tmp_path):
             result = json.loads(succeed("admin", "load", file, *options))
             assert (result["created"], result["overwritten"], kv.get("color")) == (1, 1, "green")
             assert [(each["kind"], each["length"]) for each in result["queues_and_streams"]] == [("queue", 2)]
+        with Client(manager, namespace="shop", timeout_s=WAIT_S) as shop:
+            (line := shop.deque("line")).extend(range(3000)), shop.touch("line", 1000)
+            for program, save, restore, *flags in (
+                ("admin", "dump", "load"),
+                ("client", "export", "import", "--namespace=shop"),
+            ):
+                assert run(program, save, f"{file}.{save}", *flags, *options[1:]).returncode == 0
+                line.append("newer")
+                succeed(program, restore, f"{file}.{save}", *flags, *options[1:])
+                assert (list(line), shop.ttl("line") <= 1001) == (list(range(3000)), True)
     finally:
         launch(old, "stop", "--yes", run_dir)

@@ -37,6 +37,10 @@ def test_random_search_detects_a_blatant_mutation():
     assert any(run_seed(seed, "rule-09-conditions-ignored").kind for seed in range(1, 20))
 
 
+def test_random_search_detects_a_load_that_deletes_first():
+    assert any(run_seed(seed, "rule-51-load-deletes-first").kind == "wrong-load" for seed in range(1, 20))
+
+
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_mutation_keeps_the_signatures_of_the_functions_that_it_replaces(name: str) -> None:
     """Otherwise it would fail with a TypeError, and seem to be detected."""

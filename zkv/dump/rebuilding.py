@@ -29,10 +29,13 @@ from zkv.core.protocol.collections import (
     PAGE_BYTES,
     PREFIX_OF,
     QUEUE,
+    REQUIRED,
     SET,
     STREAM,
+    verb_of,
 )
 from zkv.core.protocol.groups import StreamInfo
+from zkv.core.protocol.steps import Op
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.shardmap import ShardMap
 from zkv.dump.load_batches import stored_size
@@ -179,17 +182,18 @@ def replace_in_transaction(
     supports = {call: copy.kind in (QUEUE, STREAM) and _supports(kv, copy.key, call) for call in (_CAUSES, _GROUPS)}
 
     def replace(tx: Transaction) -> bool:
-        is_present = if_absent and tx._run(One(operations.EXISTS, key, lambda reply, _: reply.value))
+        is_present = if_absent and tx._run(tx._steps(One(operations.EXISTS, key, lambda reply, _: reply.value)))
         if is_present and not (copy.kind == STREAM and unused_streams(kv, [copy.key], timeout_s)):
             return False
         if not is_present:
-            tx._run(One(operations.DELETE, key, lambda *_: None))
+            tx._buffer(One(operations.DELETE, key, lambda *_: None))
         for packed, _ in calls_of(copy, lambda call: supports[tuple(call)]):
-            tx._run(tx._call_collection(key, call := wire.unpack(packed), is_blind=True))
-            if is_present and call[0] == "group.create":  # a worker may have created it first
-                tx._run(tx._call_collection(key, ("group.seek", *call[1:-1]), is_blind=True))
+            operand = REQUIRED if verb_of(packed) in ("stream.add", "stream.restore") else 0
+            tx._write(Op(operations.COLLECTION, copy.key, packed, operand), tx._writes_to(key))
+            if is_present and verb_of(packed) == "group.create":  # a worker may have created it first
+                tx._run(tx._call_collection(key, ("group.seek", *wire.unpack(packed)[1:-1]), is_blind=True))
         if copy.expires_ms:
-            tx._run(One(operations.TOUCH, key, lambda *_: None, ttl_ms=max(1, copy.expires_ms - now_ms())))
+            tx._run(tx._steps(One(operations.TOUCH, key, lambda *_: None, ttl_ms=max(1, copy.expires_ms - now_ms()))))
         return True
 
     try:

@@ -14,7 +14,7 @@ from tests.process.support import PAST_STALL_S, WAIT_S, cluster_of_module, comma
 from tests.support.wording import check_wording
 from zkv import Client, ManagerUnreachable, Unavailable
 from zkv.core.protocol import wire
-from zkv.dump import loading
+from zkv.dump import loading, room
 from zkv.dump.format import DumpWriter, Entries, Head
 from zkv.runtime.client import admin_link
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
@@ -113,6 +113,7 @@ def test_load_with_oversized_entry_writes_nothing(cluster, tmp_path):
 
 def test_load_out_of_memory_counts_stored_keys_exactly(steady_cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(loading, "BATCH_KEYS", 20)
+    monkeypatch.setattr(room.RoomCheck, "require", lambda *_, **__: None)  # as if programs had taken the room since
     cluster = steady_cluster(nodes=1, replicas=1, shards=4, memory_limit="2MiB")
     status, [line], stderr = run_json(cluster, "admin", "load", dump_in_blocks(tmp_path / "file", bytes(10_000)))
     with cluster.client() as kv:

@@ -18,6 +18,8 @@ pytestmark = [
 ]
 
 LIMIT_BYTES = 200 * MIB
+HASHES = 24
+"""The node has room for a second copy of one of them."""
 
 
 @pytest.mark.parametrize(("is_hash", "value_bytes"), [(True, 8000), (False, 1_000_000), (False, 8_000_000)])
@@ -28,9 +30,9 @@ def test_load_over_a_nearly_full_node_stays_within_the_formula(tmp_path, is_hash
         value, at_once = os.urandom(value_bytes), max(1, MIB // value_bytes)
         for first in range(0, count, at_once):
             items = {f"key {number}": value for number in range(first, min(count, first + at_once))}
-            (kv.hash("large").update if is_hash else kv.mput)(items)
+            (kv.hash(f"large {first * HASHES // count}").update if is_hash else kv.mput)(items)
         succeed("admin", "dump", file, "--manager", cluster.manager)
         succeed("admin", "load", file, "--yes", "--manager", cluster.manager)
-        assert (len(kv.hash("large")) if is_hash else kv.count()) == count
+        assert (sum(len(kv.hash(f"large {at}")) for at in range(HASHES)) if is_hash else kv.count()) == count
         peak = max(peak_bytes(node["pid"]) for node in cluster.status()["nodes"])
     assert 0.84 * LIMIT_BYTES < peak <= LIMIT_BYTES + overhead_bytes(LIMIT_BYTES, ClusterSettings().history_bytes)

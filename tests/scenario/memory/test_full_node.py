@@ -268,7 +268,7 @@ class Trial:
 def test_examples_cover_every_writing_operation_and_verb():
     for size in SIZES.values():
         ops = [write.op for write in every_write(size)]
-        assert {op.op for op in ops} == operations.WRITES - operations.STEPS - {operations.SERIES}
+        assert {op.op for op in ops} == operations.WRITES - operations.STEPS - {operations.SERIES, operations.REPLACE}
         assert set(map(verb_of, ops)) - {None} == {name for name, row in VERBS.items() if row.effect != READS}
 
 
