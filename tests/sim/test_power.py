@@ -14,7 +14,7 @@ import pytest
 from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
 from zkv.runtime.wal.writer import SYNC_S
-from zkv.sim.processes import SimDisk
+from zkv.sim.disk import SimDisk
 
 KEYS = [f"key{number}" for number in range(12)]
 UNSYNCED_MS = {"process": 1000 * SYNC_S, "disk": 0.0}

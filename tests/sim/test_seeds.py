@@ -41,7 +41,7 @@ DUMP_SEEDS = (1, 4, 9, 11, 15, 16, 19, 24)
 """Seeds that cover `DUMP_COUNTERS`, such as `--dumps --cover 5` finds."""
 DISK_SEEDS = (1, 2, 4, 31, 38, 48)
 """Seeds that cover `DISK_COUNTERS`."""
-DISK_RULES = (34, 35, 36, 37, 41)
+DISK_RULES = (34, 35, 36, 37, 41, 67)
 """The safety rules that are fully exercised only when nodes restart from disk."""
 STANDBY_RULES = (39, 40)
 TRANSACTION_SEEDS = (1, 2, 4, 10, 14, 23, 32, 41, 2612291099)

@@ -49,6 +49,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     # Replication
     "version-conflict": KindInfo("One version identifies two different writes.", (3, 9)),
     "missing-commit": KindInfo("A node that counts as in sync lacks a committed write.", (1, 5, 7, 16, 17, 21, 22)),
+    "discarded-copy": KindInfo("A node has lost a complete copy that nothing has replaced.", (67,)),
     "replica-divergence": KindInfo("In-sync replicas have different entries or session records.", (16, 17, 23, 24)),
     "wrong-shard": KindInfo("A key is stored in another shard than its own, or than its namespace's.", (59,)),
     "wrong-count": KindInfo("The keys or bytes that a node counts for a namespace differ from a recount.", (60,)),

@@ -176,6 +176,7 @@ DISK_COUNTERS: Final = (
     "nodes restored from a backup",
     "managers restored from an abandoned timeline",
     "long outages",
+    *RULE_COUNTERS[67],
     "segments dropped",
     "values read from disks",
     "chunks that reused recovered values",

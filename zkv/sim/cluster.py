@@ -30,21 +30,15 @@ from zkv.sim.checks.after_step import StepChecker
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.connection_order import OrderChecker
 from zkv.sim.checks.in_step import CheckedClient, CheckedNode
+from zkv.sim.checks.kept_copies import CopyChecker
 from zkv.sim.checks.lease_safety import LeaseChecker
 from zkv.sim.checks.replies import ReplyChecker
 from zkv.sim.checks.write_ledger import WriteLedger
 from zkv.sim.direct import DirectNetwork
+from zkv.sim.disk import SimDisk
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
-from zkv.sim.processes import (
-    MANAGER_PID,
-    ClientProcess,
-    ManagerProcess,
-    NodeProcess,
-    SimDisk,
-    SimulatedProcess,
-    op_counter,
-)
+from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess, op_counter
 
 EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""
@@ -106,6 +100,7 @@ class SimCluster:
         self.by_boot: dict[int, NodeProcess] = {}
         self.lease_checker = LeaseChecker(self.by_boot, settings.lease_ms, self.clock_rates[0])
         self.commit_checker = CommitChecker(self.by_boot, settings.shards)
+        self.copy_checker = CopyChecker(self.commit_checker)
         self.reply_checker = ReplyChecker(self.commit_checker, self.lease_checker)
         self.step_checker = StepChecker(self, self.lease_checker, self.commit_checker, self.reply_checker)
         self.counters: Counter[str] = Counter()
@@ -203,7 +198,12 @@ class SimCluster:
         if self.drives is not None and (living := [process for process in starts if process.alive]):
             return living[-1]  # that process has locked the data directory, so a second start fails
         start = len(starts) + 1
+        drive = starts[-1].drive if starts else None
+        is_intact = drive is not None and not drive.is_marked and name not in self.torn
         process = NodeProcess(self, name, start)
+        self.copy_checker.check_node(process)
+        if is_intact and process.drive is drive and isinstance(process.core, CheckedNode):
+            self.copy_checker.check_restart(process, starts[-1])
         self.processes[process.pid] = self.nodes[name] = self.by_boot[process.boot] = process
         return process
 
@@ -212,6 +212,7 @@ class SimCluster:
         core = self.node_class(name, boot, endpoint, bound=not self.forwarded, stack=1, disk=self.drives is not None)
         if isinstance(core, CheckedNode):
             core.on_request_seen = self._record_request
+            core.record_contents = lambda shards: self.copy_checker.record_contents(core, shards)
             core.record_commits = lambda: self.commit_checker.record_commits(core, self.map.shards)
         return core
 
@@ -446,6 +447,7 @@ class SimCluster:
             applied_now = self._record_applied(process)
             check_node(process.core)
             self.step_checker.check_node(process, applied_now)
+            self.copy_checker.check_node(process)
             for observer in self.node_observers:
                 observer(process, applied_now)
         elif isinstance(process, ClientProcess):

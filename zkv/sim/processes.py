@@ -32,6 +32,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
+from zkv.sim.disk import SimDisk
 from zkv.sim.faults import forged_frames
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
@@ -47,8 +48,6 @@ ROLL_RATE: Final = 0.02
 """Probability that a new WAL segment starts after an append."""
 READ_MS: Final = (0.05, 20.0)
 """Range of the time that a disk takes to read a value or to sync."""
-EMPTY_APPEND: Final = b"\x90"
-"""The placeholder for an append that compaction has removed."""
 STEP_DELAY_MS: Final = (0.01, 0.4)
 """Range of the time that a frame waits for its receiver's next step. Frames that wait together share a step."""
 MAX_SILENT_STEPS: Final = 3000
@@ -162,35 +161,6 @@ class SimulatedProcess:
         raise NotImplementedError
 
 
-class SimDisk(list[bytes]):
-    """A node's WAL, as a list with the records of each append. Compaction does not change the indexes."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.segments: list[int] = []
-        """The index at which each segment starts. The first item of a segment is its header."""
-        self.is_failing = False
-        """Whether appends fail. Scenario tests set this."""
-        self.takes_mark = True
-        """Whether a failing disk can still be marked as incomplete."""
-        self.is_marked = False
-        """Whether the WAL is marked as incomplete, because appends have failed or it is being rewritten."""
-        self.is_restored = False
-        """Whether this is a copy that has replaced its original, and no node has started on it yet."""
-
-    def backup(self) -> SimDisk:
-        """Return a copy of the WAL as it is now."""
-        copy = SimDisk()
-        copy += self
-        copy.segments += self.segments
-        return copy
-
-    def lose(self, first: int) -> None:
-        """Discard the appends from index `first` on."""
-        del self[first:]
-        self.segments = [begin for begin in self.segments if begin < first]
-
-
 class NodeEnvironment(Environment, Protocol):
     """What a node needs from the simulated cluster."""
 
@@ -243,6 +213,9 @@ class NodeProcess(SimulatedProcess):
         self._disk_state = REWRITING if self.drive is not None and self.drive.is_marked else ""
         self._rewriting: Iterator[None] | None = None
         self._rewritten_from = 0
+        self._loader: Iterator[None] | None = None
+        self._held_until: dict[range, int] = {}
+        """The segments of each stale copy -> the length of the WAL when the node last had that copy."""
         self._synced_appends = 0
         self.synced = 0
         """Number of WAL appends that have been synced."""
@@ -251,22 +224,12 @@ class NodeProcess(SimulatedProcess):
         self._silent_steps = 0
         self.core = sim.create_node_core(name, self.boot, self.endpoint)
         if self.drive is not None:
-            is_restored, self.drive.is_restored = self.drive.is_restored, False
-            whole = name not in sim.torn and not is_restored
+            self.drive.replay(self.core, self.now_ms(), is_torn=name in sim.torn)
+            self.drive.is_restored = False
             sim.torn.discard(name)
-            written = [(place, 0, records) for place, records in enumerate(self.drive)]
-            newest = next(((place, self.drive[place]) for place in reversed(self.drive.segments)), None)
-            self.core.wal.recover(
-                written,
-                self.now_ms(),
-                newest=newest,
-                is_restored=is_restored,
-                whole=whole and not self._disk_state,
-                is_incomplete=bool(self._disk_state),
-                read=lambda place: written[place.segment][2][place.begin : place.begin + place.length],
-            )
             self.core.wal.allow_suffixes()
             self._roll(self.drive)
+            self.core.wal.on_segments_dropped(self.drive.segments[0])
             self.synced = len(self.drive)
             sim.counters["nodes restarted with data"] += bool(self.core.wal.recovered.shards)
         self.wake_in(0.0)
@@ -345,6 +308,8 @@ class NodeProcess(SimulatedProcess):
                 sim.clock.after(sim.disk_rng.uniform(*READ_MS), partial(self._sync, len(drive), core.state.wal.appends))
             if sim.disk_rng.random() < ROLL_RATE:
                 self._roll(drive)
+        self._held_until.update(dict.fromkeys(core.wal.held_segments(), len(drive)))
+        self._load(drive)
         if core.wal.needs_header and not (self._disk_state or drive.is_failing):
             self._roll(drive)
         if self._disk_state and not drive.is_failing:
@@ -356,6 +321,22 @@ class NodeProcess(SimulatedProcess):
         for name, place in core.wal.take_reads():
             sim.counters["values read from disks"] += 1
             sim.clock.after(sim.disk_rng.uniform(*READ_MS), partial(self._finish_read, drive, name, place))
+
+    def _held_segments(self) -> list[range]:
+        """Return the segments of the stale copies that the node has, or would have after a power failure."""
+        safe = max(self.synced, len(self.drive or ()) - MAX_LOST_APPENDS)
+        return [numbers for numbers, length in self._held_until.items() if length >= safe]
+
+    def _load(self, drive: SimDisk) -> None:
+        """Advance the load of adopted copies."""
+        self._loader = self._loader or self.core.wal.load_from_segments(drive.read_segments, drive.read_value)
+        if self._loader is not None:
+            if next(self._loader, True):
+                self._loader = None
+            if not (drive.is_failing or self._disk_state == FAILED) and (records := self.core.wal.take_records()):
+                drive.append(records)
+                self.core.wal.on_appended((len(drive) - 1, 0))
+            self.wake_in(STEP_DELAY_MS[1])
 
     def _roll(self, drive: SimDisk) -> None:
         """Start a new segment."""
@@ -378,8 +359,7 @@ class NodeProcess(SimulatedProcess):
             return
         first = self._rewritten_from
         self.core.wal.on_segments_dropped(first)
-        drive[:first] = [EMPTY_APPEND] * first
-        drive.segments = [begin for begin in drive.segments if begin >= first]
+        drive.retire(first, self._held_segments())
         self._disk_state, self._rewriting, self._compacted = "", None, 0
         self._sync(len(drive), self.core.state.wal.appends)
 
@@ -397,9 +377,8 @@ class NodeProcess(SimulatedProcess):
             self._compacted += 1
             self._droppable_at = len(drive) + 1 + MAX_LOST_APPENDS
         elif len(drive) >= self._droppable_at:
-            drive[begin:end] = [EMPTY_APPEND] * (end - begin)
+            drive.retire(end, self._held_segments())
             self.core.wal.on_segments_dropped(end)
-            del drive.segments[0]
             self._compacted = 0
             self.sim.counters["segments dropped"] += 1
 

@@ -20,6 +20,7 @@ from zkv.errors import UsageError
 from zkv.text.backups import backup_lines
 from zkv.text.next_steps import next_steps
 from zkv.text.render import as_text, byte_count, counted, table
+from zkv.text.stale_copies import stale_copy_lines
 from zkv.text.stalls import nodes_with_slow_syncs, stall_lines
 from zkv.text.start_progress import describe_start
 
@@ -85,6 +86,7 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(f"{_shards(starting)} starting: {describe_start(status)}")
     if lost:
         lines.append(f"{_shards(lost)} LOST: no replica is up (zkv admin map shows the last replicas)")
+        lines += stale_copy_lines(status.get("stale_copies", ()))
     if withheld and not (status["layout"] and status["layout"]["warnings"]):
         lines.append(f"{_shards(withheld)} withheld: the shard map file assigns no node")
     if inactive > 0 and health_apart_from_memory(status) != "healthy":  # otherwise they are only being handed over

@@ -8,6 +8,7 @@ from typing import Any, Final
 from zkv.core.manager.admin.health import shown_health, stalls_in
 from zkv.core.stalls import SYNC
 from zkv.text.render import as_text, counted
+from zkv.text.stale_copies import ADOPT_COMMAND
 from zkv.text.stalls import stall_steps
 
 _DISK_STEPS: Final = {
@@ -106,7 +107,9 @@ def _lost_shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
 
     up = {node["name"] for node in status["nodes"] if node["state"] == "up"}
     with_data = _stopped_with_data(status)
-    if offering := status.get("offering"):
+    if status.get("stale_copies"):
+        yield from _adoption_steps(status, sorted({node["name"] for node in status["nodes"] if node["disk"]} - up))
+    elif offering := status.get("offering"):
         yield describe_offers(offering)
     elif status["awaited"]:
         if awaited := {node["name"] for node in status["awaited"]} - _returning(status):
@@ -120,6 +123,21 @@ def _lost_shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     else:
         reset = "`zkv admin reset-shards --all-lost` recreates the shards empty"
         yield f"all replicas of the lost shards are dead: {reset}, and `zkv admin load FILE` restores a dump"
+
+
+def _adoption_steps(status: Mapping[str, Any], stopped: list[str]) -> Iterator[str]:
+    """Yield how to continue lost shards from stale copies, unless the `stopped` nodes have better ones."""
+    from zkv.core.manager.event_log import join_names
+    from zkv.core.manager.shards.lost_shards import describe_awaited
+
+    if awaited := {node["name"] for node in status["awaited"]}:
+        yield describe_awaited(awaited)
+    if stopped := [name for name in stopped if name not in awaited]:
+        yield f"restart {join_names(stopped)}{_restart_hint(status, _argument(stopped))}, whose data may be newer"
+    yield (
+        f"once every node that still has its data is running, {ADOPT_COMMAND} continues with the newest copies, and "
+        "gives up any later writes"
+    )
 
 
 def _replacement_steps(status: Mapping[str, Any]) -> Iterator[str]:

@@ -28,6 +28,7 @@ ICONS: Final = {
     **dict.fromkeys(("healing", "forming", "starting", "takeover"), ("↻", "warn")),
     **dict.fromkeys(("degraded", "suspect", "memory", "full", "doubt", "unknown", "disk", "protocol"), ("!", "warn")),
     **dict.fromkeys(("unavailable", "death", "dead", "down", "isolated", "lost", "reset", "stall"), ("✕", "bad")),
+    "adopted": ("!", "warn"),
     **dict.fromkeys(("fill", "draining", "drain", "drained"), ("→", "plain")),
 }
 MARKED: Final = ("death", "down", "isolated", "takeover", "join", "back", "fill")

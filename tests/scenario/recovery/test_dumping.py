@@ -225,8 +225,7 @@ def test_internal_keys_are_not_counted():
     bench = cluster()
     Steps(bench).run(1)
     node = bench.node("P")
-    node.wal.recovered.shards = {0}
-    assert node.wal.recovered_keys() == {0: 1}
+    assert node.wal.count_keys([0]) == {0: 1}
 
 
 def test_format_is_raised_only_by_tuple_keys():

@@ -68,6 +68,13 @@ class Durable(ManagedCluster):
         """Run a command at once, and return the text of its reply."""
         return str(execute(self.manager.core.state, Admin(verb, arguments)))
 
+    def adopt(self, **arguments):
+        """Adopt the copies of all lost shards, and return what the cluster then serves."""
+        assert self.until(lambda: "'copies'" in self.command("adopt", dry_run=True, **arguments))
+        self.send_admin("adopt", **arguments)
+        assert self.until(self.served)
+        return self.read()
+
     def abandoned_state(self, ahead_ms=0):
         """Return a state whose last timeline has changed all shards, and which the cluster has since left behind.
 
@@ -301,32 +308,13 @@ def test_status_asks_for_the_stopped_replicas_before_it_offers_the_data_of_a_res
     cluster.start_manager()
     cluster.start_nodes("server1")
     cluster.advance(20_000)
-    assert cluster.status()["diverged"] == ["server1"]
-    (advice,) = next_steps(cluster.status())
+    assert [(copy["node"], copy["restored"]) for copy in cluster.status()["stale_copies"]] == [("server1", True)]
+    advice, _ = next_steps(cluster.status())
     check_wording(advice)
     assert advice.startswith("what to do: restart server2, server3 ")
     cluster.start_nodes("server2", "server3")
     assert cluster.until(cluster.is_healthy)
     assert cluster.read() == NEW
-
-
-def test_node_is_not_reported_as_diverged_once_its_next_process_has_rejoined():
-    cluster = Durable()
-    backup = cluster.drives["server1"].backup()
-    cluster.restart_nodes()
-    cluster.crash_manager()
-    cluster.stop_nodes()
-    cluster.restore_node("server1", backup)
-    cluster.start_manager()
-    cluster.start_nodes("server1")
-    cluster.advance(20_000)
-    cluster.start_nodes("server2", "server3")
-    cluster.advance(4000)
-    assert cluster.status()["diverged"] == ["server1"]
-    cluster.stop_nodes("server1")
-    cluster.start_nodes("server1")
-    assert cluster.until(cluster.is_healthy)
-    assert "diverged" not in cluster.status()
 
 
 def test_nodes_restored_under_a_newer_manager_keep_their_data():
@@ -340,17 +328,12 @@ def test_nodes_restored_under_a_newer_manager_keep_their_data():
     cluster.start_manager()
     cluster.start_nodes()
     cluster.advance(ALONE_MS + 2000)
-    assert all(node.core.wal.recovered.shards for node in cluster.nodes.values())
-    assert cluster.status()["diverged"] == sorted(cluster.nodes)
+    assert "cannot reset" in cluster.command("reset")
     advice = next_steps(cluster.status())
     check_wording("\n".join(advice))
     assert "reset" not in str(advice)
-    cluster.crash_manager()
-    cluster.stop_nodes()
-    cluster.restart_manager_on(None)
-    cluster.start_nodes()
+    assert cluster.adopt() == OLD
     assert cluster.until(cluster.is_healthy)
-    assert cluster.read() == OLD
 
 
 @pytest.mark.parametrize("nodes_restart", [False, True])

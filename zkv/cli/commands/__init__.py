@@ -5,7 +5,7 @@ zkv-admin:
     top              top
     nodes            drain, prepare-stop, join, declare-dead, drill
     drill            the fault injection and measurement behind `drill`
-    shards           rebalance, reset-shards
+    shards           rebalance, adopt-shards, reset-shards
     settings         set
     dump             dump
     load             load

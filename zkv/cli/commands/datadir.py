@@ -152,11 +152,14 @@ def _check_directory(path: Path) -> dict[str, Any]:
             "bytes": files.bytes,
             "shards": len(held.keys) if held else 0,
             "keys": sum(held.keys.values()) if held else 0,
+            "stale_shards": len(held.stale_keys) if held else 0,
+            "stale_keys": sum(held.stale_keys.values()) if held else 0,
             "set_aside": list(map(str, files.set_aside)),
         }
         for directory, files, held in reports
     ]
     faults = [node["problem"] for node in nodes if node["problem"]]
+    faults += [held.stale_problem for _, _, held in reports if held and held.stale_problem]
     faults += [f"{node['path']} may lack acknowledged writes" for node in nodes if node["incomplete"]]
     faults += [
         f"{node['path']} has no keys, and an earlier WAL is set aside in {node['set_aside'][-1]}"
@@ -199,6 +202,9 @@ def _describe(result: dict[str, Any]) -> list[str]:
     for node in result.get("nodes", ()):
         held = f"{counted(node['keys'], 'key')} in {counted(node['shards'], 'shard')}, {byte_count(node['bytes'])}"
         lines.append(f"{node['path']}: {'cannot be opened' if node['problem'] else held}{' (a copy)' * node['copy']}")
+        if node["stale_keys"]:
+            stale = f"{counted(node['stale_keys'], 'key')} in stale copies of {counted(node['stale_shards'], 'shard')}"
+            lines.append(f"  it also keeps {stale}")
         if node["ends_early"] and not node["incomplete"]:
             lines.append("  later writes are missing: normal for a copy of a running node, but not of a stopped one")
         lines += [f"  an earlier WAL is set aside in {aside}" for aside in node["set_aside"]]

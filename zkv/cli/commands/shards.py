@@ -1,4 +1,4 @@
-"""The `zkv-admin` commands that act on shards: rebalance them, or reset lost ones."""
+"""The `zkv-admin` commands that act on shards: rebalance them, or adopt or reset lost ones."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
 from zkv.errors import UsageError
 from zkv.text.render import as_json, counted
+from zkv.text.stale_copies import ADOPT_COMMAND, describe_copy
 
 _SHARDS = re.compile(r"(\d{1,6})(?:-(\d{1,6}))?", re.ASCII)
 
@@ -47,6 +48,61 @@ def rebalance(manager: str | None, timeout: float, json_: bool, dry_run: bool) -
         from zkv.text.cluster import rebalance_text
 
         show(rebalance_text(reply, begun=not dry_run))
+
+
+@click.command(
+    "adopt-shards",
+    cls=Command,
+    epilog="""\
+A node that falls out of sync keeps its copy of a shard, but never serves it by itself. If no in-sync replica can
+return, this command continues the shard from the newest such copy on a running node. The writes that the copy lacks are
+lost permanently, even if a node returns with them later, so first start every node that still has its data. The command
+is refused until the in-sync replicas are proven dead.
+
+Examples:
+
+  zkv-admin adopt-shards --all-lost                  list the newest copies and ask for confirmation
+  zkv-admin adopt-shards 17 20-23 --yes              adopt only these shards
+  zkv-admin adopt-shards --all-lost --node server2   use the copies of server2, even if others are newer
+""",
+)
+@click.argument("shards", nargs=-1, metavar="[SHARD...]")
+@click.option("--all-lost", is_flag=True, help="Adopt all lost shards of which a running node has a copy.")
+@click.option("--node", metavar="NAME", help="Use the copies on this node instead of the newest.")
+@yes_option
+@admin_options
+def adopt_shards(
+    manager: str | None,
+    timeout: float,
+    json_: bool,
+    shards: tuple[str, ...],
+    all_lost: bool,
+    node: str | None,
+    yes: bool,
+) -> None:
+    """Continue lost shards from copies that are out of sync."""
+    if bool(shards) == all_lost:
+        raise UsageError("pass either shard numbers (17 20-23) or --all-lost")
+    from zkv.text.cluster import spans
+
+    manager = resolve_manager(manager)
+    with open_admin_link(manager, timeout) as link:
+        copies = link.adopt(None if all_lost else _parse_shards(shards), node, dry_run=True)
+        numbers = sorted(number for copy in copies for number in copy["shards"])
+        if not json_:
+            echo("These shards will continue from older copies, and any later writes will be lost permanently:")
+            echo("\n".join(f"  {spans(copy['shards'])}: {describe_copy(copy)}" for copy in copies))
+        if not yes and (json_ or not sys.stdin.isatty()):
+            raise UsageError(
+                f"cannot ask for confirmation: pass --yes to adopt these copies in the cluster at {manager}"
+            )
+        confirm_or_exit(f"Adopt these copies in the cluster at {manager}?", yes=yes)
+        if link.adopt(numbers, node, dry_run=True) != copies:
+            raise UsageError("the copies have changed since they were listed: run the command again")
+        with reporting_change(len(numbers), "shard", "adopted", json_):
+            link.adopt(numbers, node)
+    text = f"{counted(len(numbers), 'shard')} adopted: {spans(numbers)}"
+    print_result(as_json({"adopted": numbers, "copies": copies}) if json_ else text)
 
 
 @click.command(
@@ -85,7 +141,8 @@ def reset_shards(
     where = f"the cluster at {manager}"
     with open_admin_link(manager, timeout) as link:
         current = link.map()
-        starting = link.status().get("starting_nodes", [])
+        status = link.status()
+        starting = status.get("starting_nodes", [])
         lost, wait = lost_shards(current, starting), f": wait for {join_names(starting)} to start" if starting else ""
         numbers = lost if all_lost else _parse_shards(shards)
         out_of_range = [number for number in numbers if number >= len(current.shards)]
@@ -98,6 +155,8 @@ def reset_shards(
             raise UsageError(f"shard {served[0]} is not lost{wait}")
         if not json_:
             echo(loss_text(current, numbers))
+            if any(not set(copy["shards"]).isdisjoint(numbers) for copy in status.get("stale_copies", ())):
+                echo(f"Running nodes have older copies, which are lost too. To use those instead, run {ADOPT_COMMAND}.")
         if not yes and (json_ or not sys.stdin.isatty()):
             raise UsageError(f"cannot ask for confirmation: pass --yes to discard this data of {where}")
         confirm_or_exit(f"Discard this data of {where}?", yes=yes)
@@ -121,4 +180,4 @@ def _parse_shards(words: tuple[str, ...]) -> list[int]:
     return sorted(found)
 
 
-COMMANDS: Final[tuple[click.Command, ...]] = (rebalance, reset_shards)
+COMMANDS: Final[tuple[click.Command, ...]] = (rebalance, adopt_shards, reset_shards)

@@ -30,6 +30,7 @@ from zkv.core.manager.shards.placement_source import PlacementSource
 from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.shards.reconfigure import referenced, subset_violation
 from zkv.core.manager.shards.scheduler import ClusterView, Scheduler
+from zkv.core.manager.shards.stale_offers import Offer, StaleOffers
 from zkv.core.manager.shards.starting_shards import StartingShards, expected_after_restart
 from zkv.core.manager.state.diverged_nodes import DivergedNodes
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS, MapRecovery
@@ -90,7 +91,8 @@ class ClusterState:
         self.allocator = Allocator(self.map, log, lambda: self.policies.table)
         self.starting = StartingShards()
         self.lost_shards = LostShards(settings, log, self.starting)
-        self.disk_rejoin = DiskRejoin()
+        self.stale_offers = StaleOffers()
+        self.disk_rejoin = DiskRejoin(self.stale_offers)
         self.least_epoch = 0
         """The epoch to which a load has asked to raise the shards, until that is done; otherwise 0."""
         self.backups = BackupReports(stored.backups, log)
@@ -149,7 +151,8 @@ class ClusterState:
         """Update `liveness` and the states of the members. With `prune`, also remove members that are not needed."""
         self.liveness = self.roster.evaluate(self.map, self.now_ms)
         if prune and self.recovery.is_done:
-            self.roster.prune(self.map, self.reports.active)
+            needed = self.stale_offers.holders(self.lost_shards.since_ms, self.roster.members)
+            self.roster.prune(self.map, self.reports.active, needed)
         if self.roster.dirty:
             self._health = None
 
@@ -218,6 +221,8 @@ class ClusterState:
             self.roster.formed = True
             size = f"{len(map.shards)} shards on {len(map.members)} nodes, {self.settings.replicas} replicas"
             self.log.add("formed", f"map 1: {size}", shards=len(map.shards))
+        self.roster.map_version = map.version
+        self.stale_offers.forget(delta.removed)
         self.reports.on_delta(delta, map)
         self.allocator.on_delta(delta)
         self.scheduler.mark_changed(delta.shards)
@@ -264,6 +269,22 @@ class ClusterState:
         """Return the names of the running nodes that offer a copy of a lost shard, which is not used yet."""
         holders = {*self.map.shards[shard].replicas, *self.reports.backfilled.get(shard, ())}
         return self.disk_rejoin.offering(shard, holders, self.roster.members)
+
+    def copies_of(self, shard: int) -> list[Offer]:
+        """Return the copies of a lost shard that an operator can adopt (SAFETY 67)."""
+        members = self.roster.members
+        return self.stale_offers.of(shard, members) + self.disk_rejoin.waiting(shard, self.map.shards[shard], members)
+
+    def knows_copies_of(self, shard: int) -> bool:
+        """Return whether every running node with a copy of a lost shard has reported it, knowing that it is lost."""
+        members = self.roster.members
+        are_current = all(self.stale_offers.is_current(offer.boot, self.map) for offer in self.copies_of(shard))
+        is_pending = self.disk_rejoin.has_unreported_copy(shard, self.map.shards[shard], members)
+        return self.recovery.is_done and are_current and not is_pending
+
+    def has_restored_copy(self, shard: int) -> bool:
+        """Return whether an operator has restored a copy of a lost shard, which is too old to be used by itself."""
+        return any(offer.copy.is_restored for offer in self.stale_offers.of(shard, self.roster.members))
 
     def is_busy(self) -> bool:
         """Return whether shards are moving, being repaired or waiting for activation, or nodes lack a change.

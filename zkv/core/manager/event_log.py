@@ -7,7 +7,7 @@ harm.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Any, Final
 
 from zkv.core.manager.effects import OperatorEvent
@@ -31,6 +31,7 @@ KINDS: Final = frozenset(
         "full",
         "reset",  # lost shards were recreated empty
         "regained",  # lost shards were restored from disk
+        "adopted",  # an operator has continued lost shards from stale copies
         "lost",
         "starting",  # shards have no replica that is up, but a node is on its way back with their data
         "layout",  # a placement file was applied, or is no longer used
@@ -92,6 +93,10 @@ class EventLog:
         """Return the events added since the last call, for the runtime to store."""
         pending, self._pending = self._pending, []
         return pending
+
+    def of_kinds(self, kinds: Container[str]) -> list[OperatorEvent]:
+        """Return the events of some kinds, oldest first."""
+        return [event for event in self._kept if event.kind in kinds]
 
     def after(self, number: int, limit: int) -> list[dict[str, Any]]:
         """Return up to `limit` events that follow event `number`, in the format of the "events" command."""

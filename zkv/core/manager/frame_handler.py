@@ -219,6 +219,7 @@ class FrameHandler:
         self._features.record(boot, route, release)
         if not state.diverged.is_compared(boot):  # such a node offers its copies again when it has installed the map
             state.disk_rejoin.claim(boot, request, roster.awake_ms)
+            state.stale_offers.record(boot, header.map_version, request.stale or ())
         for former in request.formers or ():
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
         self._welcome(state, route, header, request.sent_ms)

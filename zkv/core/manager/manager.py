@@ -27,6 +27,7 @@ from typing import Any, Final
 from zkv.core import features, users
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.health import HealthReport
+from zkv.core.manager.admin.loss_commands import stale_copies
 from zkv.core.manager.admin.status import NodeReports, status
 from zkv.core.manager.beacons import Beacons
 from zkv.core.manager.cluster_clock import ClusterClock
@@ -331,6 +332,7 @@ class Manager:
             "started_by_hand": self.is_started_by_hand,
             "doubt": self._builder.stale_data_warning,
             "diverged": diverged,
+            "stale_copies": stale_copies(state),
             "offering": sorted({name for shard in state.lost_shards.since_ms for name in state.offers_for(shard)}),
         }
         return {

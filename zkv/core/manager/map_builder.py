@@ -5,7 +5,7 @@ has finished. From then on a version can contain these changes:
 
 1. Failover: remove failed members from their shards (`shards.reconfigure`).
 2. Restore lost shards from the disks of restarted nodes (`shards.disk_rejoin`).
-3. Re-create lost shards empty, if that is wanted (`shards.lost_shards`).
+3. Continue lost shards from stale copies, or re-create them empty, if that is wanted (`shards.lost_shards`).
 4. In a step without any of the above, raise the epochs for a load (`zkv.dump.fencing`).
 5. In a tick without any of the above, move shards towards their target (`shards.scheduler`).
 
@@ -27,6 +27,7 @@ from zkv.core.manager.shards.reconfigure import (
     shards_below,
     with_raised_epochs,
 )
+from zkv.core.manager.shards.stale_offers import adopted_entry
 from zkv.core.shardmap import TIMELINE_GAP, Delta, Shard
 
 
@@ -61,6 +62,7 @@ class MapBuilder:
             return self._delta(self._timeline_start(), {})  # a node installs only a map with a higher version
         else:
             shards = self._fail_over(version)
+            shards.update(self._adopt_copies(restored=shards))
             if is_tick or state.lost_shards.reset_requested:
                 shards.update(self._reset_lost(restored=shards))
             if state.least_epoch and not shards:
@@ -119,6 +121,8 @@ class MapBuilder:
         has_changed = roster.dirty or not state.lost_shards.is_current
         if has_changed:
             lost = state.lost_shards.refresh(state.map, roster.members, reports.backfilled, roster.awake_ms)
+            if lost:
+                state.stale_offers.last_loss = version
             state.durations.record_loss(lost, state.now_ms)
         if not (has_changed or self._postponed or liveness.pairs or reports.exhausted):
             return self._restore_from_disks(version)
@@ -156,6 +160,7 @@ class MapBuilder:
             version,
             state.roster.awake_ms,
             state.log.wall_ms,
+            state.settings,
         )
         if restored:
             state.lost_shards.is_current = False
@@ -184,6 +189,22 @@ class MapBuilder:
             )
         return None
 
+    def _adopt_copies(self, restored: Container[int]) -> dict[int, Shard]:
+        """Return the entries for the copies that an operator has adopted in this step (SAFETY 67)."""
+        state, members = self._state, self._state.roster.members
+        requested, state.stale_offers.requested = state.stale_offers.requested, {}
+        made = {
+            number: adopted_entry(state.map, members, state.reports.active, offer, state.log.wall_ms)
+            for number, offer in requested.items()
+            if number in state.lost_shards.since_ms and number not in restored and offer in state.copies_of(number)
+        }
+        if made:
+            state.lost_shards.is_current = False
+            names = join_names(sorted({members[entry.primary].name for entry in made.values()}))
+            text = f"an operator adopted the copies of {len(made)} shards on {names}, which may lack later writes"
+            state.log.add("adopted", text, shards=len(made), first=min(made))
+        return made
+
     def _reset_lost(self, restored: Container[int]) -> dict[int, Shard]:
         """Return entries that re-create lost shards empty, except those `restored` in this step (SAFETY 33)."""
         state = self._state
@@ -192,6 +213,7 @@ class MapBuilder:
             state.map, roster.members, state.reports.maybe_backfilled, roster.awake_ms
         )
         due = [number for number in due if number not in restored and not state.offers_for(number)]
+        due = [number for number in due if not state.has_restored_copy(number)]
         if not due or state.diverged.names(roster.awake_ms):
             return {}
         state.scheduler.update_target(state.view(), at_once=True)

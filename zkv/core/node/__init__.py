@@ -40,6 +40,7 @@ The components:
 - `fast_path`: a shortcut for frames that carry a single operation.
 - `stall_monitor`: the waits of this node that make no progress.
 - `abandoned_timeline`: what a node does with a map from a manager that never knew its own.
+- `copy_keeper`: keeps the copies that the map no longer counts on, until they are replaced.
 - `map_installer`: applies a newer shard map to the components.
 - `idle_mode`: wakes the components of an idle node.
 

@@ -7,9 +7,6 @@ entries that they changed. The node keeps its own map unless both of these hold:
 - The new map does not rely on a copy that the node has cleared under an abandoned entry.
 
 A node that keeps its map is marked down and removed from its shards, after which the second condition holds.
-
-A node that was restored from a backup has the opposite problem: the manager may know later maps, in which other boots
-have its shards. It keeps its own map for as long as its copy of such a shard may be the last one (SAFETY 35).
 """
 
 from __future__ import annotations
@@ -65,16 +62,6 @@ def relies_on_cleared_copy(old: ShardMap, new: ShardMap, boot: int, recovered: C
         if boot in theirs.replicas and not (has_copy and new.descends_from(own.changed)):
             return True
     return False
-
-
-def would_clear_last_copy(new: ShardMap, boot: int, recovered: RecoveredShards) -> bool:
-    """Return whether `new` would make node `boot` clear a recovered shard of which no replica is known to run.
-
-    Only a map that has admitted the node is recent enough to tell that.
-    """
-    entries = (new.shards[number] for number in recovered.shards)
-    cleared = [entry for entry in entries if boot not in entry.replicas and not recovered.is_assigned(entry)]
-    return any(boot not in new.members or not new.has_replica_up(entry) for entry in cleared)
 
 
 class BatchRewriter:

@@ -31,6 +31,9 @@ def check_node(node: Node) -> None:
             assert node.wal.recovered.is_assigned(entry), f"recovered shard {shard} belongs to no former boot"
         else:
             assert not store.count_in(shard), f"shard {shard} has data on a node that is not a replica"
+    stale = state.storage.stale
+    assert stale.loading == {shard for shard in stale.copies if node.boot in shards[shard].replicas}
+    assert primary.active.isdisjoint(stale.copies), "a shard is served beside its stale copy"
     ours = {shard for shard, entry in enumerate(shards) if node.boot in (*entry.replicas, *entry.learners)}
     assert ours == set(node.installer.held), "the set of held shards does not match the map"
     for group in primary.groups:

@@ -10,7 +10,7 @@ to serve, and waits for its own manager.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from zkv import __version__
@@ -24,6 +24,7 @@ from zkv.core.protocol.messages import (
     Accuse,
     Announcement,
     Awake,
+    CopyReport,
     Join,
     Load,
     SettingsReport,
@@ -55,6 +56,8 @@ class ManagerLink:
     def __init__(self, join_template: Join) -> None:
         self.join_template = join_template._replace(version=__version__, features=sorted(features.SUPPORTED))
         """The fields that each JOIN starts from."""
+        self.list_copies: Callable[[], Sequence[CopyReport]] = list
+        """Returns the copies that an operator can adopt."""
         self.features: frozenset[str] = frozenset()
         """The features that the manager has enabled. The node uses no others."""
         self._announced_trouble = ""
@@ -221,8 +224,9 @@ class ManagerLink:
         that this node is running although the map lists it as dead.
         """
         settings = state.recorded_settings() if state.map.version else None
+        stale = self.list_copies() or (() if self.join_template.formers else None)
         return self.join_template._replace(
-            member=self._was_member, lives=lives, settings=settings, sent_ms=state.now_ms
+            member=self._was_member, lives=lives, settings=settings, sent_ms=state.now_ms, stale=stale
         )
 
     def _send_heartbeat(self, state: NodeState) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from zkv.core.node import abandoned_timeline
+from zkv.core.node.copy_keeper import CopyKeeper
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.replication.backfill import Backfills
 from zkv.core.node.replication.backup import Backup
@@ -31,6 +32,7 @@ class MapInstaller:
         state: NodeState,
         manager_link: ManagerLink,
         recovered: RecoveredShards,
+        keeper: CopyKeeper,
         primary: Primary,
         backup: Backup,
         takeovers: Takeovers,
@@ -42,6 +44,7 @@ class MapInstaller:
         self.boot = state.boot
         self.manager_link = manager_link
         self.recovered = recovered
+        self.keeper = keeper
         self.primary = primary
         self.backup = backup
         self.takeovers = takeovers
@@ -88,7 +91,7 @@ class MapInstaller:
         self._change_peers(old, new, changed)
 
     def _objection_to(self, new: ShardMap) -> str | None:
-        """Return why this node must keep its map instead of installing `new`, or None (SAFETY 30, 35)."""
+        """Return why this node must keep its map instead of installing `new`, or None (SAFETY 30)."""
         old, recovered = self.state.map, self.recovered
         if not new.follows(old):
             complete = [shard for shard, entry in self.held.items() if self.boot in entry.replicas]
@@ -101,8 +104,6 @@ class MapInstaller:
                 return f"the manager never knew map {old.version}, under which this node holds data"
             if abandoned_timeline.relies_on_cleared_copy(old, new, self.boot, recovered.shards):
                 return f"the manager never knew map {old.version}, under which this node has given up a copy"
-        if recovered.is_restored and abandoned_timeline.would_clear_last_copy(new, self.boot, recovered):
-            return "this node was restored from a backup that is older than the manager's state, and keeps its data"
         return None
 
     def _leave_timeline(self, new: ShardMap) -> None:
@@ -120,7 +121,7 @@ class MapInstaller:
             self.manager_link.request_rejoin()
         suspended: set[int] = set()
         demoted: set[int] = set()
-        cleared: set[int] = set()
+        cleared = self.keeper.on_map(old, changed)  # an adopted copy replaces what an unfinished backfill has left
         begun: list[tuple[int, bool]] = []
         for shard in changed:
             after = new.shards[shard]

@@ -359,6 +359,22 @@ class WatchEvents(NamedTuple):
 # --- node and manager -------------------------------------------------------------------------------------------------
 
 
+class CopyReport(NamedTuple):
+    """A complete copy of a shard on a node that is not one of its in-sync replicas (SAFETY 67)."""
+
+    shard: Number
+    position: Number
+    changed: Number
+    """The map version of the shard's last entry under which the copy received writes."""
+    holder: Number
+    """The replica of that entry whose writes the copy has."""
+    since_ms: _Count
+    """The cluster time at which a running node learned that it was out of sync, or 0."""
+    is_restored: Flag
+    is_incomplete: Flag
+    """Whether the copy comes from a WAL that has gaps."""
+
+
 @_body(wire.JOIN, as_map)
 class Join(NamedTuple):
     """A node's request to become or remain a member. It is sent as a map, so the field names must not change.
@@ -399,6 +415,12 @@ class Join(NamedTuple):
     """Whether the recovered data is known to come from a backup."""
     sent_ms: Real | None = None
     """The node's boot clock, for the WELCOME to echo."""
+    stale: Annotated[Sequence[CopyReport], array_of(CopyReport)] | None = None
+    """The copies that an operator can adopt. Since release 0.5, a JOIN with `formers` always has this field."""
+    backup_version: Number | None = None
+    """The version of the map in the backup that the recovered data comes from."""
+    backup_nodes: Number | None = None
+    """The number of members that were up in that map."""
 
 
 NEARLY_FULL: Final = 0.7

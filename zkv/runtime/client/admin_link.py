@@ -60,6 +60,8 @@ _TIME_EXCHANGES: Final = 3
 """How often cluster time is requested at most, if each exchange is slow."""
 _STANDBYS_S: Final = 1.0
 """How long standby managers have to report their versions. The list of managers may include some that have exited."""
+_ADOPT_TRIES: Final = 50
+_ADOPT_PAUSE_S: Final = 0.2
 _PLANNING_S: Final = 120
 """How long `plan` and `rebalance` wait for the manager to compute a placement."""
 _RESEND_S: Final = 0.5
@@ -355,6 +357,26 @@ class AdminLink:
             "reset"
         ]
         return numbers
+
+    def adopt(self, shards: Sequence[int] | None, name: str | None, *, dry_run: bool = False) -> list[dict[str, Any]]:
+        """Continue lost shards from their newest copies, or from those on the node `name`, and describe these copies.
+
+        None selects all lost shards that have a copy. Raises the same errors as `ask`.
+        """
+        last = self.events(limit=0)[1]
+        args = {"shards": None if shards is None else list(shards), "name": name, "dry_run": dry_run}
+
+        def recover() -> None:
+            if any(event["kind"] == "adopted" for event in self.events(last)[0]):
+                text = "the manager's reply was lost, but some shards have been adopted: see `zkv admin events`"
+                raise Unavailable(text, outcome_unknown=True)
+
+        for _ in range(_ADOPT_TRIES):
+            answer = self.ask("adopt", **args) if dry_run else self._request_change("adopt", recover, **args)
+            if "copies" in answer:
+                return list(answer["copies"])
+            time.sleep(_ADOPT_PAUSE_S)
+        raise AdminRefused("some nodes have not reported their copies yet: try again")
 
     def declare_dead(self, boots: Sequence[int]) -> list[dict[str, str]]:
         """Declare on the operator's authority that these unresponsive members are permanently dead.

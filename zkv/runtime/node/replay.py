@@ -15,7 +15,7 @@ from zkv.runtime.node.resident_memory import Reclaimer
 from zkv.runtime.parent_process import INCOMPLETE_DATA, WITHOUT_DATA
 from zkv.runtime.signals import Termination
 from zkv.runtime.transport.links import Links
-from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.segments import WalDamaged, segment_files
 from zkv.runtime.wal.writer import WalWriter
 
 logger = logging.getLogger("zkv.node")
@@ -71,7 +71,10 @@ def replay_wal(
         )
     if wal.is_incomplete and core.wal.recovered.shards:
         logger.warning("%s: it is used only for shards of which no node has a complete copy", INCOMPLETE_DATA)
+    core.wal.check_held_segments(segment_files(wal.path))
+    wal.held = core.wal.held_segments()
     wal.begin(core.wal.segment_header())
+    core.wal.on_segments_dropped(wal.segments[0][0] if wal.segments else wal.number)
     return core
 
 

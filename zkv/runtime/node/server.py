@@ -519,7 +519,7 @@ class NodeServer:
     def close(self) -> None:
         """Close the WAL and every socket."""
         if self.wal is not None:
-            self.wal.close(remove=self.core.manager_link.released)
+            self.wal.close(remove=self.core.manager_link.released and not self.core.keeper.may_have_last_copy)
         if self.reader is not None:
             self.links.poller.unregister(self.reader.fd)
             self.reader.close()

@@ -2,6 +2,7 @@
 
 A rewrite starts a new segment and appends every entry again. It runs for a few milliseconds per step, interleaved with
 the records of new writes. The directory is marked as incomplete until the whole rewrite is on disk (SAFETY 35).
+Adopted stale copies are loaded at the same pace (SAFETY 67).
 """
 
 from __future__ import annotations
@@ -9,15 +10,16 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 from zkv.core.node.events import DiskReport
 from zkv.core.node.wal.disk_health import FAILED, FULL, REWRITING
 from zkv.core.node.wal.port import WalPort
-from zkv.errors import UsageError
+from zkv.errors import UsageError, ZkvError
 from zkv.runtime.wal import writer
 from zkv.runtime.wal.compaction import STEP_S, Compactor
-from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.segments import UNREADABLE, WalDamaged, read_location, read_segments, segment_files
 from zkv.runtime.wal.writer import WalWriter
 
 logger = logging.getLogger("zkv.node")
@@ -38,6 +40,8 @@ class Maintenance:
         self._trouble = FAILED if wal.is_incomplete else ""
         """FAILED, REWRITING, or empty if the WAL is healthy. A WAL that was replayed with gaps starts as FAILED."""
         self._work: Iterator[None] | None = None
+        self._loader: Iterator[None] | None = None
+        self._readers = partial(read_segments, wal.path), partial(read_location, wal.path)
         self._retry_ms = float("-inf")
         self._pause_ms = RETRY_MS
         self._logged = ""
@@ -46,7 +50,7 @@ class Maintenance:
     @property
     def is_busy(self) -> bool:
         """Whether the next step should follow without a wait."""
-        return self._work is not None or (not self._trouble and self.compactor.is_busy)
+        return bool(self._work or self._loader) or (not self._trouble and self.compactor.is_busy)
 
     @property
     def is_up_to_date(self) -> bool:
@@ -82,6 +86,10 @@ class Maintenance:
         wal = self._wal
         if self._node.reads_values:
             wal.pin()
+        wal.held = self._node.held_segments()
+        self._loader = self._loader or self._node.load_from_segments(*self._readers)
+        if self._loader is not None:
+            written_bytes += self._load(self._loader)
         if self._trouble == FAILED:
             if now_ms >= self._retry_ms:
                 self._start(now_ms)
@@ -108,6 +116,31 @@ class Maintenance:
             except WalDamaged as error:
                 wal.fail(str(error))
 
+    def _load(self, loader: Iterator[None]) -> int:
+        """Continue to load adopted copies, and return the bytes appended. Raises ZkvError if they are unreadable."""
+        until_s = time.monotonic() + STEP_S
+        try:
+            for _ in loader:
+                if time.monotonic() >= until_s:
+                    break
+            else:
+                self._loader = None
+        except UNREADABLE as error:
+            self._node.on_load_failed()
+            self._append()
+            raise ZkvError(
+                f"cannot load the adopted copies from {self._wal.path}: {error}. Restart the node, and adopt either "
+                "the copies of another node or what is readable of these"
+            ) from error
+        return self._append()
+
+    def _append(self) -> int:
+        """Append the node's records, for which no frame waits, and return their size."""
+        node = self._node
+        if records := node.take_records():
+            node.on_appended(self._wal.append(records, node.segment_header, is_awaited=False))
+        return len(records or b"")
+
     def _mark_complete(self) -> None:
         # Shards that were recovered from an incomplete WAL stay incomplete even after a successful rewrite.
         recovery = self._node.recovered
@@ -117,6 +150,7 @@ class Maintenance:
     def _start(self, now_ms: float) -> None:
         wal, node = self._wal, self._node
         try:
+            node.check_held_segments(segment_files(wal.path))
             wal.start_rewrite(node.segment_header(), node.live_bytes() + writer.SEGMENT_BYTES)
         except (OSError, UsageError) as error:
             wal.fail(str(error))
@@ -131,8 +165,7 @@ class Maintenance:
         """Append all entries again, yielding between batches. `first` is the segment with which the rewrite begins."""
         wal, node = self._wal, self._node
         for _ in node.rewrite():
-            if records := node.take_records():
-                node.on_appended(wal.append(records, node.segment_header, is_awaited=False))
+            self._append()
             if wal.failure is not None:
                 return
             yield

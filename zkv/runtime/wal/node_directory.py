@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
@@ -16,13 +17,18 @@ from zkv.runtime.files.lock import LocksUnsupported, open_locked
 from zkv.runtime.system import sync_file
 from zkv.runtime.wal.segments import (
     INCOMPLETE,
+    UNREADABLE,
     WalDamaged,
     WalReader,
     all_segment_files,
     read_format,
+    read_segments,
     segment_files,
     set_aside,
 )
+
+if TYPE_CHECKING:
+    from zkv.core.node.wal.port import WalPort
 
 
 class Inspection(NamedTuple):
@@ -53,6 +59,10 @@ class ReplayedData(NamedTuple):
     positions: Mapping[int, int]
     keys: Mapping[int, int]
     """`positions` and `keys` (the number of live keys) are indexed by shard."""
+    stale_keys: Mapping[int, int]
+    """By shard, the number of keys in its stale copy (SAFETY 67)."""
+    stale_problem: str
+    """Why some stale copies cannot be read, or "". The node starts nevertheless."""
 
 
 def has_segments(directory: Path) -> bool:
@@ -168,7 +178,28 @@ def _replay(wal: WalReader) -> ReplayedData:
     except wire.UNPARSABLE as error:
         raise WalDamaged(f"the WAL in {wal.path} is invalid: {error}") from error
     former_boots = frozenset(core.wal.recovered.former_boots)
-    return ReplayedData(core.map, former_boots, core.wal.recovered_positions(), core.wal.recovered_keys())
+    positions = core.wal.recovered_positions()
+    keys = core.wal.count_keys(positions)
+    return ReplayedData(core.map, former_boots, positions, keys, *_count_stale_keys(core.wal, wal))
+
+
+def _count_stale_keys(port: WalPort, wal: WalReader) -> tuple[dict[int, int], str]:
+    """Load the stale copies in place of the node's other data. Return their numbers of keys, and any problem."""
+    storage = port.state.storage
+    port.check_held_segments(wal.files)
+    if not (shards := set(storage.stale.copies)):
+        return {}, ""
+    port.state.wal.is_recording = False
+    storage.clear_shards(port.recovered.shards.keys())
+    storage.store.chores.finish()
+    storage.stale.loading |= shards
+    try:
+        while loader := port.load_from_segments(partial(read_segments, wal.path), wal.read_value):
+            for _ in loader:
+                pass
+    except UNREADABLE as error:
+        return port.count_keys(shards), f"the stale copies in {wal.path} are damaged: {error}"
+    return port.count_keys(shards), ""
 
 
 def recover(directory: Path) -> list[str]:
@@ -214,13 +245,14 @@ def _restorable(directory: Path) -> Path | None:
         present = replay(directory)
     except WalDamaged:
         return None
-    if any(present.positions.values()):
+    if any(present.positions.values()) or any(present.stale_keys.values()):
         return None
     for aside in reversed(asides):
         try:
             earlier = _replay(WalReader(aside, is_original=False, is_incomplete=True))
         except WalDamaged:
             continue
-        if any(earlier.positions.values()) and present.map.cluster in (0, earlier.map.cluster):
+        has_data = any(earlier.positions.values()) or any(earlier.stale_keys.values())
+        if has_data and present.map.cluster in (0, earlier.map.cluster):
             return aside
     return None

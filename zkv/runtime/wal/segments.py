@@ -37,6 +37,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from zkv.core.node.entries import WalLocation
+from zkv.core.protocol import wire
 from zkv.errors import UsageError, ZkvError
 
 FORMAT: Final = 3
@@ -63,6 +64,10 @@ Record = tuple[int, int, bytes]
 
 class WalDamaged(ZkvError):
     """A part of the WAL is missing or unreadable."""
+
+
+UNREADABLE: Final[tuple[type[Exception], ...]] = (WalDamaged, OSError, *wire.UNPARSABLE)
+"""What reading and replaying segments can raise."""
 
 
 class Extent(NamedTuple):
@@ -221,6 +226,31 @@ def _readable_records(number: int, file: Path) -> Iterator[Record]:
             at = candidate.start() - RECORD_HEADER.size
         else:
             return
+
+
+def read_segments(directory: Path, numbers: range, skips_damage: bool) -> Iterator[Record]:
+    """Yield the records of the segments of a stale copy. Raises OSError, and WalDamaged unless `skips_damage`."""
+    for number in numbers:
+        file = segment_files(directory).get(number)
+        if skips_damage:
+            yield from _readable_records(number, file) if file else ()
+        elif file is None:
+            raise WalDamaged(f"segment {number} of {directory} is missing")
+        elif (size := file.stat().st_size) > (end := (yield from read_segment(number, file))):
+            raise WalDamaged(f"{file} is damaged at byte {end:,} of {size:,}")
+        elif number + 1 in numbers and _predecessor(directory, number + 1) != PREDECESSOR.pack(number, size):
+            raise WalDamaged(f"{file} was truncated")
+
+
+def _predecessor(directory: Path, number: int) -> bytes:
+    return read_location(directory, WalLocation(number, 0, PREDECESSOR.size, 0))
+
+
+def read_location(directory: Path, location: WalLocation) -> bytes:
+    """Return the bytes at a location in a segment. Raises OSError."""
+    with open(open_segment(directory, location.segment), "rb") as stream:
+        stream.seek(location.begin)
+        return stream.read(location.length)
 
 
 class _Scan(NamedTuple):

@@ -8,7 +8,7 @@ returns. In addition, a background thread syncs every second, checks that the fi
 The WAL is append-only and its index is in memory, as in Bitcask (Sheehy and Smith, 2010). `zkv.runtime.wal.segments`
 defines the files. Each segment starts with a header, so older segments are needed only for their entries, and
 `zkv.runtime.wal.compaction` can retire them. A retired segment is kept for a while, because a file backup in progress
-may still need it.
+may still need it, and for as long as it holds a stale copy (SAFETY 67).
 
 A sync that hangs raises no error, so a `DiskWatchdog` times the appends and the background syncs.
 
@@ -130,6 +130,10 @@ class WalWriter:
         """Descriptors of finished segments that are not synced yet."""
         self._retired: deque[tuple[int, int, float]] = deque()
         """(number, bytes, when it may be deleted) of segments that are no longer needed, oldest first."""
+        self.held: frozenset[range] = frozenset()
+        """The segments of stale copies, as of the last append. They are not deleted."""
+        self._synced_held: frozenset[range] = frozenset()
+        """The same as of the last sync, to which a power failure would return."""
         self._pinned: dict[int, int] | None = None
         """A read descriptor for each needed segment, or None until `pin` is called."""
         self._appended = self.synced_appends = 0
@@ -466,7 +470,9 @@ class WalWriter:
         """Sync, record the extent, and then delete the retired segments that are due. Raises OSError."""
         with self._segments_lock:
             first = self.segments[0][0] if self.segments else self.number
+        held = self.held
         self._sync()
+        self._synced_held = held
         before, extent = self._extent, Extent(first, *self._synced, is_closed)
         is_probe = time.monotonic() >= self._probe_s
         if extent != before or is_probe:
@@ -487,6 +493,8 @@ class WalWriter:
         with self._segments_lock:
             retired = [segment for segment in self._retired if segment[0] < self._extent.first]
             most_bytes = max(RETIRED_BYTES, self.size())
+        held = self.held | self._synced_held
+        retired = [segment for segment in retired if not any(segment[0] in numbers for numbers in held)]
         if not retired:
             return
         kept_bytes = sum(size for _, size, _ in retired)

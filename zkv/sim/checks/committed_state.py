@@ -15,7 +15,7 @@ replica became primary and they read exactly that entry, and most runs finish be
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Mapping, Set
 from typing import Any, NamedTuple
 
 from zkv.checkers.violations import Violation
@@ -85,6 +85,8 @@ class CommitChecker:
         """Identity of a write -> the attempts that may have applied it."""
         self._applied_ms: dict[tuple[int, int, int], float] = {}
         """Identity of a write -> when it was last applied."""
+        self.adopted: set[tuple[int, int]] = set()
+        """(shard, boot id) of the copies from which lost shards have continued after a disaster."""
         self._tombstones: dict[tuple[int, int], set[str]] = {}
         """(primary, epoch and number of a shard with learners) -> keys that have tombstones from clients' deletes."""
 
@@ -200,6 +202,18 @@ class CommitChecker:
         self.committed_as[shard].clear()
         self._uncommitted[shard].clear()
 
+    def roll_back(self, shard: int, position: int, versions: Mapping[Any, int]) -> None:
+        """Record that a shard continues from a copy at `position`, whose keys have these `versions` (SAFETY 67)."""
+        self._newest[shard] = dict(versions)
+        self._discarded[shard].difference_update(versions.values())
+        kept = self.committed_as[shard].items()
+        self.committed_as[shard] = {identity: version for identity, version in kept if version <= position}
+
+    def has_commit(self, shard: int, above: int, upto: int) -> bool:
+        """Return whether a version above `above` and up to `upto` has been committed since the shard's last reset."""
+        above = max(above, self._reset_base[shard])
+        return above < upto and any(above < version <= upto for version in self._committed[shard])
+
     # --- Replicas have what is committed ------------------------------------------------------------------------------
 
     def _check_replicated(self, shard: int, version: int, entry: Shard) -> None:
@@ -232,7 +246,10 @@ class CommitChecker:
         """Check that new in-sync replicas have all committed writes and the watch history (SAFETY 22)."""
         for boot in boots:
             process = self._processes[boot]
-            if process.alive:
+            # An adopted stale copy is not in the store yet. Its activation is checked.
+            if process.alive and not (
+                (shard, boot) in self.adopted and shard in process.core.state.storage.stale.copies
+            ):
                 self._check_has_all(process, shard, "becomes an in-sync replica of")
                 self._check_history(process, shard)
 

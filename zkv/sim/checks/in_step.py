@@ -89,6 +89,7 @@ class CheckedInstaller(MapInstaller):
     def _change_roles(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
         self.node.step_maps.append(new)
         self.node.record_commits()  # the node may lose shards, so record their commits first
+        self.node.record_contents(changed)
         for shard in changed:
             after, before = new.shards[shard], old.shards[shard] if old.shards else None
             if after.primary != self.boot:
@@ -149,6 +150,8 @@ class CheckedNode(MeteredNode):
     """Called with (source, this node, client id, request) for each request."""
     record_commits: Callable[[], None]
     """Records what this node considers committed."""
+    record_contents: Callable[[Sequence[int]], None]
+    """Records the entries of shards that this node may be about to set aside."""
     fast_path_class = RandomFastPath
     installer_class = CheckedInstaller
     peer_frames_class = CheckedPeerFrames

@@ -88,6 +88,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     64: ("reads served from a cache", "cached keys recalled"),
     65: ("generations of cache leases ended", "takeovers that waited for caches"),
     66: ("reads served from a cache", "writes of caching clients with an unknown outcome"),
+    67: ("copies set aside", "disks lost", "stale copies loaded"),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

@@ -3,7 +3,8 @@
 Every state that a manager has ever stored is a backup. Some of them belong to abandoned timelines, because their
 manager is crashed before it publishes its first map, and is replaced by one that starts from the previous state.
 
-A node is restored only if every shard has a replica on another, intact disk. No acknowledged write may then be lost.
+A node is restored only if every shard has a replica on another, intact disk. No acknowledged write may then be lost,
+and the history stays linearizable. `zkv.sim.variants.disaster_run` loses and restores disks without that restriction.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import SimDisk
+from zkv.sim.disk import SimDisk
 
 BACKUP_INTERVAL_MS: Final = (100.0, 1500.0)
 """Range of the time between two backups of all nodes."""

@@ -985,7 +985,7 @@ def rule_35_shard_restored_from_out_of_sync_node(patch: Patch) -> None:
 @disk_mutation
 def rule_35_synced_backfill_discarded(patch: Patch) -> None:
     """After a power failure, a node clears a copy whose backfill was synced, if the map that promoted it was not."""
-    patch.set(RecoveredShards, "has_all_chunks", lambda self, shard, entry: False)
+    patch.set(RecoveredShards, "has_all_chunks", lambda self, state, shard: False)
 
 
 @disk_mutation

@@ -1,4 +1,4 @@
-"""Define the mutations that break the recovery from a lost or restored manager or node (SAFETY 30, 33, 35)."""
+"""Define the mutations that break the recovery from a lost or restored manager or node (SAFETY 30, 33, 35, 67)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from zkv.core.manager.shards.disk_rejoin import DiskRejoin
 from zkv.core.manager.state import map_adoption
 from zkv.core.manager.state.diverged_nodes import DivergedNodes
 from zkv.core.node import abandoned_timeline
+from zkv.core.node.copy_keeper import CopyKeeper
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.storage import Storage
+from zkv.core.node.wal.port import WalPort
 from zkv.sim.mutations.catalog import disk_mutation, mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -28,12 +31,6 @@ def rule_30_empty_copy_kept(patch: Patch) -> None:
 def rule_30_unused_changes_win(patch: Patch) -> None:
     """A restored manager keeps its map because of its version, although no replica has ever installed it."""
     patch.set(map_adoption, "never_took_effect", lambda *args: False)
-
-
-@disk_mutation
-def rule_35_diverged_backup_not_admitted(patch: Patch) -> None:
-    """A restored node with an abandoned map waits to be admitted, while the manager waits for it to follow."""
-    patch.set(map_adoption, "needs_admission", lambda *args: False)
 
 
 @disk_mutation
@@ -113,6 +110,31 @@ def rule_35_restored_copy_does_not_wait(patch: Patch) -> None:
 
 
 @disk_mutation
-def rule_35_last_restored_copy_cleared(patch: Patch) -> None:
-    """A restored node clears its copy for the map of a newer manager, although no replica of the shard is up."""
-    patch.set(abandoned_timeline, "would_clear_last_copy", lambda *args: False)
+def rule_67_returning_node_clears_its_copy(patch: Patch) -> None:
+    """A node clears its copy as soon as it learns that it is out of sync."""
+    patch.set(CopyKeeper, "must_keep", lambda *args: False)
+
+
+@disk_mutation
+def rule_67_copy_discarded_before_its_backfill(patch: Patch) -> None:
+    """A node keeps its stale copy only until a backfill begins."""
+    advance = Storage.advance_position
+
+    def advance_position(self: Storage, shard: int, position: int) -> None:
+        if self._context.boot in self._context.map.shards[shard].learners:
+            self.drop_stale(shard)
+        advance(self, shard, position)
+
+    patch.set(Storage, "advance_position", advance_position)
+
+
+@disk_mutation
+def rule_67_backup_wins_against_newer_disk(patch: Patch) -> None:
+    """A restored replica is served although a node that is out of sync has later writes."""
+    patch.set(DiskRejoin, "may_be_outdone", lambda *args, **kwargs: False)
+
+
+@disk_mutation
+def rule_67_segments_of_stale_copy_deleted(patch: Patch) -> None:
+    """Compaction deletes the segments that hold a stale copy."""
+    patch.set(WalPort, "held_segments", lambda self: frozenset())

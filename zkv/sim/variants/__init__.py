@@ -2,6 +2,7 @@
 
 - `bulk_run`: much data, with workloads of its own and without random faults.
 - `cached_run`: clients that cache their reads, which can be added to every other variant except `bulk_run`.
+- `disaster_run`: nodes stop in any order and any disks are lost or restored, at the end of each `disk_run`.
 - `disk_run`: all nodes crash at once and recover from their disks.
 - `dump_run`: dumps and loads run continuously; `dump_clients` has their processes.
 - `dump_transaction_run`: dumps beside transactions, of which no complete dump may hold a part.

@@ -30,6 +30,7 @@ from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.backups import Backups
 from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 from zkv.sim.run import SimRun
+from zkv.sim.variants.disaster_run import DisasterRun
 from zkv.sim.workload import APPEND
 
 FAULT_PHASE_MS: Final = 6000.0
@@ -135,6 +136,12 @@ class DiskRun(SimRun):
         self.pads_values = self.sim.settings.overflow == "disk"
         """Whether values are padded so that they are large enough to be spilled."""
         self.sim.spill_bytes = self.variant_rng.choice((1, 2000, 6000))
+
+    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
+        sim = super().run(fault_phase_ms)
+        if self.restore_share:
+            sim.counters.update(DisasterRun(sim.seed, sim.settings).run().counters)
+        return sim
 
     def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
         settings = replace(settings, on_loss="keep", memory_limit_bytes=0)

@@ -15,19 +15,17 @@ from zkv.core.manager.admin.bulk_changes import RECORD, record
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, find_shortage
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.gateway_reports import REPORT_GATEWAY
+from zkv.core.manager.admin.loss_commands import LOSS_VERBS
 from zkv.core.manager.admin.namespace_commands import NAMESPACE_VERBS
 from zkv.core.manager.admin.refusal import CommandRefused
 from zkv.core.manager.admin.scaling_advice import advise
 from zkv.core.manager.admin.status import count_copies
 from zkv.core.manager.admin.user_commands import USER_VERBS
 from zkv.core.manager.cluster_state import ClusterState
-from zkv.core.manager.event_log import join_names
 from zkv.core.manager.membership.roster import label
 from zkv.core.manager.shards.heavy_shards import rearrange_around
-from zkv.core.manager.shards.lost_shards import describe_offers, possible_survivors, remedy
 from zkv.core.manager.shards.reconfigure import shards_below
 from zkv.core.manager.shards.scheduler import candidates
-from zkv.core.manager.state.diverged_nodes import describe_diverged
 from zkv.core.placement.rearrange import ImbalanceBound
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import MAX_COUNT, Admin, AdminReply, Load
@@ -193,56 +191,6 @@ def _advise(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     return reply
 
 
-def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Re-create lost shards empty, provided that no node can still have their data (SAFETY 33)."""
-    _require_formed(state)
-    map, members = state.map, state.roster.members
-    starting = f": wait for {join_names(state.starting.names)} to start" if state.starting.shards else ""
-    requested = args.get("shards")
-    if requested is None:
-        requested = sorted(state.lost_shards.since_ms.keys() - state.starting.shards)
-        if not requested:
-            raise CommandRefused(f"no shard is lost{starting}")
-    if not isinstance(requested, list) or not all(
-        type(shard) is int and 0 <= shard < len(map.shards) for shard in requested
-    ):
-        raise CommandRefused(f"invalid shard number: shards are numbered from 0 to {len(map.shards) - 1}")
-    if diverged := state.diverged.names(state.roster.awake_ms):
-        raise CommandRefused(f"cannot reset shards while a node may have their data; {describe_diverged(diverged)}")
-    replaced: set[int] = set()
-    for number in requested:
-        if number in state.starting.shards:
-            raise CommandRefused(f"shard {number} is not lost{starting}")
-        if number not in state.lost_shards.since_ms:
-            raise CommandRefused(f"shard {number} is not lost")
-        if offering := state.offers_for(number):
-            raise CommandRefused(f"cannot reset shard {number}: {describe_offers(offering)}")
-        held = possible_survivors(map, members, state.reports.maybe_backfilled.get(number, set()), number)
-        replaced.update(boot for boot in held if boot in replaced or state.roster.is_replaced(boot))
-        alive = [boot for boot in held if boot not in replaced]
-        if alive:
-            names, verb = _names_of(state, alive), "is" if len(alive) == 1 else "are"
-            held_it = f"{join_names(names)} held it and {verb} not proven dead"
-            raise CommandRefused(f"cannot reset shard {number}: {held_it}; {remedy(names)}")
-    view = state.view()
-    state.scheduler.update_target(view, at_once=True)
-    unplaceable = [number for number in requested if not state.scheduler.target[number]]
-    if unplaceable and state.placement.layout is not None:
-        raise CommandRefused(
-            f"cannot reset shard {unplaceable[0]}: none of its nodes in the placement file is up; "
-            "list another node there"
-        )
-    if unplaceable:
-        raise CommandRefused(
-            f"cannot reset shard {unplaceable[0]}: no node is available to hold it; start a node first"
-        )
-    for boot in replaced:
-        # By restarting a node and then discarding its old data, the operator confirms that the old process is dead.
-        state.roster.mark_dead(boot, "a new process has its name and address, and an operator discarded its data")
-    state.lost_shards.reset_requested.update(requested)
-    return {"reset": sorted(set(requested))}
-
-
 def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Mark nodes as proven dead because an operator says that they are (SAFETY 32)."""
     _require_formed(state)
@@ -321,12 +269,12 @@ VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, 
     "plan": _plan,
     "rebalance": _rebalance,
     "advise": _advise,
-    "reset": _reset,
     "declare-dead": _declare_dead,
     "set": _set,
     "raise-epochs": _raise_epochs,
     "report-blocked": _report_blocked,
     "events": _events,
+    **LOSS_VERBS,
     **USER_VERBS,
     **NAMESPACE_VERBS,
     **BACKUP_VERBS,

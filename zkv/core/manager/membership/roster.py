@@ -92,6 +92,8 @@ class Roster:
         self._log = log
         self.members: dict[int, Member] = dict(map.members)
         self.formed = map.version > 0
+        self.map_version = map.version
+        """The version of the current map. The events of a departure carry it, which dates the stale copies."""
         self._index: _Index | None = None
         """Built on demand, and discarded when a member is removed."""
         self.dirty = False
@@ -299,7 +301,7 @@ class Roster:
         if member is None or member.state == DEAD:
             return
         self._stop_watching(boot)
-        self._log_event("death", member, f"is dead: {evidence}", evidence=evidence)
+        self._log_event("death", member, f"is dead: {evidence}", evidence=evidence, map_version=self.map_version)
         if self.formed:
             self._set(member._replace(state=DEAD))
         else:
@@ -320,7 +322,7 @@ class Roster:
     def _mark_down(self, boot: int, kind: str, why: str) -> None:
         """Mark `boot` as DOWN, without a proof of death."""
         member = self.members[boot]
-        self._log_event(kind, member, f"is marked down: {why}", evidence=why)
+        self._log_event(kind, member, f"is marked down: {why}", evidence=why, map_version=self.map_version)
         self._set(member._replace(state=DOWN))
 
     def _set(self, member: Member) -> None:
@@ -444,8 +446,11 @@ class Roster:
             if member.state == UP and self._detector.is_fresh(boot) and boot not in self._returned_ms
         }
 
-    def prune(self, map: ShardMap, active: Sequence[int]) -> None:
-        """Remove the members that no shard refers to, if they are drained or have been dead or down for a long time."""
+    def prune(self, map: ShardMap, active: Sequence[int], needed: Collection[int] = ()) -> None:
+        """Remove the members that no shard refers to, if they are drained or have been dead or down for a long time.
+
+        The `needed` members stay in any case.
+        """
         awake_ms = self.awake_ms
         self._probations.prune(awake_ms)
         limit_ms = {DEAD: FORGET_DEAD_MS, DOWN: FORGET_DOWN_MS, UP: float("inf")}
@@ -469,7 +474,7 @@ class Roster:
         for boot in old:
             member = self.members[boot]
             # A node that is up may hold the only copy of the data of an earlier process that a shard refers to.
-            if boot in held or (member.state == UP and not held.isdisjoint(member.former_boots)):
+            if boot in held or boot in needed or (member.state == UP and not held.isdisjoint(member.former_boots)):
                 continue
             if member.state != DOWN:
                 self._retired[boot] = None

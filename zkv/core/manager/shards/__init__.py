@@ -11,4 +11,5 @@
 - `lost_shards`: shards without a replica that is up, and their reset.
 - `starting_shards`: those of them for which a node is on its way back.
 - `disk_rejoin`: the recovery of lost shards from the disks of restarted nodes.
+- `stale_offers`: the copies on nodes that are out of sync, which an operator can adopt.
 """

@@ -8,6 +8,7 @@ replica.
 An incomplete copy, whose WAL has gaps or was not written to the end, is the last resort. It is used only if no replica
 can still return with a complete copy. Only one such copy is used, because equal positions do not imply equal contents.
 A copy that was restored from a backup waits for the other replicas in the same way, because they may be far ahead.
+Neither kind is used while a node that is out of sync may have a better copy. An operator then chooses (SAFETY 67).
 
 While any in-sync replica of a shard is up, no copy on disk is used, because it may be stale.
 """
@@ -21,17 +22,19 @@ from typing import Final, NamedTuple
 
 from zkv.core.epochs import epoch_after_backup, first_epoch
 from zkv.core.manager.shards.reconfigure import next_entry
+from zkv.core.manager.shards.stale_offers import Offer, StaleOffers
 from zkv.core.manager.shards.starting_shards import expected_after_restart
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import Join
+from zkv.core.protocol.messages import CopyReport, Join
+from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
 
 REJOIN_WAIT_MS: Final = 5000.0
 """How long to wait for the other replicas after the first has returned with a shard. They may have more data, if a host
 lost its last writes, or know a newer map, if the manager's state is stale.
 """
-
-
+REPORT_WAIT_MS: Final = 2500.0
+"""How long after the last claim the running nodes have reported their stale copies, which they do every second."""
 READING_TIMEOUT_MS: Final = 3000.0
 """A progress report expires after this time. A node that is replaying its WAL sends several per second."""
 RETURN_TIMEOUT_MS: Final = 10_000.0
@@ -62,12 +65,18 @@ class DiskClaim(NamedTuple):
     """Whether the node knows that its copies come from a backup."""
     since_ms: float
     """When the claim was first made, on the awake clock."""
+    backup_version: int
+    backup_nodes: int
+    """As in `Join`, or 0."""
+    keeps_copies: bool
+    """Whether the node keeps the copies that the map does not count on. Releases before 0.5 clear them."""
 
 
 class DiskRejoin:
     """The claims of the nodes that restarted with data on disk."""
 
-    def __init__(self) -> None:
+    def __init__(self, stale: StaleOffers) -> None:
+        self._stale = stale
         self._claims: dict[int, DiskClaim] = {}
         self._reading: dict[str, _Progress] = {}
         """By node name."""
@@ -87,7 +96,16 @@ class DiskRejoin:
             since_ms = self._claims[boot].since_ms if boot in self._claims else awake_ms
             self._progress_ms = max(self._progress_ms, since_ms)
             formers = frozenset(joining.formers)
-            self._claims[boot] = DiskClaim(formers, positions, is_incomplete, bool(joining.restored), since_ms)
+            self._claims[boot] = DiskClaim(
+                formers,
+                positions,
+                is_incomplete,
+                bool(joining.restored),
+                since_ms,
+                joining.backup_version or 0,
+                joining.backup_nodes or 0,
+                joining.stale is not None,
+            )
         else:
             self._claims.pop(boot, None)
 
@@ -130,11 +148,30 @@ class DiskRejoin:
 
     def offering(self, shard: int, replicas: AbstractSet[int], members: Mapping[int, Member]) -> list[str]:
         """Return the names of the nodes that are up and offer the copy that one of `replicas` had of `shard`."""
+        claims = self._claims_of(shard, members)
+        return [members[boot].name for boot, claim in claims if not replicas.isdisjoint(claim.formers)]
+
+    def waiting(self, number: int, shard: Shard, members: Mapping[int, Member]) -> list[Offer]:
+        """Return the copies of a lost shard's replicas that running nodes have, and that `restore` has not used."""
+        offers = []
+        for boot, claim in self._claims_of(number, members):
+            if own := claim.formers.intersection(shard.replicas):
+                changed = min(shard.changed, claim.backup_version) if claim.is_restored else shard.changed
+                flaws = claim.is_restored, not self._is_complete(boot, own, members)
+                offers.append(Offer(boot, CopyReport(number, claim.positions[number], changed, min(own), 0, *flaws)))
+        return offers
+
+    def has_unreported_copy(self, number: int, shard: Shard, members: Mapping[int, Member]) -> bool:
+        """Return whether a node has returned with a copy of a shard, and has yet to learn that the copy is stale."""
+        named = {*shard.replicas, *shard.learners}
+        claims = self._claims_of(number, members)
+        return any(claim.keeps_copies and named.isdisjoint(claim.formers) for _, claim in claims)
+
+    def _claims_of(self, number: int, members: Mapping[int, Member]) -> list[tuple[int, DiskClaim]]:
         return [
-            members[boot].name
+            (boot, claim)
             for boot, claim in self._claims.items()
-            if boot in members and members[boot].state == UP
-            if shard in claim.positions and not replicas.isdisjoint(claim.formers)
+            if boot in members and members[boot].state == UP and number in claim.positions
         ]
 
     def __bool__(self) -> bool:
@@ -151,6 +188,7 @@ class DiskRejoin:
         version: int,
         awake_ms: float,
         wall_ms: int,
+        settings: ClusterSettings,
     ) -> dict[int, Shard]:
         """Return new entries, for map `version`, for those `lost` shards that can resume on nodes that returned with
         their data.
@@ -162,6 +200,8 @@ class DiskRejoin:
         changes: dict[int, Shard] = {}
         self.incomplete = []
         has_absent = bool(expected_after_restart(members))
+        are_fresh = all(boot in fresh for boot, member in members.items() if member.state == UP)
+        all_reported = are_fresh and awake_ms - self._progress_ms >= REPORT_WAIT_MS
         load = Counter(shard.primary for shard in map.shards)
         for number in lost:
             shard = map.shards[number]
@@ -178,6 +218,16 @@ class DiskRejoin:
             latest = max(returned.values(), default=0)
             complete = {boot: returned[boot] for boot in returned if self._is_complete(boot, replicas, members)}
             if not self._has_current_copy(complete) and self._may_be_complete(replicas, members, fresh):
+                continue
+            if not self._has_current_copy(complete) and self.may_be_outdone(
+                number,
+                shard,
+                complete or returned,
+                members,
+                settings,
+                is_whole=bool(complete),
+                all_reported=all_reported,
+            ):
                 continue
             returned = complete or returned
             furthest = max(returned.values())
@@ -196,6 +246,36 @@ class DiskRejoin:
             changes[number] = entry._replace(epoch=epoch)
         self.is_map_unconfirmed &= not changes
         return changes
+
+    def may_be_outdone(
+        self,
+        number: int,
+        shard: Shard,
+        returned: Mapping[int, int],
+        members: Mapping[int, Member],
+        settings: ClusterSettings,
+        *,
+        is_whole: bool,
+        all_reported: bool,
+    ) -> bool:
+        """Return whether a node that is out of sync may have a write that the `returned` copies lack (SAFETY 67).
+
+        Those copies are backups if `is_whole`, and otherwise have gaps. `all_reported` says whether the nodes that are
+        up have had the time to report their stale copies.
+        """
+        claims = [self._claims[boot] for boot in returned]
+        if is_whole and any(claim.backup_version >= shard.changed for claim in claims):
+            return False  # every other node had left the shard before that backup was made
+        certain = max(returned.values()) if is_whole else 0
+        if any(offer.copy.position > certain for offer in self._stale.of(number, members)):
+            return True
+        if self.has_unreported_copy(number, shard, members):
+            return True
+        # The roster forgets dead members, so the number of nodes counts too.
+        up = sum(member.state == UP for member in members.values())
+        expected = max(settings.nodes, *(claim.backup_nodes for claim in claims))
+        is_node_missing = not all_reported or up < expected or bool(expected_after_restart(members))
+        return is_node_missing and (is_whole or len(shard.replicas) < settings.replicas)
 
     def _awaits_newer_map(self, returned: Collection[int], awake_ms: float) -> bool:
         """Return whether to wait for nodes that are no replicas, because the map may be stale (SAFETY 30).

@@ -1,7 +1,7 @@
 """Track the running nodes that may hold data which the manager's map does not account for (SAFETY 30, 33).
 
-Such a node has a map that the manager's does not descend from, or was restored from a backup that is older than the
-manager's map. It keeps its data, and takes no part in the cluster. No shard is reset while one of them is heard.
+Such a node has a map that the manager's does not descend from. It keeps its data, and takes no part in the cluster. No
+shard is reset while one of them is heard.
 """
 
 from __future__ import annotations

@@ -67,9 +67,7 @@ class MapAdoption:
         boot, version = header.sender, header.map_version
         if state.map.descends_from(version):
             self._record_known_map(state, header)
-            if header.kind == wire.JOIN and _keeps_lost_shards(state, join := read(Join, frame)):
-                state.diverged.record(header, state.map, join, state.roster.awake_ms)
-            elif version == state.map.version:
+            if version == state.map.version:
                 state.diverged.forget(boot, state.roster.members)
             return True
         if header.kind not in CLIENT_TO_MANAGER:
@@ -101,8 +99,6 @@ class MapAdoption:
         if is_decided:
             if version < state.map.version and header.kind in (wire.JOIN, wire.MAP_PULL):
                 self._outbox.send_map(route, boot)
-            if header.kind == wire.JOIN and needs_admission(state, boot):
-                return True
         elif version > state.map.version and (header.kind != wire.JOIN or boot in state.roster.members):
             return True
         if header.kind == wire.JOIN and (is_decided or not takes_settings(version, state.map)):
@@ -205,15 +201,6 @@ def never_took_effect(old: ShardMap, new: ShardMap, followers: AbstractSet[int])
     return is_first and not any(followers.isdisjoint(entry.replicas) for entry in own)
 
 
-def needs_admission(state: ClusterState, boot: int) -> bool:
-    """Return whether a diverged node can install the manager's map only after it has been admitted.
-
-    A node that was restored from a backup clears its copies only for a map that lists it (SAFETY 35).
-    """
-    join = state.diverged.join_of(boot)
-    return join is not None and bool(join.restored) and state.recovery.is_done and boot not in state.roster.members
-
-
 def has_newer_settings(theirs: ShardMap, state: ClusterState) -> bool:
     """Return whether to take the settings of a node whose map the manager does not adopt.
 
@@ -237,14 +224,6 @@ def with_live_settings(settings: ClusterSettings, join: Join | None) -> ClusterS
         return settings
     theirs = ClusterSettings.from_wire(join.settings)
     return settings.amended({name: getattr(theirs, name) for name in LIVE})
-
-
-def _keeps_lost_shards(state: ClusterState, join: Join) -> bool:
-    """Return whether a node offers a backup of lost shards that is too old for the manager's map (SAFETY 35)."""
-    if not join.restored:
-        return False
-    lost, formers = state.lost_shards.since_ms.keys() & set(join.shards or ()), set(join.formers or ())
-    return any(formers.isdisjoint(state.map.shards[number].replicas) for number in lost)
 
 
 def _is_abandoned(state: ClusterState) -> bool:

@@ -122,8 +122,9 @@ class ReadLeases:
         state.outbox.send_reply(reply)
 
     def is_in_sync(self, shard: int) -> bool:
-        """Return whether this node is an in-sync replica of `shard` according to its map."""
-        return self.state.boot in self.state.map.shards[shard].replicas
+        """Return whether this node is an in-sync replica of `shard` according to its map, and has its data."""
+        state = self.state
+        return state.boot in state.map.shards[shard].replicas and shard not in state.storage.stale.loading
 
     def is_committed(self, shard: int, version: int, first: dict[int, int]) -> bool:
         """Return whether this replica knows that `version` is committed (SAFETY 14).

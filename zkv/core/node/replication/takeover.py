@@ -218,8 +218,9 @@ class Takeovers:
         """Advance every takeover as far as possible. Called once per tick."""
         if not self.running:
             return
+        loading = self.state.storage.stale.loading
         for takeover in self.running.values():
-            if takeover.resent is None and not takeover.lacking:
+            if takeover.resent is None and not takeover.lacking and takeover.shard not in loading:
                 self.reconcile(takeover)
         self._send_lacking()
         ready = [

@@ -10,6 +10,7 @@ The tables:
 - `copies`: copies of a table for scans, dumps, backfills and WAL rewrites.
 - `chores`: spreads copying and freeing over many steps.
 - `suffixes`: the short form of an append in the stream and the WAL.
+- `stale_copies`: the copies of shards of which the node is no longer an in-sync replica.
 - `overflow`: spills cold values to the WAL and reads them back.
 
 Indexes, which are derived from the tables:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
+from functools import partial
 from itertools import compress, repeat
 from math import inf
 from operator import is_
@@ -16,11 +17,12 @@ from typing import Any, Final
 from zkv.core.columns import has_none
 from zkv.core.keys import INTERNAL_PREFIXES
 from zkv.core.node.context import NodeContext
-from zkv.core.node.entries import is_tombstone, version_of
+from zkv.core.node.entries import StoredEntry, is_tombstone, version_of
 from zkv.core.node.storage.backfill_reuse import ReusableValues
 from zkv.core.node.storage.debts import Debts
 from zkv.core.node.storage.overflow import Overflow
 from zkv.core.node.storage.sessions import SessionPart, Sessions
+from zkv.core.node.storage.stale_copies import MemoryCopy, StaleCopies, StaleCopy
 from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.suffixes import Chains
 from zkv.core.node.storage.tails import ADOPTED, Tails, parts_of
@@ -65,6 +67,9 @@ class Storage:
         self.store = Store(settings.shards)
         self.sessions = Sessions(settings.session_ttl_ms)
         self.tails = Tails()
+        self.stale = StaleCopies()
+        self._to_fill: dict[int, MemoryCopy] = {}
+        """Shard -> the stale copy that receives its entries when it is cleared."""
         self.reusable = ReusableValues()
         self.tombstones = Tombstones(settings.tombstone_ms)
         self.debts = Debts(timer)
@@ -226,18 +231,51 @@ class Storage:
         taken = self.store.apply_chunk(part.shard, part.keys, part.versions, part.values, part.expiries)
         if None in part.values:
             self._track_deletes([part.shard] * len(taken), *_pick(taken, part.versions, part.keys, part.values))
+        if not part.keys:
+            self.stale.sealed[part.shard] = part.epoch
+            self.drop_stale(part.shard)
+
+    def set_aside(self, copy: StaleCopy) -> None:
+        """Keep the present contents of a shard as a stale copy. The caller must log a header and clear the shard."""
+        self.stale.add(copy)
+        if copy.memory is not None:
+            self._to_fill[copy.report.shard] = copy.memory
+
+    def drop_stale(self, shard: int) -> None:
+        """Discard the stale copy of a shard, if there is one (SAFETY 67)."""
+        self.stale.loading.discard(shard)
+        if (copy := self.stale.copies.pop(shard, None)) is not None and copy.memory is not None:
+            self.store.chores.free_all(column for portion in copy.memory.portions for column in portion)
+
+    def load(self, record: Entries) -> None:
+        """Store and log entries of a stale copy. Like a replay, this needs no tombstones (SAFETY 10)."""
+        if not any(record.expiries or ()):
+            record = record._replace(expiries=None)
+        self._wal.add(record)
+        self.store.replace(record.shards, record.keys, record.versions, record.values, record.expiries)
+        for shard, version, key, value in zip(*record[:4], strict=True):
+            if value is None:
+                self.store.drop_tombstone(shard, key, version)
 
     def clear_shards(self, shards: AbstractSet[int]) -> None:
         """Clear the copies of `shards`: their entries, tombstones, session results and tails (SAFETY 20)."""
         self._wal.add(ShardsCleared(sorted(shards)))
         for shard in shards:
-            self.store.clear(shard, self.overflow.forget_cleared)
+            self.store.clear(shard, partial(self._on_freed, shard, self._to_fill.pop(shard, None)))
+            self.stale.sealed.pop(shard, None)
             self.history.begin(shard, self.incarnation_floor(shard))
         self._timer.request()  # chores free the entries
         self.sessions.forget(shards)
         self.chains.forget(shards)
         self.tails.forget(shards)
         self.tombstones.forget(shards)
+
+    def _on_freed(
+        self, shard: int, copy: MemoryCopy | None, keys: Sequence[Any], entries: Sequence[StoredEntry], size: int
+    ) -> None:
+        self.overflow.forget_cleared(shard, keys)
+        if copy is not None:
+            copy.add(keys, entries, size)
 
     def do_chores(self) -> float:
         """Advance the work that is spread over many steps. Return the time of the next tick."""

@@ -68,6 +68,8 @@ _TOMBSTONE_BYTES: Final = ENTRY_BYTES + size_of_stored(ABSENT)
 """The memory of a tombstone, besides its key."""
 
 TableView = MappingProxyType[str | bytes, StoredEntry]
+OnFreed = Callable[[Sequence[Any], Sequence[StoredEntry], int], None]
+"""Takes some keys of a cleared table, their entries, and the memory that these have used."""
 
 
 class Store:
@@ -484,10 +486,10 @@ class Store:
         """Return the next keys of a shard, so that repeated calls visit all. A large table gives more than `count`."""
         return rotate(self.tables[shard], count)
 
-    def clear(self, shard: int, on_freed: Callable[[int, Sequence[Any]], None] | None = None) -> None:
+    def clear(self, shard: int, on_freed: OnFreed | None = None) -> None:
         """Clear a shard that this node no longer holds or that is about to be backfilled.
 
-        The shard is empty at once, and chores free its entries. They call `on_freed(shard, keys)` for each portion.
+        The shard is empty at once, and chores free its entries. They call `on_freed` for each portion.
         """
         self.bytes -= KEY_BYTES * self.index.clear(shard, self.chores) + self.collections.clear(shard, self.chores)
         if self.tables[shard]:
@@ -503,7 +505,7 @@ class Store:
         self.positions[shard] = 0
         self.committed[shard] = 0
 
-    def _free_cleared(self, shard: int, on_freed: Callable[[int, Sequence[Any]], None] | None) -> Chore:
+    def _free_cleared(self, shard: int, on_freed: OnFreed | None) -> Chore:
         """Free the oldest cleared table, which was that of `shard`."""
         table = self.cleared[0] = base_of(self.cleared[0])  # its other chores have finished
         while table:
@@ -517,7 +519,7 @@ class Store:
                 self._forget_cleared_expiries(shard, keys, entries)
                 changes += 2 * len(keys)
             if on_freed is not None:
-                on_freed(shard, keys)
+                on_freed(keys, entries, size)
             yield CHANGE_COST * changes + size // FREED_BYTES_PER_COST
         self.cleared.popleft()
 

@@ -22,7 +22,10 @@ from zkv.core.protocol.messages import CODECS, PARTS, AdoptPart, BackfillPart, P
 from zkv.core.protocol.wire import Malformed
 
 RESTORED: Final = "restored"
-"""An entry in `NodeStarted.settings`: the data of the earlier boots comes from a backup."""
+"""An entry in `NodeStarted.settings`: the data of the earlier boots comes from a backup.
+
+Its value is a `BackupAge`. Releases before 0.5 write True.
+"""
 
 
 class NodeStarted(NamedTuple):
@@ -31,7 +34,8 @@ class NodeStarted(NamedTuple):
     boot: Number
     cluster: Number
     settings: dict[str, Any]
-    """The settings of the cluster, with further entries for the features in use, the policies and `RESTORED`."""
+    """The settings of the cluster, with further entries for the features in use, the policies, the stale copies
+    and `RESTORED`."""
     formers: Numbers
     """The boot ids of the earlier boots whose data it holds."""
 

@@ -13,7 +13,7 @@ sends a frame or executes an operation.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 
 from zkv.core import features, quotas
 from zkv.core.keys import is_internal
@@ -21,6 +21,7 @@ from zkv.core.node.entries import WalLocation, is_tombstone
 from zkv.core.node.events import DiskReport
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.stale_copies import StaleCopy
 from zkv.core.node.storage.wal_records import (
     RESTORED,
     CopiesDiscarded,
@@ -30,8 +31,9 @@ from zkv.core.node.storage.wal_records import (
     pack_records,
     unpack_records,
 )
+from zkv.core.node.wal.copy_loader import ReadSegments, load_from_memory, load_from_wal
 from zkv.core.node.wal.disk_health import DiskHealth
-from zkv.core.node.wal.recovery import ReadValue, RecoveredShards, WalAppend, read_appends, replay
+from zkv.core.node.wal.recovery import BackupAge, ReadValue, RecoveredShards, WalAppend, read_appends, replay
 from zkv.core.node.wal.replayed_tombstones import DROP_AFTER_BYTES, drop_replayed_tombstones
 from zkv.core.node.wal.rewrite import compact, header_records, rewrite
 from zkv.core.protocol import wire
@@ -39,7 +41,7 @@ from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import SuffixesPart, WritesPart
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import ShardMap
+from zkv.core.shardmap import UP, ShardMap
 
 
 class WalPort:
@@ -58,6 +60,8 @@ class WalPort:
         """Whether the settings have changed since the last `segment_header`, so that a new segment should be started.
         A restart replays the WAL under the settings in that header, and a manager without its state adopts them.
         """
+        self.first_segment = 0
+        """The oldest segment that a restart would replay. The runtime reports it to `on_segments_dropped`."""
         self._last_append: tuple[Sequence[WalRecord], bytes] = (), b""
         """The records that `take_records` returned last, and their packed form."""
 
@@ -108,11 +112,11 @@ class WalPort:
                     if quotas.SETTING in record.settings:
                         self.state.quotas.merge(quotas.PolicyTable.unpacked(record.settings[quotas.SETTING]))
                     formers.update(dict.fromkeys((*record.formers, record.boot)))
+                    self.state.storage.stale.read_header(record.settings)
                     self.state.storage.sessions.clear()  # the segment header lists all sessions again
                 elif isinstance(record, CopiesDiscarded):
                     self.recovered.discarded.update(zip(*record, strict=True))
                 else:
-                    self.recovered.on_record(record)
                     try:
                         replay(self.state, record, read, is_old=segment < last)
                     except wire.UNPARSABLE:
@@ -121,13 +125,17 @@ class WalPort:
             if self.state.storage.store.ledger.optional_bytes:
                 self.state.storage.fit_lists()
             self.state.storage.store.chores.finish()  # a cleared shard must be freed before replay fills it again
-            self.state.storage.overflow.record_locations(records, body, segment, begin)
+            self._locate(records, body, segment, begin)
             if self.state.storage.store.bytes > lowest_bytes + DROP_AFTER_BYTES:
                 drop_replayed_tombstones(self.state.storage)
                 lowest_bytes = self.state.storage.store.bytes
             lowest_bytes = min(lowest_bytes, self.state.storage.store.bytes)
         drop_replayed_tombstones(self.state.storage)
-        is_restored = is_restored or (isinstance(latest, NodeStarted) and _is_still_restored(latest, self.state.map))
+        up = sum(member.state == UP for member in self.state.map.members.values())
+        self.recovered.backup_age = BackupAge(self.state.map.version, up)
+        if isinstance(latest, NodeStarted) and _is_still_restored(latest, self.state.map):
+            is_restored, age = True, latest.settings[RESTORED]
+            self.recovered.backup_age = BackupAge() if age is True else BackupAge(*age)
         self.recovered.is_restored, self.recovered.is_incomplete = is_restored, is_incomplete
         self.recovered.finish_recovery(self.state, list(formers), is_copy=is_copy, whole=whole)
         self.state.storage.store.chores.finish()
@@ -144,13 +152,65 @@ class WalPort:
         """Return the number of entries that `recover` has loaded, including tombstones."""
         return self.state.storage.store.count_keys()
 
-    def recovered_keys(self) -> dict[int, int]:
-        """Return the number of keys in each recovered shard. This visits every entry."""
+    def count_keys(self, shards: Iterable[int]) -> dict[int, int]:
+        """Return the number of keys in each of these shards. This visits every entry."""
         store = self.state.storage.store
         return {
             shard: sum(not is_tombstone(entry) and not is_internal(key) for key, entry in store.view(shard).items())
-            for shard in self.recovered.shards
+            for shard in shards
         }
+
+    # --- stale copies (SAFETY 67) -------------------------------------------------------------------------------------
+
+    def held_segments(self) -> frozenset[range]:
+        """Return the segments of stale copies. The runtime may retire them, but must not delete them."""
+        return self.state.storage.stale.held_segments()
+
+    def check_held_segments(self, existing: Container[int]) -> None:
+        """Tell which segments exist. Call this after `recover`, and before a rewrite."""
+        self.state.storage.stale.check_segments(existing)
+
+    def load_from_segments(self, read_segments: ReadSegments, read: ReadValue) -> Iterator[None] | None:
+        """Return a generator that loads some adopted copies, or None if none is waiting for its segments.
+
+        After each yield and at the end, the runtime must append the records. If the generator raises, the runtime must
+        call `on_load_failed`, append the records and stop the node.
+        """
+        if not (adopted := [copy for copy in self._adopted() if copy.segments]):
+            return None
+        source = adopted[0].segments, adopted[0].report.is_incomplete
+        copies = [copy for copy in adopted if (copy.segments, copy.report.is_incomplete) == source]
+        return self._load(copies, load_from_wal(self.state, copies, read_segments(*source), read))
+
+    def on_load_failed(self) -> None:
+        """Mark the adopted copies as incomplete, so that a later boot offers what is readable of them."""
+        for copy in self._adopted():
+            copy.report = copy.report._replace(is_incomplete=True)
+        self.repeat_header()
+
+    def load_from_memory(self) -> Iterator[None] | None:
+        """Return a generator that loads the adopted copies which need no segments, or None if there are none."""
+        copies = [copy for copy in self._adopted() if copy.memory or not copy.report.position]
+        return self._load(copies, load_from_memory(self.state, copies)) if copies else None
+
+    def _adopted(self) -> list[StaleCopy]:
+        stale = self.state.storage.stale
+        return [stale.copies[shard] for shard in sorted(stale.loading)]
+
+    def _load(self, copies: Sequence[StaleCopy], work: Iterator[None]) -> Iterator[None]:
+        state, storage = self.state, self.state.storage
+        shards = {copy.report.shard for copy in copies}
+        for _ in work:
+            yield
+            if not shards <= storage.stale.loading:
+                return  # a newer map has taken a shard away, and the others start again
+        for shard in sorted(shards):
+            storage.history.begin(shard, max(storage.store.positions[shard], storage.incarnation_floor(shard)))
+            storage.history.restored.add(shard)
+            storage.drop_stale(shard)
+        self.repeat_header()
+        state.timer.request()
+        state.counters["stale copies loaded"] += len(shards)
 
     # --- appends ------------------------------------------------------------------------------------------------------
 
@@ -185,7 +245,13 @@ class WalPort:
         if location is None:
             self.health.is_behind = True
         else:
-            self.state.storage.overflow.record_locations(records, body, *location)
+            self._locate(records, body, *location)
+
+    def _locate(self, records: Sequence[WalRecord], body: bytes, segment: int, begin: int) -> None:
+        storage = self.state.storage
+        storage.overflow.record_locations(records, body, segment, begin)
+        if storage.stale.has_open_ends:
+            storage.stale.on_appended(segment)
 
     def on_failure(self, report: DiskReport) -> None:
         """Take the report that follows a failed append. It decides which frames of the last step are `sendable`."""
@@ -213,7 +279,7 @@ class WalPort:
             self.repeat_header()
 
     def repeat_header(self) -> None:
-        """Repeat the segment header within the segment, because the features or the policies in it have changed."""
+        """Repeat the segment header within the segment, because something that it records has changed."""
         for record in header_records(self.state, self.recovered) if self.state.wal.exists else ():
             self.state.wal.add(record)
 
@@ -234,8 +300,8 @@ class WalPort:
         return self.state.storage.store.estimate_wal_bytes()
 
     def on_segments_dropped(self, oldest: int) -> None:
-        """Record that the segments before number `oldest` can no longer be read."""
-        self.state.storage.overflow.oldest_segment = oldest
+        """Record that the segments before number `oldest` are retired. Call this after `recover`, too."""
+        self.first_segment = self.state.storage.overflow.oldest_segment = oldest
 
     # --- values on disk (see `storage.overflow`) ----------------------------------------------------------------------
 

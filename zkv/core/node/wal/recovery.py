@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from zkv.core.node.entries import MAX_PACKED_BYTES, WalLocation, location_of
 from zkv.core.node.manager_link import ManagerLink
@@ -46,6 +46,14 @@ MAX_FORMER_BOOTS: Final = 16
 """The number of former boots reported to the manager, in addition to those that the map names."""
 
 
+class BackupAge(NamedTuple):
+    """What the map in a backup says about the copies that may be newer (SAFETY 67)."""
+
+    version: int = 0
+    nodes: int = 0
+    """The number of members that were up."""
+
+
 class RecoveredShards:
     """The shards that a node has recovered from its WAL and that the map still assigns to its former boots."""
 
@@ -62,20 +70,11 @@ class RecoveredShards:
         """Whether the data may lack acknowledged writes. If so, the manager prefers any complete copy."""
         self.discarded: set[tuple[int, int]] = set()
         """(shard, former boot) of the copies that were cleared because part of them was lost."""
-        self._sealed: dict[int, int] = {}
-        """Shard -> the epoch of the backfill whose end has been replayed."""
+        self.backup_age = BackupAge()
 
-    def on_record(self, record: WalRecord) -> None:
-        """Note which backfills a replayed record ends or undoes."""
-        if isinstance(record, BackfillPart) and not record.keys:
-            self._sealed[record.shard] = record.epoch
-        elif isinstance(record, ShardsCleared):
-            for shard in record.shards:
-                self._sealed.pop(shard, None)
-
-    def has_all_chunks(self, shard: int, entry: Shard) -> bool:
+    def has_all_chunks(self, state: NodeState, shard: int) -> bool:
         """Return whether the WAL holds the whole backfill of a shard's entry, whatever is missing at its end."""
-        return not self.is_incomplete and self._sealed.get(shard) == entry.epoch
+        return not self.is_incomplete and state.storage.stale.sealed.get(shard) == state.map.shards[shard].epoch
 
     def is_assigned(self, entry: Shard) -> bool:
         """Return whether a shard's map entry names one of the former boots."""
@@ -97,8 +96,9 @@ class RecoveredShards:
             self.discarded |= {
                 (number, last)
                 for number, entry in enumerate(shards)
-                if last in entry.learners and not self.has_all_chunks(number, entry)
+                if last in entry.learners and not self.has_all_chunks(state, number)
             }
+        self._review_stale_copies(state)
         self.discarded = {
             (number, boot)
             for number, boot in self.discarded
@@ -121,6 +121,16 @@ class RecoveredShards:
             state.storage.reusable.keep(shard, state.storage.store.view(shard).values())
         if self.is_restored:
             state.storage.history.restored.update(self.shards)
+
+    def _review_stale_copies(self, state: NodeState) -> None:
+        """Discard the loads and backfills that were interrupted, and forget the copies that were only in memory."""
+        stale = state.storage.stale
+        for shard, copy in list(stale.copies.items()):
+            entry = state.map.shards[shard]
+            named = self.former_boots.intersection((*entry.replicas, *entry.learners))
+            self.discarded.update((shard, boot) for boot in named)
+            if copy.first is None:
+                del stale.copies[shard]
 
     def on_first_map(self, shards: Sequence[Shard]) -> None:
         """Handle the first map that any boot of this node has seen. Shards assigned to a former boot are empty."""
@@ -150,6 +160,8 @@ class RecoveredShards:
 
     def _add_to_join(self, about: Join, positions: dict[int, int]) -> Join:
         """Return the JOIN `about` with the recovered shards and their positions filled in."""
+        version, nodes = self.backup_age if self.is_restored else (None, None)
+        about = about._replace(backup_version=version, backup_nodes=nodes)
         if not self.former_boots or self.is_copy:
             return about._replace(formers=None, shards=None, positions=None, restored=None)
         shards = sorted(self.shards)
@@ -174,14 +186,19 @@ def read_appends(written: Iterable[WalAppend], newest: int) -> Iterator[tuple[Se
             yield unpack_merged([append[2] for append in some]) if segment < newest else unpack_records(body), some[-1]
 
 
-def _replay_suffixes(state: NodeState, record: SuffixesPart, read: ReadValue) -> None:
-    """Apply the rows of `record` whose bases are present (SAFETY 41)."""
-    short = join_runs(record)
+def expand_logged(state: NodeState, short: SuffixesPart, read: ReadValue) -> tuple[WritesPart, list[int]]:
+    """Return `suffixes.expand` of a logged part, with the bases that the store has."""
     known = stored_bases(state.storage.store, short)
     for name, entry in known.items():
         if (location := location_of(entry)) is not None:  # overflow was turned on after the record was written
             known[name] = with_content(entry, location, read(location)) or entry
-    part, lacking = expand(short, known)
+    return expand(short, known)
+
+
+def _replay_suffixes(state: NodeState, record: SuffixesPart, read: ReadValue) -> None:
+    """Apply the rows of `record` whose bases are present (SAFETY 41)."""
+    short = join_runs(record)
+    part, lacking = expand_logged(state, short, read)
     state.storage.restore_appends(part, short, lacking)
     state.storage.sessions.remember(*record[:6], state.now_ms, record.results)
     state.counters["suffixes replayed"] += 1

@@ -33,22 +33,26 @@ from zkv.core.protocol.messages import Session as SessionRow
 def header_records(state: NodeState, recovered: RecoveredShards) -> list[WalRecord]:
     """Return the records that start a WAL segment: all of the node's durable state except its entries."""
     shard_map = state.map
-    settings = state.recorded_settings() | ({RESTORED: True} if recovered.is_restored and recovered.shards else {})
+    settings = state.recorded_settings() | state.storage.stale.as_settings()
+    if recovered.is_restored and recovered.shards:
+        settings[RESTORED] = list(recovered.backup_age)
     if state.quotas.table.digest:
         settings[quotas.SETTING] = state.quotas.table.packed
     records: list[WalRecord] = [NodeStarted(state.boot, shard_map.cluster, settings, sorted(recovered.former_boots))]
     if shard_map.version:
         records.append(MapInstalled(shard_map.to_wire()))
-        held = [shard for shard, position in state.storage.store.positions.items() if position]
+        sealed = state.storage.stale.sealed
+        held = [shard for shard, position in state.storage.store.positions.items() if position or shard in sealed]
         if recovered.discarded:
             records.append(CopiesDiscarded(*zip(*sorted(recovered.discarded), strict=True)))
         records.append(ShardsCleared(sorted(set(range(len(shard_map.shards))).difference(held))))
         records.append(Positions(held, [state.storage.store.positions[shard] for shard in held]))
-        records.append(SessionsPart(range(len(shard_map.shards)), [0] * len(shard_map.shards), _sessions(state)))
+        records.append(SessionsPart(range(len(shard_map.shards)), [0] * len(shard_map.shards), session_rows(state)))
     return records
 
 
-def _sessions(state: NodeState) -> list[SessionRow]:
+def session_rows(state: NodeState) -> list[SessionRow]:
+    """Return all sessions of a node."""
     everything = range(len(state.map.shards))
     rows = []
     for client in state.storage.sessions.clients():

@@ -1,0 +1,209 @@
+"""Nodes that fall out of sync keep their copies, and an operator can adopt those (SAFETY 67)."""
+
+import pytest
+
+from tests.scenario.recovery.test_restores import NEW, OLD, Durable
+from tests.support.wording import check_wording
+from zkv.core import operations
+from zkv.core.manager.membership.roster import FORGET_DEAD_MS
+from zkv.core.node.copy_keeper import REPLACED_MS
+from zkv.sim.processes import MANAGER_PID
+from zkv.text.next_steps import next_steps
+from zkv.text.stale_copies import stale_copy_lines
+
+LARGE = dict.fromkeys(OLD, "x" * 20_000)
+SLOW_BACKFILL = {"nodes": 2, "fill_bytes_per_s": 64 * 1024}
+
+
+class Cluster(Durable):
+    def __init__(self, **settings):
+        super().__init__(heartbeat_ms=250, suspect_ms=1000, dead_ms=2000, lease_ms=1500, **settings)
+        self.looks_at_nodes = True
+
+    def stop_in_turn(self, *names):
+        for name in names:
+            self.stop_nodes(name)
+            self.advance(1000)
+
+    def storage(self, name):
+        return self.nodes[name].core.state.storage
+
+    def isolate(self, name):
+        own = self.nodes[name].pid
+        for other in (MANAGER_PID, *(node.pid for node in self.nodes.values())):
+            self.network.partition((own, other), hold=False)
+            self.network.partition((other, own), hold=False)
+        assert self.until(lambda: all(self.nodes[name].boot not in shard.replicas for shard in self.map.shards))
+
+
+class InMemory(Cluster):
+    has_drives = False
+
+
+def after_last_disk_is_lost(**settings):
+    """Return a cluster in which server1 has OLD, server2 has NEW, and the only in-sync replica is dead."""
+    cluster = Cluster(replicas=3, **settings)
+    cluster.stop_in_turn("server1")
+    cluster.write(NEW)
+    cluster.stop_in_turn("server2", "server3")
+    cluster.start_nodes("server1", "server2")
+    cluster.advance(3000)
+    return cluster
+
+
+def test_rule_67_status_names_the_newest_copy_which_is_served_only_after_its_adoption():
+    cluster = after_last_disk_is_lost()
+    first_death = next(e for e in cluster.manager.core.log.of_kinds(["death"]) if e.data["node"] == "server2")
+    cluster.advance(FORGET_DEAD_MS)
+    cluster.stop_nodes()
+    cluster.start_nodes("server1", "server2")
+    cluster.advance(3000)
+    assert not any(node.alive and node.core.primary.active for node in cluster.nodes.values())
+    status = cluster.status()
+    copy = {"node": "server2", "shards": [0, 1, 2, 3], "restored": False, "incomplete": False}
+    assert status.get("stale_copies") == [copy | {"out_of_sync_ms": first_death.time_ms}]
+    check_wording("\n".join(stale_copy_lines(status["stale_copies"]) + next_steps(status)))
+    assert cluster.adopt() == NEW
+
+
+def test_operator_can_choose_an_older_copy():
+    cluster = after_last_disk_is_lost()
+    assert "no running node named" in cluster.command("adopt", name="server3")
+    assert cluster.adopt(name="server1") == OLD
+
+
+def test_stale_copies_are_replaced_if_the_in_sync_replica_returns():
+    cluster = after_last_disk_is_lost()
+    cluster.start_nodes("server3")
+    assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == NEW
+    assert not any(node.core.wal.held_segments() for node in cluster.nodes.values())
+
+
+def test_reset_discards_the_stale_copies():
+    cluster = after_last_disk_is_lost()
+    cluster.send_admin("reset")
+    assert cluster.until(cluster.served)
+    assert cluster.read() == dict.fromkeys(OLD)
+    assert not cluster.storage("server1").stale.copies
+
+
+def test_drained_node_stays_while_it_has_a_copy_of_a_lost_shard():
+    cluster = after_last_disk_is_lost()
+    cluster.send_admin("drain", name="server2", force=True)
+    cluster.advance(3000)
+    assert cluster.adopt() == NEW
+    assert cluster.until(lambda: "server2" not in cluster.alive())
+
+
+@pytest.mark.parametrize("kind", [Cluster, InMemory])
+def test_partitioned_node_keeps_its_copy_and_the_sessions_that_deduplicate_retries(kind):
+    cluster = kind(nodes=2)
+    cluster.reply_loss = 1.0
+    client = cluster.client("counter")
+    call = client.submit(operations.INCR, ["count"], [1], 30_000.0, (None, None))
+    cluster.advance(200)
+    client.pause()
+    cluster.isolate("server1")
+    cluster.stop_in_turn("server2")
+    cluster.network.heal()
+    cluster.advance(3000)
+    assert not call.done
+    cluster.reply_loss = 0.0
+    assert cluster.adopt() == OLD
+    client.inbox.clear()
+    client.resume()
+    assert cluster.until(lambda: call.done)
+    assert (call.failures, cluster.get(cluster.client("reader"), ["count"])) == ({}, {"count": 1})
+
+
+def test_adoption_is_refused_while_the_in_sync_replica_is_only_silent():
+    cluster = Cluster(nodes=2)
+    cluster.stop_in_turn("server1")
+    cluster.nodes["server2"].pause()
+    cluster.start_nodes("server1")
+    assert cluster.until(lambda: cluster.status().get("stale_copies"))
+    assert "not proven dead" in cluster.command("adopt")
+
+
+@pytest.mark.parametrize("kind", [Cluster, InMemory])
+def test_rule_67_copy_survives_the_death_of_the_source_of_its_backfill(kind):
+    cluster = kind(shards=1, **SLOW_BACKFILL)
+    cluster.write(LARGE)
+    cluster.isolate("server1")
+    cluster.network.heal()
+    assert cluster.until(lambda: 0 < cluster.storage("server1").store.count_keys() < len(LARGE))
+    cluster.stop_in_turn("server2")
+    assert cluster.adopt() == LARGE
+
+
+def test_copy_in_memory_gives_way_to_its_backfill_at_the_memory_limit():
+    cluster = InMemory(memory_limit_bytes=500_000, **SLOW_BACKFILL)
+    cluster.write(LARGE)
+    cluster.isolate("server1")
+    cluster.network.heal()
+    storage, sizes = cluster.storage("server1"), []
+
+    def is_healed():
+        sizes.append(storage.used_bytes + sum(copy.memory.bytes for copy in storage.stale.copies.values()))
+        return cluster.is_healthy()
+
+    assert cluster.until(is_healed)
+    assert max(sizes) <= 500_000
+
+
+def test_rule_67_copy_survives_compaction_and_a_crash_during_its_load():
+    cluster = after_last_disk_is_lost()
+    drive, node = cluster.drives["server2"], cluster.nodes["server2"]
+    node.core.wal.needs_header, end = True, len(drive)
+    while drive.segments[0] < end:
+        node.core.wal.repeat_header()
+        cluster.advance(100)
+    assert drive.retired
+    cluster.send_admin("adopt")
+    while not cluster.storage("server2").store.count_keys():
+        cluster.advance(0.01)
+    assert cluster.storage("server2").stale.loading
+    cluster.stop_in_turn("server2")
+    cluster.start_nodes("server2")
+    assert not cluster.until(cluster.served, 12_000)
+    assert cluster.adopt() == NEW
+    cluster.restart_nodes()
+    assert cluster.read() == NEW
+
+
+def test_copies_are_discarded_once_their_shards_have_done_without_the_node():
+    cluster = Cluster(nodes=5, shards=16)
+    cluster.stop_in_turn("server1")
+    assert cluster.until(cluster.is_healthy)
+    cluster.start_nodes("server1")
+    cluster.advance(REPLACED_MS)
+    assert cluster.storage("server1").stale.copies
+    assert cluster.until(lambda: not cluster.storage("server1").stale.copies)
+
+
+@pytest.mark.parametrize("flaw", ["restored", "gaps"])
+@pytest.mark.parametrize("absence_ms", [0, FORGET_DEAD_MS + 5000], ids=["together", "forgotten"])
+def test_rule_67_flawed_disk_of_the_last_replica_does_not_win_against_a_newer_one(flaw, absence_ms):
+    cluster = Cluster(nodes=2)
+    backup = cluster.drives["server2"].backup()
+    cluster.write(NEW)
+    cluster.stop_in_turn("server1", "server2")
+    backup.is_restored, backup.is_marked = flaw == "restored", flaw == "gaps"
+    cluster.drives["server2"] = backup
+    cluster.start_nodes("server2")
+    cluster.advance(absence_ms)
+    cluster.start_nodes("server1")
+    assert not cluster.until(cluster.served, 12_000)
+    assert cluster.adopt() == NEW
+
+
+def test_backup_that_is_newer_than_every_stale_copy_is_served_without_an_operator():
+    cluster = Cluster(nodes=2)
+    cluster.stop_in_turn("server1")
+    cluster.write(NEW)
+    cluster.stop_in_turn("server2")
+    cluster.restore_node("server2", cluster.drives["server2"])
+    cluster.start_nodes("server2")
+    assert cluster.until(cluster.served)
+    assert cluster.read() == NEW

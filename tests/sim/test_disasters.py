@@ -1,0 +1,29 @@
+"""Random disasters pass on the real code, and detect each way of discarding a copy too early (SAFETY 67)."""
+
+import pytest
+
+import zkv.sim.mutations.restore_catalog  # noqa: F401  # registers the mutations
+from zkv.checkers.violations import Violation
+from zkv.sim.mutations.catalog import mutated
+from zkv.sim.variants.disaster_run import DisasterRun
+from zkv.sim.variants.disk_run import DiskRun
+
+
+def run_disasters(seeds):
+    for seed in seeds:
+        DisasterRun(seed, DiskRun(seed).sim.settings).run()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "mutation",
+    [
+        "rule-67-returning-node-clears-its-copy",
+        "rule-67-copy-discarded-before-its-backfill",
+        "rule-67-backup-wins-against-newer-disk",
+    ],
+)
+def test_random_disasters_detect_the_mutation(mutation):
+    with mutated(mutation), pytest.raises(Violation) as caught:
+        run_disasters(range(100))
+    assert caught.value.kind in ("discarded-copy", "missing-commit")

@@ -1,0 +1,147 @@
+"""Execute the commands that give up the replicas of lost shards: `reset` and `adopt` (SAFETY 33, 67)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from zkv.core.manager.admin.refusal import CommandRefused
+from zkv.core.manager.cluster_state import ClusterState
+from zkv.core.manager.event_log import join_names
+from zkv.core.manager.shards.lost_shards import describe_offers, possible_survivors, remedy
+from zkv.core.manager.shards.stale_offers import Offer, newest
+from zkv.core.manager.state.diverged_nodes import describe_diverged
+from zkv.core.protocol.messages import CopyReport
+
+_DEPARTURES: Final = ("down", "isolated", "death")
+"""The kinds of event after which a member stops receiving writes."""
+
+
+def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Re-create lost shards empty, provided that no in-sync replica can still have their data."""
+    requested = _lost_shards(state, args, "reset")
+    for number in requested:
+        if offering := state.offers_for(number):
+            raise CommandRefused(f"cannot reset shard {number}: {describe_offers(offering)}")
+        if state.has_restored_copy(number):
+            raise CommandRefused(f"cannot reset shard {number}: a node has a backup of it; run zkv admin adopt-shards")
+        if state.disk_rejoin.has_unreported_copy(number, state.map.shards[number], state.roster.members):
+            raise CommandRefused(f"cannot reset shard {number}: a node has just returned with a copy; see zkv status")
+    replaced = _require_dead(state, requested, "reset")
+    state.scheduler.update_target(state.view(), at_once=True)
+    unplaceable = [number for number in requested if not state.scheduler.target[number]]
+    if unplaceable and state.placement.layout is not None:
+        raise CommandRefused(
+            f"cannot reset shard {unplaceable[0]}: none of its nodes in the placement file is up; "
+            "list another node there"
+        )
+    if unplaceable:
+        raise CommandRefused(
+            f"cannot reset shard {unplaceable[0]}: no node is available to hold it; start a node first"
+        )
+    _mark_dead(state, replaced)
+    state.lost_shards.reset_requested.update(requested)
+    return {"reset": sorted(set(requested))}
+
+
+def _adopt(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Continue lost shards from their newest copies, or from those on the node `name`. `dry_run` only lists them."""
+    requested, name, roster = _lost_shards(state, args, "adopt"), args.get("name"), state.roster
+    if waiting := state.recovery.describe_wait(roster.members):
+        raise CommandRefused(f"cannot adopt shards yet: {waiting}")
+    if reading := sorted(state.disk_rejoin.reading(roster.awake_ms)):
+        raise CommandRefused(f"cannot adopt shards yet: wait for {join_names(reading)}, whose data may be newer")
+    if not all(map(state.knows_copies_of, requested)):
+        return {"waiting": True}
+    chosen = _newest_offers(state, requested, name)
+    lacking = [number for number in requested if number not in chosen]
+    if lacking and (args.get("shards") is not None or not chosen):
+        who = "no running node" if name is None else f"no running node named {str(name)[:100]!r}"
+        raise CommandRefused(f"cannot adopt shard {lacking[0]}: {who} has a copy of it")
+    replaced = _require_dead(state, chosen, "adopt")
+    if not args.get("dry_run"):
+        _mark_dead(state, replaced)
+        state.stale_offers.requested.update(chosen)
+    return {"copies": _describe(state, chosen.values())}
+
+
+def stale_copies(state: ClusterState) -> list[dict[str, Any]]:
+    """Return the newest copies of the lost shards, for STATUS."""
+    lost = sorted(state.lost_shards.since_ms.keys() - state.starting.shards)
+    return _describe(state, _newest_offers(state, lost).values()) if lost else []
+
+
+def _newest_offers(state: ClusterState, shards: Iterable[int], name: object = None) -> dict[int, Offer]:
+    members = state.roster.members
+    return {
+        number: best
+        for number in shards
+        if (best := newest(offer for offer in state.copies_of(number) if name in (None, members[offer.boot].name)))
+    }
+
+
+def _describe(state: ClusterState, offers: Iterable[Offer]) -> list[dict[str, Any]]:
+    """Describe copies, with one item for those of a node that have the same history."""
+    departures: dict[str, list[tuple[int, int]]] = defaultdict(list)
+    for event in state.log.of_kinds(_DEPARTURES):
+        departures[event.data["boot"]].append((event.data.get("map_version", 0), event.time_ms))
+
+    def since_ms(copy: CopyReport) -> int | None:
+        later = (time_ms for version, time_ms in departures[f"{copy.holder:016x}"] if version >= copy.changed)
+        return None if copy.is_restored else min(filter(None, (*later, copy.since_ms)), default=None)
+
+    groups: dict[tuple[str, int | None, bool, bool], list[int]] = defaultdict(list)
+    for boot, copy in offers:
+        groups[state.roster.members[boot].name, since_ms(copy), copy.is_restored, copy.is_incomplete].append(copy.shard)
+    return [
+        {"node": name, "shards": shards, "out_of_sync_ms": time_ms, "restored": restored, "incomplete": incomplete}
+        for (name, time_ms, restored, incomplete), shards in groups.items()
+    ]
+
+
+def _lost_shards(state: ClusterState, args: Mapping[str, Any], verb: str) -> list[int]:
+    """Return the shards that a command names, or all lost shards. Raises `CommandRefused` unless they are lost."""
+    if not state.map.version:
+        raise CommandRefused("the cluster has not formed yet: wait until all its nodes have joined")
+    count = len(state.map.shards)
+    starting = f": wait for {join_names(state.starting.names)} to start" if state.starting.shards else ""
+    requested = args.get("shards")
+    if requested is None:
+        requested = sorted(state.lost_shards.since_ms.keys() - state.starting.shards)
+        if not requested:
+            raise CommandRefused(f"no shard is lost{starting}")
+    if not isinstance(requested, list) or not all(type(shard) is int and 0 <= shard < count for shard in requested):
+        raise CommandRefused(f"invalid shard number: shards are numbered from 0 to {count - 1}")
+    if diverged := state.diverged.names(state.roster.awake_ms):
+        raise CommandRefused(f"cannot {verb} shards while a node may have their data; {describe_diverged(diverged)}")
+    for number in requested:
+        if number in state.starting.shards:
+            raise CommandRefused(f"shard {number} is not lost{starting}")
+        if number not in state.lost_shards.since_ms:
+            raise CommandRefused(f"shard {number} is not lost")
+    return requested
+
+
+def _require_dead(state: ClusterState, shards: Iterable[int], verb: str) -> set[int]:
+    """Raise `CommandRefused` if a replica may still run. Return the silent ones that a new process has replaced."""
+    replaced: set[int] = set()
+    backfilled = state.reports.maybe_backfilled
+    for number in shards:
+        held = possible_survivors(state.map, state.roster.members, backfilled.get(number, set()), number)
+        if verb == "adopt":  # a learner holds no lease, and may be the node that has the copy
+            held = [boot for boot in held if boot in state.map.shards[number].replicas]
+        replaced.update(boot for boot in held if boot in replaced or state.roster.is_replaced(boot))
+        if names := [state.map.name_of(boot) for boot in held if boot not in replaced]:
+            held_it = f"{join_names(names)} held it and {'is' if len(names) == 1 else 'are'} not proven dead"
+            raise CommandRefused(f"cannot {verb} shard {number}: {held_it}; {remedy(names)}")
+    return replaced
+
+
+def _mark_dead(state: ClusterState, replaced: Iterable[int]) -> None:
+    # By restarting a node and then discarding its old data, the operator confirms that the old process is dead.
+    for boot in replaced:
+        state.roster.mark_dead(boot, "a new process has its name and address, and an operator discarded its data")
+
+
+LOSS_VERBS: Final = {"reset": _reset, "adopt": _adopt}

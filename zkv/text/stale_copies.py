@@ -1,0 +1,32 @@
+"""Describe the stale copies from which an operator can continue lost shards."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from zkv.text.render import as_text, counted
+
+ADOPT_COMMAND: Final = "`zkv admin adopt-shards --all-lost`"
+_COPIES_SHOWN: Final = 10
+
+
+def describe_copy(copy: Mapping[str, Any]) -> str:
+    """Return where an item of `stale_copies` is, and how old. The text follows "the copy"."""
+    if copy["restored"]:
+        age = "was restored from a backup"
+    elif copy["out_of_sync_ms"] is None:
+        age = "fell out of sync at an unknown time"
+    else:
+        age = time.strftime("fell out of sync at %Y-%m-%d %H:%M:%S", time.localtime(copy["out_of_sync_ms"] // 1000))
+    return f"on {as_text(copy['node'])}, which {age}{', and whose WAL has gaps' * copy['incomplete']}"
+
+
+def stale_copy_lines(copies: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the lines of a status that name the newest copies of the lost shards."""
+    lines = [
+        f"the newest copy of {counted(len(copy['shards']), 'lost shard')} is {describe_copy(copy)}"
+        for copy in copies[:_COPIES_SHOWN]
+    ]
+    return lines + ["`zkv status --json` lists the copies of further lost shards"] * (len(copies) > _COPIES_SHOWN)
