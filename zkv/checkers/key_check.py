@@ -16,19 +16,36 @@ A write that was acknowledged early (SAFETY 27) may be lost. If a client reads i
 acknowledged from the time of the early acknowledgement.
 
 A put of an atomic batch can be acknowledged without its version. It then takes the version under which it was read. If
-it was never read, it counts as a write with an unknown outcome.
+it was never read, it lies just after the newest version that was known when it began, so that no operation that begins
+after its acknowledgement may observe that version again.
+
+A delete with an unknown outcome explains one disappearance of the key. An expiry or an eviction whose version is known
+explains only the disappearance of older versions.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from fractions import Fraction
 from typing import Any
 
-from zkv.checkers.observations import MANAGER, NOT_DONE, NOT_REPORTED, OK, UNKNOWN, Operation
+from zkv.checkers.observations import (
+    EVICTED,
+    EXPIRED,
+    MANAGER,
+    NOT_DONE,
+    NOT_REPORTED,
+    OK,
+    UNKNOWN,
+    Operation,
+    Position,
+)
 from zkv.checkers.violations import Violation
 
 CONTEXT_BEFORE = 12
 CONTEXT_AFTER = 6
 """How many operations on the key are printed before and after those that violate a rule."""
+JUST_AFTER = Fraction(1, 2)
 
 
 class KeyCheck:
@@ -39,6 +56,11 @@ class KeyCheck:
         self.resets = [operation.version for operation in operations if operation.client == MANAGER]
         self.version_of: dict[Any, int] = {}
         self.writer_of: dict[int, Operation] = {}
+        self._deletes = [operation for operation in operations if operation.kind == "delete"]
+        self._unread: list[tuple[Operation, Position]] = []
+        """The acknowledged puts whose versions are unknown, each with its lowest possible position."""
+        self._vanished: list[Operation] = []
+        """Operations that found the key missing, and of which each needs another delete with an unknown outcome."""
 
     def run(self) -> None:
         """Check the four conditions in the module's docstring."""
@@ -74,15 +96,15 @@ class KeyCheck:
         done = [operation for operation in self.operations if operation.outcome == OK]
         for put in (operation for operation in done if operation.kind == "put" and operation.version is None):
             put.version = next((read.version for read in done if read.kind == "get" and read.value == put.value), None)
-            if put.version is None:
-                put.outcome, put.end_ms = UNKNOWN, float("inf")
 
     def _collect_writes(self) -> None:
         self._confirm_early_acks()
         self._infer_versions()
         for operation in self.operations:
             if operation.kind != "get" and operation.outcome == OK and operation.existed:
-                assert operation.version is not None
+                if operation.version is None:
+                    assert operation.kind == "put"
+                    continue
                 other = self.writer_of.get(operation.version)
                 if other is not None:
                     self._fail("version-conflict", "two writes have the same version", operation, other)
@@ -93,9 +115,12 @@ class KeyCheck:
     def _check_reads(self) -> None:
         by_value = {operation.value: operation for operation in self.operations if operation.kind == "put"}
         for read in self.operations:
-            if read.kind != "get" or read.outcome != OK or read.value is None:
+            if read.kind != "get" or read.outcome != OK:
                 continue
             assert read.version is not None
+            if read.value is None:
+                self._check_tombstone(read, read.version)
+                continue
             write = by_value.get(read.value)
             if write is None:
                 self._fail("phantom-read", "a read returned a value that was never written", read)
@@ -111,7 +136,13 @@ class KeyCheck:
             if writer is not write:
                 self._fail("version-conflict", "two writes have the same version", read, write, writer)
 
-    def _incarnation(self, version: int) -> int:
+    def _check_tombstone(self, read: Operation, version: int) -> None:
+        """Check that a delete may have written the version at which a read found the key missing."""
+        writer = self.writer_of.get(version)
+        if version and (writer.kind != "delete" if writer else not self._deletes_since(version, read)):
+            self._fail("lost-write", "the key is missing at a version that no delete has written", read)
+
+    def _incarnation(self, version: Position) -> int:
         """Return how many resets precede a version. A reset discards sessions, so a retry may be applied again."""
         return sum(reset is not None and reset <= version for reset in self.resets)
 
@@ -123,8 +154,9 @@ class KeyCheck:
         done = [operation for operation in self.operations if operation.outcome == OK and not operation.stale]
         events = [operation for operation in done if operation.from_watch]
         ends = sorted(done, key=lambda operation: operation.end_ms)
-        shown, last, position = 0, None, 0
-        effective: dict[int, int] = {id(event): event.version or 0 for event in events}
+        shown: Position = 0
+        last, position = None, 0
+        effective: dict[int, Position] = {id(event): event.version or 0 for event in events}
         for operation in sorted(done, key=lambda operation: operation.start_ms):
             if operation.from_watch:
                 continue  # a watch event raises `shown`, but may itself be older
@@ -135,7 +167,7 @@ class KeyCheck:
                 position += 1
             version = self._effective_version(operation, shown)
             effective[id(operation)] = version
-            writes = operation.kind != "get" and operation.existed
+            writes = operation.kind != "get" and operation.existed and operation.version is not None
             if version < shown or (writes and version == shown):
                 later = (other for other in done if other.start_ms > operation.start_ms and not other.from_watch)
                 concerned = operation, *([last] if last else [])
@@ -143,55 +175,63 @@ class KeyCheck:
                     self._fail("stale-read", "an operation went back to an older version", *concerned)
                 self._fail("lost-write", "the version decreased, and the newer one was never seen again", *concerned)
 
-    def _effective_version(self, operation: Operation, shown: int) -> int:
+    def _effective_version(self, operation: Operation, shown: Position) -> Position:
         """Return the version that an operation observed, or for a missing key that of a possible delete.
 
         Return -1, which fails the check, if the key is missing although no delete can explain it.
         """
-        assert operation.version is not None
+        if operation.version is None:
+            self._unread.append((operation, shown // 1 + JUST_AFTER))
+            return self._unread[-1][1]
         missing = operation.value is None if operation.kind == "get" else not operation.existed
-        if operation.kind in ("put", "touch") and missing and not operation.version:
-            return shown  # a condition that fails on a missing key does not tell since when it is missing
         if not missing or operation.version:
             return operation.version
         if not shown:
             return 0
-        candidates = [
-            other.version
-            for other in self.operations
-            if other.kind == "delete"
-            and other.existed
-            and other.version is not None
-            and other.outcome == OK
-            and other.version >= shown
-            and other.start_ms <= operation.end_ms
-        ]
-        unknown = any(
-            other.kind == "delete" and other.outcome == UNKNOWN and other.start_ms <= operation.end_ms
-            for other in self.operations
-        )
-        return shown if unknown else min(candidates, default=-1)
+        deletes = self._deletes_since(shown, operation)
+        if deletes and all(delete.outcome == UNKNOWN for delete in deletes):
+            self._use_unknown_delete(operation, deletes)
+        return min(((delete.version or 0) if delete.outcome == OK else shown for delete in deletes), default=-1)
+
+    def _deletes_since(self, version: Position, observer: Operation) -> list[Operation]:
+        """Return the deletes that may have had this version or a later one before `observer` ended."""
+        return [delete for delete in self._deletes if delete.start_ms <= observer.end_ms and delete.may_reach(version)]
+
+    def _use_unknown_delete(self, observer: Operation, deletes: list[Operation]) -> None:
+        """Check that a key has not vanished more often than clients have sent deletes with unknown outcomes."""
+        if self.resets or any(delete.client in (EXPIRED, EVICTED) for delete in deletes):
+            return  # these can take effect several times
+        if not self._vanished or any(
+            put.kind == "put" and put.outcome == OK and put.existed and put.is_between(self._vanished[-1], observer)
+            for put in self.operations
+        ):
+            self._vanished.append(observer)
+            if len(self._vanished) > len(deletes):
+                self._fail("lost-write", "the key has vanished more often than it may have been deleted", observer)
 
     def _check_replaced(self) -> None:
         """Check condition 4: no other write lies between a write and the version that it replaced."""
         versions = sorted(self.writer_of)
-        lost_deletes = [
-            operation for operation in self.operations if operation.kind == "delete" and operation.outcome == UNKNOWN
-        ]
         for write in self.operations:
             if write.outcome != OK or not write.existed or write.saw is NOT_REPORTED or write.version is None:
                 continue
-            before = [version for version in versions if version < write.version]
-            if not before or self._incarnation(before[-1]) != self._incarnation(write.version):
+            before: list[tuple[Operation, Position]] = [
+                entry for entry in self._unread if entry[0].end_ms < write.start_ms
+            ]
+            if place := bisect_left(versions, write.version):
+                before.append((self.writer_of[versions[place - 1]], versions[place - 1]))
+            if not before:
                 continue
-            last = self.writer_of[before[-1]]
+            last, version = max(before, key=lambda entry: entry[1])
+            if self._incarnation(version) != self._incarnation(write.version):
+                continue
             if write.saw is None or write.saw == 0:
-                covered = any(delete.start_ms <= write.end_ms for delete in lost_deletes)
-                if last.kind == "put" and not covered:
+                deletes = self._deletes_since(version, write)
+                if last.kind == "put" and not any(delete.outcome == UNKNOWN for delete in deletes):
                     self._fail("lost-write", "a write found no entry although the key existed", write, last)
                 continue
             seen = write.saw if isinstance(write.saw, int) else self.version_of.get(write.saw)
-            if seen is not None and seen < before[-1]:
+            if seen is not None and seen < version:
                 self._fail(
                     "lost-write", "another write lies between a write and the version that it replaced", write, last
                 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 from zkv.core import operations
@@ -18,6 +19,9 @@ COUNTER, LOG, EXPIRING, LOADED = "count", "log", "ttl", "load"
 """Key prefixes of counters, logs, expiring keys and keys loaded from dumps."""
 EXPIRING_COUNTER = EXPIRING + "-count"
 MAY_EXPIRE = (EXPIRING, LOADED)
+
+Position = int | Fraction
+"""A version, or a place between two versions. A float would be too imprecise."""
 
 
 @dataclass
@@ -51,6 +55,18 @@ class Operation:
     """The time and version of a write's early acknowledgement, if it had one."""
     from_watch: bool = False
     """Whether this read is a watch event. Its version is committed, but may have been overwritten already."""
+
+    def may_reach(self, position: Position) -> bool:
+        """Return whether this write may have taken effect at `position` or later."""
+        if self.outcome == NOT_DONE or (self.outcome == OK and not self.existed):
+            return False
+        if self.version is None or (self.outcome == UNKNOWN and self.client not in (EXPIRED, EVICTED)):
+            return True
+        return self.version >= position
+
+    def is_between(self, earlier: Operation, later: Operation) -> bool:
+        """Return whether this operation began after one operation, and ended before another."""
+        return earlier.end_ms < self.start_ms and self.end_ms < later.start_ms
 
     def __str__(self) -> str:
         version = "?" if self.version is None else f"{self.version >> 40}.{self.version & ((1 << 40) - 1)}"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 
-from zkv.checkers.observations import MANAGER, MAY_EXPIRE, NOT_DONE, OK, Operation, Scan, WatchSpan
+from zkv.checkers.observations import MANAGER, MAY_EXPIRE, OK, Operation, Scan, WatchSpan
 from zkv.checkers.violations import Violation
 from zkv.core.protocol import wire
 
@@ -51,7 +51,7 @@ def check_scan(scan: Scan, operations: dict[str, list[Operation]]) -> None:
         if scan.seen.count(key) > 1:
             raise Violation("wrong-scan", f"a scan returned {key} twice: {scan}")
         written = (operation for operation in operations[key] if operation.kind not in ("get", "delete"))
-        if not any(operation.start_ms <= scan.end_ms for operation in written):
+        if not any(operation.start_ms <= scan.end_ms and operation.may_reach(0) for operation in written):
             raise Violation("wrong-scan", f"a scan returned {key}, which was never written: {scan}")
     for key, found in operations.items():
         if key.startswith(MAY_EXPIRE):
@@ -70,9 +70,7 @@ def exists_throughout(operations: list[Operation], scan: Scan) -> bool:
         and operation.existed
         and operation.end_ms < scan.start_ms
     ]
-    return bool(written) and all(
-        operation.start_ms > scan.end_ms
-        or (operation.outcome == OK and (not operation.existed or (operation.version or 0) < max(written)))
+    return bool(written) and not any(
+        operation.kind == "delete" and operation.start_ms <= scan.end_ms and operation.may_reach(max(written))
         for operation in operations
-        if operation.kind == "delete" and operation.outcome != NOT_DONE
     )

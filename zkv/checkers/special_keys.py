@@ -62,6 +62,23 @@ class CounterCheck(KeyCheck):
                 sure = sum(other.version <= operation.version for other in increments)  # type: ignore[operator]
                 if (value or 0) < sure:
                     self._fail("lost-write", "a read does not include an acknowledged increment", operation)
+        self._check_growth()
+
+    def _check_growth(self) -> None:
+        """Check that the value grows with the version, so that no increment is lost that only a read has shown."""
+        seen = [
+            (
+                operation.version or 0,
+                (operation.result if operation.kind == "incr" else operation.value) or 0,
+                operation,
+            )
+            for operation in self.operations
+            if operation.outcome == OK and operation.existed
+        ]
+        seen.sort(key=lambda entry: entry[:2])
+        for (version, value, operation), (next_version, next_value, later) in itertools.pairwise(seen):
+            if (version < next_version) != (value < next_value):
+                self._fail("lost-write", "the counter does not grow with its version", operation, later)
 
 
 class AppendCheck(KeyCheck):
@@ -79,6 +96,7 @@ class AppendCheck(KeyCheck):
             key=lambda operation: operation.version or 0,
         )
         denied = {operation.value: operation for operation in appends if operation.outcome == NOT_DONE}
+        reads = []
         for read in self.operations:
             if read.kind != "get" or read.outcome != OK:
                 continue
@@ -96,6 +114,11 @@ class AppendCheck(KeyCheck):
             sure = [operation.value for operation in done if operation.version <= read.version]  # type: ignore[operator]
             if [word for word in words if word in set(sure)] != sure:
                 self._fail("lost-write", "acknowledged words are missing or out of order", read)
+            reads.append(read)
+        reads.sort(key=lambda read: read.version or 0)
+        for read, later in itertools.pairwise(reads):
+            if not (later.value or "").startswith(read.value or ""):
+                self._fail("lost-write", "words that were read are missing from a later version", read, later)
 
 
 class ExpiryCheck(KeyCheck):
@@ -146,7 +169,7 @@ class ExpiryCheck(KeyCheck):
                 or operation.client == EXPIRED
             ):
                 continue
-            if operation is not last and operation.outcome == OK and (operation.version or 0) <= (last.version or 0):
+            if operation is not last and not operation.may_reach((last.version or 0) + 1):
                 continue
             if operation.kind == "delete" or (
                 operation.ttl_ms

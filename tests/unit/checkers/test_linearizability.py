@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import pytest
 
-from zkv.checkers.linearizability import EXPIRED, EXPIRING, EXPIRING_COUNTER, NOT_DONE, OK, UNKNOWN, History, Operation
+from zkv.checkers.linearizability import (
+    EVICTED,
+    EXPIRED,
+    EXPIRING,
+    EXPIRING_COUNTER,
+    NOT_DONE,
+    OK,
+    UNKNOWN,
+    History,
+    Operation,
+    Scan,
+)
 from zkv.checkers.violations import Violation
 
 Row = tuple[str, Any, int | None, float, float, str]
@@ -123,3 +135,84 @@ def test_put_keeping_ttl_is_checked_against_the_ttl_that_it_kept():
     for wrong in (read(9000, 2, "b"), read(100, 4, None)):
         with pytest.raises(Violation):
             check(EXPIRING, first, second, wrong)
+
+
+def step(kind, value=None, version=None, client="c", outcome=OK, **fields):
+    """Return the fields of an operation. Its version is too large for a float, as real ones can be."""
+    return dict(client=client, kind=kind, value=value, version=version and 2**60 + version, outcome=outcome, **fields)
+
+
+def in_sequence(key, steps):
+    made = History()
+    for at, fields in enumerate(steps):
+        end_ms = float("inf") if fields["outcome"] == UNKNOWN else 2 * at + 1
+        made.operations[key].append(Operation(key=key, start_ms=2 * at, end_ms=end_ms, **fields))
+    return made
+
+
+OLD, UNVERSIONED, MISSING = step("put", "old", 1), step("put", "new"), step("get", None, 0)
+UNKNOWN_DELETE = step("delete", outcome=UNKNOWN)
+PUT_AFTER_EVICTION = OLD, step("delete", None, 2, EVICTED, UNKNOWN), step("put", "new", 3)
+LOSSES = {
+    "old value after an unversioned put": ("k", OLD, UNVERSIONED, step("get", "old", 1)),
+    "missing after an unversioned put": ("k", UNVERSIONED, MISSING),
+    "swap skips an unversioned put": ("k", OLD, UNVERSIONED, step("put", "next", 3, saw="old")),
+    "creation after an unversioned put": ("k", UNVERSIONED, step("put", "next", 3, saw=None)),
+    "condition finds no key": ("k", OLD, step("put", "next", 0, existed=False)),
+    "missing after an old eviction": ("k", *PUT_AFTER_EVICTION, MISSING),
+    "creation after an old eviction": ("k", *PUT_AFTER_EVICTION, step("put", "next", 4, saw=None)),
+    "one delete for two losses": ("k", OLD, UNKNOWN_DELETE, MISSING, step("put", "new", 3), MISSING),
+    "missing at the version of a put": ("k", OLD, step("get", None, 1)),
+    "tombstone without a delete": ("k", OLD, step("get", None, 2)),
+    "increment that was only read": (
+        "count",
+        step("incr", outcome=UNKNOWN),
+        step("get", 1, 1),
+        step("incr", 1, 2, result=1),
+    ),
+    "word that was only read": (
+        "log",
+        step("append", "a", outcome=UNKNOWN),
+        step("get", "a ", 1),
+        step("append", "b", 2),
+        step("get", "b ", 2),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", LOSSES)
+def test_last_operation_reveals_a_lost_write(name):
+    key, *steps = LOSSES[name]
+    in_sequence(key, steps[:-1]).check()
+    with pytest.raises(Violation) as caught:
+        in_sequence(key, steps).check()
+    assert caught.value.kind == "lost-write"
+
+
+def test_old_eviction_does_not_excuse_a_scan():
+    made = in_sequence("k", PUT_AFTER_EVICTION)
+    made.scans.append(Scan(10, [], 11))
+    with pytest.raises(Violation, match="missed k"):
+        made.check()
+
+
+def test_random_executions_of_a_correct_register_pass():
+    """The operations overlap, and some lose their versions or their outcomes."""
+    rng = random.Random(1)
+    for _ in range(2000):
+        made, value, version = History(), None, 0
+        for at in range(1, 12):
+            kind, before = rng.choice(("put", "put", "get", "get", "delete")), value
+            operation = made.begin("c", kind, "k", None, at - rng.choice((0.1, 0.1, 3)))
+            operation.existed = kind != "delete" or value is not None
+            if kind != "get" and operation.existed:
+                value, version = f"v{at}" if kind == "put" else None, at
+            elif value is None:
+                version = rng.choice((0, version))
+            operation.value = value
+            if rng.random() < 0.8:
+                operation.outcome, operation.end_ms = OK, at + rng.choice((0.1, 0.1, 3))
+                operation.version = None if kind == "put" and rng.random() < 0.5 else version
+                if kind == "put":
+                    operation.saw = before
+        made.check()
