@@ -242,7 +242,27 @@ def test_rule_42_finish_reports_a_version_only_when_it_is_committed():
     assert finish.value == bench.held_by("C", T)[0]
 
 
-def test_versions_of_finished_intents_are_kept_for_a_bounded_time():
+def test_client_that_is_paused_after_its_commit_gets_its_versions():
+    bench = cluster()
+    runner = Runner(bench)
+    runner.after = lambda op: op == COMMIT and bench.advance(3 * ABANDONED_MS)
+    assert batch(runner, (PUT, S), (PUT, T))[1] == bench.held_by("Q", T)[0]
+
+
+@pytest.mark.parametrize("cause", ["forgotten", "silent"])
+def test_rule_42_write_whose_version_is_not_told_reports_one_between_the_old_and_the_new(cause, monkeypatch):
+    monkeypatch.setattr(locks, "LASTING_FINISHED", 0)
+    bench = cluster()
+    runner, old = Runner(bench), bench.held_by("Q", T)[0]
+    runner.after = lambda op: (
+        op == COMMIT and (bench.crash("Q") if cause == "silent" else bench.advance(3 * ABANDONED_MS))
+    )
+    reported = batch(runner, (PUT, S), (PUT, T))[1]
+    assert old < reported < bench.held_by("C", T)[0]
+
+
+def test_busy_node_keeps_the_versions_of_finished_intents_for_a_bounded_time(monkeypatch):
+    monkeypatch.setattr(locks, "LASTING_FINISHED", 0)
     bench = cluster()
     steps = Steps(bench).run(3)
     bench.advance(ABANDONED_MS - 10)

@@ -18,7 +18,7 @@ import asyncio
 import threading
 import time
 import zlib
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -48,6 +48,7 @@ KEY_KINDS: Final = ("plain", "raw", "ttl", "count", "log")
 """Key prefixes. "raw" keys are bytes. `zkv.checkers.linearizability` has additional checks for the last three."""
 UNRECORDED: Final = frozenset((operations.WATCH, *operations.STEPS))
 """Requests that name a shard instead of a key. Clients that wait for a lock send steps of transactions."""
+REMEMBERED_PREPARES: Final = 4096
 FLUSH_BYTES: Final = 32 * 1024
 """A group's buffered rows are written to its file when they reach this size."""
 KNOWN_LIMIT: Final = 20_000
@@ -173,6 +174,8 @@ class Recorder:
         """Groups that are no longer recorded, because their keys are being deleted."""
         self._lock = threading.Lock()
         self._buffers: dict[str, bytearray] = defaultdict(bytearray)
+        self._prepared: deque[int] = deque(maxlen=REMEMBERED_PREPARES)
+        """The versions of the last PREPAREs."""
 
     def now_ms(self) -> float:
         """Return the time since the start of the test."""
@@ -198,6 +201,8 @@ class Recorder:
         end_ms = self.now_ms()
         if call.op in (operations.SCAN, operations.SURVEY):
             self._take_pages(call, start_ms, end_ms)
+        elif call.op == operations.PREPARE:
+            self._prepared.extend(versions)
         elif call.op not in UNRECORDED:
             self._take_operations(call, start_ms, end_ms)
 
@@ -217,8 +222,9 @@ class Recorder:
         for place, (key, value) in enumerate(items.items()):
             row = self._row(operations.PUT, key, start_ms, TYPED.encode(value))
             if not isinstance(ended, ZkvError):
-                # The version 0 means that the write's shard did not report its version after the commit.
-                row = row._replace(end_ms=end_ms, outcome=OK, version=ended[place].version or None)
+                # A write has the version of its PREPARE if its shard did not report its own after the commit.
+                version = ended[place].version
+                row = row._replace(end_ms=end_ms, outcome=OK, version=None if version in self._prepared else version)
             elif not ended.outcome_unknown:
                 row = row._replace(end_ms=end_ms, outcome=NOT_DONE)
             self.row(row)

@@ -40,7 +40,8 @@ def step_replies(reply: OpResult, first_version: int | None = None) -> list[OpRe
     step = StepResult(*_unpacked(reply.value))
     step = step._replace(first_version=first_version or step.first_version)
     return [
-        OpResult(status, step.version_of(version), result, reply.source) for status, version, result in step.results
+        OpResult(status, step.version_of(version, reply.version), result, reply.source)
+        for status, version, result in step.results
     ]
 
 

@@ -521,7 +521,7 @@ def _lock_op(op: int) -> int:
 
 
 def _results(share: Share, reply: OpResult, first_version: int | None) -> dict[int, OpResult]:
-    """Return the results of a share's operations. A write has the version 0 if `first_version` is unknown."""
+    """Return the results of a share's operations. Without `first_version`, writes have that of the PREPARE."""
     if not share.ops:
         return {}
     return dict(zip(share.places, step_replies(reply, first_version), strict=True))

@@ -70,7 +70,7 @@ class Committed(NamedTuple):
     result: Any
     """What its body has returned."""
     replies: list[OpResult]
-    """The result of each operation in its footprint. A write may have the version 0 (`Footprint.needs_versions`)."""
+    """The result of each operation in its footprint. A write may have the version of its PREPARE (SAFETY 42)."""
     map: ShardMap
 
 

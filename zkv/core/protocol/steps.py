@@ -111,15 +111,16 @@ class StepResult(NamedTuple):
     results: Sequence[tuple[int, int, Any]]
     """(status, version, result) of each operation. The version -n stands for that of the step's nth write."""
 
-    def version_of(self, reported: int) -> int:
-        """Return the version of an operation, or 0 for a write if `first_version` is unknown.
+    def version_of(self, reported: int, prepared_version: int) -> int:
+        """Return the version of an operation, or `prepared_version` for a write if `first_version` is unknown.
 
-        A write has no version until its step commits. The writes then get consecutive versions.
+        A write has no version until its step commits. The writes then get consecutive versions. The version of
+        the PREPARE is above all earlier versions of the locked keys, and below all later ones. No key ever has it.
         """
         if reported >= 0:
             return reported
         write_number = -reported
-        return self.first_version + write_number - 1 if self.first_version else 0
+        return self.first_version + write_number - 1 if self.first_version else prepared_version
 
 
 class DraftCall(NamedTuple):

@@ -24,6 +24,7 @@ from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.ranges import RangeHandler
 from zkv.core.node.storage.locks import Claim, Locks
 from zkv.core.node.storage.store import Store
+from zkv.core.protocol.steps import StepResult
 from zkv.sim.mutations.catalog import transaction_mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -339,6 +340,13 @@ def rule_46_open_record_finished(patch: Patch) -> None:
 def rule_46_home_deletes_record_early(patch: Patch) -> None:
     """The home deletes an old committed record without waiting for its participants."""
     patch.edit(Resolver, "_resolve", "open_transaction.is_finished", "True")
+
+
+@transaction_mutation
+def rule_42_unknown_version_is_zero(patch: Patch) -> None:
+    """A committed write reports the version 0 if its participant has not told its version."""
+    version_of = StepResult.version_of
+    patch.set(StepResult, "version_of", lambda self, reported, prepared_version: version_of(self, reported, 0))
 
 
 @transaction_mutation

@@ -71,6 +71,8 @@ class Timeline:
         self.evicted: set[bytes] = set()
         self._by_key: dict[bytes, list[Write]] = defaultdict(list)
         self._by_token: dict[str, Write] = {}
+        self._prepared_versions: dict[tuple[int, int], int] = {}
+        """(shard, version) of a participant's write -> the version of its intent."""
 
     @property
     def moment(self) -> int:
@@ -113,11 +115,16 @@ class Timeline:
             elif observation.lists.outcome == OK and is_complete:
                 raise Violation("lost-write", f"an acknowledged transaction had no effect: {observation}")
 
+    def _may_report(self, write: Write, version: int) -> bool:
+        """Return whether a client may get this version for a write: its own, or that of its transaction's PREPARE."""
+        return version in (write.version, self._prepared_versions.get((write.shard, write.version)))
+
     def _effective_writes(self) -> Iterator[Write]:
         """Yield the committed writes of clients' keys in the order of their versions, with their moments."""
         decided: dict[bytes, int] = {}
         """Transaction id -> the moment of its COMMIT."""
         prepared: set[bytes] = set()
+        intent_versions: dict[bytes, int] = {}
         for step in self._steps:
             committed = {self._commits.is_committed(write.shard, write.version) for write in step}
             if len(committed) > 1:
@@ -135,10 +142,13 @@ class Timeline:
             state = None if last.value is None else Intent(*wire.unpack(last.value)).state
             if state == PREPARED:
                 prepared.add(transaction)
+                intent_versions[last.key] = last.version
             elif state == COMMITTED:
                 decided[transaction] = last.moment
             elif rows and transaction in prepared and transaction not in decided:
                 raise Violation("partial-transaction", f"an intent was applied without a committed record: {step}")
+            if state is None and last.key in intent_versions:
+                self._prepared_versions |= {(write.shard, write.version): intent_versions[last.key] for write in rows}
             yield from (write._replace(moment=decided.get(transaction, write.moment)) for write in rows)
 
     def effects(self) -> list[WriteSet]:
@@ -191,7 +201,7 @@ class Timeline:
                 "lost-write", f"a transaction was acknowledged before it took effect as {writes}: {observation}"
             )
         for token, version in observation.versions.items():
-            if version and token in self._by_token and version != self._by_token[token].version:
+            if token in self._by_token and not self._may_report(self._by_token[token], version):
                 raise Violation(
                     "wrong-result", f"a client got version {version} for {self._by_token[token]}: {observation}"
                 )

@@ -93,7 +93,7 @@ class Resolver:
         now_ms = self.state.now_ms
         if now_ms >= self._rotate_ms:
             self._rotate_ms = now_ms + self._abandoned_after_ms
-            self.state.storage.store.locks.finished.rotate()
+            self.state.storage.store.locks.finished.expire()
         if now_ms >= self._sweep_ms:
             self._sweep()
         due_ms = self._resolve_abandoned()

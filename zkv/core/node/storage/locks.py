@@ -23,6 +23,8 @@ from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent, TransactionStep
 Key = str | bytes
 MAX_FINISHED: Final = 32_768
 """The size at which a generation of `FinishedIntents` ends early."""
+LASTING_FINISHED: Final = 4096
+"""So many `FinishedIntents` do not expire, because a client may be paused before it asks for its versions."""
 MAX_UNINDEXED: Final = 16
 """The most open transactions of a shard that a check visits one by one."""
 
@@ -182,6 +184,11 @@ class FinishedIntents:
     def first_version(self, shard: int, key: bytes) -> int | None:
         """Return what `add` has recorded, or None if it is forgotten."""
         return self._recent.get(shard, {}).get(key) or self._older.get(shard, {}).get(key)
+
+    def expire(self) -> None:
+        """Forget the older generation, unless both are small."""
+        if self._count + sum(map(len, self._older.values())) > LASTING_FINISHED:
+            self.rotate()
 
     def rotate(self) -> None:
         """Forget the older generation."""
