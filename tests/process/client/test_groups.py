@@ -94,6 +94,25 @@ def test_group_of_a_replaced_stream_gets_all_its_entries_and_old_jobs_are_lost(k
     assert (group.done(old), values(group), group.done(old)) == (0, ["a", "b"], 0)
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize(("at_start", "later"), [(True, None), (False, None), (False, True), (True, False)])
+def test_rule_62_worker_reports_a_deleted_stream_and_restores_keep_unhandled(kv, caplog, at_start, later, is_replaced):
+    events, keeps = kv.stream("events", maxlen=1), at_start if later is None else later
+    events.keep_unhandled(at_start)
+    group = events.group("g")
+    if later is not None:
+        events.keep_unhandled(later)
+        assert group.take(0) is None
+    for _ in range(2):
+        kv.delete("events")
+        if is_replaced:
+            events.add("first")
+        assert group.counts()["ready"] == is_replaced
+        events.add_many("abc")
+        assert values(group) == (["first"] * is_replaced + ["a", "b", "c"] if keeps else ["c"])
+    assert [record.levelname for record in caplog.records if record.name == "zkv"] == ["WARNING"] * 2
+
+
 def test_waiting_workers_follow_a_stream_that_is_replaced(kv):
     events = kv.stream("events")
     group = events.group("g")

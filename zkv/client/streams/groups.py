@@ -4,10 +4,12 @@ A group is used like a work queue, through `zkv.client.recipes.queues.worker`. T
 
 Invariant: a worker creates its group again only if the stream has been replaced since the worker last saw the group.
 The new group then starts before the first entry. A group that is missing from the same stream was deleted on purpose.
+If the old stream kept unhandled entries when the worker last looked, the worker first gives the new one that setting.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import warnings
 import weakref
@@ -36,6 +38,8 @@ from zkv.errors import AccessDenied, GroupDeleted, OutOfMemory, TooLarge, UsageE
 from zkv.runtime.clock import now_s
 from zkv.values.codes import short
 
+SETTING_READ_S: Final = 1.0
+"""The shortest time between two reads of a stream's `keep_unhandled` by a running worker."""
 UNAWAITED: Final[set[weakref.ref[AsyncGroup]]] = set()
 """The asyncio groups that are not open yet. A client opens its own before it adds an entry to their stream."""
 
@@ -84,6 +88,11 @@ class GroupOperations(WorkerOperations):
         self._from_start = from_start
         self._seen: _Sighting | None = None
         """None until the group is open."""
+        self._keeps_unhandled = False
+        self._setting_read_s = -math.inf
+        """The stream's setting, and when a call has last read it."""
+        self._is_woken = False
+        """Whether an entry is waiting for the next call, which therefore does not read the setting first."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self._source}>"
@@ -136,7 +145,29 @@ class GroupOperations(WorkerOperations):
 
     def _open_steps(self) -> Procedure[_Sighting]:
         """Create the group unless it exists, or this object has already done so."""
-        return self._seen or (yield from self._create_steps(ZERO_ID if self._from_start else None))
+        if (seen := self._seen) is None:
+            seen = yield from self._create_steps(ZERO_ID if self._from_start else None)
+            yield from self._read_setting(seen)
+        return seen
+
+    def _read_setting(self, seen: _Sighting) -> Procedure[None]:
+        if (info := (yield from self._info_steps())) is not None and seen.covers(info.generation):
+            self._keeps_unhandled = info.keeps_unhandled
+
+    def _recreate_steps(self) -> Procedure[_Sighting]:
+        """Create the group in the successor of its stream. The setting comes first, so that a retry repeats both."""
+        if self._keeps_unhandled:
+            yield call_plan(self._key, ("stream.keep", True), wire.ACK_ALL)
+        seen = yield from self._create_steps(ZERO_ID)
+        self._report_recreation()
+        return seen
+
+    def _report_recreation(self) -> None:
+        logging.getLogger("zkv").warning(
+            "the %s was created again %s keep_unhandled, because its stream was deleted or replaced",
+            self._source,
+            "with" if self._keeps_unhandled else "without",
+        )
 
     def _create_steps(self, position: bytes | None) -> Procedure[_Sighting]:
         try:
@@ -164,7 +195,11 @@ class GroupOperations(WorkerOperations):
 
     def _call_existing(self, verb: str, *arguments: Any) -> Procedure[Any]:
         """Make a call that needs the group. Create the group again if its stream was replaced."""
+        skips_setting, self._is_woken = self._is_woken or self._seen is None, False
         seen = yield from self._open_steps()
+        if not skips_setting and now_s() >= self._setting_read_s + SETTING_READ_S:
+            self._setting_read_s = now_s()
+            yield from self._read_setting(seen)
         while True:
             plan = versioned_call_plan(self._key, (f"group.{verb}", self._stored_name, *arguments))
             plan.ack = wire.ACK_ALL
@@ -174,7 +209,7 @@ class GroupOperations(WorkerOperations):
                 return result
             if (info := (yield from self._info_steps())) is not None and seen.covers(info.generation):
                 raise GroupDeleted(f"the {self._source} was deleted: call group({self.name!r}) to create a new one")
-            seen = yield from self._create_steps(ZERO_ID)
+            seen = yield from self._recreate_steps()
 
     def _plan(self, verb: str, *arguments: Any) -> One[Any]:
         return call_plan(self._key, (f"group.{verb}", self._stored_name, *arguments), wire.ACK_ALL)
@@ -193,6 +228,7 @@ class GroupOperations(WorkerOperations):
     def _wait_steps(self, most: int, until_s: float) -> Procedure[bool]:
         while (left_s := until_s - now_s()) > 0:
             if any((yield from wait_for(self._client, [Item(self._key, self._stored_name, most=most)], left_s))):
+                self._is_woken = True
                 return True
         return False
 
@@ -208,7 +244,9 @@ class Group(GroupOperations, BlockingWorker):
     share the object.
 
     If the stream is deleted or replaced, the next `take` creates the group again, and the group gets all entries of the
-    new stream. If only the group is deleted, `take`, `counts` and `dead` raise GroupDeleted.
+    new stream. It logs a warning, and restores the old stream's `keep_unhandled` setting. A worker reads that setting
+    when it opens the group, and then once a second while it takes entries. If only the group is deleted, `take`,
+    `counts` and `dead` raise GroupDeleted.
 
     >>> orders = kv.stream("orders")
     >>> billing, shipping = orders.group("billing"), orders.group("shipping")

@@ -75,6 +75,9 @@ class SimGroup(GroupOperations):
         (key, name), self.options = options.name, options
         super().__init__(owner, key, name.decode(), options.from_start, *options[1:4])
 
+    def _report_recreation(self) -> None:
+        pass
+
 
 class Actors:
     """The procedures of one run. Each records in `accounts` what it has done and seen."""
