@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from tests.process.support import eventually
-from zkv import PutResult
 from zkv.bench.chaos import cached_reads, check
 from zkv.bench.chaos.processes import WorkerJob, WorkerPool
 from zkv.bench.chaos.recorder import HITS, Recorder, RecordingClient, value_of
+from zkv.client.transactions.commit import TransactionAttempt
 
 pytestmark = pytest.mark.process
 
@@ -34,16 +34,23 @@ def kinds_of_violations(directory: Path) -> list[str]:
     return [violation.kind for found in (notes, *groups) for violation in found.violations]
 
 
-def test_atomic_put_that_did_not_learn_its_version_is_still_checked(steady_cluster: Any, records: Path) -> None:
+def finish_without_versions(attempt, shards, finish=TransactionAttempt._finish_participants):
+    return dict.fromkeys((yield from finish(attempt, shards)))
+
+
+def test_atomic_put_that_did_not_learn_its_version_is_still_checked(
+    steady_cluster: Any, records: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TransactionAttempt, "_finish_participants", finish_without_versions)
     manager, recorder = steady_cluster(1, 1, shards=SHARDS).manager, Recorder(records, "client", time.monotonic_ns())
-    key, unknown = "plain-0000-cached1", [PutResult(0, "server1")]
+    keys = [f"plain-0000-cached{number}" for number in range(1, 9)]
     with RecordingClient(manager, recorder) as kv:
-        kv.put(key, value_of("old"))
+        kv.mput(dict.fromkeys(keys, value_of("old")))
         for name in ("never read", "read"):
-            items, start_ms = {key: value_of(name)}, recorder.now_ms()
-            kv.mput(items, atomic=True)
-            recorder.record_atomic_puts(items, start_ms, unknown)
-        kv.get(key)
+            items, start_ms = dict.fromkeys(keys, value_of(name)), recorder.now_ms()
+            recorder.record_atomic_puts(items, start_ms, results := kv.mput(items, atomic=True))
+        inexact = {key: [put] for key, put in zip(keys, results, strict=True) if put.version < kv.entry(key).version}
+        key, unknown = inexact.popitem()
         recorder.close()
         assert kinds_of_violations(records) == []
 

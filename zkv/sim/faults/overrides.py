@@ -25,7 +25,7 @@ from zkv.core.node.requests import fair_queue
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES
 from zkv.core.node.serving import cache_grants, scan
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
-from zkv.core.node.storage import chores, debts, ledger, sessions, split_dict, timing_wheel
+from zkv.core.node.storage import chores, debts, ledger, locks, sessions, split_dict, timing_wheel
 from zkv.core.node.waits import watch
 from zkv.core.placement import rearrange
 from zkv.core.protocol.cached_reads import KEY_LEASE_MS, NODE_LEASE_MS
@@ -91,6 +91,8 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (collection_writes, "DRAFT_PART_BYTES", copy.choice((100, collection_writes.DRAFT_PART_BYTES))),
         (parts, "AHEAD_ROWS", copy.choice((1, 1, parts.AHEAD_ROWS))),
     ]
+    if copy.random() < 0.25:  # like a very busy node, which forgets versions before a slow client asks for them
+        chosen.append((locks.FinishedIntents, "add", lambda *_: None))
     with _overridden(chosen):
         yield
 
