@@ -63,7 +63,8 @@ def test_old_cluster_is_dumped_and_loaded_and_its_positions_are_checked_after_an
         with Client(manager, WAIT_S) as kv:
             kv.put("key", "kept")
             assert run("admin", "dump", file, "--namespace", "shop", "--manager", manager).returncode
-            succeed("admin", "dump", file, "--manager", manager)
+            dumped = run("admin", "dump", file, "--manager", manager)
+            assert (dumped.returncode, "at different moments" in dumped.stderr) == (0, True)
             loaded = run("admin", "load", file, "--into", "shop", "--manager", manager)
             assert (loaded.returncode, "fencing tokens may be lower" in loaded.stderr) == (0, True)
             shutil.copytree(tmp_path / "run/data", tmp_path / "copy")
