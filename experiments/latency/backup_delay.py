@@ -84,7 +84,7 @@ async def measure(manager: str, directory: Path, keys: int, think_ms: float) -> 
 
 @experiment(__doc__)
 @click.option("--keys", default=KEYS, show_default=True, type=click.IntRange(1))
-@click.option("--think-ms", default=50.0, show_default=True, help="The mean time that a writer waits between writes.")
+@click.option("--think-ms", default=100.0, show_default=True, help="The mean time that a writer waits between writes.")
 def main(keys: int, think_ms: float) -> None:
     with (
         tempfile.TemporaryDirectory(prefix="zkv-backup-") as top,
