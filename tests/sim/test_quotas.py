@@ -16,6 +16,7 @@ from zkv.core.shardmap import shard_of
 from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.quotas.cluster import REFUSED
+from zkv.sim.quotas.keeping_trial import KeepingTrial
 from zkv.sim.quotas.step_checks import EVICTED, INTEGER_SPARE_BYTES, SUMS_CHECKED
 from zkv.sim.quotas.trial import QuotaTrial
 from zkv.sim.transactions.namespace import clients_in
@@ -28,7 +29,8 @@ class Cluster(DiskQuotaCluster):
     """Two nodes with disks, each of which is the primary of one shard."""
 
     def __init__(self, **settings):
-        super().__init__(1, ClusterSettings(nodes=2, replicas=2, shards=2, **settings))
+        super().__init__(1, ClusterSettings(**{"nodes": 2, "replicas": 2, "shards": 2} | settings))
+        self.spill_bytes = 1
         self.until(lambda: self.map.version and all(node.core.primary.active for node in self.nodes.values()))
         self.client = self.processes["writer"] = ClientProcess(self, "writer", subscribed=True)
 
@@ -80,6 +82,28 @@ def test_rule_60_namespace_can_use_its_quota_and_no_more(name, eviction):
     QuotaTrial(sim, sim.wait, name).run(is_uneven=True)
     assert (bool(sim.counters[REFUSED]), bool(sim.counters[EVICTED])) == (eviction == "none", eviction != "none")
     assert len(sim.sizes("blog")) == 20
+
+
+@pytest.mark.parametrize(("name", "eviction"), [("shop", "none"), ("shop", "lru"), ("shop", "ttl"), ("{shop}", "lru")])
+def test_rule_60_only_accepted_writes_evict(name, eviction):
+    sim = Cluster(replicas=1)
+    sim.change(name, Policy(QUOTA, eviction))
+    KeepingTrial(sim, sim.wait, name).check_keeping()
+    assert not sim.counters[EVICTED]
+
+
+def test_rule_60_value_counts_alike_in_memory_and_on_disk():
+    sim = Cluster(overflow="disk", memory_limit_bytes=10**6)
+    sim.change("shop", Policy(10 * QUOTA, "lru"))
+    keys = []
+    for value in ("é" + "x" * 1000, "x" * 256, bytes(256)):
+        keys += sim.write(operations.PUT, [f"{prefix_of('shop')}{len(keys)}"], value)
+    sim.until(lambda: all(node.core.state.storage.store.spilled_bytes > 1500 for node in sim.nodes.values()))
+    sim.spill_bytes, sizes = 10**6, sim.sizes("shop")
+    sim.wait(bool, 500.0)
+    call = sim.client.submit(operations.GET, keys, None, 3000.0, ([], None))
+    sim.until(lambda: call.done)
+    assert sim.sizes("shop") == sizes
 
 
 @pytest.mark.parametrize("name", ["shop", "{shop}"])

@@ -56,6 +56,8 @@ GATEWAY_CALLS: Final = "gateway-calls"
 """Nodes execute the operands and verbs that the gateway of zkv 0.4 needs."""
 QUOTAS: Final = "quotas"
 """Nodes keep the table of the policies of namespaces, and enforce it."""
+QUOTA_TALLIES: Final = "quota-tallies"
+"""Primaries ask each other for the size of a namespace (`zkv.core.node.memory.tallies`)."""
 ONE_SHARD: Final = "one-shard-namespaces"
 """Nodes keep all keys of a namespace in braces in one shard (`zkv.core.shardmap.shard_of`)."""
 GROUPS: Final = "consumer-groups"
@@ -88,6 +90,7 @@ SUPPORTED: Final = frozenset(
         ONE_SHARD,
         QUEUE_VIEWS,
         QUOTAS,
+        QUOTA_TALLIES,
         REPLACEMENTS,
         RESOLVE_RELAYS,
         SHARED_WAITS,

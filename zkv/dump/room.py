@@ -22,7 +22,7 @@ from zkv.core.key_names import name_of
 from zkv.core.keys import NUMBER_BYTES, member_prefix
 from zkv.core.namespaces import Key, split
 from zkv.core.node.execution.validation import PAGES_LIMIT
-from zkv.core.node.memory.growth import size_in_memory
+from zkv.core.node.memory.growth import size_in_quota
 from zkv.core.protocol.collections import DEQUE, JOB_FIELDS, QUEUE, SORTED_SET, STREAM, Header
 from zkv.core.protocol.usage import Room
 from zkv.core.shardmap import ShardMap, shard_of
@@ -212,6 +212,5 @@ def _members_of(kind: int, item: Item) -> list[tuple[bytes, Any]]:
 
 
 def _least_size(key: Key, value: Any, expires_ms: int = 0) -> int:
-    """Return the size of an entry, with an integer at its shortest, and a text no larger than in UTF-8."""
-    size = size_in_memory(key, True if type(value) is int else value, expires_ms)
-    return min(size, size_in_memory(key, value.encode(), expires_ms)) if type(value) is str else size
+    """Return the size of an entry in a quota, which is at most its memory, with an integer at its shortest."""
+    return size_in_quota(key, True if type(value) is int else value, expires_ms)

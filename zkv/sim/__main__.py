@@ -62,7 +62,7 @@ from zkv.sim.mutations.catalog import REQUIRED_VARIANT, mutated
 from zkv.sim.mutations.old_names import current_name
 from zkv.sim.mutations.search import covering_seeds, search_mutations
 from zkv.sim.processes import op_counter
-from zkv.sim.quotas import step_checks, trial
+from zkv.sim.quotas import needs, step_checks, trial
 from zkv.sim.quotas.cluster import SPREAD
 from zkv.sim.run import SimRun
 from zkv.sim.transactions import watched_reads
@@ -245,6 +245,7 @@ QUOTA_COUNTERS: Final = (
     *RULE_COUNTERS[60],
     step_checks.EVICTED_BY_FULL_NODE,
     step_checks.SUMS_CHECKED,
+    needs.NEEDS_CHECKED,
     trial.TRIALS,
     SPREAD,
     quota_run.SPLIT,

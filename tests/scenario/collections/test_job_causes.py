@@ -10,7 +10,7 @@ from zkv.client.collections.stored_items import QUEUE_START
 from zkv.core import features, operations
 from zkv.core.keys import split_member
 from zkv.core.node.collections import queues
-from zkv.core.node.collections.collection import Collection
+from zkv.core.node.collections.collection import SHORT_CAUSE_BYTES, Collection
 from zkv.core.node.collections.groups import COUNTED_AT_ONCE
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import CAUSE_BYTES, EXPIRED_CAUSE, JOB_CAUSE, PAGE_BYTES, STATES, header_of
@@ -105,29 +105,34 @@ def test_dead_letter_keeps_its_cause_when_it_is_revived(kind, cause):
 
 
 @both_kinds
-def test_full_node_releases_jobs_without_their_causes(kind):
+def test_causes_beyond_their_budget_are_shortened_and_then_left_out(kind):
     limit_bytes = 300_000
     jobs = kind(memory_limit_bytes=limit_bytes)
     jobs.put(100)
     for claim in jobs.take(100)[0]:
         jobs.release([claim], bytes(CAUSE_BYTES))
     sizes = [len(cause) for _ in range(10) for cause in jobs.take(10)[1]]
-    assert (len(sizes), set(sizes)) == (100, {CAUSE_BYTES, 0})
-    assert limit_bytes / 4 < sum(sizes) < limit_bytes
+    assert (len(sizes), set(sizes)) == (100, {CAUSE_BYTES, SHORT_CAUSE_BYTES, 0})
+    assert limit_bytes / 25 < sum(sizes) < limit_bytes / 10
 
 
-def test_causes_fill_a_quota_but_do_not_exceed_it():
+@pytest.mark.parametrize(("eviction", "keys"), [("none", 0), ("lru", 0), ("lru", 50)])
+def test_causes_take_at_most_a_tenth_of_a_quota_and_evict_nothing(eviction, keys):
     quotas = QuotaCluster(nodes=2)
-    quotas.set_policy("shop")
+    quotas.set_policy("shop", eviction=eviction)
+    quotas.write("shop", keys)
     key = quotas.key("shop")
 
     def run(*arguments):
         return wire.unpack(quotas.writer.columns([every_write.verb(*arguments)._replace(key=key)])[1][0])
 
     run("queue.put", [(b"%d" % number, number, 0, 0, 0, False) for number in range(40)])
+    size = quotas.size_of("shop")
     for name, claim, *_ in run("queue.take", 40, 60_000, None):
         assert run("queue.release_with_cause", [(name, claim)], 0, False, bytes(CAUSE_BYTES)) == [True]
-    assert 0.9 * QUOTA < quotas.size_of("shop") <= QUOTA
+    grown = quotas.size_of("shop") - size
+    assert grown == 0 if keys else CAUSE_BYTES < grown <= QUOTA / 10
+    assert not quotas.evicted()
 
 
 def test_every_view_of_a_queue_shows_that_a_claim_has_expired():

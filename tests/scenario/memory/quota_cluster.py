@@ -84,7 +84,7 @@ class QuotaCluster(ManagedCluster):
 
     def _sizes(self):
         stores = ((core.state.storage.store, shard) for core in self.cores for shard in core.primary.active)
-        sizes = ((key, store.sizes_of(shard, key)[0]) for store, shard in stores for key in store.view(shard))
+        sizes = ((key, store.quota_size_of(shard, key)) for store, shard in stores for key in store.view(shard))
         return {key: size for key, size in sizes if size}
 
     def evicted(self):

@@ -90,4 +90,4 @@ def test_search_passes_over_a_limited_number_of_recently_used_keys(monkeypatch):
     cluster.writer.versions(cluster.fill_cache("quota"))
     assert cluster.write(NAME, 1, 1, value=VALUE)
     assert cluster.evicted()
-    assert len(examined) == 100
+    assert 100 <= len(examined) <= 103  # a few of them show that the eviction will suffice

@@ -282,7 +282,7 @@ def test_lru_that_finds_nothing_to_evict_does_not_repeat_its_sweep(monkeypatch: 
     bench.put("P", S, "x" * (LIMIT // 2))
     memory, sweeps = bench.node("P").memory, []
     monkeypatch.setattr(memory.evictor.sweep, "_on_begin", lambda: sweeps.append(1))
-    memory.evict_for([LIMIT // 2], [S])
+    memory.evictor.evict(LIMIT // 2, 2048, [S], include_recent=True)
     assert not memory.has_room(LIMIT // 2)
     assert len(sweeps) == 2
 

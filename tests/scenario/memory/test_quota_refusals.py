@@ -10,8 +10,9 @@ from zkv.core.node.memory.quota import WAITER_MS
 from zkv.core.quotas import Policy, PolicyTable
 
 
-def test_room_that_a_delete_has_freed_can_be_used_at_once_at_every_primary():
-    cluster = QuotaCluster(replicas=3)
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_room_that_a_delete_has_freed_can_be_used_at_once_at_every_primary(replicas):
+    cluster = QuotaCluster(replicas=replicas)
     cluster.set_policy("shop")
     value = b"v" * (QUOTA * 3 // 4)
     for shard in range(SHARDS):

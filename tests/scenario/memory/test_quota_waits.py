@@ -1,4 +1,4 @@
-"""A cache far below its quota evicts only while its requests for a larger allowance go unanswered (SAFETY 60)."""
+"""A cache below its quota evicts nothing, and raises its own allowance only if its requests go unanswered."""
 
 import pytest
 
@@ -47,10 +47,16 @@ class Cache:
             assert self.quota.admit(growth) == wire.BUSY
             self.cluster.advance(100)
 
-    def evicts_at_once_for(self, growth):
-        evicted = self.cluster.evicted()
-        self.quota.evict_for([growth], ())
-        return self.cluster.evicted() > evicted
+    def raised(self):
+        assert not self.cluster.evicted()
+        return self.node.core.state.counters["allowances raised without the manager"]
+
+    def raises_at_once_for(self, growth):
+        raised = self.raised()
+        for _ in range(2):  # the first attempt may wait for the other primaries
+            self.quota.evict_for([growth], set())
+            self.cluster.advance(10)
+        return self.raised() > raised
 
 
 @pytest.fixture
@@ -61,14 +67,14 @@ def cache(monkeypatch):
     return cache
 
 
-def test_wait_that_is_answered_just_in_time_does_not_make_the_next_write_evict(cache):
+def test_wait_that_is_answered_just_in_time_lets_the_next_write_wait_too(cache):
     growth = cache.room_bytes() + len(VALUE)
     cache.cut_requests()
     cache.wait(growth, 900)
     cache.quotas.allow({"cache": Allowance(cache.quota.allowed_bytes + len(VALUE))})
     cache.cluster.advance(300)  # the client repeats the write only after the end of the wait
     assert cache.quota.admit(growth) == wire.OK
-    assert not cache.evicts_at_once_for(growth + 1)
+    assert not cache.raises_at_once_for(growth + 1)
 
 
 def test_larger_write_does_not_inherit_a_wait_that_has_been_answered(cache):
@@ -77,45 +83,45 @@ def test_larger_write_does_not_inherit_a_wait_that_has_been_answered(cache):
     cache.wait(growth, 900)
     cache.quotas.allow({"cache": Allowance(cache.quota.allowed_bytes + len(VALUE))})
     cache.wait(growth + 1, 900)
-    assert not cache.cluster.evicted()
+    assert not cache.raises_at_once_for(growth + 1)
 
 
 @pytest.mark.parametrize("raised_bytes", [[0], [len(VALUE), 0]], ids=["same", "there and back"])
 def test_cache_waits_again_after_an_answer_that_equals_its_old_allowance(cache, raised_bytes):
     allowed_bytes = cache.quota.allowed_bytes
     cache.cut_requests()
-    while not cache.cluster.evicted():
+    while not cache.raised():
         cache.put()
     for size in raised_bytes:
         cache.quotas.allow({"cache": Allowance(allowed_bytes + size)})
-    assert not cache.evicts_at_once_for(cache.room_bytes() + 1)
+    assert not cache.raises_at_once_for(cache.room_bytes() + 1)
 
 
 def test_cache_waits_again_long_after_its_requests_were_lost(cache):
-    """One key replaces another of its size, so the manager has no reason to send a new allowance."""
     while cache.room_bytes() >= len(LARGE):
         cache.put()
         cache.cluster.advance(2000)
     cache.cut_requests()
     cache.put()
-    assert cache.cluster.evicted() == 1
+    assert cache.raised() == 1
     cache.cluster.advance(1000)
     cache.heal()
     cache.cluster.advance(10_000)
     cache.put()
-    assert cache.cluster.evicted() == 1
+    assert cache.raised() == 1
 
 
 def test_busy_cache_waits_only_once_for_a_manager_that_is_down(cache):
     cluster = cache.cluster
     cluster.crash_manager()
-    while not cluster.evicted():
+    while not cache.raised():
         cache.put()
     for _ in range(15):
         cluster.advance(1000)
         began_ms = cluster.clock.now_ms
         cache.put()
         assert cluster.clock.now_ms - began_ms < 100
+    assert 0.7 * QUOTA < cluster.size_of("cache") <= QUOTA
 
 
 @pytest.mark.parametrize("latency_ms", [200, 225, 255])
@@ -125,12 +131,12 @@ def test_cache_on_slow_links_evicts_nothing_far_below_its_quota(monkeypatch, lat
     cache.cluster.advance(3000)
     for _ in range(6):
         cache.put()
-    assert not cache.cluster.evicted()
+    assert not cache.raised()
 
 
 def test_primary_does_not_ask_for_the_room_of_keys_that_it_has_lost_since_a_write_waited(cache):
     growth = cache.room_bytes() + len(VALUE)
-    assert cache.quota.admit(growth) == wire.BUSY
+    cache.quota._want(growth, None)
     assert cache.quota.evictor.evict(1, 1, (), include_recent=True)
     cache.cluster.advance(100)
     usage = cache.cluster.manager.core.state.allocator._reports_about("cache")[cache.node.core.boot]

@@ -150,6 +150,7 @@ def test_growing_queue_displaces_the_cached_keys_of_other_primaries_and_is_then_
 def test_cache_makes_room_for_most_of_its_quota_but_evicts_nothing_for_more(name):
     cluster = with_policy(name, "lru")
     cluster.write(name, 100)
+    cluster.advance(1000)  # the manager moves room to the primaries that have evicted for these writes
     evicted = cluster.evicted()
     assert not cluster.put_all([cluster.key(name)], 101 * VALUE)
     assert cluster.evicted() == evicted

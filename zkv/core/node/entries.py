@@ -266,6 +266,21 @@ def size_of_stored(entry: StoredEntry) -> int:
     return TUPLE_BYTES + size_of(entry[1]) + (NUMBER_BYTES if entry[2] else 0)
 
 
+def surplus_of(entry: StoredEntry) -> int:
+    """Return how much more an entry takes in memory than it would in memory and on disk together, once spilled.
+
+    A quota does not count this, so the size of a namespace does not depend on where its values are (SAFETY 60).
+    """
+    if isinstance(entry, bytes):
+        return 0
+    value = entry[1]
+    if is_extension := type(value) is ExtType:
+        value = value.data
+    length = len(value.encode() if type(value) is str and not value.isascii() else value)
+    head_bytes = is_extension + (2 if length < 2**8 else 3 if length < 2**16 else 5)  # of MessagePack
+    return size_of_stored(entry) - SPILLED_ENTRY_BYTES - head_bytes - length
+
+
 def size_of_all_stored(entries: Sequence[StoredEntry]) -> int:
     """Return the sum of `size_of_stored` over `entries`."""
     size = size_of_all_packed(entries)

@@ -6,7 +6,7 @@ The parts that admit writes and evict keys read this. `usage.quota_link` keeps i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import NamedTuple
 
 from zkv.core.node.tick_timer import TickTimer
@@ -45,6 +45,10 @@ class NodeQuotas:
         """By namespace, the writes that its quota has refused."""
         self.unanswered_ms: dict[str, float] = {}
         """Namespace -> when it last asked for room, if a write has waited in vain since its allowance was last set."""
+        self.writer: Hashable = None
+        """The client and the batch of the last request that was executed. They are the same in its retries."""
+        self.is_report_wanted = False
+        """Whether another primary lacks room, so that the manager should hear of any that is free here."""
         self.listeners: list[Callable[[], None]] = []
         """The functions that are called after a policy or an allowance has changed."""
 

@@ -592,6 +592,31 @@ class Allowances(NamedTuple):
     """Whether the allowance is meant to be less than what the primary holds."""
 
 
+@_body(wire.TALLY_PULL)
+class TallyPull(NamedTuple):
+    """A primary's question to another about a namespace that has a quota (SAFETY 60)."""
+
+    namespace: Text
+    number: Number
+    enough_bytes: Number
+    """The receiver need not look for more evictable keys than this."""
+
+
+@_body(wire.TALLY)
+class Tally(NamedTuple):
+    """The answer to the TALLY_PULL with this number, for the shards whose primary the sender is."""
+
+    namespace: Text
+    number: Number
+    stored_bytes: Number
+    reserved_bytes: Number
+    postponed_bytes: Number
+    """The growth of the open transactions that have reserved no room."""
+    wanted_bytes: Number
+    """The growth of a waiting write for which keys may be evicted."""
+    evictable_bytes: Number
+
+
 DURABILITIES: Final = ("none", "process", "disk")
 """Names of the durability levels, indexed by `Load.durability`."""
 

@@ -120,6 +120,8 @@ QUOTA_REPORT: Final = 55
 ALLOWANCES: Final = 56
 # Node -> node, continued
 CACHE_LEASE: Final = 57
+TALLY_PULL: Final = 58
+TALLY: Final = 59
 
 KIND_NAMES: Final = {
     value: name

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from zkv.core import shardmap
+from collections.abc import Sequence
+from typing import Any
+
+from zkv.core import operations, shardmap
 from zkv.core.keys import PREFIX, partition_bytes
 from zkv.core.manager.quotas import allocator
-from zkv.core.node.execution import validation
+from zkv.core.node.execution import room, validation
+from zkv.core.node.memory import growth as growths
 from zkv.core.node.memory.evictor import Evictor
 from zkv.core.node.memory.growth import size_in_memory
+from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.memory.quota import Quota
+from zkv.core.node.memory.quota_plans import Plan, Planner
 from zkv.core.node.memory.reservations import Reservations
+from zkv.core.node.memory.tallies import Tallies
+from zkv.core.node.serving import making_room
 from zkv.core.node.storage.ledger import Ledger
 from zkv.core.node.storage.storage import Storage
+from zkv.core.node.storage.store import Store
 from zkv.core.node.wal.port import WalPort
 from zkv.core.protocol import wire
 from zkv.core.quotas import PolicyTable
@@ -59,7 +68,7 @@ def rule_60_overwrites_count_in_full(patch: Patch) -> None:
 def rule_60_refused_instead_of_waiting(patch: Patch) -> None:
     """A primary refuses a write that exceeds its allowance, although the quota has room for it."""
 
-    def admit(self: Quota, growth: int, *, unapplied: int = 0, holder: bytes | None = None) -> int:
+    def admit(self: Quota, growth: int, kept: object = (), *, unapplied: int = 0, holder: bytes | None = None) -> int:
         return wire.OK if growth <= 0 or self.has_room(unapplied + growth, holder) else self.refuse()
 
     patch.set(Quota, "admit", admit)
@@ -68,7 +77,7 @@ def rule_60_refused_instead_of_waiting(patch: Patch) -> None:
 @quota_mutation
 def rule_60_evicts_instead_of_waiting(patch: Patch) -> None:
     """A primary evicts as soon as a write exceeds its allowance, although much of the quota is unused."""
-    patch.set(Quota, "_expects_allowance", lambda self, growth: False)
+    patch.set(Planner, "_beyond_nearly_full", lambda self, size: size)
 
 
 @quota_mutation
@@ -128,3 +137,61 @@ def rule_60_removals_not_merged(patch: Patch) -> None:
         return PolicyTable({**both.changes, **revived})
 
     original = patch.set(PolicyTable, "merged", merged)
+
+
+@quota_mutation
+def rule_60_values_count_more_in_memory(patch: Patch) -> None:
+    """A quota counts a value with the memory that it uses, so a read from disk enlarges the namespace."""
+
+    def exchange(self: Store, shard: int, key: Any, entry: Any) -> None:
+        original(self, shard, key, entry)
+        self.ledger.measure(shard, key)
+
+    original = patch.set(Store, "exchange", exchange)
+    patch.set(Store, "quota_size_of", lambda self, shard, key: self.sizes_of(shard, key)[0])
+    patch.set(growths, "surplus_of", lambda entry: 0)
+
+
+@quota_mutation
+def rule_60_old_total_trusted(patch: Patch) -> None:
+    """A primary refuses and evicts by the manager's last figure, without asking the other primaries."""
+    patch.set(Tallies, "get", lambda self, writer, enough_bytes=0: self._guess())
+
+
+@quota_mutation
+def rule_60_evicts_without_the_manager(patch: Patch) -> None:
+    """A cache below its quota evicts once it has waited for the manager in vain."""
+
+    def plan(self: Quota, *args: Any) -> Plan:
+        chosen: Plan = original(self, *args)
+        return Plan.EVICT_HERE if chosen is Plan.ASK and self._has_waited() and self.evictor.has_victims else chosen
+
+    original = patch.set(Quota, "plan", plan)
+
+
+@quota_mutation
+def rule_60_failed_condition_evicts(patch: Patch) -> None:
+    """A primary makes room for every value in a request before it evaluates the conditions."""
+
+    def expected_writes(state: Any, request: Any, chosen: Sequence[int]) -> Any:
+        return original(state, request._replace(op=operations.PUT), chosen)
+
+    original = patch.set(making_room, "expected_writes", expected_writes)
+
+
+@quota_mutation
+def rule_60_refused_write_evicts(patch: Patch) -> None:
+    """A primary evicts for a write until it has no victims left, and only then refuses it."""
+    patch.set(Evictor, "evictable_bytes", lambda self, enough, *_, **__: max(0, enough) * self.has_victims)
+
+
+@quota_mutation
+def rule_60_aborted_transaction_evicts(patch: Patch) -> None:
+    """A cache evicts for a transaction when that is prepared."""
+    patch.set(room, "_evicts_later", lambda *_: False)
+
+
+@quota_mutation
+def rule_60_job_errors_evict(patch: Patch) -> None:
+    """The cause of a job's failure is stored even if keys must then be evicted."""
+    patch.set(MemoryLimit, "has_spare_room", lambda *_: True)

@@ -8,6 +8,7 @@ from zkv.client.contention.key_queues import Ticket
 from zkv.client.transactions import coordinator, view
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
+from zkv.core.node.execution import room
 from zkv.core.node.execution.lock_queue import LockQueue
 from zkv.core.node.execution.order import RequestOrder
 from zkv.core.node.execution.parts import Parts
@@ -419,6 +420,7 @@ def rule_47_aborted_while_waiting_for_room(patch: Patch) -> None:
 def rule_47_step_waits_for_its_own_locks(patch: Patch) -> None:
     """A step waits for the eviction of entries that its own transaction has locked."""
     patch.set(MemoryLimit, "waits_for_locks", lambda *_: False)
+    patch.set(room, "_locked_by", lambda *_: set())
 
 
 @transaction_mutation

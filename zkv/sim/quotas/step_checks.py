@@ -1,9 +1,9 @@
 """Check, after each step of a node, what it has evicted and admitted. These checks hold under all faults.
 
 1. A node evicts a key only if the policy of the key's namespace allows that. Unless the node has a memory limit, the
-   namespace must also have a quota.
+   namespace must also have a quota, and the eviction must be needed (see `needs`).
 2. A step leaves a namespace with more bytes at a primary only if they fit into the primary's allowance. Each
-   integer that the step replaces may add `INTEGER_SPARE_BYTES` to that.
+   integer that the step replaces may add `INTEGER_SPARE_BYTES` to that, and each claim of a worker its size.
 3. A primary *holds* its allowance, or the namespace's bytes if those are more. Once all primaries together hold at most
    the quota, they keep doing so until the map, the policies or the manager change. Lost, repeated and late messages
    make no difference.
@@ -30,11 +30,14 @@ from zkv.core.quotas import NO_POLICY, Policy, PolicyTable
 from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import NodeProcess
+from zkv.sim.quotas.needs import NeedChecker, written_in
 
 EVICTED: Final = "entries evicted for a quota"
 EVICTED_BY_FULL_NODE: Final = "entries with a policy evicted by a full node"
 SUMS_CHECKED: Final = "sums of allowances checked"
 EXEMPT_WRITES: Final = "writes that put items back", "writes of workers beyond an allowance"
+UNDIVIDED: Final = "allowances raised without the manager", "transactions applied before their evictions"
+"""The counters of the events that suspend only check 3."""
 _CLAIM_SUFFIXES: Final = TAKEN, LAST, TAKEN.lower(), SCOPE
 """How the members begin that hold the claims of workers."""
 RECOUNT_INTERVAL: Final = 10
@@ -50,8 +53,8 @@ class _Before(NamedTuple):
 
     table: PolicyTable
     map_version: int
-    spilled_bytes: int
     exempt_writes: int
+    undivided: int
     is_taking_over: bool
     used_bytes: dict[str, int]
     """By namespace, for those that have a quota and are counted."""
@@ -77,28 +80,34 @@ class QuotaChecker:
         self._has_exempt_write = False
         """Whether there has been one. Allowances that the manager had sent before it may still arrive."""
         self._writing_steps = 0
+        self._needs = NeedChecker(sim)
 
     def before_step(self, node: NodeProcess) -> None:
         """Record the state of a node that is about to take a step."""
+        self._needs.before_step(node)
         quotas, store = node.core.state.quotas, node.core.state.storage.store
         counted = filter(store.ledger.is_counted, quotas.allowances)
         used_bytes = {name: store.ledger.accounts[name].own_bytes for name in counted}
-        exempt_writes = _exempt_writes(node.core)
-        setting = quotas.table, node.core.map.version, store.spilled_bytes
-        self._before = _Before(*setting, exempt_writes, bool(node.core.takeovers.running), used_bytes)
+        exempt_writes = _count(node.core, EXEMPT_WRITES)
+        setting = quotas.table, node.core.map.version
+        self._before = _Before(
+            *setting, exempt_writes, _count(node.core, UNDIVIDED), bool(node.core.takeovers.running), used_bytes
+        )
         self._allowed_bytes = {name: allowance.allowed_bytes for name, allowance in quotas.allowances.items()}
 
     def after_step(self, node: NodeProcess, applied: list[WritesPart]) -> None:
         """Check a node after a step in which it has applied these writes."""
+        evicted_from: set[str] = set()
         for part in applied:
             self._had_ttl.update(key for key, at in zip(part.keys, part.expiries or (), strict=False) if at)
             if (part.client, part.batch) == (SYSTEM, wire.EVICT_EVENT):
-                self._check_evictions(node, part)
-        is_exempt = _exempt_writes(node.core) > self._before.exempt_writes
-        is_exempt = is_exempt or self._claims_beyond_allowance(node, applied)
-        if applied and not is_exempt:
+                evicted_from |= self._check_evictions(node, part)
+        is_exempt = _count(node.core, EXEMPT_WRITES) > self._before.exempt_writes
+        self._needs.after_step(node, applied, evicted_from)
+        if not is_exempt:
             self._check_growth(node, applied)
-        if is_exempt or self._integers_beyond_allowance(node, applied):
+        is_exempt |= _count(node.core, UNDIVIDED) > self._before.undivided
+        if is_exempt or any(self._spare_bytes(node, applied, name) for name in self._grown_beyond_allowance(node)):
             self._divided.clear()
             self._has_exempt_write = True
         if applied:
@@ -114,17 +123,10 @@ class QuotaChecker:
             if allowance.allowed_bytes != self._allowed_bytes.get(name) and not is_one_shard(name):
                 self._check_sum(name)
 
-    def _claims_beyond_allowance(self, node: NodeProcess, applied: list[WritesPart]) -> bool:
-        """Return whether the step has claimed jobs, and a namespace has grown beyond its allowance in it."""
-        written = (key for part in applied for key, value in zip(part.keys, part.values, strict=True) if value)
-        members = (split_member(key)[1] for key in written if isinstance(key, bytes) and is_member(key))
-        has_claimed = any(suffix.startswith(_CLAIM_SUFFIXES) for suffix in members)
-        return has_claimed and bool(self._grown_beyond_allowance(node))
-
-    def _integers_beyond_allowance(self, node: NodeProcess, applied: list[WritesPart]) -> bool:
-        """Return whether the step has replaced integers of a namespace that has grown beyond its allowance in it."""
-        grown = self._grown_beyond_allowance(node) if applied else []
-        return any(self._replaced_integers(node, applied, name) for name in grown)
+    def _spare_bytes(self, node: NodeProcess, applied: list[WritesPart], name: str) -> int:
+        """Return by how much the claims and integers of a step may let a namespace exceed its allowance."""
+        claims = (size for key, size in written_in(node, applied, name) if _is_claim(key))
+        return sum(claims) + INTEGER_SPARE_BYTES * self._replaced_integers(node, applied, name)
 
     def _grown_beyond_allowance(self, node: NodeProcess) -> list[str]:
         accounts = node.core.state.storage.store.ledger.accounts
@@ -140,7 +142,9 @@ class QuotaChecker:
         keys = {key for shard, key in rows if key in self._had_integer and shard in node.core.primary.active}
         return sum(is_member(key) or owner_of(key) == name for key in keys)  # a member does not name its namespace
 
-    def _check_evictions(self, node: NodeProcess, part: WritesPart) -> None:
+    def _check_evictions(self, node: NodeProcess, part: WritesPart) -> set[str]:
+        """Check that the policies allow these evictions. Return the namespaces whose quotas have caused new ones."""
+        names = set()
         settings, is_for_quota = node.core.state.settings, part.watermark == wire.FOR_QUOTA
         for shard, version, key in zip(part.shards, part.versions, part.keys, strict=True):
             if (shard, version) in self._evictions:
@@ -155,23 +159,27 @@ class QuotaChecker:
                 raise Violation("wrong-eviction", f"{node.pid} has evicted {key!r} for {cause}, despite {policies}")
             if policies != {NO_POLICY}:
                 self._sim.counters[EVICTED if is_for_quota else EVICTED_BY_FULL_NODE] += 1
+            names.add(name)
+        return names if is_for_quota else set()
 
     def _check_growth(self, node: NodeProcess, applied: list[WritesPart]) -> None:
         """Check the writes, except those of an intent. That was admitted earlier, perhaps under another allowance."""
         state, before = node.core.state, self._before
         store, quotas = state.storage.store, state.quotas
-        if (quotas.table, state.map.version, store.spilled_bytes) != before[:3]:
+        if (quotas.table, state.map.version) != before[:2]:
             return
         if before.is_taking_over or node.core.takeovers.running:  # the former primary has admitted what that fetches
             return
         if any(is_internal(key) and not is_member(key) for part in applied for key in part.keys):
             return
         for name, size in before.used_bytes.items():
+            if not applied and store.ledger.accounts[name].own_bytes > size:
+                raise Violation("wrong-count", f"{name} has grown from {size} bytes at {node.pid} without a write")
             most_bytes = max(self._allowed_bytes[name], quotas.allowances[name].allowed_bytes, size)
             if (quotas.policies[name].eviction or state.settings.eviction) != "none" and most_bytes == size:
                 most_bytes = int(SHRINKING_MARGIN * size)
-            most_bytes += INTEGER_SPARE_BYTES * self._replaced_integers(node, applied, name)
-            if (grown := store.ledger.accounts[name].own_bytes) > most_bytes:
+            grown = store.ledger.accounts[name].own_bytes
+            if grown > most_bytes and grown > most_bytes + self._spare_bytes(node, applied, name):
                 raise Violation(
                     "quota-exceeded",
                     f"{name} has grown from {size} to {grown} bytes at {node.pid}, despite {quotas.allowances[name]}",
@@ -189,7 +197,8 @@ class QuotaChecker:
         held = {core.name: _held_bytes(core, name) for core in primaries}
         if sum(held.values()) <= table.quotas[name]:
             granted = (manager.state.allocator._primaries[boot].held_bytes(name) for boot in boots)
-            if self._has_exempt_write and sum(map(max, granted, held.values())) > table.quotas[name]:
+            used = (_own_and_reserved_bytes(core, name) for core in primaries)
+            if self._has_exempt_write and sum(map(max, granted, held.values(), used)) > table.quotas[name]:
                 return
             self._divided[name] = period
             sim.counters[SUMS_CHECKED] += len(primaries) > 1
@@ -197,13 +206,22 @@ class QuotaChecker:
             raise Violation("quota-exceeded", f"{name} has the quota {table.quotas[name]}, but holds {held}")
 
 
-def _exempt_writes(core: Node) -> int:
-    return sum(core.state.counters[name] for name in EXEMPT_WRITES)
+def _is_claim(key: Any) -> bool:
+    return is_member(key) and split_member(key)[1].startswith(_CLAIM_SUFFIXES)
+
+
+def _count(core: Node, names: tuple[str, ...]) -> int:
+    return sum(core.state.counters[name] for name in names)
 
 
 def _held_bytes(core: Node, name: str) -> int:
     state = core.state
     return max(state.quotas.allowances[name].allowed_bytes, state.storage.store.ledger.accounts[name].own_bytes)
+
+
+def _own_and_reserved_bytes(core: Node, name: str) -> int:
+    quota = core.memory.policies.quotas[name]
+    return quota.evictor.own_bytes + quota.reservations.bytes
 
 
 def _period_of(core: Node) -> tuple[int, int, int]:

@@ -11,6 +11,7 @@ from typing import Final
 
 from zkv.checkers.violations import Violation
 from zkv.core import operations
+from zkv.core.client.calls import Call
 from zkv.core.namespaces import is_one_shard, prefix_of
 from zkv.core.node.storage.ledger import recount
 from zkv.core.protocol import wire
@@ -70,10 +71,9 @@ class QuotaTrial:
         self._sim.counters[TRIALS] += 1
 
     def empty(self) -> None:
-        """Delete all keys of the namespace, and let the primaries report that."""
+        """Delete all keys of the namespace."""
         if keys := list(self.sizes()):
             self._call(operations.DELETE, keys)
-        self._let_primaries_report()
 
     def _let_primaries_report(self) -> None:
         self._sim.run(self._sim.clock.now_ms + REPORT_MS + 4 * self._sim.network.latency_ms[1])
@@ -82,10 +82,7 @@ class QuotaTrial:
         """Write more than twice the quota, one key at a time."""
         quota_bytes, length = self._quota_bytes, self._quota_bytes // VALUES_PER_QUOTA
         most_bytes = CLEARLY_UNDER * quota_bytes - length - ENTRY_BYTES
-        has_room = True
         for key in self._new_keys(WRITES, in_one_shard=WRITES // 2 * is_uneven):
-            if not has_room and sum(self.sizes().values()) <= most_bytes:
-                self._let_primaries_report()  # a primary learns of the evictions of the others only from the manager
             before = self.sizes()
             (status,) = self._call(operations.PUT, [key], length)
             after = self.sizes()
@@ -115,7 +112,7 @@ class QuotaTrial:
             if not self._wait(lambda: sum(self.sizes().values()) <= self._quota_bytes, SETTLE_MS):
                 raise Violation("quota-exceeded", f"a cache does not shrink: {self._describe(self.sizes())}")
             return
-        self._sim.run(self._sim.clock.now_ms + REPORT_MS + 4 * self._sim.network.latency_ms[1])
+        self._let_primaries_report()
         keys = list(self.sizes())
         if self._call(operations.PUT, list(self._new_keys(1)), length) != [wire.NO_ROOM]:
             raise Violation("quota-exceeded", f"a new key was admitted, although {self._describe(self.sizes())}")
@@ -155,16 +152,20 @@ class QuotaTrial:
             raise Violation("no-convergence", f"{policy} of {self._name} is not confirmed in a healthy cluster")
 
     def _call(self, op: int, keys: Sequence[str], length: int = 0) -> list[int]:
-        """Delete keys, or put values of this length. Return the statuses."""
+        """Read or delete keys, or put values of this length. Return the statuses."""
         sim, kind = self._sim, operations.TABLE[op].effect
         values = [f"q{next(self._numbers)}".ljust(length, ".") if length else None for _ in keys]
         pairs = zip(keys, values, strict=True)
         recorded = [sim.history.begin(self._client.pid, kind, key, value, sim.clock.now_ms) for key, value in pairs]
         ttls = [LONG_TTL_MS] * len(keys) if length else None
         call = self._client.submit(op, list(keys), values if length else None, CALL_MS, (recorded, None), ttls=ttls)
+        return list(self._completed(call).columns()[2])
+
+    def _completed(self, call: Call) -> Call:
+        sim = self._sim
         until_ms = sim.clock.now_ms + 2 * CALL_MS
         while call in self._client.calls and sim.clock.next(until_ms):
             pass
         if not call.done or call.failures:
             raise Violation("unavailable", f"a write fails with {call.failures}, and {self._describe(self.sizes())}")
-        return list(call.columns()[2])
+        return call

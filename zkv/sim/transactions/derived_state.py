@@ -22,7 +22,7 @@ from zkv.core.keys import (
     member_prefix,
     split_member,
 )
-from zkv.core.node.entries import ABSENT, is_tombstone, spilled_length, unpack_entry
+from zkv.core.node.entries import ABSENT, is_tombstone, spilled_length, surplus_of, unpack_entry
 from zkv.core.node.execution.trimmer import RETRY_MS
 from zkv.core.node.storage.old_jobs import is_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES
@@ -126,9 +126,12 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
         generations = sorted(anchor for anchor in anchors if anchors[anchor] == name)
         _compare(process, f"generations of {name!r}", sorted(registry.anchors_of(shard, name)), generations)
     spilled: Counter[bytes] = Counter()
+    surplus: Counter[bytes] = Counter()
     for key in members:
         spilled[anchor_of(key)] += spilled_length(table[key])
+        surplus[anchor_of(key)] += surplus_of(table[key])
     _compare(process, f"spilled members of shard {shard}", registry.spilled.get(shard, {}), dict(+spilled))
+    _compare(process, f"surplus of shard {shard}", registry.surplus.get(shard, {}), dict(+surplus))
     _compare(process, f"garbage of shard {shard}", sorted(registry.garbage.get(shard, ())), sorted(garbage))
     garbage_bytes = sum(sizes[anchor] for anchor in garbage)
     _compare(process, f"size of the garbage of shard {shard}", registry.garbage_bytes.get(shard, 0), garbage_bytes)

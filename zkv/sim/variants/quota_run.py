@@ -27,7 +27,8 @@ from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.overrides import large_shards
 from zkv.sim.processes import ClientProcess
 from zkv.sim.quotas.cluster import QuotaCluster
-from zkv.sim.quotas.trial import LONG_TTL_MS, QuotaTrial
+from zkv.sim.quotas.keeping_trial import KeepingTrial
+from zkv.sim.quotas.trial import LONG_TTL_MS
 from zkv.sim.run import STABLE_MS, SimRun
 from zkv.sim.variants.disk_run import DiskCluster, DiskRun
 from zkv.sim.variants.standby_run import StandbyCluster, StandbyRun
@@ -160,7 +161,7 @@ class QuotaRun(SimRun):
 
     def _sized_value(self) -> str:
         self.values += 1
-        return f"v{self.values}".ljust(self.quota_rng.choice(LENGTHS), ".")
+        return f"{'v' if self.values % 3 else 'é'}{self.values}".ljust(self.quota_rng.choice(LENGTHS), ".")
 
     # --- Liveness phase -----------------------------------------------------------------------------------------------
 
@@ -187,7 +188,9 @@ class QuotaRun(SimRun):
         has_limit = sim.settings.memory_limit_bytes and sim.settings.overflow != "disk"
         names = [name for name in sim.manager.core.state.policies.table.quotas if name in self._keys]
         if names and min(replicas) >= sim.settings.min_in_sync and not has_limit:
-            QuotaTrial(sim, self._wait, self.quota_rng.choice(names)).run(is_uneven=self.quota_rng.random() < 0.5)
+            trial = KeepingTrial(sim, self._wait, self.quota_rng.choice(names))
+            trial.fails_job = not isinstance(self, TransactionRun)
+            trial.run(is_uneven=self.quota_rng.random() < 0.5)
 
     def _awaited(self) -> list[str]:
         """Return the unconfirmed commands, and the nodes that lack the manager's table or have not counted yet."""

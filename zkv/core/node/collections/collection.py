@@ -10,18 +10,25 @@ from typing import Any, Final
 
 from zkv.core.gateway_keys import ENVELOPE_BYTES, is_messages
 from zkv.core.keys import END, member_prefix
+from zkv.core.limits import MIB
 from zkv.core.node.collections.member_order import MemberOrder
+from zkv.core.node.collections.pubsub_room import least_limit_bytes
 from zkv.core.node.entries import SPILLED, is_tombstone, size_of_stored, spilled_length, value_of
 from zkv.core.node.state import NodeState
 from zkv.core.operations import exceeds
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import MAX_ITEMS, NAME_BYTES, PAGE_BYTES, STREAM, Header
+from zkv.core.protocol.collections import CAUSE_BYTES, MAX_ITEMS, NAME_BYTES, PAGE_BYTES, STREAM, Header
 from zkv.core.protocol.streams import STATE
 
 ITEM_WORK_BYTES: Final = 64
 """Handling one item counts as copying this many bytes."""
 MEMBER_OVERHEAD_BYTES: Final = 400
 """An upper estimate of the memory of a member with a short suffix, besides its value."""
+CAUSES_BYTES: Final = 64 * MIB
+CAUSES_SHARE: Final = 0.1
+"""The causes of one queue or group take at most so many bytes, and this fraction of the quota or the memory limit."""
+SHORT_CAUSE_BYTES: Final = 256
+"""The beginning of a cause, which has the type and the message of the exception."""
 FIRST: Final = b"\0"
 """The lowest suffix after that of the anchor. Appended to a suffix, it gives the lowest one after that."""
 _RUN_ITEMS: Final = 128
@@ -82,7 +89,7 @@ class Collection:
     """Created by the first search that needs it."""
 
     def __init__(self, state: NodeState, shard: int, header: Header, name: str | bytes = "") -> None:
-        """`name` is the key of the collection, which only `reserve` and the verbs of a stream need."""
+        """`name` is the key of the collection, which only `fitting_cause` and the verbs of a stream need."""
         self.kind, self.generation, self.length, self.cursor = header
         self.state, self._store, self.shard = state, state.storage.store, shard
         self.name = name
@@ -220,13 +227,20 @@ class Collection:
         ):
             raise CallFailed(wire.TOO_LARGE)
 
-    def reserve(self, count: int, value_bytes: int) -> bool:
-        """Return whether there is room for `count` members that the call can do without, and count them as added."""
-        growth = self._optional_bytes + count * (MEMBER_OVERHEAD_BYTES + value_bytes)
-        if self.has_spare_room is not None and not self.has_spare_room(self.name, growth):
-            return False
-        self._optional_bytes = growth
-        return True
+    def fitting_cause(self, cause: bytes, start: bytes, copies: int = 1) -> bytes:
+        """Return as much of a cause as may be stored in `copies` further members whose suffixes begin with `start`.
+
+        Whole causes may use half of the budget of a queue or group, and their beginnings the other half.
+        """
+        budget = min(CAUSES_BYTES, CAUSES_SHARE * least_limit_bytes(self.state, self.name))
+        count = self.count(start, start + END) + copies
+        for length in (CAUSE_BYTES, SHORT_CAUSE_BYTES):
+            growth = self._optional_bytes + copies * (MEMBER_OVERHEAD_BYTES + min(len(cause), length))
+            is_within_budget = count == 1 or count * (MEMBER_OVERHEAD_BYTES + length) <= budget / 2
+            if is_within_budget and (self.has_spare_room is None or self.has_spare_room(self.name, growth)):
+                self._optional_bytes = growth
+                return cause[:length]
+        return b""
 
     def stored_bytes(self, suffix: bytes) -> int:
         """Return the size of a stored member's value, in memory or on disk."""

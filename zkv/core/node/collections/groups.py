@@ -32,6 +32,7 @@ from zkv.core.node.collections.job_lines import DELAYED, LAST, READY, TAKEN, TIM
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import BRIEF_ITEMS, EXPIRED_CAUSE, PAGE_BYTES, is_delivered_alone, portable_run
 from zkv.core.protocol.groups import (
+    CAUSE,
     CAUSE_IS_STORED,
     CLAIM_EXPIRED,
     CLAIMS_AT_ONCE,
@@ -355,8 +356,7 @@ def release(group: Group, named: Claims, delay_ms: int, is_unused: bool, cause: 
 
     If the node or the quota has no room for the cause, the entries are released without one.
     """
-    if is_unused or (cause and not group.stream.reserve(len(named), len(cause))):
-        cause = b""
+    cause = group.stream.fitting_cause(cause, group.scope + CAUSE, len(named)) if cause and not is_unused else b""
 
     def release_run(run: Run) -> Run:
         run = claims.released(group.stream, run, delay_ms, group.new_claim(), is_unused=is_unused)

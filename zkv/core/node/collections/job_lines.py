@@ -103,10 +103,10 @@ def store(queue: Collection, name: bytes, before: Job | None, job: Job) -> None:
 
 def set_cause(queue: Collection, name: bytes, cause: bytes) -> None:
     """Replace the cause of a job's last failure. If there is no room for the new one, the job has none."""
-    if cause and queue.state.may_store_job_causes and queue.reserve(1, len(cause)):
-        queue.put(JOB_CAUSE + name, cause)
-    elif JOB_CAUSE + name in queue:
+    if JOB_CAUSE + name in queue:
         queue.delete(JOB_CAUSE + name)
+    if cause and queue.state.may_store_job_causes and (cause := queue.fitting_cause(cause, JOB_CAUSE)):
+        queue.put(JOB_CAUSE + name, cause)
 
 
 def remove(queue: Collection, name: bytes, job: Job) -> None:

@@ -117,7 +117,7 @@ class Replacement(Staging):
         if not instalment.number and len(siblings) >= PER_NAMESPACE:
             raise Failed(wire.BUSY)
         aside_bytes = sum(
-            registry.whole_size(shard, member_prefix(shard, each.header.generation))
+            registry.quota_size(shard, member_prefix(shard, each.header.generation))
             for (shard, _), each in siblings.items()
         )
         room.admit_aside(self._memory, self, rows, self._key, aside_bytes)

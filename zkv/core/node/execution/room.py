@@ -7,17 +7,23 @@ replicated: a new primary commits what it finds prepared, which is at most the r
 
 A quota is treated in the same way, for the growth in its namespace. What it admits for an intent, or for members that
 are written ahead, stays reserved until the transaction ends (see `memory.reservations`).
+
+A cache evicts nothing for a transaction that may still abort. It only checks that it could evict enough, and does so
+when the transaction is applied.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Final
+from collections.abc import Iterator, Sequence, Set
+from itertools import chain, islice
+from typing import Final, NamedTuple
 
 from zkv.core.keys import internal_key, split_internal
 from zkv.core.node.execution.staging import Failed, Row, Staging
+from zkv.core.node.memory.evictable import MAX_EXAMINED
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
 from zkv.core.node.memory.quota import WAITS_FOR_QUOTA, Quota
+from zkv.core.node.memory.quota_plans import EVICTING, Plan
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.locks import Key, OpenTransaction
 from zkv.core.protocol import wire
@@ -30,6 +36,27 @@ POSTPONED_SHARE: Final = 0.1
 """The fraction of a quota beyond which the admission of no further transaction is postponed."""
 
 
+class Used(NamedTuple):
+    """The keys that a step uses."""
+
+    spared: Set[Key]
+    """All of them. They are not evicted while the step is executed."""
+    kept: Set[Key]
+    """Those that are not evicted while it waits either. A collection that fills a cache may be, and begins again."""
+
+
+def used_by(staging: Staging, keys: Sequence[Key], holder: bytes | None) -> Used:
+    """Return the `keys` of a step, and those that its transaction has locked. `holder` is its internal key, if any."""
+    locked = _locked_by(staging.state, holder) if keys and holder is not None else set()
+    return Used(locked.union(keys), locked | staging.without_collections(keys))
+
+
+def _locked_by(state: NodeState, key: bytes) -> set[Key]:
+    """Return the keys that a transaction has locked at this node, or the first `MAX_EXAMINED` of them."""
+    claims = (chain(own.claim.reads, own.claim.writes) for own in _intents_of(state, key))
+    return set(islice(chain.from_iterable(claims), MAX_EXAMINED))
+
+
 def admit_writes(
     memory: MemoryLimit, staging: Staging, rows: Sequence[Row], spared: Sequence[Key], holder: bytes | None = None
 ) -> None:
@@ -37,23 +64,41 @@ def admit_writes(
 
     `holder` is the internal key of their transaction, if that holds locks.
     """
-    if staging.may_grow:
-        for quota, growth in staging.quota_growths(rows).items():
-            if not _admit_for_worker(quota, staging, growth, holder):
-                _admit_to_quota(quota, growth, spared, holder)
-        _admit_to_node(memory, staging, rows, spared, holder)
+    if not (staging.may_grow and memory.is_active):
+        return
+    used, (growth, transient) = used_by(staging, spared, holder), staging.growth(rows)
+    lacking = {
+        quota: size
+        for quota, size in staging.quota_growths(rows).items()
+        if not (quota.has_room(size, holder) or _admit_for_worker(quota, staging, size, holder))
+    }
+    for quota, size in lacking.items():
+        if status := memory.veto(quota, size, growth, used.kept):
+            raise Failed(status, [0, memory.limit_details], WAITS_FOR_ROOM)
+    # The quotas that evict come last, because any other may refuse the step.
+    for quota in sorted(lacking, key=lambda quota: quota.plan(lacking[quota], used.kept, holder) in EVICTING):
+        _admit_to_quota(quota, lacking[quota], used, holder)
+    _admit_to_node(memory, growth, transient, used, holder)
 
 
 def admit_ahead(
     memory: MemoryLimit, staging: Staging, ahead: Sequence[Row], spared: Sequence[Key], holder: bytes
 ) -> None:
     """Like `admit_writes`, for members that are written ahead. A quota admits the growth of all staged writes."""
-    growths = staging.quota_growths(staging.rows)
+    if not memory.is_active:
+        return
+    used, growths, postponed = used_by(staging, spared, holder), staging.quota_growths(staging.rows), set()
+    for quota, own_growth in growths.items():
+        growth = own_growth + quota.reservations.growth_elsewhere(holder)
+        if _evicts_later(quota, growth, used, holder):
+            postponed.add(quota)
+        else:
+            _admit_to_quota(quota, growth, used, holder)
+    growth, transient = staging.growth(ahead)
+    if not memory.may_evict_later(growth, growth, used.kept):
+        _admit_to_node(memory, growth, transient, used, holder)
     for quota, growth in growths.items():
-        _admit_to_quota(quota, growth + quota.reservations.growth_elsewhere(holder), spared, holder)
-    _admit_to_node(memory, staging, ahead, spared, holder)
-    for quota, growth in growths.items():
-        quota.reservations.add(holder, growth)
+        quota.reservations.add(holder, growth, is_postponed=quota in postponed)
 
 
 def admit_aside(memory: MemoryLimit, staging: Staging, rows: Sequence[Row], key: Key, aside_bytes: int) -> None:
@@ -63,56 +108,72 @@ def admit_aside(memory: MemoryLimit, staging: Staging, rows: Sequence[Row], key:
     """
     if (quota := memory.policies.quota_of(key)) and aside_bytes > max(quota.quota_bytes, quota.evictor.own_bytes):
         raise Failed(quota.refuse(), [0, quota.details])
-    _admit_to_node(memory, staging, rows, [key], None)
+    growth, transient = staging.growth(rows)
+    if not memory.may_evict_later(growth, growth, {key}):
+        _admit_to_node(memory, growth, transient, Used({key}, {key}), None)
 
 
 def admit_put_back(memory: MemoryLimit, staging: Staging, spared: Sequence[Key]) -> None:
     """Like `admit_writes`, for popped items that return. Other writes may have taken their room, so they get more."""
     memory.state.counters["writes that put items back"] += 1
+    used, storage = used_by(staging, spared, None), memory.state.storage
     for quota, growth in staging.quota_growths(staging.rows).items():
         if not quota.may_put_back(growth):
-            _admit_to_quota(quota, growth, spared, None)
-    storage = memory.state.storage
+            _admit_to_quota(quota, growth, used, None)
     if staging.may_grow and storage.used_bytes > PUT_BACK_FACTOR * storage.limit_bytes > 0:
-        _admit_to_node(memory, staging, staging.rows, spared, None)
+        _admit_to_node(memory, *staging.growth(staging.rows), used, None)
 
 
 def reserve_in_quotas(
-    memory: MemoryLimit, key: bytes, intent: Intent, staging: Staging, spared: Sequence[Key], put_bytes: int
+    memory: MemoryLimit, key: bytes, intent: Intent, staging: Staging, used: Used, put_bytes: int
 ) -> None:
     """Raise `Failed` unless the quotas admit the growth of an intent or postpone that. Record it in either case.
 
-    A cache evicts nothing for a transaction whose values in all shards, `put_bytes`, exceed its quota.
+    A cache refuses a transaction whose values in all shards, `put_bytes`, exceed its quota.
     """
     for quota, own_growth in staging.quota_growths(intent.rows).items():
         if own_growth > 0 and put_bytes > quota.quota_bytes and quota.evictor.policy != "none":
             raise Failed(quota.refuse(), [0, quota.details])
         reservations = quota.reservations
         growth = own_growth + reservations.growth_elsewhere(key)
-        if _admit_for_worker(quota, staging, growth, key):
-            reservations.add(key, own_growth)
-            continue
-        is_postponed = (
-            growth <= quota.quota_bytes
-            and _may_postpone(memory, key, intent)
-            and not (quota.has_room(growth, key) or quota.evictor.has_victims)
-        )
-        if not is_postponed:
-            _admit_to_quota(quota, growth, spared, key)
-        elif reservations.postponed_by_others(key) > POSTPONED_SHARE * quota.quota_bytes:
-            raise Failed(wire.CONFLICT)
+        if quota.has_room(growth, key) or _admit_for_worker(quota, staging, growth, key):
+            is_postponed = False
+        elif _evicts_later(quota, growth, used, key):
+            is_postponed = True
+        elif is_postponed := (
+            growth <= quota.quota_bytes and _may_postpone(memory, key, intent) and not quota.evictor.has_victims
+        ):
+            if reservations.postponed_by_others(key) > POSTPONED_SHARE * quota.quota_bytes:
+                raise Failed(wire.CONFLICT)
+        else:
+            _admit_to_quota(quota, growth, used, key)
         reservations.add(key, own_growth, is_postponed=is_postponed)
 
 
+def _evicts_later(quota: Quota, growth: int, used: Used, holder: bytes) -> bool:
+    """Return whether a transaction needs evictions, which can follow its commit. Raises `Failed` if it must wait."""
+    if quota.evictor.policy == "none" or quota.has_room(growth, holder):
+        return False
+    if (plan := quota.plan(growth, used.kept, holder)) in (Plan.ASK, Plan.REFUSE):
+        return False
+    if plan is not Plan.WAIT and (others := quota.reservations.postponed_by_others(holder)):
+        plan = quota.plan(growth + others, used.kept, holder)
+    if plan is Plan.WAIT:
+        raise Failed(wire.BUSY, [0, quota.details], WAITS_FOR_QUOTA)
+    if plan is Plan.REFUSE or (quota.is_exceeded and quota.total_bytes > (1 + POSTPONED_SHARE) * quota.quota_bytes):
+        raise Failed(wire.CONFLICT)  # its own locks might prevent the evictions for earlier transactions
+    return True
+
+
 def _admit_for_worker(quota: Quota, staging: Staging, growth: int, holder: bytes | None) -> bool:
-    return not quota.has_room(growth, holder) and staging.is_by_worker() and quota.admit_for_worker(growth, holder)
+    return staging.is_by_worker() and quota.admit_for_worker(growth, holder)
 
 
-def _admit_to_quota(quota: Quota, growth: int, spared: Sequence[Key], holder: bytes | None) -> None:
+def _admit_to_quota(quota: Quota, growth: int, used: Used, holder: bytes | None) -> None:
     if quota.has_room(growth, holder):
         return
-    quota.evict_for([growth], set(spared), holder)
-    if not (status := quota.admit(growth, holder=holder)):
+    quota.evict_for([growth], used.spared, holder)
+    if not (status := quota.admit(growth, used.kept, holder=holder)):
         return
     if status == wire.BUSY and holder is not None:
         # Transactions that hold locks or reservations must not wait for each other, and none for itself.
@@ -127,12 +188,9 @@ def _admit_to_quota(quota: Quota, growth: int, spared: Sequence[Key], holder: by
     raise Failed(status, [0, quota.details], WAITS_FOR_QUOTA)
 
 
-def _admit_to_node(
-    memory: MemoryLimit, staging: Staging, rows: Sequence[Row], spared: Sequence[Key], holder: bytes | None
-) -> None:
-    growth, transient = staging.growth(rows)
+def _admit_to_node(memory: MemoryLimit, growth: int, transient: int, used: Used, holder: bytes | None) -> None:
     try:
-        _admit(memory, growth, spared, transient=transient)
+        _admit(memory, growth, used, transient=transient)
     except Failed as failure:
         if failure.status == wire.BUSY and holder is not None:
             _refuse_wait_for_locks(memory, holder, growth)
@@ -140,13 +198,17 @@ def _admit_to_node(
 
 
 def admit_intent(
-    memory: MemoryLimit, key: bytes, intent: Intent, intent_bytes: int, growth: int, spared: Sequence[Key]
+    memory: MemoryLimit, key: bytes, intent: Intent, intent_bytes: int, growth: int, used: Used, put_bytes: int
 ) -> bool:
     """Raise `Failed` unless an intent may be stored under `key`. Return whether its growth remains to be admitted."""
     if not memory.limited:
         return False
     prepared = list(_intents_of(memory.state, key))
     growth += sum(other.growth for other in prepared)
+    if growth > 0 and memory.policies.evicts and _exceeds_cluster(memory, put_bytes):
+        raise Failed(wire.NO_ROOM, [0, memory.limit_details])
+    if memory.may_evict_later(growth, intent_bytes, used.kept):
+        return False
     may_postpone = _may_postpone(memory, key, intent)
     # A node that can evict makes room instead, and no write can free more than the node holds.
     may_postpone &= growth <= memory.max_bytes and not (memory.policies.has_victims or memory.state.wal.disk.is_full)
@@ -154,7 +216,7 @@ def admit_intent(
     own_intents = sum(len(other.packed) for other in prepared)
     growth = 0 if is_postponed else growth
     try:
-        _admit(memory, growth, spared, transient=intent_bytes, own_intents=own_intents)
+        _admit(memory, growth, used, transient=intent_bytes, own_intents=own_intents)
     except Failed as failure:
         other_intents = memory.state.storage.store.locks.size - own_intents
         if failure.status == wire.BUSY and memory.has_room(growth) and other_intents > memory.reserve_bytes:
@@ -165,6 +227,15 @@ def admit_intent(
             _refuse_wait_for_locks(memory, key, growth)
         raise
     return is_postponed
+
+
+def _exceeds_cluster(memory: MemoryLimit, put_bytes: int) -> bool:
+    """Return whether the values of a transaction would not fit into the cluster even if that were empty."""
+    state = memory.state
+    if not put_bytes or state.storage.overflow.max_bytes or not state.settings.memory_limit_bytes:
+        return False
+    copies = min(len(shard.replicas) for shard in state.map.shards) if put_bytes > memory.max_bytes else 0
+    return put_bytes * copies > memory.max_bytes * len(state.map.living)
 
 
 def _may_postpone(memory: MemoryLimit, key: bytes, intent: Intent) -> bool:
@@ -193,13 +264,30 @@ def _refuse_wait_for_locks(memory: MemoryLimit, key: bytes, growth: int) -> None
 
 def admit_commit(memory: MemoryLimit, key: bytes) -> None:
     """Raise `Failed` unless a transaction may commit, if the admission of its growth was postponed."""
-    for quota in memory.policies.quotas.values():
-        if quota.reservations and (growth := quota.reservations.postponed_growth(key)) is not None:
-            _admit_to_quota(quota, growth, (), key)
-            quota.reservations.confirm(key)
+    postponed = _postponed_growths(memory, key)
     intents = list(_intents_of(memory.state, key)) if memory.limited else []
-    if any(intent.is_postponed for intent in intents):
-        _admit(memory, sum(intent.growth for intent in intents), ())
+    is_postponed = any(intent.is_postponed for intent in intents)
+    if not (postponed or is_postponed):
+        return
+    locked = _locked_by(memory.state, key)
+    for quota, growth in postponed.items():
+        if not quota.has_room(growth, key) and quota.plan(growth, locked, key) not in EVICTING:
+            _admit_to_quota(quota, growth, Used(locked, locked), key)
+    if is_postponed:
+        _admit(memory, sum(intent.growth for intent in intents), Used(locked, locked))
+    evict_for_committed(memory, key)
+
+
+def evict_for_committed(memory: MemoryLimit, key: bytes) -> None:
+    """Make the room in the quotas that a transaction has not reserved, now that it is certain to be applied."""
+    for quota, growth in _postponed_growths(memory, key).items():
+        quota.evict_for_committed(growth, _locked_by(memory.state, key), key)
+        quota.reservations.confirm(key)
+
+
+def _postponed_growths(memory: MemoryLimit, key: bytes) -> dict[Quota, int]:
+    quotas = (quota for quota in memory.policies.quotas.values() if quota.reservations)
+    return {quota: growth for quota in quotas if (growth := quota.reservations.postponed_growth(key)) is not None}
 
 
 def _intents_of(state: NodeState, key: bytes) -> Iterator[OpenTransaction]:
@@ -208,10 +296,8 @@ def _intents_of(state: NodeState, key: bytes) -> Iterator[OpenTransaction]:
     return filter(None, (locks.find(shard, internal_key(shard, transaction)) for shard in locks.by_shard))
 
 
-def _admit(
-    memory: MemoryLimit, growth: int, spared: Sequence[Key], *, transient: int = 0, own_intents: int = 0
-) -> None:
+def _admit(memory: MemoryLimit, growth: int, used: Used, *, transient: int = 0, own_intents: int = 0) -> None:
     if memory.limited:
-        memory.evict_for([growth], spared)
-        if status := memory.admit(growth, transient=transient, own_intents=own_intents):
+        memory.evict_for([growth], used.spared)
+        if status := memory.admit(growth, used.kept, transient=transient, own_intents=own_intents):
             raise Failed(status, [0, memory.limit_details], WAITS_FOR_ROOM)

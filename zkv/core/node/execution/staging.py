@@ -257,6 +257,12 @@ class Staging:
             net += 0 if has_ended else growth
         return (net, added - max(net, 0)) if self.may_grow else (min(net, 0), 0)
 
+    def without_collections(self, keys: Iterable[Key]) -> set[Key]:
+        """Return `keys` without the stored collections that the staged calls change, but do not replace."""
+        is_live = self._store.collections.is_live
+        changed = (each for each in self._collections.values() if is_live(self._shard, each.prefix))
+        return set(keys).difference(each.name for each in changed if not each.is_cleared)
+
     def is_by_worker(self) -> bool:
         """Return whether the staged writes move items between collections, or change the bookkeeping of a worker."""
         moves = self.pops and len({collection.name for collection in self._collections.values()}) > 1
@@ -282,7 +288,7 @@ class Staging:
             growths[quota_of[key]] += 0 if has_ended else quota_growth(store, shard, key, old, new)
         for anchor, quota in by_anchor.items():
             if anchor in store.collections.garbage.get(shard, ()):
-                growths[quota] = growths.get(quota, 0) + store.collections.whole_size(shard, anchor)
+                growths[quota] = growths.get(quota, 0) + store.collections.quota_size(shard, anchor)
         return growths if self.may_grow else {quota: min(growth, 0) for quota, growth in growths.items()}
 
     def _changes(self, rows: Iterable[Row]) -> Iterator[tuple[Key, tuple[Any, int], tuple[Any, int], bool]]:

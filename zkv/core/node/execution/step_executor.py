@@ -167,8 +167,9 @@ class StepExecutor:
         if op == operations.PREPARE:
             intent = intent._replace(state=PREPARED, rows=rows, anchors=() if own is None else own.intent.anchors)
             packed, growth = intent.packed(), staging.growth(rows)[0]
-            room.reserve_in_quotas(self.memory, key, intent, staging, used, step.put_bytes or 0)
-            is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, used)
+            keys, put_bytes = room.used_by(staging, used, key), step.put_bytes or 0
+            room.reserve_in_quotas(self.memory, key, intent, staging, keys, put_bytes)
+            is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, keys, put_bytes)
             stored = key, packed, 0
             result = self.apply(
                 writer, shard, [*self.dumps.before_prepare(shard, rows), stored], wire.pack(StepResult(0, results))
@@ -393,6 +394,7 @@ class StepExecutor:
             self.unreported[shard, key] = own.intent.home
         elif own.intent.state != COMMITTED:
             return None
+        room.evict_for_committed(self.memory, key)
         version = self.next_version(shard)
         self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)
         return version

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from zkv.core.node.execution.resolver import Resolver
 from zkv.core.node.frames.intake import Handler
+from zkv.core.node.memory.policies import Policies
 from zkv.core.node.replication.acks import AckHandler
 from zkv.core.node.replication.backfill import Backfills
 from zkv.core.node.replication.backup import Backup
@@ -29,6 +30,8 @@ from zkv.core.protocol.messages import (
     Resolve,
     TailPull,
     Tails,
+    Tally,
+    TallyPull,
     read,
 )
 
@@ -45,6 +48,7 @@ class PeerFrames:
     takeovers: Takeovers
     backfills: Backfills
     resolver: Resolver
+    policies: Policies
 
     def handlers(self) -> dict[int, Handler]:
         """Return the handler of each kind of frame."""
@@ -63,6 +67,8 @@ class PeerFrames:
             wire.READ_RETURN: self._on_read_return,
             wire.OFFER: self._on_offer,
             wire.RESOLVE: self._on_resolve,
+            wire.TALLY_PULL: self._on_tally_pull,
+            wire.TALLY: self._on_tally,
             wire.HELLO_ACK: self._on_hello_ack,
         }
 
@@ -112,6 +118,16 @@ class PeerFrames:
 
     def _on_resolve(self, source: Address, header: wire.Header, frame: bytes) -> None:
         self.resolver.on_frame(read(Resolve, frame), header, is_from_manager=source == MANAGER)
+
+    def _on_tally_pull(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        pull = read(TallyPull, frame)
+        if quota := self.policies.quotas.get(pull.namespace):
+            self.state.outbox.send(source, quota.answer(pull))
+
+    def _on_tally(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        tally = read(Tally, frame)
+        if (quota := self.policies.quotas.get(tally.namespace)) and header.map_version == self.state.map.version:
+            quota.tallies.record(header.sender, tally)
 
     def _on_hello_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Ignore the reply of a peer that was asked for its direct port and has none."""

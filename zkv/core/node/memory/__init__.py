@@ -8,12 +8,15 @@ Quotas:
 
 - `policies`: finds the quota and the evictor that are responsible for a key.
 - `quota`: admits, delays or refuses the writes of one namespace, and evicts its keys.
+- `quota_plans`: decides how a write that exceeds the allowance gets room, before anything is evicted.
+- `tallies`: asks the other primaries for the present size of a namespace.
 - `reservations`: keeps room in a quota for the transactions that are not applied yet.
 - `worker_keys`: the keys that workers may write beyond a quota, so that they can drain a backlog.
 
 Eviction:
 
 - `evictor`: chooses the victims according to the policy, and deletes them.
+- `evictable`: measures how much an evictor could free.
 - `protected`: the keys that coordinate programs, which are never evicted.
 - `eviction_share`: makes all primaries of a replicated cache evict their share.
 - `sweep`: visits the keys of the active shards in turn, a bounded number at a time.

@@ -19,13 +19,14 @@ Each namespace with a policy has an evictor of its own, whose hand visits only t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence, Set
 from itertools import chain, filterfalse, islice
 from typing import Final
 
 from zkv.core.keys import is_internal
 from zkv.core.namespaces import owner_of
 from zkv.core.node.entries import expires_ms_of, is_tombstone
+from zkv.core.node.memory.evictable import Evictable
 from zkv.core.node.memory.key_filter import KeyFilter
 from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.memory.size_bias import SizeBias
@@ -70,6 +71,7 @@ class Evictor:
         self._account = Account() if namespace is None else self.state.storage.store.ledger.accounts[namespace]
         self._seen_bytes = 0
         self.sweep = Sweep(primary, self._is_evictable, self._rotate_filters, namespace)
+        self._evictable = Evictable(self.state, self._is_evictable, namespace)
         self._bias = SizeBias()
         self._recent = KeyFilter()
         self._former = KeyFilter()
@@ -107,6 +109,19 @@ class Evictor:
                 self.sweep.restart()  # the new keys may be evictable
         return not self.sweep.is_exhausted
 
+    def evictable_bytes(self, enough_bytes: float, kept: Set[Key] = frozenset(), *, is_for_quota: bool) -> float:
+        """Return how much the eviction of keys other than `kept` may free, but at most `enough_bytes`."""
+        if enough_bytes <= 0 or self.policy == "none":
+            return 0
+        size = self._evictable.measure(enough_bytes, kept, self.policy, is_for_quota=is_for_quota)
+        if self._evictable.sizes:
+            self.sweep.restart()
+        elif not size:
+            self.sweep.is_exhausted = True
+        elif self.sweep.is_exhausted:  # only the hand can look at all keys
+            return size if any(self.sweep.advance(EVICTED_AT_ONCE)) else 0
+        return size
+
     def _count_entries(self) -> int:
         return self.state.storage.store.count() if self.namespace is None else self._account.own_keys
 
@@ -135,7 +150,7 @@ class Evictor:
         victims: dict[tuple[int, Key], None] = {}
         examined, is_lru = limit * CANDIDATES_PER_VICTIM, self.policy == "lru"
         has_pinned, has_others, margin = False, False, quota_margin or 0
-        size_of = store.size_of_key if quota_margin is None else store.whole_size_of
+        size_of = store.size_of_key if quota_margin is None else store.quota_size_of
         if is_lru:
             candidates = self._least_used(examined, size_of, include_recent)
         else:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
 from typing import Any, Final
 
 from zkv.core.keys import is_anchor, is_member, is_tuple
@@ -10,17 +12,16 @@ from zkv.core.node.entries import (
     SPILLED,
     SPILLED_ENTRY_BYTES,
     TUPLE_BYTES,
-    is_large,
     pack_entry,
     size_of_stored,
     spilled_length,
+    surplus_of,
 )
 from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.node.storage.registry import ANCHOR_BYTES
 from zkv.core.node.storage.store import Store
-from zkv.core.protocol import wire
 from zkv.core.protocol.collections import header_of
 
 MAX_ENTRY_OVERHEAD: Final = ENTRY_BYTES + TUPLE_BYTES + NUMBER_BYTES + EXPIRY_BYTES
@@ -28,7 +29,7 @@ MAX_ENTRY_OVERHEAD: Final = ENTRY_BYTES + TUPLE_BYTES + NUMBER_BYTES + EXPIRY_BY
 _LARGEST_NUMBER: Final = 2**63
 
 
-def size_in_memory(key: Key, value: Any, expires_ms: int) -> int:
+def size_in_memory(key: Key, value: Any, expires_ms: int, *, with_surplus: bool = True) -> int:
     """Return the memory that an entry will use, or 0 for a tombstone. `value` may be `SPILLED`.
 
     Every integer counts as long as the longest number, so that a counter can be incremented on a full node. The store
@@ -40,23 +41,38 @@ def size_in_memory(key: Key, value: Any, expires_ms: int) -> int:
     if value is SPILLED:
         size = SPILLED_ENTRY_BYTES
     else:
-        size = size_of_stored(pack_entry(0, _LARGEST_NUMBER if type(value) is int else value, expires_ms))
+        entry = pack_entry(0, _LARGEST_NUMBER if type(value) is int else value, expires_ms)
+        size = size_of_stored(entry) - (0 if with_surplus else surplus_of(entry))
     if type(key) is bytes and (is_tuple(key) or is_member(key)):
         size += KEY_BYTES + (ANCHOR_BYTES if is_member(key) and is_anchor(key) else 0)
     return ENTRY_BYTES + size_of(key) + size + (EXPIRY_BYTES if expires_ms else 0)
 
 
+def size_in_quota(key: Key, value: Any, expires_ms: int) -> int:
+    """Return `size_in_memory` without the part that a quota does not count."""
+    return size_in_memory(key, value, expires_ms, with_surplus=False)
+
+
 def quota_growth(store: Store, shard: int, key: Key, old: Sequence[Any], new: Sequence[Any]) -> int:
-    """Return the growth, in memory and on disk together, of replacing the (value, expiry) `old` by `new`."""
-    value, expires_ms = new
-    growth = -size_in_memory(key, *old)
+    """Return the growth in a quota of replacing the (value, expiry) `old` by `new`."""
+    growth = size_in_quota(key, *new) - size_in_quota(key, *old)
     if old[0] is SPILLED:
         growth -= spilled_length(store.entry(shard, key))
-        if is_large(value):  # compare both in the spilled form, so that a value of the same length does not grow
-            growth, value = growth + len(wire.pack(value)), SPILLED
-    elif ends_collection(old[0], value):
-        growth -= store.collections.size_of(shard, key) + store.collections.spilled_size_of(shard, key)
-    return growth + size_in_memory(key, value, expires_ms)
+    elif ends_collection(old[0], new[0]):
+        growth -= store.collections.quota_size(shard, store.collections.live_anchor(shard, key))
+    return growth
+
+
+def leading_sums(growths: Sequence[int], most_bytes: float) -> Iterator[int]:
+    """Yield the growth of the first writes that fit into `most_bytes`, then of half as many, down to the first alone.
+
+    A node evicts only for whole writes, because the rest of a write might not fit.
+    """
+    sums = list(accumulate(growths))
+    count = max(1, bisect_right(sums, most_bytes)) if sums else 0
+    while count:
+        yield sums[count - 1]
+        count //= 2
 
 
 def ends_collection(old: Any, new: Any) -> bool:

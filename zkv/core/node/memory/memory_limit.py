@@ -10,7 +10,8 @@ other primaries. Values that can be spilled to disk (see `overflow`) do not coun
    intents of transactions. A write may add transient memory to a full node while there is less of it than a *reserve*,
    and otherwise waits.
 3. A write that grows must fit into nine tenths of the limit. If it will, once transient memory has been freed and
-   entries have been evicted, it waits. Otherwise it is refused.
+   entries have been evicted, it waits. Otherwise it is refused, and nothing is evicted for it.
+4. A node evicts for a transaction only after it has committed, unless the open ones exceed `UNDECIDED_SHARE`.
 
 A write waits at its client, which gets the status BUSY and tries again.
 
@@ -22,7 +23,7 @@ A write to a namespace with a quota must first be admitted by its `Quota`, which
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence, Set
 from math import inf
 from typing import Any, Final
 
@@ -36,10 +37,10 @@ from zkv.core.node.memory.evictor import (
     WANTED_MS,
     Evictor,
 )
-from zkv.core.node.memory.growth import ends_collection, size_in_memory
+from zkv.core.node.memory.growth import ends_collection, leading_sums, size_in_memory
 from zkv.core.node.memory.policies import Policies
 from zkv.core.node.memory.protected import ProtectedKeys
-from zkv.core.node.memory.quota import WORKER_SHARE
+from zkv.core.node.memory.quota import WORKER_SHARE, Quota
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.overflow import spillable_bytes_in
@@ -55,6 +56,12 @@ SLIGHT_ALLOWANCE: Final = 0.04
 `eviction_share`). It is as full as the primary that it backs up, and would otherwise evict all of its own few keys."""
 RESERVE: Final = 0.05
 """The fraction of the limit that transient memory may use on a full node."""
+UNDECIDED_SHARE: Final = 0.25
+"""The fraction of the limit that open transactions may add to a full cache before it evicts keys for them."""
+INTENT_OVERHEAD_BYTES: Final = 400
+"""An upper estimate of the memory of an intent, besides its value."""
+SPARE_THRESHOLD: Final = 0.8
+"""Optional data is stored only below this fraction of the limit and of the quota."""
 EVICTED_TOMBSTONE_MS: Final = 200.0
 """The time after which the tombstones of evicted entries are assumed to have been dropped."""
 SHRINKING_PER_S: Final = 0.85
@@ -77,6 +84,8 @@ class MemoryLimit:
         self._share = Share(primary)
         self.policies = Policies(self.evictor, self._share)
         self._wanted_until_ms = self._evicted_ms = self._searched_ms = self._shrunk_ms = self._skipped_ms = -inf
+        self._kept: Set[Key] = frozenset()
+        """The keys that the last waiting write needs."""
         self._final_limit_bytes = 0
         """The limit that `storage.limit_bytes` is approaching, or 0."""
 
@@ -124,23 +133,38 @@ class MemoryLimit:
 
     # --- admission ----------------------------------------------------------------------------------------------------
 
-    def admit(self, growth: int, *, unapplied: int = 0, transient: int = 0, own_intents: int = 0) -> int:
+    def admit(
+        self, growth: int, kept: Set[Key] = frozenset(), *, unapplied: int = 0, transient: int = 0, own_intents: int = 0
+    ) -> int:
         """Return OK if a write may be executed, BUSY if it must wait, and NO_ROOM if it is refused.
 
         `unapplied` is the growth of admitted writes that are not in the store yet. `transient` is the memory that the
         write needs for a moment besides its growth, and `own_intents` is that which its transaction already uses.
+        `kept` are the keys that must not be evicted for it.
         """
         if growth > 0 and not self.has_room(unapplied + growth):
-            if self.state.wal.disk.is_full or not self._will_have_room(growth, unapplied):
+            if self.will_have_room(growth, kept, unapplied):
+                self._want(growth)
+                self._kept = kept
+            elif not self._may_have_room_later(growth, unapplied):
                 self.state.stats.refused += 1
                 return wire.NO_ROOM
-            self._want(growth)
+            self.state.counters["writes that wait for memory"] += 1
             return wire.BUSY
         peak = max(growth, 0) + transient
         if transient and self.state.storage.limit_bytes and self._bytes_over(self.max_bytes - peak) > 0:
             others = self.state.storage.store.locks.size - own_intents + self._leaving_bytes()
-            return wire.BUSY if others > self.reserve_bytes else wire.OK
+            if others > self.reserve_bytes:
+                self.state.counters["writes that wait for memory"] += 1
+                return wire.BUSY
         return wire.OK
+
+    def veto(self, quota: Quota, in_quota: int, growth: int, kept: Set[Key]) -> int:
+        """Return the status of a write for which a quota would evict although the node has no room, or else OK."""
+        if quota.evictor.policy == "none" or not 0 < in_quota <= quota.quota_bytes or self.will_have_room(growth, kept):
+            return wire.OK
+        quota.has_refused = False
+        return self.admit(growth, kept)
 
     def has_room(self, growth: int) -> bool:
         """Return whether `admit` would accept writes that grow by at most `growth`, which the caller then executes."""
@@ -155,16 +179,16 @@ class MemoryLimit:
     def has_spare_room(self, key: Key, growth: int) -> bool:
         """Return whether a write that is never refused may add optional data to `key`, such as the cause of a failure.
 
-        The data must fit into the node and the quota, unless later ticks can evict other keys for it.
+        The data must cause no eviction, and must leave room for other writes.
         """
-        quota = self.policies.quota_of(key)
-        if quota and quota.total_bytes + growth > quota.quota_bytes and not quota.evictor.has_victims:
+        if (quota := self.policies.quota_of(key)) and (
+            quota.total_bytes + growth > SPARE_THRESHOLD * quota.quota_bytes
+            or quota.evictor.own_bytes + quota.reservations.bytes + growth > quota.allowed_bytes
+        ):
             return False
         if not self.limited or self.state.wal.disk.is_full:
             return not self.limited
-        return self._bytes_over(self.max_bytes - growth) <= 0 or (
-            growth <= self.reserve_bytes and self.policies.has_victims
-        )
+        return self._bytes_over(SPARE_THRESHOLD * self.state.storage.limit_bytes - growth) <= 0
 
     def has_room_for_workers(self, key: Key) -> bool:
         """Return whether the workers of a group may add to `key`. They may exceed the limits, to drain a backlog."""
@@ -179,11 +203,32 @@ class MemoryLimit:
         self._wanted_until_ms = self.state.now_ms + WANTED_MS
         self.state.timer.request()
 
-    def _will_have_room(self, growth: int, unapplied: int) -> bool:
-        if growth > self.max_bytes:
+    def will_have_room(self, growth: int, kept: Set[Key], unapplied: int = 0) -> bool:
+        """Return whether a write fits once transient memory has been freed and keys other than `kept` are evicted."""
+        if growth <= 0 or not self.limited:
+            return True
+        if self.state.wal.disk.is_full or growth > self.max_bytes:
             return False
-        will_evict = self.policies.has_victims and self._may_evict_for(growth)
-        return will_evict or self._lasting_excess(self.max_bytes - growth - unapplied) <= 0
+        excess = self._lasting_excess(self.max_bytes - growth - unapplied)
+        return excess <= 0 or (self._may_evict_for(growth) and self.policies.can_free(excess, kept))
+
+    def _may_have_room_later(self, growth: int, unapplied: int) -> bool:
+        """Return whether a cache is about to evict for earlier writes, so that it is too early to refuse this one."""
+        if self.state.wal.disk.is_full or not (self.policies.evicts and self._may_evict_for(growth)):
+            return False
+        return unapplied > 0 or (self.policies.has_victims and self._excess_ahead() > 0)
+
+    def may_evict_later(self, growth: int, size: int, kept: Set[Key]) -> bool:
+        """Return whether a cache can hold `size` more bytes of an open transaction, and evict for its growth later."""
+        if growth <= 0 or not (self.limited and self.policies.evicts) or self._bytes_over(self.max_bytes - growth) <= 0:
+            return False
+        undecided = self._undecided_bytes()
+        return (
+            max(undecided + size, growth) <= UNDECIDED_SHARE * self.state.storage.limit_bytes
+            and self._lasting_excess(self.max_bytes) <= undecided
+            and self._lasting_excess(self.max_bytes - growth) > 0
+            and self.will_have_room(growth, kept)
+        )
 
     def waits_for_locks(self, growth: int) -> bool:
         """Return whether a write that was just told to wait can get room only once a transaction has ended."""
@@ -227,9 +272,25 @@ class MemoryLimit:
         # During a backfill, only the tombstones of expired and evicted entries are dropped (SAFETY 21).
         has_evicted = self.state.now_ms < self._evicted_ms + EVICTED_TOMBSTONE_MS
         tombstones = [size for at, size in store.tombstone_bytes.items() if has_evicted or not shards[at].learners]
-        registry, locks = store.collections, store.locks
-        ahead = (registry.garbage_size_of(at, locks.anchors_in(at)) for at in locks.by_shard if at in registry.garbage)
-        return sum(tombstones) + sum(registry.garbage_bytes.values()) - sum(ahead) - registry.unfinished_bytes()
+        return sum(tombstones) + sum(store.collections.garbage_bytes.values()) - self._ahead_bytes()
+
+    def _ahead_bytes(self) -> int:
+        """Return the memory of the members that open transactions have written ahead, and loads aside."""
+        registry, locks = self.state.storage.store.collections, self.state.storage.store.locks
+        return registry.unfinished_bytes() + sum(
+            registry.garbage_size_of(at, locks.anchors_in(at)) for at in locks.by_shard if at in registry.garbage
+        )
+
+    def _undecided_bytes(self) -> int:
+        """Return the memory that would be freed if all open transactions and loads aborted."""
+        locks = self.state.storage.store.locks
+        return locks.size + INTENT_OVERHEAD_BYTES * sum(map(len, locks.by_shard.values())) + self._ahead_bytes()
+
+    def _excess_ahead(self) -> float:
+        """Return how much to evict ahead of need."""
+        limit_bytes = self.state.storage.limit_bytes
+        excess = self._lasting_excess(EVICT_AHEAD_THRESHOLD * limit_bytes)
+        return excess if excess <= 0 else excess - min(self._undecided_bytes(), UNDECIDED_SHARE * limit_bytes)
 
     # --- sizes --------------------------------------------------------------------------------------------------------
 
@@ -260,25 +321,27 @@ class MemoryLimit:
         elif is_nearly_full and self.state.settings.eviction == "lru":
             self.evictor.record_access(keys)
 
-    def evict_for(self, growths: Sequence[int], spared: Iterable[Key]) -> None:
+    def evict_for(self, growths: Sequence[int], spared: Set[Key]) -> None:
         """Evict entries other than `spared`, if the policy allows it, so that writes with these growths are admitted.
 
         Evictions take versions, so this must precede the allocation of the writes' versions.
         """
         if not self.policies.evicts or self.state.wal.disk.is_full:
             return
-        if possible := [growth for growth in growths if growth > 0 and self._may_evict_for(growth)]:
-            # One request must not evict much at once. The client retries the writes that do not fit.
-            need = min(sum(possible), max(*possible, self.reserve_bytes))
-            if (excess := self._lasting_excess(self.max_bytes - need)) > 0:
-                limit = EVICTED_AT_ONCE if self.policies.has_victims else EVICTED_AT_ONCE // 8
-                self._evict(excess, limit, set(spared), include_recent=True)
+        possible = [growth for growth in growths if growth > 0 and self._may_evict_for(growth)]
+        # One request must not evict much at once. The client retries the writes that do not fit.
+        for need in leading_sums(possible, self.reserve_bytes):
+            if (excess := self._lasting_excess(self.max_bytes - need)) <= 0:
+                return
+            if self.policies.can_free(excess, spared):
+                self._evict(excess, EVICTED_AT_ONCE, spared, include_recent=True)
+                return
 
     def evicts_in_ticks_for(self, growth: int) -> bool:
         """Have the next ticks evict for a write, if that is all it lacks. Return whether the write should wait."""
         if not 0 < growth <= self.reserve_bytes or self._bytes_over(self.max_bytes - growth) <= 0:
             return False
-        if not self.policies.has_victims:
+        if not (self.policies.has_victims and self.will_have_room(growth, frozenset())):
             return False
         self._want(growth)
         return True
@@ -311,14 +374,15 @@ class MemoryLimit:
             return inf
         state.timer.request()  # any write may need room
         wanted = state.storage.wanted_bytes
-        excess = self._lasting_excess(EVICT_AHEAD_THRESHOLD * state.storage.limit_bytes - wanted)
+        most_bytes = EVICT_AHEAD_THRESHOLD * state.storage.limit_bytes - wanted
+        excess = self._lasting_excess(most_bytes) if wanted else self._excess_ahead()
         excess = max(excess, self._share.take_bytes_to_give(self.max_bytes))
         if excess <= 0:
             self.evictor.sweep.restart()
         elif not wanted and state.peers.is_backlogged:
             return inf  # other writes would wait behind the evictions; an acknowledgement causes the next tick
         elif self.policies.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:
-            self._evict(excess, EVICTED_PER_TICK, (), include_recent=wanted > 0)
+            self._evict(excess, EVICTED_PER_TICK, self._kept if wanted else (), include_recent=wanted > 0)
             return state.now_ms if self.policies.has_victims else inf
         return inf
 

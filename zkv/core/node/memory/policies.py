@@ -8,7 +8,7 @@ is small therefore keeps its keys while a larger one fills the node.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence, Set
 from math import inf
 from typing import Any, Final
 
@@ -113,6 +113,12 @@ class Policies:
     def has_only_pinned(self) -> bool:
         """Whether the last searches for a waiting write could evict only locked entries."""
         return all(evictor.has_only_pinned for evictor in self._candidates())
+
+    def can_free(self, size: float, kept: Set[Key]) -> bool:
+        """Return whether the eviction of keys other than `kept` may free so much memory."""
+        for evictor in (self._general, *self._evicting):
+            size -= evictor.evictable_bytes(size, kept, is_for_quota=False)
+        return size <= 0
 
     def record_access(self, keys: Sequence[Key], *, is_node_nearly_full: bool) -> None:
         """Tell the evictors that use LRU, and may soon have to evict, that operations have accessed `keys`."""

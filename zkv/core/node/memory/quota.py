@@ -9,15 +9,9 @@ are not among the namespace's bytes, and have a separate room of the size of the
 Growth counts every integer at its greatest length (`size_in_memory`). A write that replaces an integer can therefore
 add up to 8 bytes more than was admitted.
 
-If a write does not fit, the primary asks the manager for a larger allowance, and then does the first of these that
-applies:
-
-1. If the quota has room for it, the write waits for the manager's answer, or for transactions that have reserved that
-   room. A cache that is nearly full does not wait. The manager hears of deletes only after their clients have, so the
-   room that has just been freed in this node's backups counts too.
-2. If the namespace evicts, the primary evicts its keys. If there are none here, the write waits for a limited time
-   while the other primaries evict theirs.
-3. The write is refused.
+If a write does not fit, `quota_plans` decides whether it waits for a larger allowance, evicts keys or is refused. A
+cache that has waited for the manager in vain raises its own allowance. A transaction that may still abort evicts
+nothing, and makes its room when it is applied.
 
 After a write has waited in vain, further writes do not wait for the manager or the other primaries. That ends when the
 next allowance arrives, or when no write has lacked room for `UNANSWERED_MS`. A wait is in vain only if the write still
@@ -29,7 +23,7 @@ data is uneven would otherwise lose keys until it was even.
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Sequence, Set
 from math import inf
 from typing import Any, Final
 
@@ -44,28 +38,20 @@ from zkv.core.node.memory.evictor import (
     WANTED_MS,
     Evictor,
 )
-from zkv.core.node.memory.growth import quota_growth, size_in_memory
+from zkv.core.node.memory.growth import leading_sums, quota_growth, size_in_quota
+from zkv.core.node.memory.quota_plans import EVICTING, NEARLY_FULL, Plan, Planner
 from zkv.core.node.memory.reservations import Reservations
+from zkv.core.node.memory.tallies import Tallies, wait_ms
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Tally, TallyPull
 
 MARGIN: Final = 0.02
 """The fraction of its allowance that a primary evicts beyond the need, so that most writes evict nothing."""
-NEARLY_FULL: Final = 0.9
-"""Below this fraction of the quota, a cache waits for a larger allowance instead of evicting."""
 REQUEST_SHARE: Final = 0.25
 """The fraction of the allowance that one request evicts at most, unless a single write needs more."""
-OTHERS_WAIT_MS: Final = 1000.0
-OTHERS_WAIT_ROUND_TRIPS: Final = 4
-"""How long a write to a cache waits for the manager and the other primaries.
-
-The request and the grant take one round trip, and the reduction of the other allowances takes another. Before the
-reduction and before the grant, the manager may have to wait for the confirmation of an earlier message.
-"""
 UNANSWERED_MS: Final = 5000.0
 """A primary that has not asked for room for this long waits again, because the manager may have come back."""
-FREED_MS: Final = 250.0
-"""For this time, and at most for twice as long, the manager may not have told a primary of room that was freed."""
 WAITER_MS: Final = 250.0
 """A transaction that has not repeated its step for this long no longer waits for room."""
 MAX_WAITERS: Final = 64
@@ -82,7 +68,10 @@ WAITS_FOR_QUOTA: Final = "the namespace has used this node's part of its quota, 
 
 
 class Quota:
-    """The quota of one namespace at one node. `holder` is the internal key of the transaction that writes, if any."""
+    """The quota of one namespace at one node. `holder` is the internal key of the transaction that writes, if any.
+
+    `kept` are the keys that must not be evicted for a write.
+    """
 
     def __init__(self, name: str, evictor: Evictor) -> None:
         self.name = name
@@ -93,14 +82,18 @@ class Quota:
         """Whether the last write that grows has been refused."""
         self._ceiling_bytes = inf
         self._peak_bytes = 0
-        self._account = self.state.storage.store.ledger.accounts[name]
-        self._freed_bytes, self._freed_ms = 0, -inf
-        """The room that was freed in this node's backups during the last period, and the end of that period."""
+        self.tallies = Tallies(self.state, name)
+        self._planner = Planner(evictor, self.reservations, self.tallies)
+        self._approved_bytes = 0
+        """The largest growth of the waiting writes for which keys may be evicted."""
+        self._shrinking_since_ms: float | None = None
         self._wanted_bytes = 0
         """The largest growth of the writes that have found no room since `_wanted_since_ms`."""
         self._wanted_since_ms = self._wanted_until_ms = self._searched_ms = -inf
         self._spared: Container[Key] = ()
         """The keys of the last request that needed room."""
+        self._kept: Set[Key] = frozenset()
+        """Those whose eviction would not help its write, or would make it fail."""
         self._waiters: dict[bytes, tuple[int, float]] = {}
         """Transaction id -> (its growth, the time of its last step), for those that wait for the last of the quota."""
 
@@ -117,7 +110,7 @@ class Quota:
     @property
     def total_bytes(self) -> int:
         """The bytes of the namespace in all shards, as far as this node knows."""
-        return self.evictor.own_bytes + self.state.quotas.allowances[self.name].others_bytes
+        return self.evictor.own_bytes + self.tallies.others_bytes
 
     @property
     def is_exceeded(self) -> bool:
@@ -142,7 +135,7 @@ class Quota:
         That is the whole size of an entry that outgrows the quota, so that nothing is evicted for it in vain.
         """
         growth = quota_growth(self.state.storage.store, shard, key, old, new)
-        size = size_in_memory(key, *new) if growth > 0 and old[0] is not None else 0
+        size = size_in_quota(key, *new) if growth > 0 and old[0] is not None else 0
         return size if size > self.quota_bytes else growth
 
     def has_room(self, growth: int, holder: bytes | None = None) -> bool:
@@ -153,23 +146,43 @@ class Quota:
             return False
         self.has_refused = False
         if growth >= self._wanted_bytes:
-            self._wanted_bytes = 0
+            self._wanted_bytes = self._approved_bytes = 0
         return True
 
-    def admit(self, growth: int, *, unapplied: int = 0, holder: bytes | None = None) -> int:
+    def admit(
+        self, growth: int, kept: Set[Key] = frozenset(), *, unapplied: int = 0, holder: bytes | None = None
+    ) -> int:
         """Return OK if a write may be executed, BUSY if it must wait, and NO_ROOM if it is refused.
 
         `unapplied` is the growth of admitted writes that are not in the store yet.
         """
         if growth <= 0 or self.has_room(unapplied + growth, holder):
             return wire.OK
-        if growth <= self.quota_bytes:
+        self.state.counters["writes beyond an allowance"] += 1
+        if unapplied > 0 and self.evictor.policy != "none" and growth <= self.quota_bytes:
+            return wire.BUSY  # the next attempt may evict what the earlier writes have stored
+        plan = self.plan(unapplied + growth, kept, holder)
+        if plan is Plan.REFUSE:
+            return self.refuse()
+        if plan is not Plan.WAIT:
             self._want(growth, holder)
-            is_unused = self._least_total_bytes() + unapplied + growth <= self.quota_bytes
-            will_have_victims = unapplied > 0 and self.evictor.policy != "none"
-            if is_unused or will_have_victims or self.evictor.has_victims or self._others_may_evict():
-                return wire.BUSY
-        return self.refuse()
+        if plan in EVICTING:
+            self._approved_bytes, self._kept = max(self._approved_bytes, growth), kept
+        return wire.BUSY
+
+    def plan(self, growth: int, kept: Set[Key], holder: bytes | None = None) -> Plan:
+        """Return how a write of the current request can get room."""
+        plan = self._planner.choose(growth, self._lacking_bytes(growth, holder), kept, holder, self.state.quotas.writer)
+        is_hopeless = plan is Plan.EVICT_ANYWHERE and not self.tallies.is_exact and self._has_waited()
+        return Plan.REFUSE if is_hopeless else plan
+
+    def answer(self, pull: TallyPull) -> Tally:
+        """Return the answer to the question of another primary."""
+        reservations, self.state.quotas.is_report_wanted = self.reservations, True
+        reservations.update()
+        evictable = int(self.evictor.evictable_bytes(pull.enough_bytes, is_for_quota=True))
+        sizes = self.evictor.own_bytes, reservations.bytes, reservations.postponed_by_others(None)
+        return Tally(self.name, pull.number, *sizes, self._approved_bytes, evictable)
 
     def refuse(self) -> int:
         """Record that a write is refused, and return NO_ROOM."""
@@ -199,7 +212,7 @@ class Quota:
 
     def waits_for_reservations(self, growth: int, holder: bytes) -> bool:
         """Return whether a write that was just told to wait can get room only once another transaction has aborted."""
-        reserved = self._reserved_by_others(holder)
+        reserved = self.reservations.reserved_by_others(holder)
         return reserved > 0 and self.total_bytes + reserved + growth > self.quota_bytes and not self.evictor.has_victims
 
     def waits_for_locks(self, growth: int) -> bool:
@@ -222,9 +235,10 @@ class Quota:
 
     def admit_for_worker(self, growth: int, holder: bytes | None = None) -> bool:
         """Return whether a worker's write may exceed the allowance, because the namespace is full and cannot evict."""
-        if (lacking := self._lacking_bytes(growth, holder)) <= 0 or self.evictor.has_victims:
+        lacking = self._lacking_bytes(growth, holder)
+        if self.evictor.evictable_bytes(lacking, is_for_quota=True) >= lacking:
             return False
-        total_share = (self.total_bytes + self._reserved_by_others(holder) + growth) / self.quota_bytes
+        total_share = (self.total_bytes + self.reservations.reserved_by_others(holder) + growth) / self.quota_bytes
         if lacking > WORKER_SHARE * self.quota_bytes or not NEARLY_FULL < total_share <= 1 + WORKER_SHARE:
             return False
         self.state.counters["writes of workers beyond an allowance"] += 1
@@ -235,10 +249,6 @@ class Quota:
         most_bytes = max(self.allowed_bytes + PUT_BACK_SHARE * self.quota_bytes, self._peak_bytes)
         return self.evictor.own_bytes + growth <= most_bytes
 
-    def _least_total_bytes(self) -> int:
-        """Return `total_bytes` without the room that has been freed so recently that the manager may not know of it."""
-        return max(self.evictor.own_bytes, self.total_bytes - self._freed_bytes - self._account.freed_bytes)
-
     def _lacking_bytes(self, growth: int, holder: bytes | None = None) -> float:
         """Return by how much a write would exceed the limit."""
         lacking = self.evictor.own_bytes + growth - self._limit_bytes()
@@ -246,10 +256,7 @@ class Quota:
             return lacking
         if lacking + self.reservations.bytes > 0:
             self.reservations.update()
-        return lacking + self._reserved_by_others(holder)
-
-    def _reserved_by_others(self, holder: bytes | None) -> int:
-        return self.reservations.bytes - (0 if holder is None else self.reservations.reserved_by(holder))
+        return lacking + self.reservations.reserved_by_others(holder)
 
     def _limit_bytes(self) -> float:
         """Return the allowance, or for a cache that exceeds it a limit that falls as `tick` evicts."""
@@ -264,7 +271,7 @@ class Quota:
         """Make room for a write that does not fit, until it stops being repeated."""
         now_ms = self.state.now_ms
         if not self._wanted_bytes or now_ms >= self._wanted_until_ms:
-            self._wanted_bytes, self._wanted_since_ms = 0, now_ms
+            self._wanted_bytes, self._approved_bytes, self._wanted_since_ms = 0, 0, now_ms
         elif growth > self._wanted_bytes and self._lacking_bytes(self._wanted_bytes) <= 0:
             self._wanted_since_ms = now_ms  # the earlier writes have their room, so their wait is over
         self._wanted_bytes, self._wanted_until_ms = max(self._wanted_bytes, growth), now_ms + WANTED_MS
@@ -284,8 +291,7 @@ class Quota:
     def _has_waited(self) -> bool:
         """Return whether a write has waited for the manager or the other primaries in vain since their last news."""
         now_ms, unanswered_ms = self.state.now_ms, self.state.quotas.unanswered_ms
-        wait_ms = OTHERS_WAIT_MS + OTHERS_WAIT_ROUND_TRIPS * self.state.settings.round_trip_ms
-        is_overdue = self._wanted_since_ms + wait_ms <= now_ms < self._wanted_until_ms
+        is_overdue = self._wanted_since_ms + wait_ms(self.state) <= now_ms < self._wanted_until_ms
         if is_overdue and self._wanted_bytes and self._lacking_bytes(self._wanted_bytes) > 0:
             unanswered_ms[self.name] = now_ms
         return now_ms < unanswered_ms.get(self.name, -inf) + UNANSWERED_MS
@@ -295,59 +301,92 @@ class Quota:
 
     # --- eviction -----------------------------------------------------------------------------------------------------
 
-    def evict_for(self, growths: list[int], spared: Container[Key], holder: bytes | None = None) -> None:
+    def evict_for(self, growths: list[int], spared: Set[Key], holder: bytes | None = None) -> None:
         """Evict keys other than `spared`, if the policy allows it, so that writes with these growths are admitted.
 
         Evictions take versions, so this must precede the allocation of the writes' versions.
         """
-        possible = [growth for growth in growths if 0 < growth <= self.quota_bytes]
-        if not possible or self.evictor.policy == "none" or self.state.wal.disk.is_full:
+        if self.evictor.policy == "none" or self.state.wal.disk.is_full:
             return
-        need = int(min(sum(possible), max(*possible, REQUEST_SHARE * self.allowed_bytes)))
-        if (lacking := self._lacking_bytes(need, holder)) > 0:
+        possible = [growth for growth in growths if 0 < growth <= self.quota_bytes]
+        for need in leading_sums(possible, REQUEST_SHARE * self.allowed_bytes):
+            if (lacking := self._lacking_bytes(need, holder)) <= 0:
+                return
             self._spared = spared
-            self._ask(need)
-            if not self._expects_allowance(need):
-                self._evict(lacking, EVICTED_AT_ONCE if self.evictor.has_victims else EVICTED_AT_ONCE // 8, spared)
+            if (plan := self.plan(need, spared, holder)) is Plan.REFUSE:
+                continue
+            if plan is not Plan.WAIT:
+                self._ask(need)
+            if plan in EVICTING:
+                self.state.counters["bytes of the writes for which a quota has evicted"] += need
+                self._evict(lacking, EVICTED_AT_ONCE, spared)
+            if plan in (Plan.ASK, Plan.EVICT_ANYWHERE) and self._has_waited():
+                self._raise_allowance(need, holder)
+            return
+
+    def _raise_allowance(self, growth: int, holder: bytes | None) -> None:
+        """Take the room for a write without the manager, unless the namespace already exceeds its quota."""
+        needed = self.evictor.own_bytes + self.reservations.reserved_by_others(holder) + growth
+        if self.allowed_bytes < needed <= self.quota_bytes and self.total_bytes <= self.quota_bytes:
+            allowances = self.state.quotas.allowances
+            allowances[self.name] = allowances[self.name]._replace(allowed_bytes=needed)
+            self.state.counters["allowances raised without the manager"] += 1
+
+    def evict_for_committed(self, growth: int, written: Set[Key], holder: bytes) -> None:
+        """Make room for a transaction that is about to be applied. The next ticks evict whatever is still lacking."""
+        lacking = self._lacking_bytes(growth, holder)
+        if growth > 0 and lacking > 0 and self.evictor.policy != "none":
+            if self._planner.choose(growth, lacking, written, holder, None) in EVICTING:
+                self._ask(growth)
+                self._evict(lacking, EVICTED_AT_ONCE, written)
+            self._spared, self._wanted_until_ms = written, self.state.now_ms + WANTED_MS
+            self.state.timer.request()
+        if growth > 0 and self._lacking_bytes(growth, holder) > 0:
+            self.state.counters["transactions applied before their evictions"] += 1
 
     def evicts_in_ticks_for(self, growth: int) -> bool:
         """Have the next ticks evict for a write, if that is all it lacks. Return whether the write should wait."""
-        if growth > REQUEST_SHARE * self.allowed_bytes or self.is_exceeded or self._lacking_bytes(growth) <= 0:
+        lacking = self._lacking_bytes(growth)
+        if growth > REQUEST_SHARE * self.allowed_bytes or self.is_exceeded or lacking <= 0:
             return False
-        if not self.evictor.has_victims or self._expects_allowance(growth):
-            return False
-        self._want(growth, None)
-        return True
+        if (plan := self._planner.choose(growth, lacking, frozenset(), None, None)) is Plan.EVICT_HERE:
+            self._want(growth, None)
+            self._approved_bytes = max(self._approved_bytes, growth)
+        return plan in (Plan.EVICT_HERE, Plan.WAIT)
 
     def tick(self) -> float:
         """Evict keys beyond the allowance, and for the writes that wait. Return the time of the next tick."""
         now_ms, evictor = self.state.now_ms, self.evictor
         self._peak_bytes = max(self._peak_bytes, evictor.own_bytes)
-        if now_ms >= self._freed_ms + FREED_MS:
-            self._freed_bytes, self._freed_ms = self._account.take_freed_bytes(), now_ms
         if self.reservations:
             self.reservations.update()
         if now_ms >= self._wanted_until_ms:
-            self._wanted_bytes, self._spared = 0, ()
-        if evictor.policy == "none":
+            self._wanted_bytes, self._approved_bytes, self._spared, self._kept = 0, 0, (), frozenset()
+        if evictor.policy == "none" or (excess := self._excess_bytes()) <= 0:
             return inf
-        excess = evictor.own_bytes - self.allowed_bytes
-        if is_wanted := self._wanted_bytes > 0 and not self._expects_allowance(self._wanted_bytes):
-            excess += self._wanted_bytes + self.reservations.bytes
-        if excess <= 0 or not (evictor.has_victims or now_ms >= self._searched_ms + SEARCH_MS):
-            return inf
+        is_wanted = self._approved_bytes > 0
         if not is_wanted and self.state.peers.is_backlogged:
             return now_ms + RESUME_MS  # other writes would wait behind the evictions
         # The keys that are being written go last, because the other primaries may have keys that are used less.
-        spared = self._spared if self._others_may_evict() else ()
+        is_full = self.total_bytes + self._approved_bytes > self.quota_bytes
+        spared = self._spared if self._others_may_evict() or not is_full else self._kept
         if self._evict(excess, EVICTED_PER_TICK, spared, include_recent=is_wanted):
             return now_ms
         return now_ms + RESUME_MS if evictor.has_victims else inf
 
-    def _expects_allowance(self, growth: int) -> bool:
-        """Return whether so much of the quota is unused that the manager will allow this growth."""
-        is_unused = self.total_bytes + self.reservations.bytes + growth <= NEARLY_FULL * self.quota_bytes
-        return is_unused and not self._has_waited()
+    def _excess_bytes(self) -> float:
+        """Return how much to evict now. The manager may have lowered the allowance for a need that has passed."""
+        now_ms, evictor, wanted = self.state.now_ms, self.evictor, self._approved_bytes
+        excess = evictor.own_bytes - self.allowed_bytes + (wanted and wanted + self.reservations.bytes)
+        if excess > 0 and not evictor.has_victims and now_ms >= self._searched_ms + SEARCH_MS:
+            self._searched_ms = now_ms
+            evictor.evictable_bytes(1, is_for_quota=True)  # this updates `has_victims`
+        if excess <= 0 or not evictor.has_victims:
+            self._shrinking_since_ms = None
+            return 0
+        if self._shrinking_since_ms is None:
+            self._shrinking_since_ms = now_ms
+        return min(excess, self._planner.surplus_bytes(wanted, self._shrinking_since_ms))
 
     def _evict(self, excess_bytes: float, limit: int, spared: Container[Key], *, include_recent: bool = True) -> int:
         self._searched_ms = self.state.now_ms

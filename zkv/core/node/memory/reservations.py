@@ -42,6 +42,10 @@ class Reservations:
         transaction = split_internal(key)[1]
         return 0 if transaction in self._postponed else max(0, sum(self._growths.get(transaction, {}).values()))
 
+    def reserved_by_others(self, key: bytes | None) -> int:
+        """Return the rest of `bytes`."""
+        return self.bytes - (0 if key is None else self.reserved_by(key))
+
     def growth_elsewhere(self, key: bytes) -> int:
         """Return the growth of a transaction in the shards other than that of `key`."""
         shard, transaction = split_internal(key)
@@ -54,12 +58,12 @@ class Reservations:
 
     def confirm(self, key: bytes) -> None:
         """Reserve the growth of a transaction whose admission was postponed."""
-        self._postponed.remove(split_internal(key)[1])
+        self._postponed.discard(split_internal(key)[1])
         self.bytes += self.reserved_by(key)
 
-    def postponed_by_others(self, key: bytes) -> int:
+    def postponed_by_others(self, key: bytes | None) -> int:
         """Return the growth of the other transactions that are yet to be admitted."""
-        others = self._postponed - {split_internal(key)[1]}
+        others = self._postponed - {key and split_internal(key)[1]}
         return sum(max(0, sum(self._open_growths(transaction).values())) for transaction in others)
 
     def update(self) -> None:

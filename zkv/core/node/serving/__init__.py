@@ -8,6 +8,7 @@
 - `executor`: executes the admitted operations on single keys.
 - `cache_grants`: decides which results of cached reads come with leases.
 - `deferred`: the requests that wait briefly for an earlier write, a takeover, a lease recall, evictions or a scan slot.
+- `making_room`: evicts keys for those operations of a request that will write and be admitted.
 - `bulk_puts`: paces the puts of many keys that cause evictions or the deletes of expired keys.
 - `scan`: pages through one shard with a hash cursor.
 """

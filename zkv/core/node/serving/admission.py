@@ -175,6 +175,7 @@ class Admission:
         session: Session | None = None
         admission = wire.OK
         if reply.writes:
+            self.state.quotas.writer = request.client, request.batch
             session, admission = self.deduplicator.open_session(request, reply)
         record = session.records.get(request.batch) if session is not None else None
         # In the common case every operation may be executed, so that they need not be checked one by one.

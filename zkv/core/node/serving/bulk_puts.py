@@ -22,7 +22,7 @@ from zkv.core import operations
 from zkv.core.namespaces import common_owner
 from zkv.core.node.entries import is_tombstone
 from zkv.core.node.memory.evictor import EVICTED_PER_TICK
-from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD, size_in_memory
+from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD, size_in_quota
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.sizes import size_of_all
@@ -77,7 +77,9 @@ class BulkPuts:
         rows = list(compress(zip(keys, values, request.expiries or repeat(0), strict=False), are_new))
         if len(rows) <= MANY_KEYS:
             return None
-        quota_bytes = 0 if quota is None else sum(size_in_memory(*row) for row in rows)
+        if quota is None and memory.policies.quotas:  # one of several quotas may refuse its keys
+            rows = [row for row in rows if memory.policies.quota_of(row[0]) is None]
+        quota_bytes = 0 if quota is None else sum(size_in_quota(*row) for row in rows)
         return Growth(namespace, quota_bytes, sum(memory.size_of_new(*row) for row in rows) if memory.limited else 0)
 
     def _waits(self, shards: Sequence[int], growth: Growth | None) -> bool:
@@ -100,8 +102,9 @@ class BulkPuts:
 
     def _evicts_for(self, growth: Growth) -> bool:
         quota = self.memory.policies.quotas.get(growth.namespace)  # the quota may be removed during the wait
-        if quota is not None and quota.evicts_in_ticks_for(growth.quota_bytes):
-            return True
+        if quota is not None and not quota.has_room(growth.quota_bytes):
+            fits_node = self.memory.will_have_room(growth.memory_bytes, frozenset())
+            return fits_node and quota.evicts_in_ticks_for(growth.quota_bytes)
         return self.memory.evicts_in_ticks_for(growth.memory_bytes)
 
     def _has_lagging_backup(self, shards: Sequence[int], counter: int) -> bool:

@@ -27,7 +27,6 @@ from zkv.core.node.entries import (
 )
 from zkv.core.node.execution.validation import limit_details
 from zkv.core.node.memory.expiration import Expiration
-from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
 from zkv.core.node.memory.quota import WAITS_FOR_QUOTA, Quota
 from zkv.core.node.memory.worker_keys import is_worker_key
@@ -36,7 +35,8 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.deduplication import Deduplicator
-from zkv.core.node.sizes import size_of, size_of_all
+from zkv.core.node.serving.making_room import make_room
+from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.suffixes import MIN_BASE_BYTES, shorten
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import wire
@@ -105,7 +105,7 @@ class Executor:
         has_room = True
         if self.memory.is_active:
             self.memory.record_access(shards, request.keys)
-            has_room = self._make_room(request, shards, chosen)
+            has_room = make_room(self.memory, request, chosen)
         if not (whole and self._try_bulk(waits, reply, request, has_room=has_room)):
             state.timer.request()
             self._execute_each(waits, reply, request, chosen)
@@ -288,16 +288,19 @@ class Executor:
     ) -> Outcome:
         """Return the outcome of a write, or its refusal if the quota of its key or the node has no room for it."""
         memory, new = self.memory, (outcome.value, outcome.expires_ms)
+        growth = memory.growth(shard, key, old, new) if memory.limited else 0
         if quota := memory.policies.quota_of(key):
             in_quota = quota.growth(shard, key, old, new)
             unapplied = effects.quota_growths.get(quota, 0)
             is_exempt = in_quota > 0 and is_worker_key(key) and quota.admit_for_worker(unapplied + in_quota)
-            if not is_exempt and (refusal := quota.admit(in_quota, unapplied=unapplied)):
+            if not quota.has_room(unapplied + in_quota) and (refusal := memory.veto(quota, in_quota, growth, {key})):
+                reply.busy_cause = WAITS_FOR_ROOM
+                return Outcome(refusal)
+            if not is_exempt and (refusal := quota.admit(in_quota, {key}, unapplied=unapplied)):
                 reply.busy_cause = WAITS_FOR_QUOTA
                 return Outcome(refusal)
         if memory.limited:
-            growth = memory.growth(shard, key, old, new)
-            if refusal := memory.admit(growth, unapplied=effects.grown_bytes):
+            if refusal := memory.admit(growth, {key}, unapplied=effects.grown_bytes):
                 reply.busy_cause = WAITS_FOR_ROOM
                 return Outcome(refusal)
             effects.grown_bytes += growth
@@ -320,64 +323,6 @@ class Executor:
         return fresh.get(key) or unpack_entry(self.state.storage.store.entry(shard, key))
 
     # --- shared by both -----------------------------------------------------------------------------------------------
-
-    def _make_room(self, request: ClientRequest, shards: Sequence[int], chosen: Sequence[int]) -> bool:
-        """Evict entries if the chosen operations need room. Return whether all of their puts are admitted."""
-        keys, values, memory = request.keys, request.values, self.memory
-        if not (chosen and request.writes) or (values is None and request.expiries is None):
-            return True
-        values, expiries = values or [None] * len(keys), request.expiries or [0] * len(keys)
-        has_room = True
-        if memory.policies.quotas:
-            for quota, positions in memory.policies.by_quota(keys, chosen).items():
-                has_room &= quota.has_room(self._evict_for_quota(quota, request, positions, values, expiries))
-        if memory.limited:
-            has_room &= memory.has_room(self._evict_for(keys, shards, chosen, values, expiries))
-        return has_room
-
-    def _evict_for_quota(
-        self,
-        quota: Quota,
-        request: ClientRequest,
-        positions: Sequence[int],
-        values: Sequence[Any],
-        expiries: Sequence[int],
-    ) -> int:
-        """Do what `_evict_for` does for the operations in one namespace."""
-        keys, shards, store = request.keys, request.shards, self.state.storage.store
-        bound = size_of_all(values) + size_of_all(keys) + 2 * MAX_ENTRY_OVERHEAD * len(keys)
-        if quota.has_room(bound):
-            return bound
-        growths = []
-        for at in positions:
-            shard, key, is_append = shards[at], keys[at], request.op_at(at) == operations.APPEND
-            old = (b"", expiries[at]) if is_append and store.version(shard, key) else self._stored(shard, key)
-            growths.append(quota.growth(shard, key, old, (values[at], expiries[at])))
-        quota.evict_for(growths, set(keys))
-        return sum(growth for growth in growths if growth > 0)
-
-    def _stored(self, shard: int, key: Any) -> tuple[Any, int]:
-        return unpack_entry(self.state.storage.store.entry(shard, key))[1:]
-
-    def _evict_for(
-        self,
-        keys: Sequence[Any],
-        shards: Sequence[int],
-        chosen: Sequence[int],
-        values: Sequence[Any],
-        expiries: Sequence[int],
-    ) -> int:
-        """Evict entries if the node lacks room for some operations. Return an upper bound on their puts' growth."""
-        memory = self.memory
-        bound = size_of_all(values) + size_of_all(keys) + MAX_ENTRY_OVERHEAD * len(keys)
-        if memory.has_room(bound):
-            return bound
-        growths = [
-            memory.growth(shards[at], keys[at], self._stored(shards[at], keys[at]), (values[at], expiries[at]))
-            for at in chosen
-        ]
-        memory.evict_for(growths, keys)
-        return sum(growth for growth in growths if growth > 0)
 
     def _write(
         self,

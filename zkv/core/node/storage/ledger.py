@@ -13,8 +13,8 @@ use memory that the data leaves free, and the ledger gives them up when the data
 Invariants, which hold between any two changes of the store:
 
 1. If `is_listed(namespace)`, its list in a shard has exactly its keys in that shard's table, including tombstones.
-2. If `is_counted(namespace)`, its totals in a shard are the sum of `sizes_of` over its keys, and the number of those
-   that exist. Members count with the header that names their generation, so garbage and tombstones do not count.
+2. If `is_counted(namespace)`, its totals in a shard are the sum of `quota_size_of` over its keys, and the number of
+   those that exist. Members count with the header that names their generation, so garbage and tombstones do not count.
    The published messages of gateways count neither as bytes nor as a key (see `collections.pubsub_room`).
 """
 
@@ -69,11 +69,8 @@ class LedgerSource(Protocol):
     def value(self, shard: int, key: Key) -> Any:
         """Return the value of a key."""
 
-    def sizes_of(self, shard: int, key: Key) -> tuple[int, int]:
-        """Return the size of a key in memory and on disk together, and the part on disk."""
-
-    def whole_size_of(self, shard: int, key: Key) -> int:
-        """Return the first of `sizes_of`."""
+    def quota_size_of(self, shard: int, key: Key) -> int:
+        """Return the size with which a quota counts a key."""
 
     def count(self) -> int:
         """Return the number of entries."""
@@ -85,7 +82,7 @@ class LedgerSource(Protocol):
 class Account:
     """The totals of one tracked namespace. Only the `Ledger` changes them. Shards without its keys are not listed."""
 
-    __slots__ = ("bytes", "freed_bytes", "keys", "own_bytes", "own_keys")
+    __slots__ = ("bytes", "keys", "own_bytes", "own_keys")
 
     def __init__(self) -> None:
         self.bytes: dict[int, int] = {}
@@ -95,13 +92,6 @@ class Account:
         self.own_bytes = 0
         self.own_keys = 0
         """The sums of `bytes` and `keys` over the shards that were last passed to `Ledger.set_own_shards`."""
-        self.freed_bytes = 0
-        """How far the size in the other shards is below its peak since the last `take_freed_bytes`."""
-
-    def take_freed_bytes(self) -> int:
-        """Return `freed_bytes`, and begin to measure from the present size."""
-        freed_bytes, self.freed_bytes = self.freed_bytes, 0
-        return freed_bytes
 
 
 class Ledger:
@@ -325,7 +315,7 @@ class Ledger:
         if keys is None or (former := keys.get(key)) is None:
             return  # a key that is not listed yet is measured when it is
         is_exempt = type(key) is bytes and _holds_messages(self._store, shard, key)
-        if (size := 0 if is_exempt else self._store.whole_size_of(shard, key)) == former:
+        if (size := 0 if is_exempt else self._store.quota_size_of(shard, key)) == former:
             return
         keys[key] = _SHARED_SIZES[size] if size < len(_SHARED_SIZES) else size
         account = self.accounts[namespace]
@@ -335,8 +325,6 @@ class Ledger:
         if shard in self._own_shards:
             account.own_bytes += size - former
             account.own_keys += created
-        else:
-            account.freed_bytes = max(0, account.freed_bytes + former - size)
 
     def exchange_key(self, shard: int, key: Key) -> None:
         """Make the list hold this object for its key, so that it does not keep the former object in memory."""
@@ -448,5 +436,5 @@ def recount(store: LedgerSource, shard: int) -> dict[str, KeyList]:
     for key in store.view(shard):
         if (namespace := owner_of(key)) is not None:
             is_exempt = _holds_messages(store, shard, key)
-            found.setdefault(namespace, {})[key] = 0 if is_exempt else store.sizes_of(shard, key)[0]
+            found.setdefault(namespace, {})[key] = 0 if is_exempt else store.quota_size_of(shard, key)
     return found

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
+from struct import Struct
 from typing import Final
 
 import xxhash
@@ -54,6 +55,7 @@ SPILLED_AT_ONCE: Final = 2048
 """Maximum number of values that one call spills, in addition to as many as have just become spillable."""
 SEARCH_PREFIX_BYTES: Final = 32
 """A value is located in packed WAL records by searching for a prefix of this length and comparing the rest."""
+_FREED: Final = Struct("<Q")
 
 
 class _Request:
@@ -98,9 +100,12 @@ class Overflow:
         WAL.
         """
         self._spillable: OrderedDict[Name, bytes] = OrderedDict()
-        """Key -> the stub that replaces its value when spilled, least recently used first. Some items may be stale."""
+        """Key -> the stub that replaces its value when spilled, followed by the memory that this frees (`_FREED`).
+
+        The least recently used come first. Some items may be stale.
+        """
         self.spillable_bytes = 0
-        """The total length of the spillable values."""
+        """The memory that spilling all of them would free."""
         self._pinned: Counter[Name] = Counter()
         """Key -> the number of requests that need its value to stay in memory."""
         self.is_behind = False
@@ -174,13 +179,14 @@ class Overflow:
     def _forget_if_stale(self, shard: int, key: str | bytes) -> None:
         stub = self._spillable.get((shard, key))
         if stub is not None and version_of(stub) != version_of(self.store.entry(shard, key)):
-            self.spillable_bytes -= spilled_length(self._spillable.pop((shard, key)))
+            self.spillable_bytes -= _freed_by(self._spillable.pop((shard, key)))
 
     def _mark_spillable(self, name: Name, stub: bytes) -> None:
         """Allow the value of key `name` to be spilled and replaced with `stub`."""
         known = self._spillable.get(name)
-        self.spillable_bytes += spilled_length(stub) - (spilled_length(known) if known is not None else 0)
-        self._spillable[name] = stub
+        freed_bytes = size_of_stored(self.store.entry(*name)) - size_of_stored(stub)
+        self.spillable_bytes += freed_bytes - (_freed_by(known) if known is not None else 0)
+        self._spillable[name] = stub + _FREED.pack(freed_bytes)
 
     def spill(self, added: int = 0) -> None:
         """Spill some values if memory use is above the threshold. `added` values have just become spillable."""
@@ -193,10 +199,10 @@ class Overflow:
                 pinned.append((name, stub))
                 continue
             left -= 1
-            self.spillable_bytes -= spilled_length(stub)
+            self.spillable_bytes -= _freed_by(stub)
             entry = store.entry(*name)
             if isinstance(entry, tuple) and entry[0] == version_of(stub):
-                store.exchange(*name, stub)
+                store.exchange(*name, stub[: -_FREED.size])
         spillable.update(pinned)
         self.is_behind = not left
 
@@ -366,6 +372,10 @@ def spillable_bytes_in(records: Iterable[WalRecord]) -> int:
     """Return the memory of the values that become spillable once `records` are appended."""
     rows = (row for record in records for row in entry_rows(record))
     return sum(size_of(value) for _, key, _, value in rows if _may_spill(key, value))
+
+
+def _freed_by(item: bytes) -> int:
+    return int.from_bytes(item[-_FREED.size :], "little")
 
 
 def _may_spill(key: object, value: object) -> bool:

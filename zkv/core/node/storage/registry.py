@@ -60,6 +60,7 @@ class Registry:
         "pubsub_bytes",
         "queue_bytes",
         "spilled",
+        "surplus",
         "trims",
         "unfinished",
     )
@@ -100,6 +101,8 @@ class Registry:
         """Shard -> anchor -> the memory of the generation's members. During a backfill, the anchor may be missing."""
         self.spilled: dict[int, dict[bytes, int]] = {}
         """Shard -> anchor -> the length of the generation's values that are spilled to disk."""
+        self.surplus: dict[int, dict[bytes, int]] = {}
+        """Shard -> anchor -> the sum of `surplus_of` over the generation's members."""
         self.large = LargeKeys(self.whole_size)
         """The anchors of the largest generations."""
         self.trims = TrimSchedule()
@@ -141,6 +144,10 @@ class Registry:
         size = self._sizes[shard].get(anchor, 0) if shard in self._sizes else 0
         return size + self.spilled[shard].get(anchor, 0) if shard in self.spilled else size
 
+    def quota_size(self, shard: int, anchor: bytes | None) -> int:
+        """Return the size with which a quota counts a generation, or 0 for None."""
+        return 0 if anchor is None else self.whole_size(shard, anchor) - self.surplus.get(shard, {}).get(anchor, 0)
+
     def largest(self) -> list[tuple[int, int, Key]]:
         """Return (size, shard, key) of the collections that `large` remembers, largest first."""
         live = (row for row in self.large.ranked() if self.is_live(*row[1:]))
@@ -151,6 +158,12 @@ class Registry:
         add_to(self.spilled.setdefault(shard, {}), anchor_of(member), spilled_bytes)
         if not self.spilled[shard]:
             del self.spilled[shard]
+
+    def record_surplus(self, shard: int, anchor: bytes, grown_bytes: int) -> None:
+        """Record a change of `surplus`. This must precede `update_members`."""
+        add_to(self.surplus.setdefault(shard, {}), anchor, grown_bytes)
+        if not self.surplus[shard]:
+            del self.surplus[shard]
 
     def next_queue(self, shard: int, generation: int, owners: Collection[str] | None = None) -> tuple[int, Key] | None:
         """Return the generation and the key of a shard's first work queue from `generation` on, or None.
@@ -314,7 +327,7 @@ class Registry:
         if names:
             chores.add(self._unschedule(shard, names))
         self.pubsub_bytes -= sum(self._sizes[shard][anchor] for anchor in self._pubsub.pop(shard, ()))
-        for by_shard in (self.anchors, self._live, self._former, self.garbage, self._sizes, self.spilled):
+        for by_shard in (self.anchors, self._live, self._former, self.garbage, self._sizes, self.spilled, self.surplus):
             if table := by_shard.pop(shard, None):
                 chores.free(table, table.popitem)
         if streams := self._streams.pop(shard, None):

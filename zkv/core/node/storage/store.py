@@ -37,6 +37,7 @@ from zkv.core.node.entries import (
     size_of_all_stored,
     size_of_stored,
     spilled_length,
+    surplus_of,
     unpack_entry,
     value_of,
     version_of,
@@ -204,7 +205,7 @@ class Store:
         """
         shard, anchor = shards[0], anchor_of(keys[0])
         table, changes = self.tables[shard], []
-        count = size = live_bytes = dead_bytes = 0
+        count = size = live_bytes = dead_bytes = surplus = 0
         for key, value, entry in zip(keys, values, pack_entries(versions, values, expiries), strict=True):
             if type(key) is not bytes or not key.startswith(anchor):
                 break
@@ -219,9 +220,13 @@ class Store:
                 live_bytes -= key_bytes + size_of_stored(known)
             elif known is not None:
                 dead_bytes -= key_bytes + size_of_stored(known)
+            if type(entry) is tuple or type(known) is tuple:
+                surplus += surplus_of(entry) - surplus_of(known or ABSENT)
             if existed == (value is None):
                 changes.append((key, not existed))
         self.positions[shard] = versions[count - 1]
+        if surplus:
+            self.collections.record_surplus(shard, anchor, surplus)
         self.bytes += live_bytes + dead_bytes + self.collections.update_members(shard, anchor, live_bytes, changes)
         add_to(self.tombstone_bytes, shard, dead_bytes)
         if count == len(keys) - 1:  # usually the header
@@ -358,6 +363,8 @@ class Store:
                 grown_bytes -= self.size_of_entry(key, former)
                 if shard in self.collections.spilled:
                     self.collections.record_spill(shard, key, -spilled_length(former))
+            if surplus := surplus_of(entry) - surplus_of(former or ABSENT):
+                self.collections.record_surplus(shard, anchor_of(key), surplus)
             changes = [] if exists == (former is not None and not was_tombstone) else [(key, exists)]
             self.bytes += self.collections.update_members(shard, anchor_of(key), grown_bytes, changes)
         elif is_internal(key):
@@ -404,12 +411,17 @@ class Store:
         disk_bytes = spilled_length(entry) + self.collections.spilled_size_of(shard, key)
         return self.size_of_key(shard, key) + disk_bytes, disk_bytes
 
-    def whole_size_of(self, shard: int, key: str | bytes) -> int:
-        """Return the first of `sizes_of`. This is faster for a key that is no collection."""
-        if self.spilled_bytes or key in self.collections.anchors.get(shard, ()):
-            return self.sizes_of(shard, key)[0]
+    def quota_size_of(self, shard: int, key: str | bytes) -> int:
+        """Return the size with which a quota counts a key and its members, whether they are in memory or on disk."""
         entry = self.tables[shard].get(key, ABSENT)
-        return 0 if is_tombstone(entry) else self.size_of_entry(key, entry)
+        if is_tombstone(entry):
+            return 0
+        size = self.size_of_entry(key, entry)
+        if type(entry) is tuple:
+            return size - surplus_of(entry)
+        if key in self.collections.anchors.get(shard, ()):
+            size += self.collections.quota_size(shard, self.collections.live_anchor(shard, key))
+        return size + spilled_length(entry) if self.spilled_bytes else size
 
     def _size_of_value(self, shard: int, key: str | bytes) -> int:
         """Return the size by which `large_values` ranks an entry."""
@@ -436,12 +448,11 @@ class Store:
         self.bytes += grown_bytes
         if isinstance(key, bytes) and is_member(key):
             self.collections.record_spill(shard, key, spilled_length(entry) - spilled_length(known))
+            self.collections.record_surplus(shard, anchor_of(key), surplus_of(entry) - surplus_of(known))
             self.collections.update_members(shard, anchor_of(key), grown_bytes, ())
         elif is_script(key):
             add_to(self.script_bytes, shard, grown_bytes)
         self.spilled_bytes += spilled_length(entry) - spilled_length(known)
-        if self.ledger.accounts:
-            self.ledger.measure(shard, key)
 
     def adopt(self, shard: int, rows: Iterable[Row]) -> list[Row]:
         """Apply the rows of a re-sent tail that lie above the shard's position, and return those rows (SAFETY 16)."""

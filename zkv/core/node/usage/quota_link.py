@@ -165,16 +165,19 @@ class QuotaLink:
             self._replace_provisional()
         pause_ms = min(REPEAT_MS, max(MIN_PAUSE_MS, PAUSE_PER_MEMBER_MS * len(state.map.members)))
         # Ticks can be frequent, and building the rows takes time for each policy.
-        due_ms = pause_ms + (self._reported_ms if self._has_news or quotas.needs else self._examined_ms)
+        has_news = self._has_news or quotas.needs or quotas.is_report_wanted
+        due_ms = pause_ms + (self._reported_ms if has_news else self._examined_ms)
         if state.now_ms < due_ms:
             return due_ms
         self._examined_ms = state.now_ms
+        is_wanted, quotas.is_report_wanted = quotas.is_report_wanted, False
         self._update_needs()
         if not self._own_shards or features.QUOTAS not in self._manager_link.features:
             return inf
         rows = {name: self._row(name) for name in quotas.policies}
         is_idle = self._manager_link.is_idle and rows == self._reported
         is_repeat_due = state.now_ms >= self._reported_ms + REPEAT_MS and not is_idle
+        self._has_news |= is_wanted and rows != self._reported
         if is_repeat_due or self._has_news or any(self._is_urgent(name, row) for name, row in rows.items()):
             self._report(rows)
         return inf if rows == self._reported else self._reported_ms + REPEAT_MS

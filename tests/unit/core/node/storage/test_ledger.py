@@ -102,11 +102,11 @@ def spill_or_drop(store: Store, rng: random.Random, shard: int) -> None:
             continue
         if is_tombstone(entry):
             store.drop_tombstone(shard, key, version_of(entry))
-        elif isinstance(entry, tuple):
-            store.exchange(shard, key, spilled_entry(entry[0], entry[2], WalLocation(1, 0, len(entry[1]), 0)))
+        elif isinstance(entry, tuple):  # MessagePack adds 3 bytes to these values
+            store.exchange(shard, key, spilled_entry(entry[0], entry[2], WalLocation(1, 0, 3 + len(entry[1]), 0)))
         elif location := location_of(entry):
             store.exchange(
-                shard, key, pack_entry(version_of(entry), b"v" * location.length, store.expires_ms(shard, key))
+                shard, key, pack_entry(version_of(entry), b"v" * (location.length - 3), store.expires_ms(shard, key))
             )
 
 

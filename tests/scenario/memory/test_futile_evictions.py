@@ -1,0 +1,111 @@
+"""A quota and a full node evict nothing for a call that stores nothing (SAFETY 60)."""
+
+import pytest
+from msgpack import ExtType
+
+from tests.scenario.memory.every_write import HOUR_MS, plain, verb
+from tests.scenario.memory.quota_cluster import QUOTA, VALUE, QuotaCluster
+from zkv.core import operations
+from zkv.core.node.entries import WalLocation, spilled_entry
+from zkv.core.node.memory import evictable
+from zkv.core.node.storage.store import Store
+from zkv.core.protocol import wire
+
+NAME = "cache"
+both_limits = pytest.mark.parametrize("limit", ["quota", "node"])
+
+
+def cache(limit, eviction="lru"):
+    if limit == "node":
+        return QuotaCluster(nodes=1, replicas=1, memory_limit_bytes=QUOTA, eviction=eviction)
+    cluster = QuotaCluster(nodes=2, replicas=1)
+    cluster.set_policy(NAME, eviction=eviction)
+    return cluster
+
+
+def put(key, kilobytes, op=operations.PUT):
+    return plain(op, kilobytes * VALUE)._replace(key=key)
+
+
+def evicted(cluster):
+    cluster.advance(700)
+    return cluster.evicted()
+
+
+@both_limits
+def test_failed_conditions_evict_nothing(limit):
+    cluster = cache(limit)
+    key, *_ = cluster.write(NAME, 60)
+    for op in (
+        put(key, 40, operations.PUT_IF_ABSENT),
+        put(key, 40, operations.PUT_IF_VERSION)._replace(operand=1),
+        put(cluster.key(NAME), 40, operations.PUT_IF_PRESENT),
+        plain(operations.APPEND, "x" * 40_000)._replace(key=key),
+    ):
+        assert cluster.writer.send([op]) <= {"UNMET", "WRONG_TYPE"}
+    assert not evicted(cluster)
+    assert cluster.writer.send([put(key, 40, operations.PUT_IF_PRESENT)]) == {"OK"}
+
+
+@both_limits
+@pytest.mark.parametrize("ballast", ["queue", "keys without a TTL", "queue beside unexamined keys"])
+def test_write_that_cannot_fit_beside_what_stays_evicts_nothing(limit, ballast, monkeypatch):
+    cluster = cache(limit, "ttl" if "TTL" in ballast else "lru")
+    if "unexamined" in ballast:
+        monkeypatch.setattr(evictable, "MAX_EXAMINED", 4)
+    if "TTL" in ballast:
+        cluster.write(NAME, 40)
+    else:
+        cluster.writer.send([verb("queue.add", b"job", 48 * VALUE, 0, 0)._replace(key=cluster.key(NAME, 0))])
+    cluster.write(NAME, 20, ttl_ms=HOUR_MS)
+    for shard in range(2):
+        key = cluster.key(NAME, shard)
+        for op in (put(key, 60), verb("deque.push", [60 * VALUE], False, None)._replace(key=key)):
+            assert cluster.writer.send([op]) == cluster.writer.commit([op]) == {"NO_ROOM"}
+    assert not evicted(cluster)
+    assert cluster.writer.send([put(key, 33)]) == {"OK"}
+
+
+@both_limits
+def test_transaction_evicts_only_if_it_commits(limit):
+    cluster = cache(limit)
+    cluster.write(NAME, 70 if limit == "quota" else 60)
+    writes = [put(cluster.key(NAME, shard), 10) for shard in range(2)]
+    (error,) = cluster.writer.commit([*writes, put(cluster.key(NAME, 5), 1, operations.PUT_IF_PRESENT)])
+    assert "ConditionFailed" in error
+    assert cluster.writer.commit([put(cluster.key(NAME, shard), 20) for shard in range(6)]) == {"NO_ROOM"}
+    assert not evicted(cluster)
+    assert cluster.writer.commit(writes) == {"OK"}
+    assert evicted(cluster)
+    assert cluster.size_of(NAME) <= QUOTA
+    assert len(cluster.existing([op.key for op in writes])) == 2
+
+
+@pytest.mark.parametrize("refusing", ["quota", "node"])
+def test_one_limit_evicts_nothing_for_a_write_that_the_other_refuses(refusing):
+    cluster = cache("node", "lru" if refusing == "quota" else "none")
+    cluster.set_policy(NAME, QUOTA // 2, "none" if refusing == "quota" else "lru")
+    assert len(cluster.write(NAME, 20) + cluster.write("other", 40)) == 60
+    op = put(cluster.key(NAME), 45)
+    assert cluster.writer.send([op]) == cluster.writer.commit([op]) == {"NO_ROOM"}
+    assert not evicted(cluster)
+
+
+@pytest.mark.parametrize("length", [256, 2**16 - 1, 2**16])
+@pytest.mark.parametrize("make", [bytes, "x".__mul__, "\U0001f600".__mul__, lambda length: ExtType(1, bytes(length))])
+def test_value_has_one_size_in_a_quota_which_is_the_least_that_earlier_releases_gave_it(make, length):
+    store, value = Store(1), make(length)
+    store.apply([0], ["key"], [1], [value])
+    size = store.quota_size_of(0, "key")
+    assert size <= store.sizes_of(0, "key")[0]
+    store.exchange(0, "key", spilled_entry(1, 0, WalLocation(1, 0, len(wire.pack(value)), 0)))
+    assert size == store.quota_size_of(0, "key") == store.sizes_of(0, "key")[0]
+
+
+def test_values_that_a_read_holds_in_memory_cause_no_eviction():
+    cluster = QuotaCluster(nodes=1, replicas=1, memory_limit_bytes=QUOTA, eviction="lru", overflow="disk")
+    keys = cluster.write(NAME, 20, value="é" + "x" * 10_000)
+    cluster.spill_bytes = 100 * QUOTA  # as while the request waits for its last value
+    assert cluster.writer.send([plain(operations.GET)._replace(key=key) for key in keys]) == {"OK"}
+    assert cluster.cores[0].state.storage.used_bytes > QUOTA
+    assert not evicted(cluster)

@@ -1,0 +1,104 @@
+"""Decide how a write that exceeds its primary's allowance gets room, before anything is evicted for it (SAFETY 60).
+
+Invariants:
+
+1. Keys are evicted only if the namespace is nearly full, and only for a write that fits once they are gone.
+2. A refusal rests on this node's own replicas, or on a tally that began after the write had arrived. So does the
+   eviction for a large write. A small write may use a recent tally, so that a busy cache does not wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Set
+from enum import Enum, auto
+from typing import Final
+
+from zkv.core import features
+from zkv.core.node.memory.evictor import Evictor
+from zkv.core.node.memory.reservations import Reservations
+from zkv.core.node.memory.tallies import Tallies
+from zkv.core.node.storage.locks import Key
+
+NEARLY_FULL: Final = 0.9
+"""Below this fraction of its quota, a cache evicts nothing."""
+SMALL_WRITE: Final = 0.05
+"""The fraction of the quota up to which a write is small."""
+
+
+class Plan(Enum):
+    """How a write gets room."""
+
+    WAIT = auto()
+    """That is not known until the other primaries have answered."""
+    ASK = auto()
+    """The quota has room, which the manager must move to this primary."""
+    EVICT_HERE = auto()
+    EVICT_ANYWHERE = auto()
+    """This primary cannot evict enough, so the manager must lower the allowances of others."""
+    REFUSE = auto()
+
+
+EVICTING: Final = Plan.EVICT_HERE, Plan.EVICT_ANYWHERE
+
+
+class Planner:
+    """Chooses the plans for one namespace at one primary."""
+
+    def __init__(self, evictor: Evictor, reservations: Reservations, tallies: Tallies) -> None:
+        self._evictor, self._reservations, self._tallies = evictor, reservations, tallies
+
+    @property
+    def _quota_bytes(self) -> int:
+        return self._evictor.state.quotas.table.quotas[self._tallies.name]
+
+    def _beyond_nearly_full(self, size: int) -> float:
+        return size - NEARLY_FULL * self._quota_bytes
+
+    def choose(self, growth: int, lacking: float, kept: Set[Key], holder: bytes | None, writer: Hashable) -> Plan:
+        """Return the plan for a write that exceeds the allowance by `lacking`. See `Tallies.get` for `writer`."""
+        evictor, tallies, quota_bytes = self._evictor, self._tallies, self._quota_bytes
+        own = evictor.own_bytes + growth
+        if growth > quota_bytes:
+            return Plan.REFUSE
+        if evictor.policy == "none":
+            return self._without_eviction(own, writer)
+        reserved = self._reservations.reserved_by_others(holder)
+        evictable = evictor.evictable_bytes(lacking, kept, is_for_quota=True)
+        if evictable >= lacking and self._beyond_nearly_full(own + reserved + tallies.backup_bytes()) > 0:
+            return Plan.EVICT_HERE
+        is_small = evictable >= lacking and growth <= SMALL_WRITE * quota_bytes
+        if (others := tallies.get(None if is_small else writer)) is None:
+            return Plan.WAIT
+        if self._beyond_nearly_full(own + reserved + others.stored_bytes + others.reserved_bytes) <= 0:
+            return Plan.ASK
+        if evictable >= lacking:
+            return Plan.EVICT_HERE
+        # What is open at the other primaries may be a part of the same transaction.
+        open_bytes = 0 if holder is None else others.reserved_bytes + others.postponed_bytes
+        excess = own + others.stored_bytes + open_bytes - evictable - quota_bytes
+        if excess > 0 and (others := tallies.get(writer, excess)) is None:
+            return Plan.WAIT
+        return Plan.EVICT_ANYWHERE if excess <= others.evictable_bytes else Plan.REFUSE
+
+    def _without_eviction(self, own: int, writer: Hashable) -> Plan:
+        tallies, room = self._tallies, self._quota_bytes - own
+        if tallies.backup_bytes() > room:
+            return Plan.REFUSE
+        others = tallies.get(writer)
+        return Plan.REFUSE if others is not None and others.stored_bytes + others.reserved_bytes > room else Plan.ASK
+
+    def surplus_bytes(self, wanted: int, occasion: Hashable) -> float:
+        """Return the most that this primary may evict, if a write waits for `wanted` bytes here.
+
+        That is 0 until a tally has been taken for this `occasion`, unless this node's replicas are proof enough.
+        """
+        own, reserved = self._evictor.own_bytes + wanted, self._reservations.bytes
+        if (surplus := self._beyond_nearly_full(own + self._tallies.backup_bytes())) > 0:
+            return surplus
+        if (others := self._tallies.get(occasion)) is None:
+            return 0
+        if features.QUOTA_TALLIES not in self._evictor.state.used_features:
+            return own  # only the manager knows of the writes that wait at the other primaries
+        if wanted or others.wanted_bytes:
+            own += reserved + others.reserved_bytes + others.wanted_bytes
+        return self._beyond_nearly_full(own + others.stored_bytes)
