@@ -42,7 +42,7 @@ from zkv.sim.checks.whole_keys import GROUP_NAME, edition_at, label
 from zkv.sim.cluster import SimCluster
 from zkv.sim.mutations.patch import Patch
 from zkv.sim.processes import MANAGER_PID, ClientProcess, op_counter
-from zkv.sim.transactions.clients import PAUSES_MS, SETTLE_MS, ClientWorkload, Wait
+from zkv.sim.transactions.clients import HESITATION_MS, PAUSES_MS, SETTLE_MS, ClientWorkload, Wait
 from zkv.sim.variants.disk_run import DiskRun
 from zkv.sim.variants.transaction_run import FAULT_PHASE_SHARE, ClientRun
 
@@ -115,6 +115,9 @@ class LoadWorkload(ClientWorkload):
         if is_load and self._in_fault_phase() and rng.random() < self._fault_rate:
             fault = rng.choice((self._kill, self._kill, self._pause))
             self.sim.clock.after(rng.choice((0.0, rng.random())), partial(fault, client))
+        elif is_load and self._in_fault_phase() and rng.random() < 0.2:  # faults and ticks then meet the copy
+            client.pause()
+            self.sim.clock.after(rng.uniform(0.0, HESITATION_MS), client.resume)
 
     def _produce(self, client: ClientProcess) -> Procedure[None]:
         key, kind = self.rng.choice(list(KEYS.items()))
