@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 Source = Callable[[], Iterable[LoadBatch | Copy]]
 """Returns what a load writes, in order."""
+REMEMBERED_KEYS: Final = 65_536
+"""A source with fewer keys is read only once for the check."""
 _ANCHOR: Final = member_prefix(0, 0)
 _POSITION: Final = bytes(8)
 
@@ -109,13 +111,16 @@ class RoomCheck:
         """Raise OutOfMemory if a quota or a node lacks the room for the load."""
         if not any(room.quota_bytes or room.max_bytes for room in self._rooms.values()):
             return
+        writes = self._writes()
+        first = list(islice(writes, REMEMBERED_KEYS))
         # Most loads fit even if they free nothing, and then the sizes of the existing keys are not needed.
-        is_tight = self._shortage((write, 0) for write in self._writes())
-        if is_tight and (shortage := self._shortage(self._with_present_sizes(if_absent))):
+        if not self._shortage((write, 0) for write in chain(first, writes)):
+            return
+        again = iter(first) if len(first) < REMEMBERED_KEYS else self._writes()
+        if shortage := self._shortage(self._with_present_sizes(again, if_absent)):
             raise OutOfMemory(shortage)
 
-    def _with_present_sizes(self, if_absent: bool) -> Iterator[tuple[_Write, int]]:
-        writes = self._writes()
+    def _with_present_sizes(self, writes: Iterator[_Write], if_absent: bool) -> Iterator[tuple[_Write, int]]:
         while page := list(islice(writes, PAGES_LIMIT)):
             rows = zip(page, self._read(operations.SIZE, page), strict=True)
             yield from ((write, size or 0) for write, size in rows if not (size and (if_absent or write.if_absent)))

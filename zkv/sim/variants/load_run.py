@@ -36,7 +36,7 @@ from zkv.dump.replacing import Replacer
 from zkv.dump.selection import Selection
 from zkv.dump.sorting import SortedCollections
 from zkv.dump.tally import WriteTally
-from zkv.errors import OutOfMemory, TimedOut, Unavailable, WrongType
+from zkv.errors import OutOfMemory, TimedOut, Unavailable, UsageError, WrongType
 from zkv.sim.checks import whole_keys
 from zkv.sim.checks.whole_keys import GROUP_NAME, edition_at, label
 from zkv.sim.cluster import SimCluster
@@ -162,6 +162,8 @@ class LoadWorkload(ClientWorkload):
         except OutOfMemory:
             self.sim.counters["loads refused for lack of room"] += 1
             raise
+        except UsageError as error:
+            raise Violation("unexpected-error", f"a node has rejected a valid instalment: {error}") from error
 
     def check_healed(self, wait: Wait) -> None:
         """Check that a load now replaces each key, and that nothing is left of the interrupted ones."""
