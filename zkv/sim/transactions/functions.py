@@ -246,10 +246,12 @@ class Actions:
         coordinator.contender.function = getattr(function, "__qualname__", None)
         coordinator.watched = watched
         attempts = [self.begin(client)]
+        footprints: list[Footprint] = []
 
         def body(footprint: Footprint, attempt: TransactionAttempt) -> Procedure[Any]:
             self.end(attempts[-1], NOT_DONE)  # so a function that commits twice fails the check (SAFETY 48)
             attempts.append(self.begin(client))
+            footprints[:] = [footprint]
             counters["attempts after a conflict"] += coordinator.conflicts > 0
             counters["attempts that locked first"] += attempt.has_locks
             return (yield from function(RecordingTransaction(attempts[-1], coordinator, footprint, attempt)))
@@ -267,6 +269,9 @@ class Actions:
             return error
         else:
             counters["transactions committed"] += 1
+            for step_op, reply in zip(footprints[0].ops, committed.replies, strict=False):
+                if step_op.op == operations.PUT and not reply.version:
+                    raise Violation("wrong-result", f"a committed put reports the version 0: {attempts[-1]}")
             if on_commit is not None:
                 on_commit(attempts[-1], committed)
         self.end(attempts[-1], OK)
