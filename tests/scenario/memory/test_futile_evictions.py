@@ -109,3 +109,12 @@ def test_values_that_a_read_holds_in_memory_cause_no_eviction():
     assert cluster.writer.send([plain(operations.GET)._replace(key=key) for key in keys]) == {"OK"}
     assert cluster.cores[0].state.storage.used_bytes > QUOTA
     assert not evicted(cluster)
+
+
+def test_transaction_does_not_wait_for_tombstones_that_the_node_keeps():
+    cluster = cache("node")
+    keys = cluster.write(NAME, 60, 60, value=1)
+    cluster.writer.send([plain(operations.DELETE)._replace(key=key) for key in keys])
+    memory = cluster.cores[0].memory
+    assert memory._leaving_bytes() > memory.reserve_bytes
+    assert memory.admit(45_000, transient=45_000) == wire.OK

@@ -162,7 +162,7 @@ class Evictor:
             if store.locks.prevents_eviction(shard, key):
                 has_pinned = True
                 continue
-            has_others = True
+            has_others = has_others or key not in spared
             if shard not in open_shards or key in spared or (shard, key) in victims:
                 continue
             if victims and excess_bytes <= 0 and size > excess_bytes + margin:

@@ -146,14 +146,16 @@ class MemoryLimit:
             if self.will_have_room(growth, kept, unapplied):
                 self._want(growth)
                 self._kept = kept
-            elif not self._may_have_room_later(growth, unapplied):
+            elif not self._may_have_room_later(growth, kept, unapplied):
                 self.state.stats.refused += 1
                 return wire.NO_ROOM
             self.state.counters["writes that wait for memory"] += 1
             return wire.BUSY
         peak = max(growth, 0) + transient
         if transient and self.state.storage.limit_bytes and self._bytes_over(self.max_bytes - peak) > 0:
-            others = self.state.storage.store.locks.size - own_intents + self._leaving_bytes()
+            others = self.state.storage.store.locks.size - own_intents
+            if self.state.storage.is_under_pressure:  # otherwise tombstones stay, and the write would wait in vain
+                others += self._leaving_bytes()
             if others > self.reserve_bytes:
                 self.state.counters["writes that wait for memory"] += 1
                 return wire.BUSY
@@ -212,11 +214,12 @@ class MemoryLimit:
         excess = self._lasting_excess(self.max_bytes - growth - unapplied)
         return excess <= 0 or (self._may_evict_for(growth) and self.policies.can_free(excess, kept))
 
-    def _may_have_room_later(self, growth: int, unapplied: int) -> bool:
+    def _may_have_room_later(self, growth: int, kept: Set[Key], unapplied: int) -> bool:
         """Return whether a cache is about to evict for earlier writes, so that it is too early to refuse this one."""
         if self.state.wal.disk.is_full or not (self.policies.evicts and self._may_evict_for(growth)):
             return False
-        return unapplied > 0 or (self.policies.has_victims and self._excess_ahead() > 0)
+        has_locks = bool(self.state.storage.store.locks.by_shard)  # they may prevent those evictions for ever
+        return unapplied > 0 or (not has_locks and self._excess_ahead() > 0 and self.policies.can_free(1, kept))
 
     def may_evict_later(self, growth: int, size: int, kept: Set[Key]) -> bool:
         """Return whether a cache can hold `size` more bytes of an open transaction, and evict for its growth later."""

@@ -368,8 +368,8 @@ class Quota:
         if not is_wanted and self.state.peers.is_backlogged:
             return now_ms + RESUME_MS  # other writes would wait behind the evictions
         # The keys that are being written go last, because the other primaries may have keys that are used less.
-        is_full = self.total_bytes + self._approved_bytes > self.quota_bytes
-        spared = self._spared if self._others_may_evict() or not is_full else self._kept
+        fits_quota = is_wanted and self.total_bytes + self._approved_bytes <= self.quota_bytes
+        spared = self._spared if self._others_may_evict() or fits_quota else self._kept
         if self._evict(excess, EVICTED_PER_TICK, spared, include_recent=is_wanted):
             return now_ms
         return now_ms + RESUME_MS if evictor.has_victims else inf
