@@ -309,6 +309,7 @@ class Supervisor(ABC):
         if self.phase != "starting":
             return
         self._serves_nothing = status["health"] == "forming" or status["inactive_shards"] >= status["shards"]
+        self._serves_nothing &= "stale_copies" not in status
         formed = status["health"] != "forming" and status["inactive_shards"] == 0
         # Until the manager marks a node's previous process as down, its map sends clients there. If this cluster was
         # started from a copy, that process belongs to the original and may be running.
@@ -317,6 +318,12 @@ class Supervisor(ABC):
             node["state"] in ("down", "dead") or boots.get(node["name"], node["boot"]) == node["boot"]
             for node in status["nodes"]
         )
+        # Stale copies wait for an operator, who needs a running manager to adopt them.
+        have_joined = {node["boot"] for node in status["nodes"] if node["state"] == "up"} >= set(boots.values())
+        self.lacks_data = (
+            have_joined and "stale_copies" in status and status["inactive_shards"] == status["lost_shards"]
+        )
+        formed |= self.lacks_data
         # The manager may know a node whose endpoint has not been read from its pipe yet.
         if not formed or any(child.up and child.endpoint is None for child in self.children()):
             self._progress.update(status, time.monotonic())

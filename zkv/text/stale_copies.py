@@ -20,7 +20,12 @@ def describe_copy(copy: Mapping[str, Any]) -> str:
         age = "fell out of sync at an unknown time"
     else:
         age = time.strftime("fell out of sync at %Y-%m-%d %H:%M:%S", time.localtime(copy["out_of_sync_ms"] // 1000))
-    return f"on {as_text(copy['node'])}, which {age}{', and whose WAL has gaps' * copy['incomplete']}"
+    text = f"on {as_text(copy['node'])}, which {age}"
+    if copy["incomplete"]:
+        text += ", and whose WAL has GAPS, so that earlier writes may be missing too"
+    if other := copy["later_writes_on"]:
+        text += f"; {as_text(other)} has later writes, but its copy may have gaps (--node chooses it)"
+    return text
 
 
 def stale_copy_lines(copies: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -237,3 +237,17 @@ def test_stop_fails_if_a_node_cannot_save_its_data(launch, tmp_path):
     (tmp_path / "a/data/server1").touch()
     stopped = launch("a", "stop")
     assert (stopped.returncode, "server1" in stopped.stderr, "server2" in stopped.stderr) == (3, True, False)
+
+
+def test_cluster_with_only_stale_copies_starts_so_that_they_can_be_adopted(launch, tmp_path):
+    assert launch("a", "start", "--nodes=2", "--rep=2", "--shards=4").returncode == 0
+    with client(launch, "a") as kv:
+        kv.mput(DATA)
+        assert launch("a", "kill", "server1").returncode == 0
+        kv.put("later", 1)
+    assert launch("a", "stop").returncode == 0
+    shutil.rmtree(tmp_path / "a/data/server2")
+    assert launch("a", "start").returncode == 0
+    succeed("admin", "adopt-shards", "--all-lost", "--yes", ZKV_RUN_DIR=str(tmp_path / "a"))
+    with client(launch, "a") as kv:
+        assert {key: kv.get(key) for key in kv.keys("")} == DATA

@@ -60,7 +60,7 @@ def test_rule_67_status_names_the_newest_copy_which_is_served_only_after_its_ado
     cluster.advance(3000)
     assert not any(node.alive and node.core.primary.active for node in cluster.nodes.values())
     status = cluster.status()
-    copy = {"node": "server2", "shards": [0, 1, 2, 3], "restored": False, "incomplete": False}
+    copy = {"node": "server2", "shards": [0, 1, 2, 3], "restored": False, "incomplete": False, "later_writes_on": None}
     assert status.get("stale_copies") == [copy | {"out_of_sync_ms": first_death.time_ms}]
     check_wording("\n".join(stale_copy_lines(status["stale_copies"]) + next_steps(status)))
     assert cluster.adopt() == NEW
@@ -182,7 +182,7 @@ def test_copies_are_discarded_once_their_shards_have_done_without_the_node():
     assert cluster.until(lambda: not cluster.storage("server1").stale.copies)
 
 
-@pytest.mark.parametrize("flaw", ["restored", "gaps"])
+@pytest.mark.parametrize("flaw", ["restored", "gaps", "rolled back"])
 @pytest.mark.parametrize("absence_ms", [0, FORGET_DEAD_MS + 5000], ids=["together", "forgotten"])
 def test_rule_67_flawed_disk_of_the_last_replica_does_not_win_against_a_newer_one(flaw, absence_ms):
     cluster = Cluster(nodes=2)
@@ -191,6 +191,9 @@ def test_rule_67_flawed_disk_of_the_last_replica_does_not_win_against_a_newer_on
     cluster.stop_in_turn("server1", "server2")
     backup.is_restored, backup.is_marked = flaw == "restored", flaw == "gaps"
     cluster.drives["server2"] = backup
+    cluster.start_nodes("server2")
+    cluster.advance(500)
+    cluster.stop_nodes("server2")
     cluster.start_nodes("server2")
     cluster.advance(absence_ms)
     cluster.start_nodes("server1")
@@ -207,3 +210,33 @@ def test_backup_that_is_newer_than_every_stale_copy_is_served_without_an_operato
     cluster.start_nodes("server2")
     assert cluster.until(cluster.served)
     assert cluster.read() == NEW
+
+
+def test_whole_copy_is_preferred_to_a_later_one_with_gaps():
+    cluster = after_last_disk_is_lost()
+    for copy in cluster.storage("server2").stale.copies.values():
+        copy.report = copy.report._replace(is_incomplete=True)
+    cluster.advance(2000)
+    assert [(copy["node"], copy["later_writes_on"]) for copy in cluster.status()["stale_copies"]] == [
+        ("server1", "server2")
+    ]
+    assert cluster.adopt(name="server2") == NEW
+    assert "doubt" in cluster.status()
+
+
+def test_stale_copy_is_kept_from_a_manager_that_has_continued_from_an_older_map():
+    cluster = Cluster(replicas=3)
+    cluster.stop_in_turn("server1")
+    cluster.write(NEW)
+    cluster.stop_in_turn("server2", "server3")
+    cluster.start_nodes("server2")
+    cluster.advance(1000)
+    cluster.stop_in_turn("server2")
+    cluster.replace_manager(None)
+    cluster.start_nodes("server1")
+    assert cluster.until(cluster.served, 40_000)
+    cluster.start_nodes("server2")
+    assert cluster.until(lambda: cluster.status().get("diverged") == ["server2"])
+    cluster.stop_nodes("server1")
+    cluster.replace_manager(None)
+    assert cluster.adopt() == NEW

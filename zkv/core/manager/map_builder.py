@@ -202,6 +202,8 @@ class MapBuilder:
             state.lost_shards.is_current = False
             names = join_names(sorted({members[entry.primary].name for entry in made.values()}))
             text = f"an operator adopted the copies of {len(made)} shards on {names}, which may lack later writes"
+            if any(requested[number].copy.is_incomplete for number in made):
+                self.stale_data_warning = "DATA MAY BE OLD: an operator adopted copies from a WAL that has gaps"
             state.log.add("adopted", text, shards=len(made), first=min(made))
         return made
 

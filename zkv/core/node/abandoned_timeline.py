@@ -21,6 +21,7 @@ from zkv.core.protocol.messages import (
     ActivePart,
     AdoptPart,
     BackfillPart,
+    CopyReport,
     DropPart,
     HistoryPart,
     Part,
@@ -49,6 +50,13 @@ def _is_redundant(old: ShardMap, new: ShardMap, number: int, position: int) -> b
     own, theirs = old.shards[number], new.shards[number]
     is_unwritten = wire.epoch_of(position) < own.epoch and new.descends_from(old.version_before(own.changed))
     return is_unwritten and theirs.created_epoch == own.created_epoch and new.has_replica_up(theirs)
+
+
+def has_unknown_writes(old: ShardMap, new: ShardMap, copy: CopyReport) -> bool:
+    """Return whether a stale copy may have writes that were made under an entry which `new` abandons (SAFETY 67)."""
+    if new.descends_from(copy.changed) or not old.descends_from(copy.changed) or not copy.position:
+        return False
+    return wire.epoch_of(copy.position) >= copy.epoch or not new.descends_from(old.version_before(copy.changed))
 
 
 def relies_on_cleared_copy(old: ShardMap, new: ShardMap, boot: int, recovered: Container[int]) -> bool:

@@ -106,6 +106,7 @@ class CopyKeeper:
         return CopyReport(
             shard,
             state.storage.store.positions[shard],
+            entry.epoch,
             entry.changed,
             holder,
             since_ms=0,

@@ -100,7 +100,9 @@ class MapInstaller:
                 shard for shard in recovered.shards if abandoned_timeline.matters(store, recovered, new, shard)
             ]
             positions = {shard: store.positions[shard] for shard in complete}
-            if abandoned_timeline.would_lose_writes(old, new, positions):
+            stale = (copy.report for copy in self.state.storage.stale.copies.values())
+            has_stale_writes = any(abandoned_timeline.has_unknown_writes(old, new, copy) for copy in stale)
+            if has_stale_writes or abandoned_timeline.would_lose_writes(old, new, positions):
                 return f"the manager never knew map {old.version}, under which this node holds data"
             if abandoned_timeline.relies_on_cleared_copy(old, new, self.boot, recovered.shards):
                 return f"the manager never knew map {old.version}, under which this node has given up a copy"

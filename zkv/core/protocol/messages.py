@@ -364,8 +364,9 @@ class CopyReport(NamedTuple):
 
     shard: Number
     position: Number
+    epoch: Number
     changed: Number
-    """The map version of the shard's last entry under which the copy received writes."""
+    """The epoch and the map version of the shard's last entry under which the copy received writes."""
     holder: Number
     """The replica of that entry whose writes the copy has."""
     since_ms: _Count
@@ -417,9 +418,9 @@ class Join(NamedTuple):
     """The node's boot clock, for the WELCOME to echo."""
     stale: Annotated[Sequence[CopyReport], array_of(CopyReport)] | None = None
     """The copies that an operator can adopt. Since release 0.5, a JOIN with `formers` always has this field."""
-    backup_version: Number | None = None
-    """The version of the map in the backup that the recovered data comes from."""
-    backup_nodes: Number | None = None
+    disk_version: Number | None = None
+    """The version of the last map in the WAL, or in the backup, that the recovered data comes from."""
+    disk_nodes: Number | None = None
     """The number of members that were up in that map."""
 
 

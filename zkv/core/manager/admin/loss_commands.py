@@ -14,6 +14,8 @@ from zkv.core.manager.shards.stale_offers import Offer, newest
 from zkv.core.manager.state.diverged_nodes import describe_diverged
 from zkv.core.protocol.messages import CopyReport
 
+_FIELDS: Final = ("node", "out_of_sync_ms", "restored", "incomplete", "later_writes_on")
+"""What describes a copy. The last field names a node that was passed over because of its gaps, or by the operator."""
 _DEPARTURES: Final = ("down", "isolated", "death")
 """The kinds of event after which a member stops receiving writes."""
 
@@ -91,13 +93,13 @@ def _describe(state: ClusterState, offers: Iterable[Offer]) -> list[dict[str, An
         later = (time_ms for version, time_ms in departures[f"{copy.holder:016x}"] if version >= copy.changed)
         return None if copy.is_restored else min(filter(None, (*later, copy.since_ms)), default=None)
 
-    groups: dict[tuple[str, int | None, bool, bool], list[int]] = defaultdict(list)
+    members = state.roster.members
+    groups: dict[tuple[Any, ...], list[int]] = defaultdict(list)
     for boot, copy in offers:
-        groups[state.roster.members[boot].name, since_ms(copy), copy.is_restored, copy.is_incomplete].append(copy.shard)
-    return [
-        {"node": name, "shards": shards, "out_of_sync_ms": time_ms, "restored": restored, "incomplete": incomplete}
-        for (name, time_ms, restored, incomplete), shards in groups.items()
-    ]
+        ahead = newest(other for other in state.copies_of(copy.shard) if other.copy.position > copy.position)
+        flaws = copy.is_restored, copy.is_incomplete, ahead and members[ahead.boot].name
+        groups[members[boot].name, since_ms(copy), *flaws].append(copy.shard)
+    return [dict(zip(_FIELDS, values, strict=True), shards=shards) for values, shards in groups.items()]
 
 
 def _lost_shards(state: ClusterState, args: Mapping[str, Any], verb: str) -> list[int]:

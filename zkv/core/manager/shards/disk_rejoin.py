@@ -65,8 +65,8 @@ class DiskClaim(NamedTuple):
     """Whether the node knows that its copies come from a backup."""
     since_ms: float
     """When the claim was first made, on the awake clock."""
-    backup_version: int
-    backup_nodes: int
+    disk_version: int
+    disk_nodes: int
     """As in `Join`, or 0."""
     keeps_copies: bool
     """Whether the node keeps the copies that the map does not count on. Releases before 0.5 clear them."""
@@ -78,6 +78,8 @@ class DiskRejoin:
     def __init__(self, stale: StaleOffers) -> None:
         self._stale = stale
         self._claims: dict[int, DiskClaim] = {}
+        self._rolled_back: dict[int, int] = {}
+        """For each former boot whose disk has been rolled back, the version of the last map on that disk."""
         self._reading: dict[str, _Progress] = {}
         """By node name."""
         self._progress_ms = float("-inf")
@@ -102,8 +104,8 @@ class DiskRejoin:
                 is_incomplete,
                 bool(joining.restored),
                 since_ms,
-                joining.backup_version or 0,
-                joining.backup_nodes or 0,
+                joining.disk_version or 0,
+                joining.disk_nodes or 0,
                 joining.stale is not None,
             )
         else:
@@ -156,9 +158,10 @@ class DiskRejoin:
         offers = []
         for boot, claim in self._claims_of(number, members):
             if own := claim.formers.intersection(shard.replicas):
-                changed = min(shard.changed, claim.backup_version) if claim.is_restored else shard.changed
+                changed = min(shard.changed, claim.disk_version) if claim.is_restored else shard.changed
                 flaws = claim.is_restored, not self._is_complete(boot, own, members)
-                offers.append(Offer(boot, CopyReport(number, claim.positions[number], changed, min(own), 0, *flaws)))
+                copy = CopyReport(number, claim.positions[number], shard.epoch, changed, min(own), 0, *flaws)
+                offers.append(Offer(boot, copy))
         return offers
 
     def has_unreported_copy(self, number: int, shard: Shard, members: Mapping[int, Member]) -> bool:
@@ -180,7 +183,7 @@ class DiskRejoin:
     def restore(
         self,
         map: ShardMap,
-        lost: Iterable[int],
+        lost: Sequence[int],
         members: Mapping[int, Member],
         fresh: AbstractSet[int],
         backfilled: Mapping[int, AbstractSet[int]],
@@ -197,6 +200,7 @@ class DiskRejoin:
         """
         for boot in [boot for boot in self._claims if boot not in members or members[boot].state == DEAD]:
             del self._claims[boot]
+        self._detect_rollbacks(map, lost, members, active)
         changes: dict[int, Shard] = {}
         self.incomplete = []
         has_absent = bool(expected_after_restart(members))
@@ -247,6 +251,25 @@ class DiskRejoin:
         self.is_map_unconfirmed &= not changes
         return changes
 
+    def _detect_rollbacks(
+        self, map: ShardMap, lost: Sequence[int], members: Mapping[int, Member], active: Sequence[int]
+    ) -> None:
+        """Treat a disk as restored if it lacks an entry that has been active, which every replica had then logged.
+
+        A node cannot tell that a snapshot has been rolled back in place.
+        """
+        named = {boot for number in lost for boot in map.shards[number].replicas}
+        known = self._rolled_back = {boot: version for boot, version in self._rolled_back.items() if boot in named}
+        for number in lost:
+            shard = map.shards[number]
+            for _, claim in self._claims_of(number, members) if active[number] == shard.epoch else ():
+                if 0 < claim.disk_version < shard.changed and not claim.is_incomplete:
+                    logged = (boot for boot in claim.formers.intersection(shard.replicas) if members[boot].disk)
+                    known.update(dict.fromkeys(logged, claim.disk_version))
+        for boot, claim in self._claims.items() if known else ():
+            if versions := [known[former] for former in claim.formers if former in known]:
+                self._claims[boot] = claim._replace(is_restored=True, disk_version=min(versions))
+
     def may_be_outdone(
         self,
         number: int,
@@ -264,7 +287,7 @@ class DiskRejoin:
         up have had the time to report their stale copies.
         """
         claims = [self._claims[boot] for boot in returned]
-        if is_whole and any(claim.backup_version >= shard.changed for claim in claims):
+        if is_whole and any(claim.disk_version >= shard.changed for claim in claims):
             return False  # every other node had left the shard before that backup was made
         certain = max(returned.values()) if is_whole else 0
         if any(offer.copy.position > certain for offer in self._stale.of(number, members)):
@@ -273,7 +296,7 @@ class DiskRejoin:
             return True
         # The roster forgets dead members, so the number of nodes counts too.
         up = sum(member.state == UP for member in members.values())
-        expected = max(settings.nodes, *(claim.backup_nodes for claim in claims))
+        expected = max(settings.nodes, *(claim.disk_nodes for claim in claims))
         is_node_missing = not all_reported or up < expected or bool(expected_after_restart(members))
         return is_node_missing and (is_whole or len(shard.replicas) < settings.replicas)
 
@@ -311,9 +334,13 @@ class DiskRejoin:
         )
 
     def missing_replicas(self, shards: Iterable[Shard]) -> set[int]:
-        """Return the replicas of `shards` whose data no node has returned with."""
+        """Return the replicas of `shards` whose data no node has returned with.
+
+        A backup counts as that data only if all nodes were restored.
+        """
         replicas = {boot for shard in shards for boot in shard.replicas}
-        return replicas.difference(*(claim.formers for claim in self._claims.values()))
+        claims = [claim for claim in self._claims.values() if not claim.is_restored] or self._claims.values()
+        return replicas.difference(*(claim.formers for claim in claims))
 
     def _may_resume(
         self, replicas: AbstractSet[int], returned: Iterable[int], members: Mapping[int, Member], awake_ms: float

@@ -29,12 +29,13 @@ class _Report(NamedTuple):
 
 
 def newest(offers: Iterable[Offer]) -> Offer | None:
-    """Return the offer with the latest write. Among equals, prefer a whole copy, and one that was in sync longer."""
-    return max(
-        offers,
-        key=lambda offer: (offer.copy.position, not offer.copy.is_incomplete, offer.copy.changed, offer.boot),
-        default=None,
-    )
+    """Return the offer with the latest write. A copy with gaps may lack any write, so it loses to a whole one."""
+
+    def rank(offer: Offer) -> tuple[int, ...]:
+        copy = offer.copy
+        return copy.position > 0, not copy.is_incomplete, copy.position, copy.changed, offer.boot
+
+    return max(offers, key=rank, default=None)
 
 
 class StaleOffers:

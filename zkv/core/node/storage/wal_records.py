@@ -24,7 +24,7 @@ from zkv.core.protocol.wire import Malformed
 RESTORED: Final = "restored"
 """An entry in `NodeStarted.settings`: the data of the earlier boots comes from a backup.
 
-Its value is a `BackupAge`. Releases before 0.5 write True.
+Its value is a `DiskAge`. Releases before 0.5 write True.
 """
 
 

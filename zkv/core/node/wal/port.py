@@ -33,7 +33,7 @@ from zkv.core.node.storage.wal_records import (
 )
 from zkv.core.node.wal.copy_loader import ReadSegments, load_from_memory, load_from_wal
 from zkv.core.node.wal.disk_health import DiskHealth
-from zkv.core.node.wal.recovery import BackupAge, ReadValue, RecoveredShards, WalAppend, read_appends, replay
+from zkv.core.node.wal.recovery import DiskAge, ReadValue, RecoveredShards, WalAppend, read_appends, replay
 from zkv.core.node.wal.replayed_tombstones import DROP_AFTER_BYTES, drop_replayed_tombstones
 from zkv.core.node.wal.rewrite import compact, header_records, rewrite
 from zkv.core.protocol import wire
@@ -132,10 +132,10 @@ class WalPort:
             lowest_bytes = min(lowest_bytes, self.state.storage.store.bytes)
         drop_replayed_tombstones(self.state.storage)
         up = sum(member.state == UP for member in self.state.map.members.values())
-        self.recovered.backup_age = BackupAge(self.state.map.version, up)
+        self.recovered.disk_age = DiskAge(self.state.map.version, up)
         if isinstance(latest, NodeStarted) and _is_still_restored(latest, self.state.map):
             is_restored, age = True, latest.settings[RESTORED]
-            self.recovered.backup_age = BackupAge() if age is True else BackupAge(*age)
+            self.recovered.disk_age = DiskAge() if age is True else DiskAge(*age)
         self.recovered.is_restored, self.recovered.is_incomplete = is_restored, is_incomplete
         self.recovered.finish_recovery(self.state, list(formers), is_copy=is_copy, whole=whole)
         self.state.storage.store.chores.finish()

@@ -46,8 +46,8 @@ MAX_FORMER_BOOTS: Final = 16
 """The number of former boots reported to the manager, in addition to those that the map names."""
 
 
-class BackupAge(NamedTuple):
-    """What the map in a backup says about the copies that may be newer (SAFETY 67)."""
+class DiskAge(NamedTuple):
+    """What the last map in a WAL or a backup says about the copies that may be newer (SAFETY 67)."""
 
     version: int = 0
     nodes: int = 0
@@ -70,7 +70,7 @@ class RecoveredShards:
         """Whether the data may lack acknowledged writes. If so, the manager prefers any complete copy."""
         self.discarded: set[tuple[int, int]] = set()
         """(shard, former boot) of the copies that were cleared because part of them was lost."""
-        self.backup_age = BackupAge()
+        self.disk_age = DiskAge()
 
     def has_all_chunks(self, state: NodeState, shard: int) -> bool:
         """Return whether the WAL holds the whole backfill of a shard's entry, whatever is missing at its end."""
@@ -160,8 +160,8 @@ class RecoveredShards:
 
     def _add_to_join(self, about: Join, positions: dict[int, int]) -> Join:
         """Return the JOIN `about` with the recovered shards and their positions filled in."""
-        version, nodes = self.backup_age if self.is_restored else (None, None)
-        about = about._replace(backup_version=version, backup_nodes=nodes)
+        version, nodes = self.disk_age if self.shards else (None, None)
+        about = about._replace(disk_version=version, disk_nodes=nodes)
         if not self.former_boots or self.is_copy:
             return about._replace(formers=None, shards=None, positions=None, restored=None)
         shards = sorted(self.shards)

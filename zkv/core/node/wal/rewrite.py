@@ -35,7 +35,7 @@ def header_records(state: NodeState, recovered: RecoveredShards) -> list[WalReco
     shard_map = state.map
     settings = state.recorded_settings() | state.storage.stale.as_settings()
     if recovered.is_restored and recovered.shards:
-        settings[RESTORED] = list(recovered.backup_age)
+        settings[RESTORED] = list(recovered.disk_age)
     if state.quotas.table.digest:
         settings[quotas.SETTING] = state.quotas.table.packed
     records: list[WalRecord] = [NodeStarted(state.boot, shard_map.cluster, settings, sorted(recovered.former_boots))]

@@ -223,7 +223,7 @@ def test_resumed_cluster_catches_up_with_the_clock(restored: bool) -> None:
     harness.now_ms = ORIGIN_MS + 100 * MINUTE_MS
     restart(harness)
     for name in "ABC":
-        rejoin(harness, f"{name}'", [name], restored=restored, backup_version=harness.manager.map.version)
+        rejoin(harness, f"{name}'", [name], restored=restored, disk_version=harness.manager.map.version)
     harness.run(200)
     assert {shard.epoch for shard in harness.manager.map.shards} == {101 + (RECENT_EPOCHS + RESTORE_STEP) * restored}
     assert harness.manager.map.version >= first_map_version(ORIGIN_MS + 100 * MINUTE_MS) > 100 * TIMELINE_GAP
