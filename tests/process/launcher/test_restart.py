@@ -247,7 +247,7 @@ def test_cluster_with_only_stale_copies_starts_so_that_they_can_be_adopted(launc
         kv.put("later", 1)
     assert launch("a", "stop").returncode == 0
     shutil.rmtree(tmp_path / "a/data/server2")
-    assert launch("a", "start").returncode == 0
+    assert launch("a", "start").returncode == 3  # it keeps running, but does not serve every shard
     succeed("admin", "adopt-shards", "--all-lost", "--yes", ZKV_RUN_DIR=str(tmp_path / "a"))
     with client(launch, "a") as kv:
         assert {key: kv.get(key) for key in kv.keys("")} == DATA
