@@ -6,6 +6,8 @@ from tests.scenario.harness import S2, S, T
 from tests.scenario.recovery.test_dumping import Dumper, MarkDumper, copies, delay_hold_at_q, fail_over_t
 from tests.scenario.transaction_calls import NEW, OLD, Steps, cluster, put
 from zkv.core.namespaces import prefix_of
+from zkv.core.node.execution.dump_barrier import RUNNING_MS
+from zkv.core.node.execution.move_delay import MoveDelay
 from zkv.core.node.storage import chores
 from zkv.core.operations import BARRIER, SCAN
 from zkv.core.protocol.dump_rounds import CONFIRM, HOLD, Round
@@ -128,3 +130,20 @@ def test_write_to_many_shards_leaves_most_copies_to_chores(monkeypatch):
 
 def test_round_that_is_no_integer_is_refused():
     assert cluster().op(BARRIER, "P", [""], ["x"], operands=[1], shards=[0]).status == "REFUSED"
+
+
+def test_node_delays_moves_only_while_a_dump_runs():
+    def is_dumped(after_ms):
+        bench.advance(after_ms)
+        return bench.node("Q").manager_link.is_dumped
+
+    dumper, seen = Dumper(bench := cluster()), []
+    dumper.at(SCAN, 1, lambda: seen.extend([is_dumped(200), is_dumped(RUNNING_MS)]))
+    dumper.at(SCAN, 2, lambda: seen.append(is_dumped(200)))
+    assert dumper.both() == OLD
+    assert [*seen, is_dumped(200)] == [True, False, True, False]
+
+
+def test_endless_dumps_leave_half_of_the_time_to_moves():
+    delay = MoveDelay(25)
+    assert [delay.update(now_ms, is_wanted=True) for now_ms in range(0, 120, 10)] == 2 * (3 * [True] + 3 * [False])

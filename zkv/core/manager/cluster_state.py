@@ -86,6 +86,8 @@ class ClusterState:
         self.memory = MemoryReports(log)
         self.pressure = MemoryPressure(settings, log, self.memory, stored.factors, stored.events)
         self.outliers = Outliers(log)
+        self._dumped: set[int] = set()
+        """The members that have announced a running dump."""
         self.users = UserSync(stored.users, log, is_new=is_new)
         self.policies = PolicySync(stored.policies, log, is_new=is_new)
         self.allocator = Allocator(self.map, log, lambda: self.policies.table)
@@ -125,6 +127,13 @@ class ClusterState:
         self.reports.record_backfilled(self.map, boot, report)
         if not self.lost_shards.since_ms.keys().isdisjoint(report.shards):
             self.lost_shards.is_current = False
+
+    def record_dump(self, boot: int, *, is_dumped: bool) -> None:
+        """Record whether a dump needs `boot` to remain the primary of its shards."""
+        if is_dumped:
+            self._dumped = {boot, *filter(self.roster.members.__contains__, self._dumped)}
+        else:
+            self._dumped.discard(boot)
 
     def resolve_time(self, wall_ms: int) -> None:
         """Determine cluster time if it is not known yet."""
@@ -289,14 +298,14 @@ class ClusterState:
     def is_busy(self) -> bool:
         """Return whether shards are moving, being repaired or waiting for activation, or nodes lack a change.
 
-        Stalls count as well, because an idle node rarely repeats its report.
+        Stalls and dumps count as well, because an idle node rarely repeats its report.
         """
         members = self.roster.members
         if self.scheduler.is_planning or self.memory.lacks_settings(self.settings, members):
             return True
         if self.users.is_spreading(members) or self.policies.is_spreading(members) or self.stalls.current:
             return True
-        if self.allocator.awaits_reports(members):
+        if self.allocator.awaits_reports(members) or not self._dumped.isdisjoint(self.liveness.fresh):
             return True
         report = self.health()
         return report.health in ("forming", "healing") or report.moving > 0 or report.inactive > report.lost
@@ -321,6 +330,7 @@ class ClusterState:
             heavy=self.pressure.pinned.keys() | self.outliers.large,
             relocation=self.pressure.relocation or self.outliers.move,
             busy=self.outliers.busy,
+            dumped=self._dumped - roster.excluded,
         )
 
     def check_invariants(self) -> None:

@@ -261,6 +261,7 @@ class FrameHandler:
         state.stalls.record(member.boot, list(map(Stall, *stalls)) if stalls else ())
         state.memory.record(member.boot, memory)
         state.outliers.record(member.boot, announcement.outliers)
+        state.record_dump(member.boot, is_dumped=bool(announcement.is_dumped))
         state.memory.settings[member.boot] = settings
         if state.users.record(member.boot, users, is_recent=is_recent):
             self._outbox.reply_deferred(route, member.boot, Users)

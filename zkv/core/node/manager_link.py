@@ -66,6 +66,8 @@ class ManagerLink:
         """The number of stalls in it."""
         self._announced_policies = 0
         """The digest of the policies in it."""
+        self.is_dumped = self._announced_dump = False
+        """Whether a dump needs the primaries to stay on this node, and whether the last announcement said so."""
         self.rejected: str | None = None
         """If set, the reason why this node must stop: the manager refuses it permanently, and it holds no data."""
         self.trouble: str | None = None
@@ -163,6 +165,7 @@ class ManagerLink:
             is_due = is_due or state.users.needs_announcement(now_ms)
         has_news = state.wal.disk.trouble != self._announced_trouble or len(stalls) != self._announced_stalls
         has_news = has_news or state.quotas.table.digest != self._announced_policies
+        has_news = has_news or self.is_dumped != self._announced_dump
         if self._joined and (is_due or has_news):
             self._announce(state, stalls)
         joins_ms = self._join_ms + JOIN_MS if outside else float("inf")
@@ -183,6 +186,9 @@ class ManagerLink:
             announcement = announcement._replace(policies=self._announced_policies)
         if features.ONE_SHARD in self.features:
             announcement = announcement._replace(outliers=self._outliers.report())
+        self._announced_dump = self.is_dumped
+        if self.is_dumped:
+            announcement = announcement._replace(is_dumped=True)
         if stalls:
             announcement = announcement._replace(stalls=StallReport(*zip(*stalls, strict=True)))
         state.outbox.send(MANAGER, announcement._replace(sent_ms=state.now_ms, time_bound=self._time_bound))

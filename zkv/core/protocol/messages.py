@@ -503,7 +503,7 @@ class StallReport(NamedTuple):
     durations_ms: _ReportedCounts
 
 
-@_body(wire.HELLO, partial(open_ended, appended=8, omitted=3))
+@_body(wire.HELLO, partial(open_ended, appended=9, omitted=4))
 class Announcement(NamedTuple):
     """The body of the HELLO that a member sends to its manager about once a second. A manager of zkv 0.1 ignores it.
 
@@ -529,6 +529,8 @@ class Announcement(NamedTuple):
     """The digest of the node's table of policies, or None if the cluster has never had a policy."""
     outliers: Annotated[OutlierReport, nested(OutlierReport)] | None = None
     """None if the node has no outlier, or the feature `ONE_SHARD` is not enabled."""
+    is_dumped: Flag | None = None
+    """True if a running dump needs the node to remain the primary of its shards (SAFETY 49)."""
 
 
 @_body(wire.USERS, as_single_field)

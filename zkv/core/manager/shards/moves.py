@@ -77,6 +77,18 @@ def next_step(
     return None
 
 
+def keeping_primary(step: MoveStep, shard: Shard) -> MoveStep | None:
+    """Return the part of a change that leaves the primary in place, or None if all of it must wait.
+
+    Learners are always promoted. If one was to replace the primary, the shard has an extra replica until a later TRIM.
+    """
+    if step.replicas[0] == shard.primary:
+        return step
+    if step.kind != MoveKind.PROMOTION:
+        return None
+    return step._replace(replicas=tuple(dict.fromkeys((shard.primary, *step.replicas))))
+
+
 def _after_backfills(
     shard: Shard, target: tuple[int, ...], wanted: int, backfilled: AbstractSet[int], special: SpecialMembers
 ) -> MoveStep | None:

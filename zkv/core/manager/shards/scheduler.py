@@ -19,7 +19,7 @@ from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
 from zkv.core.manager.shards.heavy_shards import Handover, Relocation, rearrange_around
-from zkv.core.manager.shards.moves import MoveKind, MoveStep, SpecialMembers, next_step
+from zkv.core.manager.shards.moves import MoveKind, MoveStep, SpecialMembers, keeping_primary, next_step
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.placement.initial import Candidate, natural_order
 from zkv.core.placement.layout import Layout
@@ -70,6 +70,8 @@ class ClusterView(NamedTuple):
     relocation: Relocation | Handover | None
     busy: AbstractSet[int] = frozenset()
     """Shards whose primary should not change for balance."""
+    dumped: AbstractSet[int] = frozenset()
+    """Members that should remain primaries for now, because a dump would otherwise start again (SAFETY 49)."""
 
 
 class Scheduler:
@@ -208,7 +210,9 @@ class Scheduler:
                 if not shard.learners and view.special.on_probation.isdisjoint(shard.replicas):
                     self._pending.discard(number)
                 continue
-            if not _is_safe(step, shard, view.fresh):
+            if shard.primary in view.dumped:
+                step = keeping_primary(step, shard)
+            if step is None or not _is_safe(step, shard, view.fresh):
                 continue
             if step.kind in (MoveKind.MOVE, MoveKind.HANDOVER):
                 if in_progress >= limit:

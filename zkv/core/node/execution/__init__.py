@@ -20,4 +20,5 @@ The steps of transactions (SAFETY 42 to 49), which `zkv.client.transactions` dri
 - `resolve_routes`: delivers the messages of `resolver`, through relays if two nodes cannot reach each other.
 - `dump_barrier`: keeps the shards as they were at one moment for a running dump.
 - `hold_budget`: limits the time for which dumps hold writes.
+- `move_delay`: limits the time for which dumps delay the moves of primaries.
 """

@@ -19,6 +19,7 @@ from zkv.core import operations
 from zkv.core.keys import is_internal, mark_key
 from zkv.core.namespaces import Key, split
 from zkv.core.node.execution.hold_budget import HoldBudget
+from zkv.core.node.execution.move_delay import MoveDelay
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.state import NodeState
@@ -48,6 +49,11 @@ MAX_SELECTED_ENTRIES: Final = 1024
 """A write copies only the dumped namespace if that has at most so many entries in the shard."""
 IDLE_MS: Final = 30_000.0
 """The copies of a dump are dropped when it has sent neither BARRIER nor RELEASE for this long."""
+RUNNING_MS: Final = 6000.0
+"""A dump that has been silent for this long delays no moves."""
+MAX_MOVE_DELAY_MS: Final = 300_000.0
+USER_MOVE_DELAY_MS: Final = 30_000.0
+"""How long dumps, and the dumps of users, can keep the primaries on this node without a break."""
 
 WAITS_FOR_DUMP: Final = "a dump is briefly holding writes"
 """The cause that a reply names when a write could not wait for the end of a hold."""
@@ -109,6 +115,7 @@ class DumpBarrier:
         """Shard -> the epoch in which this node wrote its mark, if no dump has read that mark."""
         self._operator_budget = HoldBudget(MAX_BLOCK_MS, 2 * MAX_BLOCK_MS)
         self._user_budget = HoldBudget(USER_BLOCK_MS, USER_PERIOD_MS)
+        self._move_delay, self._user_move_delay = MoveDelay(MAX_MOVE_DELAY_MS), MoveDelay(USER_MOVE_DELAY_MS)
         self.holds_until_ms = -inf
         """No write is held from this time on. Read-only for other classes."""
         self._step_ms, self._copied = -inf, 0
@@ -205,6 +212,13 @@ class DumpBarrier:
         """Drop a copy that can no longer be read."""
         if client in self._dumps and self._dumps[client].pinned.get(shard) is not None:
             del self._dumps[client].pinned[shard]
+
+    def delays_moves(self) -> bool:
+        """Return whether the manager should leave the primaries on this node, because only it has their copies."""
+        now_ms = self.state.now_ms
+        running = [dump for dump in self._dumps.values() if dump.round and now_ms < dump.used_ms + RUNNING_MS]
+        for_user = self._user_move_delay.update(now_ms, is_wanted=any(dump.is_of_user for dump in running))
+        return self._move_delay.update(now_ms, is_wanted=for_user or any(not dump.is_of_user for dump in running))
 
     def drop_idle(self) -> None:
         """Drop the dumps that have been silent for `IDLE_MS`."""
