@@ -8,7 +8,8 @@ reads. A *round* sends BARRIER to all shards, with a `Round` as its value. Each 
 `[has prepared transactions, has tuple keys, position]`. The operand is a time of at most 5000 ms, for which the node
 answers BUSY to a LOCK or PREPARE that would create a record. The next round ends that time early.
 
-1. Send DRAIN with the time 0, so that no node pauses before all have answered.
+1. Send DRAIN with the time 0, so that no node pauses before all have answered. A node that has no room for another dump
+   appends `true` to its values. In that case, send RELEASE, and start again later.
 2. Repeat DRAIN until no transaction is prepared.
 3. Send HOLD. The nodes also defer writes for the time in the operand. If a transaction is prepared, return to step 2.
 4. Send CONFIRM with the time 0. A shard reports its position from step 3 again only if no client has written a dumped
@@ -52,6 +53,9 @@ POLL_S: Final = 0.002
 FIRST_RETRY_S: Final = 0.1
 MAX_RETRY_S: Final = 5.0
 """The delay before another attempt, or another cut, doubles up to this limit. Nothing is paused meanwhile."""
+TURN_POLL_S: Final = 1.0
+TURN_POLLS: Final = 600
+"""How often a dump asks whether other dumps have ended, if the nodes have no room for it."""
 RENEW_MS: Final = 2000.0
 """Interval at which the nodes are told which copies the dump still needs."""
 RELEASE_TIMEOUT_S: Final = 1.0
@@ -66,6 +70,8 @@ class Cut(NamedTuple):
     """Whether there are tuple keys or collections."""
     positions: Sequence[int | None]
     """The position of each shard, or None if its primary runs a release before 0.5."""
+    is_crowded: bool = False
+    """Whether a node is busy with too many other dumps."""
 
     def fits(self, shard: int, position: int | None, mark: int) -> bool:
         """Return whether a shard with this position and mark is as it was in the cut."""
@@ -125,7 +131,7 @@ class Barrier:
 
     def _attempt(self, attempt: int) -> Generator[Step, Any, Cut | None]:
         """Return a cut, or None if transactions stay open or a pause has ended too early."""
-        cut, _ = yield from self._round(DRAIN, 0)
+        cut = yield from self._wait_for_turn()
         round_ms, factor = self._fastest_ms if attempt else 0.0, 2 ** max(0, attempt + 1 - SHORT_ATTEMPTS)
         pause_ms = int(factor * max(PAUSE_MS, PAUSE_ROUNDS * round_ms))
         deadline_ms = self._clock() + factor * max(PAUSE_MS, DRAIN_ROUNDS * round_ms)
@@ -141,6 +147,16 @@ class Barrier:
                 yield Pause(POLL_S)
             kind = DRAIN if has_prepared else HOLD
 
+    def _wait_for_turn(self) -> Generator[Step, Any, Cut]:
+        """Return what the shards report once all nodes have room for this dump."""
+        for _ in range(TURN_POLLS):
+            cut = (yield from self._round(DRAIN, 0))[0]
+            if not cut.is_crowded:
+                return cut
+            yield from self.release(len(cut.marks))  # two dumps must not each keep a place that the other needs
+            yield Pause(TURN_POLL_S)
+        raise Unavailable("too many other dumps are running: nothing was saved, retry when they have ended")
+
     def _round(self, kind: int, pause_ms: int) -> Generator[Step, Any, tuple[Cut, bool]]:
         """Send BARRIER to all shards. Return what they report, and whether any has a prepared transaction."""
         self._round_number += 1
@@ -150,7 +166,8 @@ class Barrier:
         if not all(type(state) is list and len(state) >= 2 for state in states):
             raise ProtocolError("a node replied to a barrier with a malformed state")
         positions = [state[2] if len(state) > 2 else None for state in states]
-        return Cut(marks, any(state[1] for state in states), positions), any(state[0] for state in states)
+        cut = Cut(marks, any(state[1] for state in states), positions, any(state[3:4] == [True] for state in states))
+        return cut, any(state[0] for state in states)
 
     def renew(self, first_needed: int) -> Generator[Step, Any, None]:
         """Call `release` if that is due, so that the nodes know that the dump is still running."""

@@ -1,16 +1,18 @@
 """Tests that a dump shows one moment, and pauses writes only briefly (SAFETY 49)."""
 
+from functools import partial
+
 import pytest
 
 from tests.scenario.harness import S2, S, T
 from tests.scenario.recovery.test_dumping import Dumper, MarkDumper, copies, delay_hold_at_q, fail_over_t
 from tests.scenario.transaction_calls import NEW, OLD, Steps, cluster, put
 from zkv.core.namespaces import prefix_of
-from zkv.core.node.execution.dump_barrier import RUNNING_MS
+from zkv.core.node.execution.dump_barrier import MAX_DUMPS, RUNNING_MS
 from zkv.core.node.execution.move_delay import MoveDelay
 from zkv.core.node.storage import chores
 from zkv.core.operations import BARRIER, SCAN
-from zkv.core.protocol.dump_rounds import CONFIRM, HOLD, Round
+from zkv.core.protocol.dump_rounds import CONFIRM, DRAIN, HOLD, Round
 from zkv.dump.barrier import PAUSE_MS
 
 
@@ -142,6 +144,27 @@ def test_node_delays_moves_only_while_a_dump_runs():
     dumper.at(SCAN, 2, lambda: seen.append(is_dumped(200)))
     assert dumper.both() == OLD
     assert [*seen, is_dumped(200)] == [True, False, True, False]
+
+
+def begin_other_dumps(bench):
+    """Return for each of `MAX_DUMPS` dumps whether Q tells it to wait."""
+    send = partial(bench.op, BARRIER, "Q", [""], [Round(1, DRAIN).packed()], operands=[0], shards=[1])
+    return [any(send(client=chr(ord("d") + number)).value[3:]) for number in range(MAX_DUMPS)]
+
+
+def test_further_dumps_do_not_displace_a_running_one():
+    dumper, waits = Dumper(bench := cluster()), []
+    dumper.at(SCAN, 2, lambda: (waits.extend(begin_other_dumps(bench)), write_in_order(bench)))
+    assert dumper.both() == OLD
+    assert waits == [False] * (MAX_DUMPS - 1) + [True]
+
+
+def test_dump_waits_until_another_has_become_silent():
+    dumper = Dumper(bench := cluster())
+    begin_other_dumps(bench)
+    began_ms = dumper.clock_ms()
+    assert dumper.both() == OLD
+    assert RUNNING_MS / 2 < dumper.clock_ms() - began_ms < 2 * RUNNING_MS
 
 
 def test_endless_dumps_leave_half_of_the_time_to_moves():

@@ -29,7 +29,7 @@ from zkv.core.node.storage.selections import Selection, namespace_of_dump
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import user_of
-from zkv.core.protocol.dump_rounds import CONFIRM, HOLD, Round
+from zkv.core.protocol.dump_rounds import CONFIRM, DRAIN, HOLD, Round
 from zkv.core.protocol.messages import WritesPart
 
 MAX_BLOCK_MS: Final = 5000.0
@@ -41,7 +41,7 @@ They hold the writes to a namespace for at most as long.
 """
 MAX_DUMPS: Final = 4
 """Maximum number of dumps for which a node keeps copies. Another one displaces the least recently active, first
-among those of the user that has the most.
+among those of the user that has the most. It waits instead if that dump is running and its own user has as many.
 """
 MAX_WAITING_COPIES: Final = 8
 """A pin is dropped instead of copying its shard if so many copies of the shard have not been begun yet."""
@@ -50,7 +50,7 @@ MAX_SELECTED_ENTRIES: Final = 1024
 IDLE_MS: Final = 30_000.0
 """The copies of a dump are dropped when it has sent neither BARRIER nor RELEASE for this long."""
 RUNNING_MS: Final = 6000.0
-"""A dump that has been silent for this long delays no moves."""
+"""A dump that has been silent for this long delays neither moves nor other dumps."""
 MAX_MOVE_DELAY_MS: Final = 300_000.0
 USER_MOVE_DELAY_MS: Final = 30_000.0
 """How long dumps, and the dumps of users, can keep the primaries on this node without a break."""
@@ -128,7 +128,7 @@ class DumpBarrier:
 
     # --- dumps --------------------------------------------------------------------------------------------------------
 
-    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> None:
+    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Sequence[int]) -> None:
         """Execute the BARRIER or RELEASE operations at the positions `chosen`."""
         now_ms, operands = self.state.now_ms, request.operands or ()
         if not self._has_block(of_users=False):
@@ -149,9 +149,20 @@ class DumpBarrier:
         if dump.pinned or request.op == operations.BARRIER:
             self._dumps[request.client] = dump
         if len(self._dumps) > MAX_DUMPS:
-            users = [dump.user for dump in self._dumps.values() if dump.is_of_user]
-            del self._dumps[max(self._dumps, key=lambda client: users.count(self._dumps[client].user))]
+            self._drop_one(request.client, reply, chosen)
         self.holds_until_ms = max((dump.holds_until_ms for dump in self._dumps.values()), default=-inf)
+
+    def _drop_one(self, newcomer: int, reply: PendingReply, chosen: Iterable[int]) -> None:
+        """Displace a dump, or tell the new one to wait. If running dumps displaced each other, none might finish."""
+        users = [dump.user for dump in self._dumps.values() if dump.is_of_user]
+        client = max(self._dumps, key=lambda client: users.count(self._dumps[client].user))
+        old, new = self._dumps[client], self._dumps[newcomer]
+        can_wait = old is not new and new.round is not None and new.round.kind == DRAIN
+        if can_wait and self.state.now_ms < old.used_ms + RUNNING_MS and users.count(old.user) == users.count(new.user):
+            client, (_, values) = newcomer, reply.columns()
+            for at in chosen:
+                values[at].append(True)
+        del self._dumps[client]
 
     def _begin_round(self, dump: _Dump, this: Round | None, namespace: str | None, pause_ms: float) -> None:
         """Replace the block and the hold of the previous round. Only the CONFIRM of a HOLD keeps its pins."""
