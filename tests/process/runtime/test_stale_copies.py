@@ -78,6 +78,19 @@ def servers(tmp_path):
             process.wait()
 
 
+def test_adoption_protects_the_backup_that_has_the_lost_writes(servers, tmp_path):
+    back_up = "backup", f"--backup-dir={tmp_path / 'backups'}", "--backup-keep=1"
+    servers.stop("a")
+    servers.stop("b")
+    assert servers.admin(*back_up).returncode == 0
+    (first,) = tmp_path.glob("backups/*.zkv")
+    servers.stop("c")
+    servers.start("a")
+    eventually(servers.follow_advice, "all shards are served")
+    assert [servers.admin(*back_up).returncode for _ in range(2)] == [0, 0]
+    assert (first.exists(), len(list(tmp_path.glob("backups/*.zkv")))) == (True, 2)
+
+
 @pytest.mark.parametrize(
     ("order", "survivor"),
     [

@@ -79,6 +79,8 @@ class EventLog:
         self._kept: deque[OperatorEvent] = deque(stored, maxlen=EVENTS_KEPT)
         self.last = self._kept[-1].number if self._kept else 0
         """Number of the newest event."""
+        self.last_ms = {event.kind: event.time_ms for event in self._kept}
+        """The time of the newest event of each kind."""
         self._pending: list[OperatorEvent] = []
 
     def add(self, kind: str, text: str, **data: Any) -> None:
@@ -86,6 +88,7 @@ class EventLog:
         assert kind in KINDS, kind
         self.last += 1
         event = OperatorEvent(kind, text, data, self.last, self.wall_ms)
+        self.last_ms[kind] = self.wall_ms
         self._kept.append(event)
         self._pending.append(event)
 

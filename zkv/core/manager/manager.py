@@ -332,6 +332,7 @@ class Manager:
             "started_by_hand": self.is_started_by_hand,
             "doubt": self._builder.stale_data_warning,
             "diverged": diverged,
+            "adopted_ms": self.log.last_ms.get("adopted"),
             "stale_copies": stale_copies(state),
             "offering": sorted({name for shard in state.lost_shards.since_ms for name in state.offers_for(shard)}),
         }

@@ -188,7 +188,7 @@ class BackupProcess:
                 log.warning(SEVERAL_MOMENTS)
         if (shard_map := link.map()).cluster != self._cluster:
             raise Unavailable("another cluster has replaced the one that was being dumped")
-        return _lineage_of(shard_map)
+        return _lineage_of(shard_map, link.status().get("adopted_ms", 0))
 
     def _add_backup(self, write: Callable[[Sink], int], started_s: float) -> None:
         backup, summary = self._directory.add(write, self._id)
@@ -263,6 +263,10 @@ class BackupProcess:
         self.report = self.report._replace(protected=len(spared), newest_protected=newest, foreign=foreign)
 
 
-def _lineage_of(shard_map: ShardMap) -> int:
-    """Return a number that changes whenever a shard is reset. Unlike the count of resets, it survives the manager."""
-    return zlib.crc32(str([shard.created_epoch for shard in shard_map.shards]).encode())
+def _lineage_of(shard_map: ShardMap, adopted_ms: int) -> int:
+    """Return a number that changes whenever a shard is reset or adopted.
+
+    The map records resets, but only the event log records an adoption. If a restarted manager no longer has that event,
+    one more backup is protected.
+    """
+    return zlib.crc32(str([shard.created_epoch for shard in shard_map.shards]).encode(), adopted_ms % 2**32)

@@ -42,7 +42,7 @@ class Backup(NamedTuple):
     name: str
     cluster: int
     lineage: int
-    """Changes with each reset of shards."""
+    """Changes with each reset or adoption of shards."""
     keys: int
     data_bytes: int
     is_manual: bool
