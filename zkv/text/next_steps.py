@@ -8,7 +8,7 @@ from typing import Any, Final
 from zkv.core.manager.admin.health import shown_health, stalls_in
 from zkv.core.stalls import SYNC
 from zkv.text.render import as_text, counted
-from zkv.text.stale_copies import ADOPT_COMMAND
+from zkv.text.stale_copies import ADOPT_COMMAND, absent_disks
 from zkv.text.stalls import stall_steps
 
 _DISK_STEPS: Final = {
@@ -108,7 +108,7 @@ def _lost_shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     up = {node["name"] for node in status["nodes"] if node["state"] == "up"}
     with_data = _stopped_with_data(status)
     if status.get("stale_copies"):
-        yield from _adoption_steps(status, sorted({node["name"] for node in status["nodes"] if node["disk"]} - up))
+        yield from _adoption_steps(status, absent_disks(status))
     elif offering := status.get("offering"):
         yield describe_offers(offering)
     elif status["awaited"]:
@@ -123,6 +123,10 @@ def _lost_shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     else:
         reset = "`zkv admin reset-shards --all-lost` recreates the shards empty"
         yield f"all replicas of the lost shards are dead: {reset}, and `zkv admin load FILE` restores a dump"
+    if status["replicas"] > 1 and "stale_copies" not in status and any(node["disk"] for node in status["nodes"]):
+        named = up.union(with_data, (node["name"] for node in status["awaited"]))
+        if len(named) < status["expected_nodes"] or not named.issuperset(absent_disks(status)):
+            yield "also start the nodes that stopped earlier, because their disks may have older copies"
 
 
 def _adoption_steps(status: Mapping[str, Any], stopped: list[str]) -> Iterator[str]:

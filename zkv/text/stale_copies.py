@@ -35,3 +35,9 @@ def stale_copy_lines(copies: Sequence[Mapping[str, Any]]) -> list[str]:
         for copy in copies[:_COPIES_SHOWN]
     ]
     return lines + ["`zkv status --json` lists the copies of further lost shards"] * (len(copies) > _COPIES_SHOWN)
+
+
+def absent_disks(status: Mapping[str, Any]) -> list[str]:
+    """Return the names of the nodes in a status that have a disk and are not up."""
+    up = {node["name"] for node in status["nodes"] if node["state"] == "up"}
+    return sorted({node["name"] for node in status["nodes"] if node["disk"]} - up)

@@ -66,6 +66,15 @@ def test_rule_67_status_names_the_newest_copy_which_is_served_only_after_its_ado
     assert cluster.adopt() == NEW
 
 
+def test_status_asks_for_the_nodes_that_stopped_before_the_one_that_lost_its_disk():
+    cluster = Cluster(replicas=3)
+    cluster.stop_in_turn("server1", "server2", "server3")
+    del cluster.drives["server3"]
+    cluster.start_nodes("server3")
+    cluster.advance(FORGET_DEAD_MS)
+    assert "stopped earlier" in next_steps(cluster.status())[-1]
+
+
 def test_operator_can_choose_an_older_copy():
     cluster = after_last_disk_is_lost()
     assert "no running node named" in cluster.command("adopt", name="server3")

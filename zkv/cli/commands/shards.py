@@ -15,7 +15,7 @@ from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
 from zkv.errors import UsageError
 from zkv.text.render import as_json, counted
-from zkv.text.stale_copies import ADOPT_COMMAND, describe_copy
+from zkv.text.stale_copies import ADOPT_COMMAND, absent_disks, describe_copy
 
 _SHARDS = re.compile(r"(\d{1,6})(?:-(\d{1,6}))?", re.ASCII)
 
@@ -92,6 +92,8 @@ def adopt_shards(
         if not json_:
             echo("These shards will continue from older copies, and any later writes will be lost permanently:")
             echo("\n".join(f"  {spans(copy['shards'])}: {describe_copy(copy)}" for copy in copies))
+            if absent := absent_disks(link.status()):
+                echo(f"These nodes are not running, and may have newer data: {', '.join(absent)}")
         if not yes and (json_ or not sys.stdin.isatty()):
             raise UsageError(
                 f"cannot ask for confirmation: pass --yes to adopt these copies in the cluster at {manager}"
