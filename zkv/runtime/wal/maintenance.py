@@ -2,7 +2,7 @@
 
 A rewrite starts a new segment and appends every entry again. It runs for a few milliseconds per step, interleaved with
 the records of new writes. The directory is marked as incomplete until the whole rewrite is on disk (SAFETY 35).
-Adopted stale copies are loaded at the same pace (SAFETY 67).
+Adopted stale copies are loaded between steps too (SAFETY 67).
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from zkv.runtime.wal.writer import WalWriter
 
 logger = logging.getLogger("zkv.node")
 
+LOAD_STEP_S: Final = 0.02
+"""Time per step for loading adopted copies. It is long, because their shards are unavailable and clients retry."""
 RETRY_MS: Final = 1000.0
 """Backoff between a failure and the next attempt to rewrite."""
 RETRY_MAX_MS: Final = 30_000.0
@@ -118,7 +120,7 @@ class Maintenance:
 
     def _load(self, loader: Iterator[None]) -> int:
         """Continue to load adopted copies, and return the bytes appended. Raises ZkvError if they are unreadable."""
-        until_s = time.monotonic() + STEP_S
+        until_s = time.monotonic() + LOAD_STEP_S
         try:
             for _ in loader:
                 if time.monotonic() >= until_s:

@@ -89,13 +89,14 @@ class StaleCopies:
 
     def held_segments(self) -> frozenset[range]:
         """Return the segments that must not be deleted."""
-        return frozenset(copy.segments for copy in self.copies.values())
+        distinct = {(copy.first, copy.last): copy for copy in self.copies.values() if copy.report.position}
+        return frozenset(copy.segments for copy in distinct.values())
 
     def check_segments(self, existing: Container[int]) -> None:
         """Forget the copies whose segments are all gone, and mark those that lack some as incomplete."""
         counts = {held: sum(number in existing for number in held) for held in self.held_segments()}
         for shard, copy in list(self.copies.items()):
-            if (count := counts[copy.segments]) < len(copy.segments) and shard not in self.loading:
+            if (count := counts.get(copy.segments, 0)) < len(copy.segments) and shard not in self.loading:
                 copy.report = copy.report._replace(is_incomplete=True)
                 if not count:
                     del self.copies[shard]
