@@ -21,11 +21,11 @@ def tools(request, tmp_path):
         done = run(*restoring, "--json", "--manager", kv.manager)
         return done.returncode, json.loads(done.stdout)
 
-    return lambda kv: succeed(*saving, "--manager", kv.manager), restore, request.param
+    return lambda kv: succeed(*saving, "--manager", kv.manager), restore
 
 
 def test_quota_counts_the_difference_and_evictions_are_reported(steady_cluster, tools):
-    cluster, (save, restore, tool) = steady_cluster(1, shards=4), tools
+    cluster, (save, restore) = steady_cluster(1, shards=4), tools
     with cluster.client(namespace="shop", timeout_s=WAIT_S) as kv:
         kv.mput({f"cart:{number}": KILOBYTE for number in range(200)})
         kv.deque("line").extend(range(2000))
@@ -41,11 +41,11 @@ def test_quota_counts_the_difference_and_evictions_are_reported(steady_cluster, 
         cluster.set_namespace("shop", quota="500KiB", eviction="lru")
         status, result = restore(kv)
         assert result["evicted"] == result["missing"] == 201 - kv.count() > 0
-        assert status == (5 if tool == "dump" else 0)
+        assert status == 5
 
 
 def test_node_needs_room_for_the_old_and_the_new_collection(steady_cluster, tools):
-    cluster, (save, restore, _) = steady_cluster(1, shards=4, memory_limit_bytes=4 * 2**20), tools
+    cluster, (save, restore) = steady_cluster(1, shards=4, memory_limit_bytes=4 * 2**20), tools
     with cluster.client(namespace="shop", timeout_s=WAIT_S) as kv:
         kv.deque("line").extend([KILOBYTE] * 2000), kv.put("plain", "old")
         save(kv)

@@ -14,7 +14,7 @@ from typing import Any, Final
 import click
 
 from zkv.cli.common.client_context import ClientContext, decode_argument, operation, ttl_option, tuple_option
-from zkv.cli.common.options import UserPath
+from zkv.cli.common.options import EXIT_CONDITION, UserPath
 from zkv.cli.common.output import echo
 from zkv.cli.common.progress_line import counter
 from zkv.errors import Unavailable, UsageError, ZkvError
@@ -221,8 +221,17 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
                 evictions = room.evictions()
             fields |= evictions._asdict()
             notes += eviction_lines(evictions)
-        fields |= {"ok": True, "keys": keys, "expired": expired, "kept": kept, "duplicates": staging.repeated}
+        is_incomplete = fields.get("missing") and context.named_namespace is not None
+        fields |= {
+            "ok": not is_incomplete,
+            "keys": keys,
+            "expired": expired,
+            "kept": kept,
+            "duplicates": staging.repeated,
+        }
         echo(as_json({**fields, "notes": notes}) if context.json else _summary(fields, notes), err=dry_run)
+    if is_incomplete:
+        ctx.exit(EXIT_CONDITION)
 
 
 import_.name = "import"
