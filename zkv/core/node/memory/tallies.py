@@ -71,6 +71,8 @@ class Tallies:
         """By boot id, while a round is in progress."""
         self._others = Others()
         self._began_ms = self._sent_ms = self._ended_ms = self._used_ms = self._enough_ms = -inf
+        self._took_ms = 0.0
+        """The duration of the last complete round."""
         self._enough_bytes = 0
         """What the rounds ask for, because a write has needed it at `_enough_ms`."""
         self._arrivals: dict[Hashable, int] = {}
@@ -125,11 +127,13 @@ class Tallies:
             if self._state.now_ms <= self._began_ms + wait_ms(self._state):  # or else the first answers are old
                 self._others = Others(*map(sum, zip(*(answer[2:] for answer in answers), strict=True)))
                 self._answered, self._ended_ms = self._pull, self._state.now_ms
+                self._took_ms = self._ended_ms - self._began_ms
                 self._state.counters["tallies of a namespace"] += 1
 
     def _is_recent(self) -> bool:
         state = self._state
-        is_young = state.now_ms < self._ended_ms + RECENT_MS + state.settings.round_trip_ms
+        # The caller's next attempt needs about as long to arrive as the round has taken.
+        is_young = state.now_ms < self._ended_ms + RECENT_MS + max(state.settings.round_trip_ms, self._took_ms)
         return is_young and self._map_version == state.map.version
 
     def _began_after(self, writer: Hashable) -> bool:
