@@ -75,6 +75,12 @@ def test_status_asks_for_the_nodes_that_stopped_before_the_one_that_lost_its_dis
     assert "stopped earlier" in next_steps(cluster.status())[-1]
 
 
+def test_nodes_that_report_copies_still_announce_their_tables():
+    cluster = after_last_disk_is_lost()
+    cluster.replace_manager(cluster.durable)
+    assert cluster.until(lambda: cluster.manager.core.state.policies.is_decided)
+
+
 def test_operator_can_choose_an_older_copy():
     cluster = after_last_disk_is_lost()
     assert "no running node named" in cluster.command("adopt", name="server3")

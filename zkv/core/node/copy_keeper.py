@@ -161,7 +161,7 @@ class CopyKeeper:
             if any(
                 map(self._is_lost, (self._offered - self.wal.recovered.shards.keys()).union(stale.copies, stale.sealed))
             ):
-                self.manager_link.request_rejoin()
+                self.manager_link.report_copies()
         if not stale.copies:
             return inf
         if state.storage.limit_bytes:

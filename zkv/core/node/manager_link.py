@@ -91,6 +91,7 @@ class ManagerLink:
         """
         self._rejoin_due = False
         """Whether to send another JOIN, for example to show this node's map to a manager that has just started."""
+        self._announcement_due = False
         self._joined = False
         self._join_ms = float("-inf")
         self._beacon_ms: float | None = None
@@ -166,7 +167,8 @@ class ManagerLink:
         has_news = state.wal.disk.trouble != self._announced_trouble or len(stalls) != self._announced_stalls
         has_news = has_news or state.quotas.table.digest != self._announced_policies
         has_news = has_news or self.is_dumped != self._announced_dump
-        if self._joined and (is_due or has_news):
+        if self._joined and (is_due or has_news or self._announcement_due):
+            self._announcement_due = False
             self._announce(state, stalls)
         joins_ms = self._join_ms + JOIN_MS if outside else float("inf")
         if not self._joined:
@@ -207,6 +209,10 @@ class ManagerLink:
     def request_rejoin(self) -> None:
         """Schedule another JOIN, to tell the manager what this node holds."""
         self._rejoin_due = True
+
+    def report_copies(self) -> None:
+        """Schedule a JOIN and a HELLO. A JOIN also asks for the time, so regular ones would put off every HELLO."""
+        self._rejoin_due = self._announcement_due = True
 
     def send_join(self, state: NodeState) -> None:
         """Send a JOIN now. A manager that asks for this node's map needs its settings as well."""
