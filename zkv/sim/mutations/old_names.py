@@ -84,7 +84,7 @@ OLD_NAMES: Final = {
     "unseen-surveys-silent-about-unserved-shards": "unseen-multi-shard-scan-hides-unserved-shards",
     "watches-believe-in-any-history": "watch-resumes-without-history",
     "watches-inherit-before-they-subscribe": "watch-history-sent-with-wrong-epoch",
-    "rule-35-diverged-backup-not-admitted": "rule-67-returning-node-clears-its-copy",
+    "rule-35-diverged-backup-not-admitted": "rule-67-backup-wins-against-newer-disk",
     "rule-35-last-restored-copy-cleared": "rule-67-returning-node-clears-its-copy",
     "watches-inherit-nothing": "watch-history-not-stored-by-learner",
     "watches-not-told-of-adopted-tails": "watch-history-omits-adopted-tails",
