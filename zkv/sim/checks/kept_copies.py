@@ -18,7 +18,9 @@ from zkv.checkers.violations import Violation
 from zkv.core.node.entries import StoredEntry, is_tombstone, unpack_entry, version_of
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
+from zkv.core.shardmap import Shard
 from zkv.sim.checks.committed_state import CommitChecker
+from zkv.sim.checks.in_step import CheckedNode
 from zkv.sim.processes import NodeProcess
 
 
@@ -86,13 +88,16 @@ class CopyChecker:
 
     def _objection(self, core: Node, shard: int, position: int, has: Mapping[int, int]) -> str | None:
         """Return why a node may not have discarded its copy at `position`, or None if it may."""
+        # A step can install several maps, and the first that does without the node decides.
+        installed = core.step_maps[1:] if isinstance(core, CheckedNode) else ()
+        map = next((map for map in installed if not _names(map.shards[shard], core.boot)), core.map)
         if not core.map.shards:
             return "to join another cluster"
-        entry = core.map.shards[shard]
-        if wire.epoch_of(position) < entry.created_epoch:
+        entry = map.shards[shard]
+        if wire.epoch_of(position) < core.map.shards[shard].created_epoch:
             return None
         if shard not in has:
-            if not core.map.has_replica_up(entry):
+            if not map.has_replica_up(entry):
                 return "which has no replica up"
             may_lack_room = core.state.storage.limit_bytes and not core.state.wal.exists
             if core.boot in entry.learners and not may_lack_room:
@@ -112,6 +117,10 @@ class CopyChecker:
             write = writes[version]
             if unpack_entry(process.with_value(store.tables[shard][key])) != (version, write.value, write.expires_ms):
                 raise Violation("discarded-copy", f"{process.pid} loaded another value than that of {write}")
+
+
+def _names(entry: Shard, boot: int) -> bool:
+    return boot in entry.replicas or boot in entry.learners
 
 
 def _versions(table: Mapping[Any, StoredEntry]) -> dict[Any, int]:
