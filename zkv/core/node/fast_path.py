@@ -294,6 +294,7 @@ class FastPath:
             or (self._policies.quotas and op not in _EXECUTED and not self._policies.is_within_quota(keys[0], value))
         ):
             return False
+        state.quotas.writer = client, batch
         if op in _EXECUTED:
             return (self.try_call if op == COLLECTION else self.try_step)(source, client, body, shards)
         results, expires_ms = None, ttl_ms and state.cluster_ms + ttl_ms
