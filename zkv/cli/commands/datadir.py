@@ -215,7 +215,7 @@ def _describe(result: dict[str, Any]) -> list[str]:
         ]
     lines += [f"Fault: {fault}" for fault in result["faults"]]
     if result.get("missing_shards") and any(node["keys"] or node["stale_keys"] for node in result["nodes"]):
-        lines.append(as_typed("If nodes have older copies of those shards, start the cluster and follow zkv status."))
+        lines.append(as_typed("If nodes have older copies of them, start the cluster and follow `zkv status`."))
     if result.get("complete") or (result["kind"] == "dump" and result["ok"]):
         lines.append(f"Every shard has a complete replica: {counted(result['keys'], 'key')}.")
     elif result["ok"]:
