@@ -18,4 +18,4 @@ def test_ready_job_has_no_delay_in_a_cluster_whose_clock_is_behind():
         collections.add_members(
             SimpleNamespace(shard=0, generations=[7] * 4, suffixes=members, values=members.values())
         )
-        assert [(job[0], job[3]) for copy in collections for job in copy.items] == [(b"R", 0), (b"D", 500)]
+        assert [(job[0], job[3]) for copy in collections for job in copy.items()] == [(b"R", 0), (b"D", 500)]
