@@ -22,6 +22,8 @@ if not all(map(is_available, WITH_MANUAL)):
 
 pytestmark = pytest.mark.process
 
+EXAMPLE_PAGES = "*.md", ":!docs/reference/api.md", ":!docs/reference/integrations.md"
+"""The generated pages have signatures, and examples that run as docstrings."""
 CORRECTIONS = {
     "9dc49daa": [
         # The release printed this length too. Its tests did not run the example.
@@ -50,7 +52,9 @@ def constant(release, file, name):
 
 def blocks_by_page(release):
     """Return the blocks of each page of the release that has commands or Python code."""
-    found = git("grep", "--files-with-matches", "-E", "^```(console|python|pycon)$", release, "--", "*.md").decode()
+    found = git(
+        "grep", "--files-with-matches", "-E", "^```(console|python|pycon)$", release, "--", *EXAMPLE_PAGES
+    ).decode()
     return {page: pages.blocks_in(text_of(release, page)) for page in found.replace(f"{release}:", "").splitlines()}
 
 
