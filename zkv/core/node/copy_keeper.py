@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import Final
 
+from zkv.core.epochs import RESTORE_STEP
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.stale_copies import MemoryCopy, StaleCopy
@@ -34,6 +35,11 @@ REPLACED_MS: Final = 10_000.0
 """How long a shard must have had all its replicas, in addition to twice `dead_ms`, before its stale copy goes."""
 UNWANTED_MS: Final = 600_000.0
 """The same for a shard that stays below the cluster's number of replicas, as a placement file can demand."""
+
+
+def _is_promotion(boot: int, before: Shard, after: Shard) -> bool:
+    """Return whether a node has become a replica by its backfill. An adoption has one replica, and skips epochs."""
+    return boot in before.learners and (len(after.replicas) > 1 or after.epoch < before.epoch + RESTORE_STEP)
 
 
 class CopyKeeper:
@@ -66,7 +72,10 @@ class CopyKeeper:
             elif state.boot in after.replicas:
                 stale.sealed.pop(shard, None)
                 if shard in stale.copies and shard not in stale.loading:
-                    adopted.add(shard)
+                    if _is_promotion(state.boot, before, after):
+                        state.storage.drop_stale(shard)  # a primary of zkv 0.1 does not mark the end of each shard
+                    else:
+                        adopted.add(shard)
             elif shard in stale.copies:
                 stale.loading.discard(shard)
             elif (report := self._describe(old, shard)) and self.must_keep(shard, before, after):
