@@ -294,7 +294,6 @@ class FastPath:
             or (self._policies.quotas and op not in _EXECUTED and not self._policies.is_within_quota(keys[0], value))
         ):
             return False
-        state.quotas.writer = client, batch
         if op in _EXECUTED:
             return (self.try_call if op == COLLECTION else self.try_step)(source, client, body, shards)
         results, expires_ms = None, ttl_ms and state.cluster_ms + ttl_ms
@@ -307,6 +306,7 @@ class FastPath:
             if not changes:
                 return False
             results = None if result is None else [result]
+        state.quotas.writer = client, batch
         versions = primary.next_versions(shards)
         expiries = [expires_ms] if expires_ms else None
         part = new_tuple(
@@ -348,6 +348,7 @@ class FastPath:
         reply = PendingReply(source, number, 1, shards, deadline_ms, writes=True)
         reply.timing = COLLECTION, keys[0], state.now_ms, b""
         session = state.storage.sessions.open(client, watermark, state.now_ms)
+        state.quotas.writer = client, batch
         waits = self.collections.execute(reply, request, (0,))
         session.record(batch).attempt = 1
         self.primary.reply_after_commit(reply, waits)
@@ -374,6 +375,7 @@ class FastPath:
         reply = PendingReply(source, number, 1, shards, deadline_ms, writes=True)
         reply.timing = op, logged_key(request), state.now_ms, b""
         session = state.storage.sessions.open(client, watermark, state.now_ms)
+        state.quotas.writer = client, batch
         waits = self.steps.execute(reply, request, (0,))
         session.record(batch).attempt = 1
         self.primary.reply_after_commit(reply, waits)
