@@ -4,9 +4,10 @@ import pytest
 
 from tests.scenario.recovery.test_restores import NEW, OLD, Durable
 from tests.support.wording import check_wording
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.manager.membership.roster import FORGET_DEAD_MS
 from zkv.core.node.copy_keeper import REPLACED_MS
+from zkv.core.node.replication.backfill import Backfills
 from zkv.sim.processes import MANAGER_PID
 from zkv.text.next_steps import next_steps
 from zkv.text.stale_copies import stale_copy_lines
@@ -150,6 +151,33 @@ def test_rule_67_copy_survives_the_death_of_the_source_of_its_backfill(kind):
     assert cluster.until(lambda: 0 < cluster.storage("server1").store.count_keys() < len(LARGE))
     cluster.stop_in_turn("server2")
     assert cluster.adopt() == LARGE
+
+
+@pytest.mark.parametrize("has_old_primary", [False, True])
+def test_learner_that_restarts_before_it_sees_its_promotion_has_the_new_copy(has_old_primary, monkeypatch):
+    if has_old_primary:  # zkv 0.3 marks the end of only one shard
+        mark = Backfills._empty_chunks
+        monkeypatch.setattr(Backfills, "_empty_chunks", lambda self, shards: mark(self, shards[:1]))
+        monkeypatch.setattr(features, "SUPPORTED", features.SUPPORTED - {features.GATEWAY_CALLS})
+    cluster = Cluster(**SLOW_BACKFILL)
+    cluster.stop_in_turn("server1")
+    cluster.write(LARGE)
+    cluster.start_nodes("server1")
+    learner, persist = cluster.nodes["server1"], cluster.persist
+
+    def hide_promotion(effect):
+        persist(effect)
+        if any(learner.boot in shard.replicas for shard in cluster.manager.core.state.map.shards):
+            learner.pause()
+
+    cluster.persist = hide_promotion
+    assert cluster.until(lambda: all(learner.boot in shard.replicas for shard in cluster.map.shards))
+    assert all(learner.boot in shard.learners for shard in learner.core.map.shards)
+    cluster.persist = persist
+    cluster.stop_in_turn("server2", "server1")
+    cluster.start_nodes("server1")
+    assert cluster.until(cluster.served)
+    assert cluster.read() == LARGE
 
 
 def test_copy_in_memory_gives_way_to_its_backfill_at_the_memory_limit():

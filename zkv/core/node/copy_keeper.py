@@ -8,6 +8,8 @@ Invariant: a node discards a complete copy only in these cases.
   because the manager may not have noticed their deaths yet.
 - The shard was reset, which a user has asked for.
 - The copy is only in memory, the node needs that memory, and a replica is up.
+- Its backfill begins, and the primary may be older than zkv 0.4. This node would not learn when the new copy is
+  complete, and after a restart it would prefer the stale copy to one that the manager counts on.
 
 In every other case the node keeps it as a stale copy (`storage.stale_copies`), and reports it in its JOIN. An operator
 adopts a copy through a map that makes this node the only replica. The takeover then waits until the copy is loaded.
@@ -19,7 +21,7 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import Final
 
-from zkv.core.epochs import RESTORE_STEP
+from zkv.core import features
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.stale_copies import MemoryCopy, StaleCopy
@@ -35,11 +37,6 @@ REPLACED_MS: Final = 10_000.0
 """How long a shard must have had all its replicas, in addition to twice `dead_ms`, before its stale copy goes."""
 UNWANTED_MS: Final = 600_000.0
 """The same for a shard that stays below the cluster's number of replicas, as a placement file can demand."""
-
-
-def _is_promotion(boot: int, before: Shard, after: Shard) -> bool:
-    """Return whether a node has become a replica by its backfill. An adoption has one replica, and skips epochs."""
-    return boot in before.learners and (len(after.replicas) > 1 or after.epoch < before.epoch + RESTORE_STEP)
 
 
 class CopyKeeper:
@@ -67,15 +64,12 @@ class CopyKeeper:
         for shard in changed if old.version else ():
             before, after = old.shards[shard], state.map.shards[shard]
             self._settled_ms.pop(shard, None)
-            if after.created_epoch > before.epoch:
+            if after.created_epoch > before.epoch or (state.boot in after.learners and not self._sees_backfills_end):
                 state.storage.drop_stale(shard)
             elif state.boot in after.replicas:
                 stale.sealed.pop(shard, None)
                 if shard in stale.copies and shard not in stale.loading:
-                    if _is_promotion(state.boot, before, after):
-                        state.storage.drop_stale(shard)  # a primary of zkv 0.1 does not mark the end of each shard
-                    else:
-                        adopted.add(shard)
+                    adopted.add(shard)
             elif shard in stale.copies:
                 stale.loading.discard(shard)
             elif (report := self._describe(old, shard)) and self.must_keep(shard, before, after):
@@ -86,6 +80,11 @@ class CopyKeeper:
             self.wal.repeat_header()
         self._review_ms = -inf
         return adopted
+
+    @property
+    def _sees_backfills_end(self) -> bool:
+        """Whether every primary marks the end of each shard's backfill. Any feature of zkv 0.4 proves that."""
+        return features.GATEWAY_CALLS in self.state.used_features
 
     def must_keep(self, shard: int, before: Shard, after: Shard) -> bool:
         """Return whether to set aside the complete copy of a shard whose new entry does not have it as a replica."""
