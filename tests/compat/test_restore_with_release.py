@@ -1,4 +1,4 @@
-"""Restores and dumps between this release and 0.2, whichever of the two runs the nodes."""
+"""Restores and dumps between this release and an earlier one, whichever of the two runs the nodes."""
 
 import json
 import shutil
@@ -11,6 +11,7 @@ from tests.compat import releases
 from tests.compat.test_upgrade import launch
 from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, run, succeed
 from zkv import Client, LocalCluster, WatchLost
+from zkv.core.limits import OLD_TRANSACTION_BYTES
 
 OLD = "e55a988b"
 pytestmark = [
@@ -85,3 +86,26 @@ def test_old_cluster_is_dumped_and_loaded_and_its_positions_are_checked_after_an
             events.poll(WAIT_S)
         with Client(cluster.manager, WAIT_S, namespace="shop") as shop:
             assert shop.get("key") == "kept"
+
+
+def test_collections_beyond_the_limits_of_a_transaction_are_loaded_into_an_old_cluster(tmp_path):
+    old, run_dir, file = releases.source_of("9dc49daa"), f"--run-dir={tmp_path / 'run'}", str(tmp_path / "all.zkv")
+    items = [bytes([number]) * (OLD_TRANSACTION_BYTES // 16) for number in range(20)]
+    launch(old, "start", "--nodes=1", "--rep=1", "--shards=4", "--port=0", "--detach", *as_flags(STEADY), run_dir)
+    try:
+        manager = json.loads(launch(old, "status", "--json", run_dir))["manager"]["endpoint"]
+        with Client(manager, WAIT_S, namespace="shop") as kv:
+            deque, stream = kv.deque("deque", ttl_s=1000), kv.stream("stream")
+            for item in items:
+                deque.append(item)
+                stream.add(item)
+            entries = list(stream)
+            assert run("admin", "dump", file, "--manager", manager).returncode == 0
+            deque.append("later")
+            kv.delete("stream")
+            assert run("admin", "load", file, "--if-absent", "--manager", manager).returncode == 0
+            assert (len(deque), list(stream) == entries) == (len(items) + 1, True)
+            assert run("admin", "load", file, "--manager", manager).returncode == 0
+            assert (list(deque) == items, list(stream) == entries, kv.ttl("deque") <= 1000) == (True, True, True)
+    finally:
+        launch(old, "stop", run_dir)

@@ -14,6 +14,7 @@ loading        sends those batches through a client
 sorting        assembles the collections of a dump from their members
 dumped_streams converts the members of a stream and its groups to the items of a copy
 rebuilding     turns copies of collections into calls
+old_clusters   writes collections to a cluster before zkv 0.5
 replacing      sends those calls, so that each collection replaces its key whole (pure)
 room           checks that a load fits, and counts what the cluster has evicted
 scratch        the temporary database of loads and imports

@@ -43,7 +43,8 @@ from zkv.dump.load_batches import (
     stored_size,
     verify,
 )
-from zkv.dump.rebuilding import Copy, ItemLimits, can_replace, replace_in_transaction, require_collections
+from zkv.dump.old_clusters import OldClusterWriter, can_replace
+from zkv.dump.rebuilding import Copy, ItemLimits, require_collections
 from zkv.dump.replacing import Replacer
 from zkv.dump.scratch import temporary_database
 from zkv.dump.selection import EVERYTHING, Selection
@@ -316,9 +317,10 @@ def _write_collections(
     if can_replace(kv, first.key):
         kv._run(Replacer(kv.manager, now_ms, tally, report, if_absent=if_absent, timeout_s=timeout_s).write(copies))
         return
+    writer = OldClusterWriter(kv, now_ms, if_absent=if_absent, timeout_s=timeout_s)
     for copy in copies:
         with tally.sending(1):
-            done = int(replace_in_transaction(kv, copy, now_ms, if_absent=if_absent, timeout_s=timeout_s))
+            done = int(writer.write(copy))
         tally.end(1, WriteCounts(done, skipped=1 - done))
         report(Loaded(done, 0, 1 - done, 0))
 

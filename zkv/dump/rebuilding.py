@@ -1,6 +1,6 @@
 """Turns copies of collections into the calls that create them, and finds out which calls a cluster supports.
 
-`zkv.dump.replacing` sends the calls. A cluster before zkv 0.5 gets them in a transaction instead.
+`zkv.dump.replacing` sends the calls. `zkv.dump.old_clusters` sends them to a cluster before zkv 0.5.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zkv.client.collections.calls import call_plan, result_of
 from zkv.client.collections.stored_items import JOB_LENGTH, Item, adding_call, replies_of
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import Many, One
+from zkv.client.plans import Many
 from zkv.client.streams.copies import needs_groups, writing_calls
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -29,13 +29,10 @@ from zkv.core.protocol.collections import (
     PAGE_BYTES,
     PREFIX_OF,
     QUEUE,
-    REQUIRED,
     SET,
     STREAM,
-    verb_of,
 )
 from zkv.core.protocol.groups import StreamInfo
-from zkv.core.protocol.steps import Op
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.shardmap import ShardMap
 from zkv.dump.load_batches import stored_size
@@ -43,7 +40,6 @@ from zkv.errors import TooLarge, Unsupported, WrongType
 
 if TYPE_CHECKING:
     from zkv.client import Client
-    from zkv.client.transactions.interface import Transaction
 
 CALL_ITEMS: Final = MAX_ITEMS // 4
 """Maximum number of items in one call, which other clients of the node may have to wait for."""
@@ -165,39 +161,7 @@ def calls_of(copy: Copy, supports: Callable[[Sequence[Any]], bool] = lambda _: T
     return ((adding_call(copy.kind, part), len(part)) for part in _parts(items))
 
 
-def can_replace(kv: Client, key: str | bytes) -> bool:
-    """Return whether the cluster executes REPLACE. It is asked about the namespace of a stored key."""
-    try:
-        kv._run(Many(operations.ROOM, [key], lambda call, _: replies_of(call, kv.manager), operands=[0], stored=True))
-    except Unsupported:
-        return False
-    return True
-
-
-def replace_in_transaction(
-    kv: Client, copy: Copy, now_ms: Callable[[], int], *, if_absent: bool, timeout_s: Duration | None
-) -> bool:
-    """Write a copy to a cluster that lacks REPLACE. Return False if its key is kept. Raises ZkvError."""
-    key = split(copy.key)[1] if kv.namespace else copy.key
+def supported_calls(kv: Client, copy: Copy) -> Callable[[], Iterator[bytes]]:
+    """Ask the cluster which calls it supports, and return a function that yields those that create a copy."""
     supports = {call: copy.kind in (QUEUE, STREAM) and _supports(kv, copy.key, call) for call in (_CAUSES, _GROUPS)}
-
-    def replace(tx: Transaction) -> bool:
-        is_present = if_absent and tx._run(tx._steps(One(operations.EXISTS, key, lambda reply, _: reply.value)))
-        if is_present and not (copy.kind == STREAM and unused_streams(kv, [copy.key], timeout_s)):
-            return False
-        if not is_present:
-            tx._buffer(One(operations.DELETE, key, lambda *_: None))
-        for packed, _ in calls_of(copy, lambda call: supports[tuple(call)]):
-            operand = REQUIRED if verb_of(packed) in ("stream.add", "stream.restore") else 0
-            tx._write(Op(operations.COLLECTION, copy.key, packed, operand), tx._writes_to(key))
-            if is_present and verb_of(packed) == "group.create":  # a worker may have created it first
-                tx._run(tx._call_collection(key, ("group.seek", *wire.unpack(packed)[1:-1]), is_blind=True))
-        if copy.expires_ms:
-            tx._run(tx._steps(One(operations.TOUCH, key, lambda *_: None, ttl_ms=max(1, copy.expires_ms - now_ms()))))
-        return True
-
-    try:
-        return kv.transact(replace, timeout_s=timeout_s)
-    except TooLarge:
-        what = f"the {KIND_NAMES[copy.kind]} {name_of(copy.key).describe()}"
-        raise Unsupported(f"{what} is too large for a transaction, and so needs zkv 0.5: {_UPGRADE}") from None
+    return lambda: (packed for packed, _ in calls_of(copy, lambda call: supports[tuple(call)]))
