@@ -1,9 +1,11 @@
 """A quota and a full node evict nothing for a call that stores nothing (SAFETY 60)."""
 
+from itertools import permutations
+
 import pytest
 from msgpack import ExtType
 
-from tests.scenario.memory.every_write import HOUR_MS, plain, verb
+from tests.scenario.memory.every_write import HOUR_MS, TAKE_ALL, plain, verb
 from tests.scenario.memory.quota_cluster import QUOTA, VALUE, QuotaCluster
 from zkv.core import operations
 from zkv.core.node.entries import WalLocation, spilled_entry
@@ -118,3 +120,25 @@ def test_transaction_does_not_wait_for_tombstones_that_the_node_keeps():
     memory = cluster.cores[0].memory
     assert memory._leaving_bytes() > memory.reserve_bytes
     assert memory.admit(45_000, transient=45_000) == wire.OK
+
+
+@pytest.mark.parametrize(("share", "has_causes"), [(0.7, True), (0.85, False)])
+def test_causes_of_failed_jobs_evict_nothing_on_a_fuller_backup(share, has_causes):
+    cluster = QuotaCluster(memory_limit_bytes=2 * QUOTA, eviction="lru")
+    shards, cores = cluster.cores[0].map.shards, {core.boot: core for core in cluster.cores}
+    home, other = next(
+        (home, other)
+        for home, other in permutations(range(len(shards)), 2)
+        if shards[other].primary in shards[home].replicas and shards[home].primary not in shards[other].replicas
+    )
+    backup, releases = cores[shards[other].primary].state.storage, []
+    for key in [cluster.key(NAME, home) for _ in range(12)]:
+        cluster.writer.send([verb("queue.add", b"job", 1, 0, 0)._replace(key=key)])
+        ((job, claim, *_),) = wire.unpack(cluster.writer.columns([TAKE_ALL._replace(key=key)])[1][0])
+        releases.append(verb("queue.release_with_cause", [(job, claim)], 0, False, 4 * VALUE)._replace(key=key))
+    while (before := backup.used_bytes) < share * backup.limit_bytes:
+        cluster.writer.send([put(cluster.key(NAME, other), 2)])
+    assert not evicted(cluster)
+    assert cluster.writer.send(releases) == {"OK"}
+    assert not evicted(cluster)
+    assert (backup.used_bytes > before + 8000) == has_causes

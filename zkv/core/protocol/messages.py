@@ -1055,13 +1055,15 @@ class _Token(NamedTuple):
     token: Number
 
 
-@_body(wire.GRANT)
+@_body(wire.GRANT, with_optional_last)
 class Grant(NamedTuple):
     """A backup's grant of a lease."""
 
     token: Number
     synced: Number
     """Sequence number of the batch that ended the requester's last backfill to this node, or 0 until it is synced."""
+    spare_bytes: Number | None = None
+    """The requester's part of this node's room for optional data, if that is limited. It needs `quota-tallies`."""
 
 
 @_body(wire.TAIL_PULL)

@@ -194,4 +194,4 @@ def rule_60_aborted_transaction_evicts(patch: Patch) -> None:
 @quota_mutation
 def rule_60_job_errors_evict(patch: Patch) -> None:
     """The cause of a job's failure is stored even if keys must then be evicted."""
-    patch.set(MemoryLimit, "has_spare_room", lambda *_: True)
+    patch.set(MemoryLimit, "take_spare_room", lambda *_: True)

@@ -79,8 +79,8 @@ class Collection:
     """Of a new stream, the one under the same key that earlier calls of the same step have written and deleted."""
     fixed_ms = 0
     """The time of all calls of a step that is evaluated in parts, or 0."""
-    has_spare_room: Callable[[str | bytes, int], bool] | None = None
-    """`MemoryLimit.has_spare_room`, or None for no limit."""
+    take_spare_room: Callable[[int, str | bytes, int, int], bool] | None = None
+    """`MemoryLimit.take_spare_room`, or None for no limit."""
     has_room_for_workers: Callable[[str | bytes], bool] | None = None
     """The same for `MemoryLimit.has_room_for_workers`."""
     _optional_bytes = 0
@@ -233,12 +233,12 @@ class Collection:
         Whole causes may use half of the budget of a queue or group, and their beginnings the other half.
         """
         budget = min(CAUSES_BYTES, CAUSES_SHARE * least_limit_bytes(self.state, self.name))
-        count = self.count(start, start + END) + copies
+        count, take = self.count(start, start + END) + copies, self.take_spare_room
         for length in (CAUSE_BYTES, SHORT_CAUSE_BYTES):
-            growth = self._optional_bytes + copies * (MEMBER_OVERHEAD_BYTES + min(len(cause), length))
+            growth = copies * (MEMBER_OVERHEAD_BYTES + min(len(cause), length))
             is_within_budget = count == 1 or count * (MEMBER_OVERHEAD_BYTES + length) <= budget / 2
-            if is_within_budget and (self.has_spare_room is None or self.has_spare_room(self.name, growth)):
-                self._optional_bytes = growth
+            if is_within_budget and (take is None or take(self.shard, self.name, growth, self._optional_bytes)):
+                self._optional_bytes += growth
                 return cause[:length]
         return b""
 

@@ -78,7 +78,7 @@ class Replacement(Staging):
     def _open(self, verb: Verb, header: Header | None, key: Key) -> Collection:
         """Let no call omit optional data for lack of room, because the collection is admitted or refused whole."""
         collection = super()._open(verb, header, key)
-        collection.has_spare_room = collection.has_room_for_workers = None
+        collection.take_spare_room = collection.has_room_for_workers = None
         return collection
 
     def _build(self, instalment: Instalment) -> Collection:

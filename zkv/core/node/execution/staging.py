@@ -237,7 +237,7 @@ class Staging:
         else:
             collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header, key)
         self._collections[collection.generation] = collection
-        collection.fixed_ms, collection.has_spare_room = self.fixed_ms, self._memory.has_spare_room
+        collection.fixed_ms, collection.take_spare_room = self.fixed_ms, self._memory.take_spare_room
         collection.has_room_for_workers = self._memory.has_room_for_workers
         collection.last_version = self._primary.bases[self._shard] | self._primary.counter
         return collection

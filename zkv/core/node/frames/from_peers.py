@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from zkv.core.node.execution.resolver import Resolver
 from zkv.core.node.frames.intake import Handler
-from zkv.core.node.memory.policies import Policies
+from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.acks import AckHandler
 from zkv.core.node.replication.backfill import Backfills
 from zkv.core.node.replication.backup import Backup
@@ -48,7 +48,7 @@ class PeerFrames:
     takeovers: Takeovers
     backfills: Backfills
     resolver: Resolver
-    policies: Policies
+    memory: MemoryLimit
 
     def handlers(self) -> dict[int, Handler]:
         """Return the handler of each kind of frame."""
@@ -76,7 +76,7 @@ class PeerFrames:
         self.acks.on_ack(header.sender, read(Ack, frame))
 
     def _on_lease(self, source: Address, header: wire.Header, frame: bytes) -> None:
-        self.lease_renewal.on_lease(source, header, read(Lease, frame))
+        self.lease_renewal.on_lease(source, header, read(Lease, frame), self.memory.spare_bytes_per_primary())
 
     def _on_cache_lease(self, source: Address, header: wire.Header, frame: bytes) -> None:
         self.state.peers.cache_notices.record_notice()
@@ -121,12 +121,13 @@ class PeerFrames:
 
     def _on_tally_pull(self, source: Address, header: wire.Header, frame: bytes) -> None:
         pull = read(TallyPull, frame)
-        if quota := self.policies.quotas.get(pull.namespace):
+        if quota := self.memory.policies.quotas.get(pull.namespace):
             self.state.outbox.send(source, quota.answer(pull))
 
     def _on_tally(self, source: Address, header: wire.Header, frame: bytes) -> None:
         tally = read(Tally, frame)
-        if (quota := self.policies.quotas.get(tally.namespace)) and header.map_version == self.state.map.version:
+        quota = self.memory.policies.quotas.get(tally.namespace)
+        if quota and header.map_version == self.state.map.version:
             quota.tallies.record(header.sender, tally)
 
     def _on_hello_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:

@@ -27,6 +27,7 @@ from collections.abc import Container, Iterable, Sequence, Set
 from math import inf
 from typing import Any, Final
 
+from zkv.core import features
 from zkv.core.node.entries import SPILLED, is_large
 from zkv.core.node.memory.eviction_share import Share
 from zkv.core.node.memory.evictor import (
@@ -191,6 +192,24 @@ class MemoryLimit:
         if not self.limited or self.state.wal.disk.is_full:
             return not self.limited
         return self._bytes_over(SPARE_THRESHOLD * self.state.storage.limit_bytes - growth) <= 0
+
+    def take_spare_room(self, shard: int, key: Key, growth: int, unapplied: int) -> bool:
+        """Like `has_spare_room`, for all replicas of a shard. The growth is deducted from the room of the others."""
+        entry, spare = self.state.map.shards[shard], self.state.peers.spare_bytes
+        peers = (*entry.replicas, *entry.learners)
+        left = {peer: size - growth for peer in peers if (size := spare.get(peer)) is not None}
+        if min(left.values(), default=0) < 0 or not self.has_spare_room(key, unapplied + growth):
+            return False
+        spare.update(left)
+        return True
+
+    def spare_bytes_per_primary(self) -> int | None:
+        """Return how much optional data each primary may send to this node until its next grant, or None for any."""
+        state = self.state
+        if not state.storage.limit_bytes or features.QUOTA_TALLIES not in state.used_features:
+            return None
+        spare = SPARE_THRESHOLD * state.storage.limit_bytes - max(0, self._bytes_over(0))
+        return max(0, int(spare)) // max(1, len(state.peers.primaries))
 
     def has_room_for_workers(self, key: Key) -> bool:
         """Return whether the workers of a group may add to `key`. They may exceed the limits, to drain a backlog."""

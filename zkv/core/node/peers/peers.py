@@ -39,6 +39,8 @@ class Peers:
         """The leases that backups have granted to this node."""
         self.grants = LeaseGrants()
         """The leases that this node has granted to primaries."""
+        self.spare_bytes: dict[int, int | None] = {}
+        """What is left of `Grant.spare_bytes` in the last grant of each backup."""
         self.cache_notices = CacheNotices(self._context)
         self.backups: set[int] = set()
         """Members that are a backup or learner of a shard of which this node is the primary."""
@@ -61,6 +63,7 @@ class Peers:
         for peer in gone:
             self.outgoing.pop(peer, None)
             self.incoming.pop(peer, None)
+            self.spare_bytes.pop(peer, None)
 
     @property
     def has_exchanged_batches(self) -> bool:

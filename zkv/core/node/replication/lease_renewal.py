@@ -78,7 +78,7 @@ class LeaseRenewal:
         changed = self.primary.changed_with.get(peer)
         return changed is not None and self.state.peers.leases.until_ms((peer,), changed) <= self.state.now_ms
 
-    def on_lease(self, source: Address, header: wire.Header, lease: Lease) -> None:
+    def on_lease(self, source: Address, header: wire.Header, lease: Lease, spare_bytes: int | None) -> None:
         """Grant a lease to a primary, and release the batches that it reports as committed."""
         token, committed = lease
         state = self.state
@@ -86,16 +86,18 @@ class LeaseRenewal:
             return
         self.manager_link.record_peer_activity(header.sender, state.now_ms)
         state.peers.grants.record_grant(header.sender, state.now_ms)
-        state.outbox.send(source, Grant(token, state.peers.synced_seq_of(state.peers.incoming.get(header.sender))))
+        synced = state.peers.synced_seq_of(state.peers.incoming.get(header.sender))
+        state.outbox.send(source, Grant(token, synced, spare_bytes))
         self.backup.release(header, committed)
 
     def on_grant(self, header: wire.Header, grant: Grant) -> None:
         """Extend the lease of this node from a backup."""
-        token, kept = grant
+        token, kept, spare_bytes = grant
         state = self.state
         stream = state.peers.stream_to(header.sender)
         stream.synced_seq = max(stream.synced_seq, kept)
         if state.peers.leases.record_grant(header.sender, token, header.map_version, state.map.version):
+            state.peers.spare_bytes[header.sender] = spare_bytes
             self.manager_link.record_peer_reply(header.sender, state.now_ms)
             stream.round_trip.record(state.now_ms - state.peers.leases.confirmed_ms(header.sender))
             self.primary.refresh_leases()
