@@ -1,12 +1,14 @@
 """A quota and a full node evict nothing for a call that stores nothing (SAFETY 60)."""
 
 from itertools import permutations
+from types import SimpleNamespace
 
 import pytest
 from msgpack import ExtType
 
 from tests.scenario.memory.every_write import HOUR_MS, TAKE_ALL, plain, verb
 from tests.scenario.memory.quota_cluster import QUOTA, VALUE, QuotaCluster
+from zkv.client.transactions.least_size import put_bytes
 from zkv.core import operations
 from zkv.core.node.entries import WalLocation, spilled_entry
 from zkv.core.node.memory import evictable
@@ -142,3 +144,50 @@ def test_causes_of_failed_jobs_evict_nothing_on_a_fuller_backup(share, has_cause
     assert cluster.writer.send(releases) == {"OK"}
     assert not evicted(cluster)
     assert (backup.used_bytes > before + 8000) == has_causes
+
+
+ROWS = [(b"%d" % number, VALUE) for number in range(18)]
+ADDING = [
+    ("deque.push", [VALUE] * len(ROWS), False, None),
+    ("hash.update", ROWS),
+    ("set.add", [name + value for name, value in ROWS]),
+    ("sorted.update", [(name + value, 1) for name, value in ROWS]),
+    ("stream.add", [(b"", VALUE)] * len(ROWS), None, 0),
+    ("queue.put", [(*row, 0, 0, 0, False) for row in ROWS]),
+]
+
+
+@pytest.mark.parametrize("call", ADDING, ids=lambda call: call[0])
+def test_transaction_whose_collections_can_never_fit_evicts_nothing(call):
+    cluster = cache("node")
+    cluster.write(NAME, 60)
+    ops = [verb(*call)._replace(key=cluster.key(NAME, shard)) for shard in range(6)]
+    assert cluster.writer.commit(ops) == {"NO_ROOM"}
+    assert not evicted(cluster)
+
+
+@pytest.mark.parametrize("call", ADDING, ids=lambda call: call[0])
+def test_least_size_of_a_transaction_is_at_most_what_it_stores(call):
+    cluster = QuotaCluster(nodes=1, replicas=1)
+    add, clear = verb(*call), verb(call[0].split(".")[0] + ".clear")
+    writes = [[add, add], [add, clear], [add, plain(operations.DELETE)], [verb(*ADDING[0][:3], 1)]]
+    writes += [[plain(operations.PUT, value)] * 2 for value in (1, True, "é", VALUE)]
+    ops = [op._replace(key=key) for some in writes for key in [cluster.key(NAME)] for op in some]
+    assert cluster.writer.commit(ops) == {"OK"}
+    assert put_bytes({0: SimpleNamespace(ops=ops)}) <= cluster.size_of(NAME)
+
+
+@pytest.mark.parametrize("old_keys", [4, 8, 16])
+@pytest.mark.parametrize(("new_keys", "fits"), [(69, True), (72, False)])
+def test_transaction_near_the_size_of_its_quota_keeps_all_its_keys_or_is_refused(old_keys, new_keys, fits):
+    cluster = QuotaCluster()
+    cluster.set_policy(NAME, eviction="lru")
+    cluster.writer.send([verb("queue.add", b"job", 10 * VALUE, 0, 0)._replace(key=cluster.key(NAME))])
+    old = cluster.write(NAME, old_keys, 4, value=4 * VALUE)
+    cluster.advance(1000)
+    new = [cluster.key(NAME) for _ in range(new_keys)]
+    assert cluster.writer.commit([put(key, 1) for key in new]) == {"OK" if fits else "NO_ROOM"}
+    cluster.advance(4000)
+    kept = new if fits else old
+    assert cluster.existing(kept) == kept
+    assert cluster.size_of(NAME) <= QUOTA

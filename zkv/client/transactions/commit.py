@@ -22,7 +22,7 @@ from zkv.client.collections.calls import call_failure, step_replies
 from zkv.client.namespaces import user_key
 from zkv.client.plans import Many, One, Pause, Step
 from zkv.client.results import StoredKey
-from zkv.client.transactions import portions
+from zkv.client.transactions import least_size, portions
 from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.footprint import YIELD_OPS, Share
 from zkv.client.translate import rejection_of, replies_of
@@ -205,6 +205,8 @@ class TransactionAttempt:
         shares = dict.fromkeys(self._holding, _NO_SHARE) | dict(shares)
         is_large = self._is_large(shares)
         self._grace_ms = GRACE_MS if is_large else None
+        if self._has_quotas and (is_large or len(shares) > 1):
+            self._put_bytes = least_size.put_bytes(shares)
         if len(shares) == 1 and not self._relies_on_locks:  # unlike PREPARE, ATOMIC does not require the record
             staged = (yield from self._stage(*next(iter(shares.items())))) if is_large else None
             (reply,) = yield from self._send_checked(operations.ATOMIC, shares, decides=writes, staged=staged)
@@ -215,8 +217,6 @@ class TransactionAttempt:
         home = self._home
         others = {shard: share for shard, share in shares.items() if shard != home}
         self._home_finishes = self._decided.home_finishes()
-        put_bytes = portions.put_bytes(shares) if self._has_quotas else 0
-        self._put_bytes = put_bytes if put_bytes > portions.FITS_ANY_QUOTA_BYTES else None
         if is_large:
             prepared = yield from self._prepare_large(home, shares[home], others)
         else:
@@ -404,7 +404,8 @@ class TransactionAttempt:
         self, op: int, shard: int, share: Share, participants: Sequence[int], staged: int | None
     ) -> steps.TransactionStep:
         reads, ranges, ops = share[:3] if staged is None else _part_of(share, staged)
-        decided, put_bytes = (self._decided_in(shard), self._put_bytes) if op == operations.PREPARE else (None, None)
+        decided = self._decided_in(shard) if op == operations.PREPARE else None
+        put_bytes = self._put_bytes if op == operations.PREPARE or staged is not None else None
         return steps.TransactionStep(
             reads, ranges, ops, self._home or 0, participants, self._version, decided, self._grace_ms, staged, put_bytes
         )

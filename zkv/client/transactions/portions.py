@@ -21,9 +21,6 @@ CALL_KEYS: Final = 4
 """A call on a collection costs a node as much as this many other operations."""
 PART_OPS: Final = 1024
 PART_BYTES: Final = 256 * KIB
-FITS_ANY_QUOTA_BYTES: Final = 16 * KIB
-"""The smallest quota that an operator can set. A smaller transaction need not tell the nodes its size."""
-_PUTS: Final = frozenset((operations.PUT, operations.PUT_VALUE, operations.PUT_KEEPING_TTL))
 
 
 def needs_parts(share: Share) -> bool:
@@ -70,13 +67,6 @@ def waves(shares: Mapping[int, Share]) -> Iterator[dict[int, Share]]:
         wave[shard], keys, size = share, keys + own_keys, size + own_size
     if wave:
         yield wave
-
-
-def put_bytes(shares: Mapping[int, Share]) -> int:
-    """Return the size of the values that the shares certainly store, because a put is their key's last write."""
-    writes = operations.WRITES
-    last = {step_op.key: step_op for share in shares.values() for step_op in share.ops if step_op.op in writes}
-    return sum(size_on_wire(step_op.value) for step_op in last.values() if step_op.op in _PUTS)
 
 
 def _weight(ops: Sequence[Op]) -> int:

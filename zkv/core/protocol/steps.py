@@ -97,7 +97,7 @@ class TransactionStep(NamedTuple):
     staged: Number | None = None
     """In a step that is sent in parts, the number of its operations that the primary has evaluated."""
     put_bytes: Number | None = None
-    """In a PREPARE, the size of the values that the transaction puts in all its shards. It needs the feature `quotas`.
+    """In a PREPARE or a part, the least size of what the whole transaction stores. It needs the feature `quotas`.
 
     A primary otherwise learns only of its own part, and would evict keys for a transaction that can never fit.
     """

@@ -129,15 +129,18 @@ def reserve_in_quotas(
 ) -> None:
     """Raise `Failed` unless the quotas admit the growth of an intent or postpone that. Record it in either case.
 
-    A cache refuses a transaction whose values in all shards, `put_bytes`, exceed its quota.
+    A cache refuses a transaction whose entries in all shards, `put_bytes`, exceed its quota.
     """
     for quota, own_growth in staging.quota_growths(intent.rows).items():
         if own_growth > 0 and put_bytes > quota.quota_bytes and quota.evictor.policy != "none":
             raise Failed(quota.refuse(), [0, quota.details])
         reservations = quota.reservations
         growth = own_growth + reservations.growth_elsewhere(key)
+        quota.expect_transaction(put_bytes, used.spared)
         if quota.has_room(growth, key) or _admit_for_worker(quota, staging, growth, key):
             is_postponed = False
+        elif status := quota.admit_whole(put_bytes, used.spared):
+            raise Failed(status, [0, quota.details], WAITS_FOR_QUOTA)
         elif _evicts_later(quota, growth, used, key):
             is_postponed = True
         elif is_postponed := (
@@ -205,8 +208,8 @@ def admit_intent(
         return False
     prepared = list(_intents_of(memory.state, key))
     growth += sum(other.growth for other in prepared)
-    if growth > 0 and memory.policies.evicts and _exceeds_cluster(memory, put_bytes):
-        raise Failed(wire.NO_ROOM, [0, memory.limit_details])
+    if growth > 0:
+        check_fits_cluster(memory, put_bytes)
     if memory.may_evict_later(growth, intent_bytes, used.kept):
         return False
     may_postpone = _may_postpone(memory, key, intent)
@@ -229,13 +232,14 @@ def admit_intent(
     return is_postponed
 
 
-def _exceeds_cluster(memory: MemoryLimit, put_bytes: int) -> bool:
-    """Return whether the values of a transaction would not fit into the cluster even if that were empty."""
+def check_fits_cluster(memory: MemoryLimit, put_bytes: int) -> None:
+    """Raise `Failed` if the entries of a transaction would not fit into a cache cluster even if that were empty."""
     state = memory.state
-    if not put_bytes or state.storage.overflow.max_bytes or not state.settings.memory_limit_bytes:
-        return False
-    copies = min(len(shard.replicas) for shard in state.map.shards) if put_bytes > memory.max_bytes else 0
-    return put_bytes * copies > memory.max_bytes * len(state.map.living)
+    if not (memory.policies.evicts and state.settings.memory_limit_bytes) or state.storage.overflow.max_bytes:
+        return
+    copies = min(len(shard.replicas) for shard in state.map.shards) if put_bytes > memory.max_bytes > 0 else 0
+    if put_bytes * copies > memory.max_bytes * len(state.map.living):
+        raise Failed(wire.NO_ROOM, [0, memory.limit_details])
 
 
 def _may_postpone(memory: MemoryLimit, key: bytes, intent: Intent) -> bool:

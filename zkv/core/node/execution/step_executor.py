@@ -327,6 +327,7 @@ class StepExecutor:
         self._handled_bytes += MAX_REPLY_BYTES + 1
         try:
             if ahead := parts.due_rows():
+                room.check_fits_cluster(self.memory, step.put_bytes or 0)
                 room.admit_ahead(self.memory, parts.staging, ahead, [*own.claim.reads, *own.claim.writes], key)
                 parts.forget_due_rows()
             count = 0 if ahead else parts.add(step.ops)

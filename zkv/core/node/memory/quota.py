@@ -39,7 +39,8 @@ from zkv.core.node.memory.evictor import (
     Evictor,
 )
 from zkv.core.node.memory.growth import leading_sums, quota_growth, size_in_quota
-from zkv.core.node.memory.quota_plans import EVICTING, NEARLY_FULL, Plan, Planner
+from zkv.core.node.memory.protected import has_protected_name
+from zkv.core.node.memory.quota_plans import EVICTING, NEARLY_FULL, SMALL_WRITE, Plan, Planner
 from zkv.core.node.memory.reservations import Reservations
 from zkv.core.node.memory.tallies import Tallies, wait_ms
 from zkv.core.node.storage.locks import Key
@@ -50,6 +51,8 @@ MARGIN: Final = 0.02
 """The fraction of its allowance that a primary evicts beyond the need, so that most writes evict nothing."""
 REQUEST_SHARE: Final = 0.25
 """The fraction of the allowance that one request evicts at most, unless a single write needs more."""
+SETTLING_WAITS: Final = 2
+"""For this multiple of `wait_ms` after a large transaction, the manager may still be making room for it."""
 UNANSWERED_MS: Final = 5000.0
 """A primary that has not asked for room for this long waits again, because the manager may have come back."""
 WAITER_MS: Final = 250.0
@@ -89,11 +92,13 @@ class Quota:
         self._shrinking_since_ms: float | None = None
         self._wanted_bytes = 0
         """The largest growth of the writes that have found no room since `_wanted_since_ms`."""
-        self._wanted_since_ms = self._wanted_until_ms = self._searched_ms = -inf
+        self._wanted_since_ms = self._wanted_until_ms = self._searched_ms = self._unsettled_until_ms = -inf
         self._spared: Container[Key] = ()
         """The keys of the last request that needed room."""
         self._kept: Set[Key] = frozenset()
         """Those whose eviction would not help its write, or would make it fail."""
+        self._newest: Set[Key] = frozenset()
+        """The keys of the last large transaction. Until `_unsettled_until_ms`, only a waiting write evicts them."""
         self._waiters: dict[bytes, tuple[int, float]] = {}
         """Transaction id -> (its growth, the time of its last step), for those that wait for the last of the quota."""
 
@@ -175,6 +180,27 @@ class Quota:
         plan = self._planner.choose(growth, self._lacking_bytes(growth, holder), kept, holder, self.state.quotas.writer)
         is_hopeless = plan is Plan.EVICT_ANYWHERE and not self.tallies.is_exact and self._has_waited()
         return Plan.REFUSE if is_hopeless else plan
+
+    def admit_whole(self, put_bytes: int, keys: Set[Key]) -> int:
+        """Like `admit`, but only check that all parts of a transaction fit beside the keys that cannot be evicted.
+
+        Each primary would otherwise count on the same room. The size proves nothing if the transaction may replace such
+        keys, as under the policy `ttl`.
+        """
+        evictor = self.evictor
+        if evictor.policy != "lru" or put_bytes <= SMALL_WRITE * self.quota_bytes or any(map(has_protected_name, keys)):
+            return wire.OK
+        if (others := self.tallies.get(self.state.quotas.writer, put_bytes)) is None:
+            return wire.BUSY
+        free = max(0, self.quota_bytes - evictor.own_bytes - others.stored_bytes)
+        lacking = put_bytes - free - others.evictable_bytes
+        return self.refuse() if evictor.evictable_bytes(lacking, is_for_quota=True) < lacking else wire.OK
+
+    def expect_transaction(self, put_bytes: int, keys: Set[Key]) -> None:
+        """Distrust the allowance for a while if a transaction is large, so that its keys are not evicted for itself."""
+        if put_bytes > REQUEST_SHARE * self.quota_bytes:
+            self._unsettled_until_ms = self.state.now_ms + SETTLING_WAITS * wait_ms(self.state)
+            self._newest = keys
 
     def answer(self, pull: TallyPull) -> Tally:
         """Return the answer to the question of another primary."""
@@ -362,6 +388,8 @@ class Quota:
             self.reservations.update()
         if now_ms >= self._wanted_until_ms:
             self._wanted_bytes, self._approved_bytes, self._spared, self._kept = 0, 0, (), frozenset()
+        if now_ms >= self._unsettled_until_ms:
+            self._newest = frozenset()
         if evictor.policy == "none" or (excess := self._excess_bytes()) <= 0:
             return inf
         is_wanted = self._approved_bytes > 0
@@ -370,6 +398,8 @@ class Quota:
         # The keys that are being written go last, because the other primaries may have keys that are used less.
         fits_quota = is_wanted and self.total_bytes + self._approved_bytes <= self.quota_bytes
         spared = self._spared if self._others_may_evict() or fits_quota else self._kept
+        if self._newest and not is_wanted and not ((others := self.tallies.get(None)) and others.wanted_bytes):
+            spared = self._newest
         if self._evict(excess, EVICTED_PER_TICK, spared, include_recent=is_wanted):
             return now_ms
         return now_ms + RESUME_MS if evictor.has_victims else inf
@@ -386,7 +416,8 @@ class Quota:
             return 0
         if self._shrinking_since_ms is None:
             self._shrinking_since_ms = now_ms
-        return min(excess, self._planner.surplus_bytes(wanted, self._shrinking_since_ms))
+        kept_share = 1 if now_ms < self._unsettled_until_ms + wait_ms(self.state) and not wanted else NEARLY_FULL
+        return min(excess, self._planner.surplus_bytes(wanted, self._shrinking_since_ms, kept_share))
 
     def _evict(self, excess_bytes: float, limit: int, spared: Container[Key], *, include_recent: bool = True) -> int:
         self._searched_ms = self.state.now_ms

@@ -51,8 +51,8 @@ class Planner:
     def _quota_bytes(self) -> int:
         return self._evictor.state.quotas.table.quotas[self._tallies.name]
 
-    def _beyond_nearly_full(self, size: int) -> float:
-        return size - NEARLY_FULL * self._quota_bytes
+    def _beyond_nearly_full(self, size: int, share: float = NEARLY_FULL) -> float:
+        return size - share * self._quota_bytes
 
     def choose(self, growth: int, lacking: float, kept: Set[Key], holder: bytes | None, writer: Hashable) -> Plan:
         """Return the plan for a write that exceeds the allowance by `lacking`. See `Tallies.get` for `writer`."""
@@ -87,13 +87,14 @@ class Planner:
         others = tallies.get(writer)
         return Plan.REFUSE if others is not None and others.stored_bytes + others.reserved_bytes > room else Plan.ASK
 
-    def surplus_bytes(self, wanted: int, occasion: Hashable) -> float:
+    def surplus_bytes(self, wanted: int, occasion: Hashable, kept_share: float) -> float:
         """Return the most that this primary may evict, if a write waits for `wanted` bytes here.
 
         That is 0 until a tally has been taken for this `occasion`, unless this node's replicas are proof enough.
+        While no write waits at any primary, the namespace keeps `kept_share` of its quota.
         """
         own, reserved = self._evictor.own_bytes + wanted, self._reservations.bytes
-        if (surplus := self._beyond_nearly_full(own + self._tallies.backup_bytes())) > 0:
+        if (surplus := self._beyond_nearly_full(own + self._tallies.backup_bytes(), kept_share)) > 0:
             return surplus
         if (others := self._tallies.get(occasion)) is None:
             return 0
@@ -101,4 +102,5 @@ class Planner:
             return own  # only the manager knows of the writes that wait at the other primaries
         if wanted or others.wanted_bytes:
             own += reserved + others.reserved_bytes + others.wanted_bytes
-        return self._beyond_nearly_full(own + others.stored_bytes)
+            kept_share = NEARLY_FULL
+        return self._beyond_nearly_full(own + others.stored_bytes, kept_share)

@@ -1,0 +1,57 @@
+"""Compute the least room that the writes of a transaction take, whatever their keys held before (SAFETY 60).
+
+A cache uses this to refuse a transaction that can never fit, so the result must not be too large.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping
+from itertools import chain
+from typing import Any, Final
+
+from zkv.client.transactions.footprint import Share, size_on_wire
+from zkv.core import operations
+from zkv.core.limits import KIB
+from zkv.core.node.sizes import BYTES_HEAD, ENTRY_BYTES, EXPIRY_BYTES, size_of
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import READS, VERBS
+
+FITS_ANY_QUOTA_BYTES: Final = 16 * KIB
+"""The smallest quota that an operator can set. A smaller transaction need not tell the nodes its size."""
+_OVERHEAD_BYTES: Final = ENTRY_BYTES + BYTES_HEAD + 17
+"""An entry also has a version, an expiry, and at least one byte for the type of its value."""
+_PUTS: Final = frozenset((operations.PUT, operations.PUT_VALUE, operations.PUT_KEEPING_TTL))
+
+
+def put_bytes(shares: Mapping[int, Share]) -> int | None:
+    """Return the size of the entries that the shares store and cannot remove again, or None if it is small."""
+    sizes: dict[str | bytes, dict[Hashable, int]] = {}
+    for op, key, value, _, ttl_ms in chain.from_iterable(share.ops for share in shares.values()):
+        if op in _PUTS:
+            expires = ttl_ms > 0 and op != operations.PUT_KEEPING_TTL
+            sizes[key] = {None: _entry_bytes(key, value) + EXPIRY_BYTES * expires}
+        elif op == operations.COLLECTION:
+            _follow_call(sizes.setdefault(key, {}), wire.unpack(value))
+        elif op in operations.WRITES:
+            sizes.pop(key, None)
+    total = sum(sum(entries.values()) for entries in sizes.values())
+    return total if total > FITS_ANY_QUOTA_BYTES else None
+
+
+def _follow_call(items: dict[Hashable, int], call: list[Any]) -> None:
+    """Update the sizes of the items that a collection certainly has."""
+    match call:
+        case ["deque.push", values, _, None]:
+            items.update(enumerate((_entry_bytes(b"", value) for value in values), len(items)))
+        case ["stream.add", rows, None, 0]:
+            items.update(enumerate((_entry_bytes(*row) for row in rows), len(items)))
+        case ["hash.update" | "sorted.update" | "queue.put", rows]:
+            items.update((row[0], _entry_bytes(*row[:2])) for row in rows)
+        case ["set.add", names]:
+            items.update((name, _entry_bytes(name, b"")) for name in names)
+        case [verb, *_] if VERBS[verb].effect != READS:
+            items.clear()
+
+
+def _entry_bytes(key: str | bytes, value: Any) -> int:
+    return _OVERHEAD_BYTES + size_of(key) + (0 if isinstance(value, int | float) else size_on_wire(value))
