@@ -77,7 +77,7 @@ def rule_60_refused_instead_of_waiting(patch: Patch) -> None:
 @quota_mutation
 def rule_60_evicts_instead_of_waiting(patch: Patch) -> None:
     """A primary evicts as soon as a write exceeds its allowance, although much of the quota is unused."""
-    patch.set(Planner, "_beyond_nearly_full", lambda self, size, *_: size)
+    patch.set(Planner, "_beyond_nearly_full", lambda self, size, share=0: size)
 
 
 @quota_mutation
