@@ -2,7 +2,7 @@
 
 The pages, the programs in `examples/`, the docstrings, and what the release's own tests expected are read from git.
 Only the commands that a page marks as not run are left out. Most need several machines, or take minutes.
-The tests of all releases but the last are in the slow tier.
+The pages are in the slow tier, and so are the other tests of all releases but the last.
 """
 
 import ast
@@ -65,7 +65,7 @@ def case(release, *arguments):
 SAYS = {release: constant(release, "tests/docs/test_examples.py", "SAYS") for release in WITH_MANUAL}
 BLOCKS = {(release, page): blocks for release in WITH_MANUAL for page, blocks in blocks_by_page(release).items()}
 PAGES = [
-    case(release, page)
+    pytest.param(release, page, marks=pytest.mark.slow)
     for (release, page), blocks in BLOCKS.items()
     if any(block.kind != "text" and not block.not_run for block in blocks)
 ]
