@@ -179,15 +179,31 @@ def test_least_size_of_a_transaction_is_at_most_what_it_stores(call):
 
 @pytest.mark.parametrize("old_keys", [4, 8, 16])
 @pytest.mark.parametrize(("new_keys", "fits"), [(69, True), (72, False)])
-def test_transaction_near_the_size_of_its_quota_keeps_all_its_keys_or_is_refused(old_keys, new_keys, fits):
+def test_transaction_near_the_size_of_its_quota_evicts_older_keys_before_its_own(old_keys, new_keys, fits):
     cluster = QuotaCluster()
     cluster.set_policy(NAME, eviction="lru")
     cluster.writer.send([verb("queue.add", b"job", 10 * VALUE, 0, 0)._replace(key=cluster.key(NAME))])
     old = cluster.write(NAME, old_keys, 4, value=4 * VALUE)
     cluster.advance(1000)
     new = [cluster.key(NAME) for _ in range(new_keys)]
-    assert cluster.writer.commit([put(key, 1) for key in new]) == {"OK" if fits else "NO_ROOM"}
+    outcome = cluster.writer.commit([put(key, 1) for key in new])
     cluster.advance(4000)
-    kept = new if fits else old
-    assert cluster.existing(kept) == kept
+    if fits:
+        assert (outcome, cluster.existing(new)) == ({"OK"}, new)
+    else:  # no primary knows what the transaction frees at the others, so it may be accepted
+        assert (outcome, cluster.existing(old)) in (({"OK"}, []), ({"NO_ROOM"}, old))
     assert cluster.size_of(NAME) <= QUOTA
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_transaction_gets_the_room_of_a_queue_that_it_deletes(nodes):
+    cluster = QuotaCluster(nodes=nodes, replicas=1)
+    cluster.set_policy(NAME, eviction="lru")
+    new, queue = [cluster.key(NAME) for _ in range(12)], cluster.key(NAME, 0)
+    cluster.writer.send([verb("queue.add", b"job", 60 * VALUE, 0, 0)._replace(key=queue)])
+    cluster.write(NAME, 20)
+    cluster.advance(1000)
+    ops = [plain(operations.DELETE)._replace(key=queue), *(put(key, 4) for key in new)]
+    assert cluster.writer.commit(ops) == {"OK"}
+    cluster.advance(4000)
+    assert cluster.existing(new) == new

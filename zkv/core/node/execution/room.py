@@ -139,8 +139,6 @@ def reserve_in_quotas(
         quota.expect_transaction(put_bytes, used.spared)
         if quota.has_room(growth, key) or _admit_for_worker(quota, staging, growth, key):
             is_postponed = False
-        elif status := quota.admit_whole(put_bytes, used.spared):
-            raise Failed(status, [0, quota.details], WAITS_FOR_QUOTA)
         elif _evicts_later(quota, growth, used, key):
             is_postponed = True
         elif is_postponed := (

@@ -39,8 +39,7 @@ from zkv.core.node.memory.evictor import (
     Evictor,
 )
 from zkv.core.node.memory.growth import leading_sums, quota_growth, size_in_quota
-from zkv.core.node.memory.protected import has_protected_name
-from zkv.core.node.memory.quota_plans import EVICTING, NEARLY_FULL, SMALL_WRITE, Plan, Planner
+from zkv.core.node.memory.quota_plans import EVICTING, NEARLY_FULL, Plan, Planner
 from zkv.core.node.memory.reservations import Reservations
 from zkv.core.node.memory.tallies import Tallies, wait_ms
 from zkv.core.node.storage.locks import Key
@@ -180,21 +179,6 @@ class Quota:
         plan = self._planner.choose(growth, self._lacking_bytes(growth, holder), kept, holder, self.state.quotas.writer)
         is_hopeless = plan is Plan.EVICT_ANYWHERE and not self.tallies.is_exact and self._has_waited()
         return Plan.REFUSE if is_hopeless else plan
-
-    def admit_whole(self, put_bytes: int, keys: Set[Key]) -> int:
-        """Like `admit`, but only check that all parts of a transaction fit beside the keys that cannot be evicted.
-
-        Each primary would otherwise count on the same room. The size proves nothing if the transaction may replace such
-        keys, as under the policy `ttl`.
-        """
-        evictor = self.evictor
-        if evictor.policy != "lru" or put_bytes <= SMALL_WRITE * self.quota_bytes or any(map(has_protected_name, keys)):
-            return wire.OK
-        if (others := self.tallies.get(self.state.quotas.writer, put_bytes)) is None:
-            return wire.BUSY
-        free = max(0, self.quota_bytes - evictor.own_bytes - others.stored_bytes)
-        lacking = put_bytes - free - others.evictable_bytes
-        return self.refuse() if evictor.evictable_bytes(lacking, is_for_quota=True) < lacking else wire.OK
 
     def expect_transaction(self, put_bytes: int, keys: Set[Key]) -> None:
         """Distrust the allowance for a while if a transaction is large, so that its keys are not evicted for itself."""
