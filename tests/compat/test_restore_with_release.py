@@ -6,12 +6,16 @@ import subprocess
 import sys
 
 import pytest
+from click.testing import CliRunner
 
 from tests.compat import releases
 from tests.compat.test_upgrade import launch
 from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, run, succeed
 from zkv import Client, LocalCluster, WatchLost
+from zkv.cli.main import main
 from zkv.core.limits import OLD_TRANSACTION_BYTES
+from zkv.core.protocol import wire
+from zkv.dump import old_clusters
 
 OLD = "e55a988b"
 pytestmark = [
@@ -88,7 +92,7 @@ def test_old_cluster_is_dumped_and_loaded_and_its_positions_are_checked_after_an
             assert shop.get("key") == "kept"
 
 
-def test_collections_beyond_the_limits_of_a_transaction_are_loaded_into_an_old_cluster(tmp_path):
+def test_collections_beyond_the_limits_of_a_transaction_are_loaded_into_an_old_cluster(tmp_path, monkeypatch):
     old, run_dir, file = releases.source_of("9dc49daa"), f"--run-dir={tmp_path / 'run'}", str(tmp_path / "all.zkv")
     items = [bytes([number]) * (OLD_TRANSACTION_BYTES // 16) for number in range(20)]
     launch(old, "start", "--nodes=1", "--rep=1", "--shards=4", "--port=0", "--detach", *as_flags(STEADY), run_dir)
@@ -107,5 +111,13 @@ def test_collections_beyond_the_limits_of_a_transaction_are_loaded_into_an_old_c
             assert (len(deque), list(stream) == entries) == (len(items) + 1, True)
             assert run("admin", "load", file, "--manager", manager).returncode == 0
             assert (list(deque) == items, list(stream) == entries, kv.ttl("deque") <= 1000) == (True, True, True)
+
+            def add_invalid_item(kv, copy, calls_for=old_clusters.supported_calls):
+                return lambda: [*calls_for(kv, copy)(), wire.pack(("set.add", [b"member"]))]
+
+            monkeypatch.setattr(old_clusters, "supported_calls", add_invalid_item)
+            failed = CliRunner().invoke(main, ["admin", "load", file, "--manager", manager])
+            assert "is now missing or incomplete" in failed.stderr
+            assert sorted([len(deque), len(stream)]) == [0, len(items)]
     finally:
         launch(old, "stop", run_dir)

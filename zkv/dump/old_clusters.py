@@ -1,13 +1,14 @@
 """Writes copies of collections to a cluster before zkv 0.5, which lacks the operation REPLACE.
 
 One transaction replaces each key. Such a cluster cannot swap in a collection that exceeds the limits of a transaction,
-so that is written in place, and a failure leaves it incomplete.
+so that is written in place, and is removed again if that fails.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.collections.calls import call_plan, result_of
 from zkv.client.collections.stored_items import replies_of
@@ -26,6 +27,8 @@ from zkv.errors import TooLarge, Unsupported, ZkvError
 if TYPE_CHECKING:
     from zkv.client import Client
     from zkv.client.transactions.interface import Transaction
+
+CLEANUP_TIMEOUT_S: Final = 1.0
 
 
 def can_replace(kv: Client, key: str | bytes) -> bool:
@@ -53,9 +56,12 @@ class OldClusterWriter:
             pass  # a key that is to be kept has ended the transaction before its first write
         try:
             self._write_in_place(key, copy, calls())
-        except ZkvError as error:
-            error.args = (f"{name_of(copy.key).describe()} may be incomplete, so write it again: {error.args[0]}",)
-            error.outcome_unknown = True
+        except BaseException as error:
+            with suppress(ZkvError):  # programs, and a load with `if_absent`, would take the part for the whole
+                self._kv._run(One(operations.DELETE, key, lambda *_: None, timeout_s=CLEANUP_TIMEOUT_S))
+            if isinstance(error, ZkvError):
+                error.args = (f"{name_of(copy.key).describe()} is now missing or incomplete: {error.args[0]}",)
+                error.outcome_unknown = True
             raise
         return True
 
@@ -85,8 +91,8 @@ class OldClusterWriter:
                 self._run(call_plan(key, ("group.seek", *wire.unpack(packed)[1:-1])))
             elif copy.kind == STREAM and has_failed(verb_of(packed), result):
                 raise ZkvError("another client has changed the stream, and must be stopped first")
-        if copy.expires_ms:
-            self._run(self._touch(key, copy))
+            if copy.expires_ms:
+                self._run(self._touch(key, copy))
 
     def _touch(self, key: str | bytes, copy: Copy) -> One[None]:
         return One(operations.TOUCH, key, lambda *_: None, ttl_ms=max(1, copy.expires_ms - self._now_ms()))
