@@ -180,6 +180,20 @@ def test_learner_that_restarts_before_it_sees_its_promotion_has_the_new_copy(has
     assert cluster.read() == LARGE
 
 
+def test_rule_67_copy_survives_a_power_failure_that_erases_the_start_of_its_backfill():
+    cluster = Cluster(shards=1, **SLOW_BACKFILL)
+    cluster.write(LARGE)
+    synced = len(cluster.drives["server1"])
+    cluster.isolate("server1")
+    cluster.network.heal()
+    assert cluster.until(lambda: 0 < cluster.storage("server1").store.count_keys() < len(LARGE))
+    cluster.stop_in_turn("server2", "server1")
+    cluster.drives["server1"].lose(synced)
+    cluster.torn.add("server1")
+    cluster.start_nodes("server1")
+    assert cluster.adopt() == LARGE
+
+
 def test_copy_in_memory_gives_way_to_its_backfill_at_the_memory_limit():
     cluster = InMemory(memory_limit_bytes=500_000, **SLOW_BACKFILL)
     cluster.write(LARGE)

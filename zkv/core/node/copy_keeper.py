@@ -89,7 +89,7 @@ class CopyKeeper:
     def must_keep(self, shard: int, before: Shard, after: Shard) -> bool:
         """Return whether to set aside the complete copy of a shard whose new entry does not have it as a replica."""
         if shard in self.wal.recovered.shards:
-            return not self.wal.recovered.is_assigned(after)  # otherwise it stays in the store
+            return not self.wal.recovered.stays_assigned(shard, after)  # otherwise it stays in the store
         has_enough = len(after.replicas) >= self.state.settings.replicas
         return not (after.epoch == before.epoch + 1 and has_enough and self._does_without_node(after))
 

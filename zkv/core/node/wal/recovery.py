@@ -80,6 +80,14 @@ class RecoveredShards:
         """Return whether a shard's map entry names one of the former boots."""
         return not self.former_boots.isdisjoint((*entry.replicas, *entry.learners))
 
+    def stays_assigned(self, shard: int, entry: Shard) -> bool:
+        """Return whether a recovered shard's new map entry still refers to the recovered copy.
+
+        A replica's copy is stale if a former boot has since become a learner, in a part of the WAL that is lost.
+        """
+        was_replica = not self.former_boots.isdisjoint(self.shards[shard].replicas)
+        return not self.former_boots.isdisjoint(entry.replicas) if was_replica else self.is_assigned(entry)
+
     def finish_recovery(self, state: NodeState, starts: Sequence[int], *, is_copy: bool, whole: bool) -> None:
         """Keep the shards that the last known map assigns to earlier boots, and clear the others.
 
@@ -140,7 +148,7 @@ class RecoveredShards:
         """Handle a shard's new map entry. Return whether the recovered copy must be cleared."""
         if shard not in self.shards:
             return False
-        if boot not in entry.replicas and self.is_assigned(entry):
+        if boot not in entry.replicas and self.stays_assigned(shard, entry):
             self.shards[shard] = entry
             return False
         del self.shards[shard]
