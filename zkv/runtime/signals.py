@@ -63,6 +63,10 @@ class Termination:
         if self.requested:
             raise Terminated
 
+    def ignore_afterwards(self) -> None:
+        """Ignore SIGTERM when the context has ended, so that it cannot change the status of a process that exits."""
+        self._former[signal.SIGTERM] = signal.SIG_IGN
+
     def call(self, function: Callable[[], T]) -> T:
         """Return the result of `function`, or raise Terminated as soon as a signal arrives.
 

@@ -81,6 +81,20 @@ def test_prepare_stop_exit_status_shows_timeout_success_or_refusal(steady_cluste
         assert run("admin", "prepare-stop", "server2", *common).returncode == 2
 
 
+def test_drained_node_exits_with_0_if_sigterm_arrives_during_its_exit(steady_cluster):
+    program = "import atexit, signal\natexit.register(signal.raise_signal, signal.SIGTERM)\n"
+    program += "from zkv.cli.node import main\nmain()"
+    with steady_cluster(nodes=1, replicas=1, shards=2) as cluster:
+        manager = f"--manager={cluster.manager}"
+        with subprocess.Popen([sys.executable, "-P", "-c", program, "--name=two", manager], env=environment()) as node:
+            try:
+                eventually(lambda: run("admin", "ready", "two", manager).returncode == 0, "the node has joined")
+                assert run("admin", "prepare-stop", "two", manager).returncode == 0
+                assert node.wait(WAIT_S) == 0
+            finally:
+                node.kill()
+
+
 def test_ready_fails_for_a_silent_node_that_the_manager_still_lists_as_up(steady_cluster, monkeypatch):
     with steady_cluster(nodes=1, shards=2) as cluster:
         common = "admin", "ready", "server1", f"--manager={cluster.manager}"

@@ -570,6 +570,7 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                     warning.check(server.core.heap, time_ms)
                 if server.core.manager_link.released:
                     logger.info("%s %s", config.name, DRAINED)
+                    termination.ignore_afterwards()  # Kubernetes sends SIGTERM as soon as the drain is done
                     return
                 if server.core.manager_link.rejected is not None:
                     raise ZkvError(f"{config.name} cannot join the cluster: {server.core.manager_link.rejected}")
