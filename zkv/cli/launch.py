@@ -63,7 +63,17 @@ running, or the cluster could not be started.
 """
 
 
-@click.group(cls=CommandGroup, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
+class _StartByDefault(CommandGroup):
+    """A group that runs `start` if its arguments begin with an option that is not the group's own."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        own = {flag for option in self.get_params(ctx) for flag in option.opts}
+        if args and args[0].startswith("--") and args[0] not in {"--", *own}:
+            args = ["start", *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(cls=_StartByDefault, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="zkv-launch")
 def main() -> None:
     """Start, inspect, scale and stop the processes of a cluster, on this machine or on others."""
