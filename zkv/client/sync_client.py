@@ -179,7 +179,8 @@ class Client(
 
         `timeout_s` covers all attempts. After an error, `outcome_unknown` tells whether the transaction may have
         committed. Raises TooLarge if it has more than 262,144 reads and writes or writes more than 64 MiB. One shard,
-        and therefore a namespace in braces, allows only 16,384 keys and 36 MiB. The guide lists all limits.
+        and therefore a namespace in braces, allows only 16,384 keys and 36 MiB. docs/reference/structures.md lists all
+        limits.
 
         >>> def transfer(tx, source, target, amount):
         ...     if tx.get(source, 0) < amount:

@@ -1,4 +1,4 @@
-"""Converts the bounds and the groups of a stream to JSON and back. docs/guide/import-export.md describes the fields."""
+"""Converts the bounds and the groups of a stream to JSON and back. docs/reference/transfer.md describes the fields."""
 
 from __future__ import annotations
 

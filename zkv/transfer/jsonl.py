@@ -1,4 +1,4 @@
-"""Converts records to lines of JSON, and JSON objects to records. docs/guide/import-export.md describes the fields."""
+"""Converts records to lines of JSON, and JSON objects to records. docs/reference/transfer.md describes the fields."""
 
 from __future__ import annotations
 

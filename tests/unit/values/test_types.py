@@ -334,7 +334,7 @@ class Frame:
 
 
 class Frames:
-    """A short version of the codec in docs/guide/client.md."""
+    """A short version of the codec in docs/reference/client.md."""
 
     def encode(self, value: Frame) -> bytes:
         return value.cells.encode()

@@ -297,7 +297,7 @@ class KeyOperations(MethodHints):
         `ttl_s`, `if_present` and `as_integer` may be given.
 
         Raises WrongType if the value is not a number, and TooLarge if the sum does not fit into 64 bits or a finite
-        float. `ttl_s` and `if_present` raise Unsupported while any process of the cluster runs zkv 0.1.
+        float.
 
         >>> kv.incr("visits"), kv.incr("visits", 10), kv.incr("visits", -1)
         (1, 11, 10)
