@@ -37,7 +37,16 @@ logger = logging.getLogger("celery.backends.zkv")
 class ZkvBackend(KeyValueStoreBackend):
     """The result backend `zkv://`. It stores each task result in a key that expires after `result_expires`.
 
-    It accepts `global_keyprefix` and `retry_policy` in `result_backend_transport_options`.
+    It accepts `global_keyprefix` and `retry_policy` in `result_backend_transport_options`. To keep applications apart
+    with a prefix, set it for the broker too. The cluster's `--value-limit-bytes` limits the size of a result.
+
+    `get()` does not poll, and any number of threads may wait at once. Its callback `on_message` also receives the
+    task's earlier states, as long as the nodes have them in their history of changes. For a group of more than 100
+    tasks, it starts with their current states instead. Under gevent and eventlet, `AsyncResult.then` calls its function
+    when the result arrives. Otherwise it does so only when the program waits for that result.
+
+    The tasks in a chord's header may have `ignore_result=True`. A task that runs twice is counted once. The last task
+    to finish sends the chord's callback, so the callback is sent twice only if that task is delivered again.
     """
 
     key_t = staticmethod(bytes_to_str)

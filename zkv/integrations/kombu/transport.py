@@ -31,6 +31,27 @@ class Transport(virtual.Transport):
     - `global_keyprefix`: a prefix for all keys. By default, there is none.
     - `queue_order_strategy`: how a consumer chooses among its queues. With "round_robin", the default, it takes from
       them in turn. With "priority" it empties them in the given order, and with "sorted" in the order of their names.
+
+    Celery and Flower find the transport by themselves, as in `celery -b zkv://HOST:PORT/NAMESPACE inspect ping`. To use
+    kombu without Celery, install the extra `kombu`, and import `zkv.integrations.kombu`.
+
+    **Redelivery.** Unacknowledged messages are delivered again at once if the consumer exits, or if its connection is
+    closed or garbage-collected. A consumer that cannot reach the cluster for half of `hide_s` counts as dead.
+
+    **Size.** The cluster's `--value-limit-bytes` limits a message, which grows by a third when it is encoded. The
+    message for a chord's callback contains all results of the chord's header.
+
+    **Expiry.** A consumer drops a message that is older than its `expiration` or the queue's `message_ttl`, comparing
+    its own clock with the publisher's. A Celery worker does receive expired tasks, and marks them as revoked.
+
+    **Queues.** On a fanout exchange, a durable queue keeps its messages while it has no consumer, and an `auto_delete`
+    queue gives each connection its own copy of each message. Any other `auto_delete` queue is deleted when the last
+    connection that declared it has been closed for ten times `hide_s`. The queue's `expires` replaces that delay, down
+    to a minimum of `hide_s`. If the cluster loses its data, workers declare their queues again within two seconds, and
+    publishers with their next message.
+
+    **Control commands.** A command such as `revoke` reaches only the running workers, and is kept for a stalled one for
+    about ten times `hide_s`. A new worker learns of revocations from the others, or from Celery's `--statedb`.
     """
 
     Channel = Channel
