@@ -1,4 +1,4 @@
-"""Rewrite the table of commands in docs/guide/gateway.md from the gateway's own table.
+"""Rewrite the table of commands in docs/reference/gateway.md from the gateway's own table.
 
 `make reference` runs this script, and a test fails if the page is out of date.
 """
@@ -12,7 +12,7 @@ from typing import Final
 import zkv.gateway.server  # noqa: F401 - fills the table
 from zkv.gateway.table import COMMANDS
 
-PAGE: Final = Path(__file__).parent / "guide" / "gateway.md"
+PAGE: Final = Path(__file__).parent / "reference" / "gateway.md"
 TABLE: Final = re.compile(r"(?<=<!-- from code: commands -->\n)(?:\|.*\n)*")
 
 

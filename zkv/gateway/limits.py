@@ -1,4 +1,4 @@
-"""The limits of a gateway. docs/guide/gateway.md lists them."""
+"""The limits of a gateway. docs/reference/gateway.md lists them."""
 
 from __future__ import annotations
 

@@ -4,7 +4,8 @@ Redis clients retry such an EXEC at once. If N of them did so together, they wou
 each commit would cost N attempts. A retry begins with a WATCH, which may come on any connection of the client's pool.
 Each failure therefore makes one later WATCH of its key wait for a turn, before that WATCH reads any version.
 
-A turn is no lock: only other retries wait for it, and every EXEC checks its watched keys.
+A turn is no lock: only other retries wait for it, and every EXEC checks its watched keys. It ends with the client's
+EXEC, DISCARD or UNWATCH, or after 0.1 seconds.
 """
 
 from __future__ import annotations
