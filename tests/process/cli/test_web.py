@@ -219,7 +219,7 @@ def test_metrics_are_public_and_page_requires_token(tmp_path: Path) -> None:
         assert 2 <= total("zkv_request_duration_seconds_bucket", op="get", le="+Inf") < 100
         assert total("zkv_refusals_total", reason="no_room") >= 1
         used = "".join(
-            path.read_text() for path in [*ROOT.glob("launch/monitoring/*"), ROOT / "docs/operating/monitoring.md"]
+            path.read_text() for path in [*ROOT.glob("launch/monitoring/*"), *ROOT.glob("docs/*/monitoring.md")]
         )
         eventually(lambda: total("zkv_top_key_info"), "the largest keys are known")
         with cluster.client(secret=cluster.add_user("nobody"), timeout_s=WAIT_S) as nobody, pytest.raises(AccessDenied):
