@@ -15,6 +15,7 @@ import click
 
 from docs import markup
 from zkv.cli.common.spelling import PROGRAM, as_typed, examples_as_typed
+from zkv.cli.common.times import TIME_HELP, Time
 from zkv.cli.main import main as zkv
 from zkv.core.settings import format_number
 from zkv.sim.__main__ import main as simulator
@@ -24,16 +25,20 @@ HEAD: Final = f"""\
 
 {markup.NOTICE}
 
-This page has the help text and the options of every command, which `-h` or `--help` also prints. [The guide to the
+This page has the help text and the options of every command, which `-h` or `--help` also prints. A command with many
+options prints the common ones for `--help`, and all for `--help-all`. [The guide to the
 commands](../guide/commands.md) introduces them. [Settings](settings.md) has the ranges of the settings, and the [exit
 statuses](settings.md#exit-statuses) that all commands share.
 
 [`zkv`](#zkv) leads to all commands except [the simulator](#python--m-zkvsim). `python -m zkv` is the same program.
 The programs `zkv-client`, `zkv-admin`, `zkv-launch`, `zkv-bench`, `zkv-web`, `zkv-gateway`, `zkv-node` and
-`zkv-manager` are other names for `zkv client`, `zkv admin` and so on. In a checkout, `python launch/launch.py` runs
+`zkv-manager` are other names for `zkv client`, `zkv admin` and so on. In a checkout, `launch/launch.py` runs
 `zkv launch`.
 
 An option on the command line takes precedence over its environment variable.
+
+{TIME_HELP} A plain number is in the unit that follows the option's name:
+`SECONDS`, `MS` or `MINUTES`.
 """
 
 COMMON_FLAGS: Final = ("--manager", "--namespace", "--secret", "--timeout", "--json")
@@ -174,7 +179,7 @@ def _values(option: click.Option) -> str:
     """Return a sentence about the values that an option accepts, if they are restricted."""
     if choices := _choices(option):
         return f"One of {', '.join(f'`{choice}`' for choice in choices)}."
-    if not isinstance(option.type, click.IntRange | click.FloatRange):
+    if not isinstance(option.type, click.IntRange | click.FloatRange | Time):
         return ""
     bounds = (
         ("more than" if option.type.min_open else "at least", option.type.min),

@@ -29,7 +29,7 @@ This page lists the settings of a cluster and its processes, the exit statuses o
 setting changes. [The command reference](commands.md) lists the other flags of each command.
 
 A flag takes precedence over its environment variable. A size is a number of bytes, or has a unit, as in `512MiB` and
-`2GB`.
+`2GB`. A time in a flag or variable is a number in the setting's unit, or has its own, as in `500ms`, `30s` and `5m`.
 
 ## The cluster
 

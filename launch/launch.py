@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parent.parent
-DEPENDENCIES = ("zmq", "click", "rich")
+DEPENDENCIES = ("zmq", "msgpack", "click", "xxhash", "sortedcontainers", "rich", "cryptography")
 
 
 def ensure_dependencies() -> None:

@@ -240,17 +240,25 @@ class ManagerUnreachable(Unavailable, ConnectionError):
 
 
 NOT_LISTENING: Final = "nothing listens there"
-RESTART_ADVICE: Final = "; if its nodes are still running, restart its manager with the same --state-dir"
-"""Follows the advice to start a cluster, because an existing cluster may have lost only its manager."""
+START_COMMAND: Final = "zkv start --detach"
+"""The command that errors recommend if no cluster is running. It leaves the terminal free for the next attempt."""
+_DEFAULT_MANAGER: Final = "tcp://127.0.0.1:5550"
+"""Equals `DEFAULT_MANAGER` of `zkv.core.settings`, which imports this module."""
+
+
+def _start_advice(endpoint: str) -> str:
+    """Return the step after which a manager listens at `endpoint`."""
+    if endpoint == _DEFAULT_MANAGER:
+        return f"start a cluster with `{START_COMMAND}`"
+    host, _, port = endpoint.rpartition(":")
+    if host in ("tcp://127.0.0.1", "tcp://localhost"):
+        return f"start a cluster with `{START_COMMAND} --port {port}`"
+    return "start the manager at that address, with the same state if it has run before"
 
 
 def unreachable(endpoint: str, reason: str, *, certain: bool = True) -> ManagerUnreachable:
     """Return the exception for an unreachable manager at `endpoint`, with advice if nothing is listening there."""
-    advice = (
-        f": start a cluster with `zkv start`, or specify another manager{RESTART_ADVICE}"
-        if reason == NOT_LISTENING
-        else ""
-    )
+    advice = f": {_start_advice(endpoint)}" if reason == NOT_LISTENING else ""
     error = ManagerUnreachable(f"no manager answers at {endpoint}: {reason}{advice}", endpoint=endpoint)
     error.certain = certain
     return error

@@ -23,8 +23,8 @@ def test_all_errors_derive_from_zkv_error_and_are_exported() -> None:
 def test_unreachable_advises_starting_cluster_or_manager() -> None:
     error = errors.unreachable("tcp://127.0.0.1:1", errors.NOT_LISTENING)
     for text in (str(error), str(single_write_failure(error))):
-        assert "`zkv start`" in text
-        assert "--state-dir" in text
+        assert "`zkv start --detach --port 1`" in text
+    assert "with the same state" in str(errors.unreachable("tcp://db:1", errors.NOT_LISTENING))
 
 
 @pytest.mark.parametrize("name", errors.__all__)

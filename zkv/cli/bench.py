@@ -21,6 +21,7 @@ from zkv.cli.common.client_context import ClientContext, common_options, repeate
 from zkv.cli.common.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, CommandFailure, CommandGroup, to_failure
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import exit_on_signal
+from zkv.cli.common.times import Time
 from zkv.errors import AccessDenied, TooLarge, WrongType, ZkvError
 from zkv.text.render import as_json, counted
 
@@ -33,6 +34,26 @@ if TYPE_CHECKING:
 DEFAULT_SECONDS: Final = 10.0
 VALUE_LIMIT: Final = 15 * 2**20
 KEYS_LIMIT: Final = 10_000_000
+
+BRIEF = """\
+Measure the throughput and latency of a running cluster.
+
+  zkv-bench --mode batch --clients 2    measure throughput
+  zkv-bench --rate 2000 --clients 4     measure latency at a fixed rate
+  zkv-bench campaign                    run a chaos test instead
+
+Common options:
+  --clients N          Number of client processes.  [default: 1]
+  --seconds SECONDS    Duration, such as 30s or 5m.  [default: 10]
+  --operations N       Run this many operations instead of for a fixed time.
+  --mode MODE          one, pipeline, batch or asyncio.  [default: one]
+  --reads PERCENT      Share of gets; the rest are puts.  [default: 50]
+  --keys N             Number of distinct keys.
+  --value-bytes BYTES  Size of each value.
+  --rate PER_SECOND    Send at this total rate instead of as fast as possible.
+  --manager ENDPOINT   The manager, as HOST:PORT.  [default: the local one]
+  --json               Print JSON.
+"""
 
 EPILOG = """\
 Examples:
@@ -63,14 +84,9 @@ operation succeeded; 4 all operations timed out; 130 interrupted, 143 SIGTERM (t
 """
 
 
-@click.group(cls=CommandGroup, invoke_without_command=True, epilog=EPILOG, context_settings=CONTEXT)
+@click.group(cls=CommandGroup, invoke_without_command=True, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
 @click.option("--clients", type=click.IntRange(1, 8), default=1, show_default=True, help="Number of client processes.")
-@click.option(
-    "--seconds",
-    type=click.FloatRange(0.1, 86400),
-    metavar="SECONDS",
-    help=f"Duration of the measurement.  [default: {DEFAULT_SECONDS:g}]",
-)
+@click.option("--seconds", type=Time(0.1, 86400), help=f"Duration of the measurement.  [default: {DEFAULT_SECONDS:g}]")
 @click.option(
     "--operations",
     type=click.IntRange(min=1),

@@ -26,6 +26,7 @@ from zkv.cli.common.client_context import (
 )
 from zkv.cli.common.options import CONTEXT, EXIT_LOCK_LOST, EXIT_NOT_LOCKED, CommandFailure, CommandGroup
 from zkv.cli.common.output import echo
+from zkv.cli.common.times import Time
 from zkv.errors import TooLarge, UsageError, ZkvError
 from zkv.text.render import as_json
 from zkv.text.tuple_keys import key_to_json
@@ -132,17 +133,15 @@ found); 2 usage error; 75 the lock was not acquired and COMMAND was not run; 76 
 @click.option(
     "--ttl",
     "ttl_s",
-    type=click.FloatRange(0.1, 86400),
+    type=Time(0.1, 86400),
     default=10.0,
     show_default=True,
-    metavar="SECONDS",
     help="The lock expires this long after its last renewal.",
 )
 @click.option(
     "--wait",
     "wait_s",
-    type=click.FloatRange(min=0),
-    metavar="SECONDS",
+    type=Time(min=0),
     help="How long to wait for the lock; 0 does not wait, inf waits forever.  [default: --timeout]",
 )
 def lock(

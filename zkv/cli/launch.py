@@ -31,6 +31,7 @@ from zkv.cli.common.options import (
 )
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
+from zkv.cli.common.times import Time
 from zkv.errors import LaunchError, NoAnswer, ZkvError
 from zkv.launcher.spec import MANAGER
 from zkv.text.render import as_json, counted
@@ -76,7 +77,10 @@ class _StartByDefault(CommandGroup):
 @click.group(cls=_StartByDefault, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="zkv-launch")
 def main() -> None:
-    """Start, inspect, scale and stop the processes of a cluster, on this machine or on others."""
+    """Start, inspect, scale and stop the processes of a cluster, on this machine or on others.
+
+    Options without a command, as in `zkv-launch --nodes 5 --rep 3`, mean `start`.
+    """
 
 
 main.add_command(start)
@@ -326,9 +330,8 @@ Examples:
 @click.option(
     "--after",
     "after_s",
-    type=click.FloatRange(min=0),
+    type=Time(min=0),
     default=0.0,
-    metavar="SECONDS",
     help="Have the launcher send the signal after this delay; the command returns immediately.",
 )
 @yes_option

@@ -11,6 +11,24 @@ from zkv.cli.common.options import CONTEXT, Command, select_settings, setting_op
 from zkv.cli.common.output import start_logging
 from zkv.core.settings import ClusterSettings, ManagerConfig
 
+BRIEF = """\
+Run the manager, which assigns shards to nodes. To start a complete cluster
+with one command, use `zkv-launch start`.
+
+  zkv-manager --state-dir state --nodes 5 --replicas 3
+
+Common options:
+  --state-dir DIR      Directory for the manager's state.
+  --state URL          State shared with standbys: etcd://HOST:PORT/NAME.
+  --in-memory          Keep the state in memory only.
+  --bind ENDPOINT      Where to listen.  [default: tcp://127.0.0.1:5550]
+  --secret FILE        The cluster's secret; needed beyond loopback.
+  --nodes N            Nodes that must join before the cluster forms.
+  --replicas K         Replicas of each key.
+  --memory-limit SIZE  Memory for the entries of each node, such as 512MiB.
+  --amend              Apply the given settings to a stored cluster.
+"""
+
 EPILOG = """\
 Examples:
 
@@ -33,7 +51,7 @@ state directory, or the cluster is run by managers with another NAME in the same
 """
 
 
-@click.command(cls=Command, epilog=EPILOG, context_settings=CONTEXT)
+@click.command(cls=Command, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
 @setting_options(ManagerConfig)
 @setting_options(ClusterSettings)
 @click.version_option(__version__, prog_name="zkv-manager")

@@ -25,6 +25,22 @@ from zkv.cli.common.options import (
 from zkv.cli.common.output import echo, start_logging
 from zkv.core.settings import NodeConfig
 
+BRIEF = """\
+Run one storage node, which joins the cluster of a manager.
+
+  zkv-node --name server1 --data-dir data1
+
+Common options:
+  --name NAME           Name of the node, unique in the cluster.  [required]
+  --manager ENDPOINT    The manager, as HOST:PORT.  [default: the local one]
+  --data-dir DIR        Store the data here. Without it, an exit loses the data.
+  --secret FILE         The cluster's secret; needed beyond loopback.
+  --bind ENDPOINT       Where to listen.  [default: a free port]
+  --advertise ENDPOINT  Where others connect, if that differs from --bind.
+  --zone ZONE           Failure domain of the node, such as a rack.
+  --memory-limit SIZE   Memory for this node's entries, such as 512MiB.
+"""
+
 EPILOG = """\
 Examples:
 
@@ -46,7 +62,7 @@ refuses the node, for example because its name is in use; 77 if the secret is mi
 """
 
 
-@click.command(cls=Command, epilog=EPILOG, context_settings=CONTEXT)
+@click.command(cls=Command, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
 @setting_options(NodeConfig, skip=("manager",))
 @click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
 @click.option("--boot-id", metavar="HEX", hidden=True)

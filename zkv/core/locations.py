@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
+from zkv.core.durations import parse_duration
 from zkv.errors import SettingError, holds_secret
 
 NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
@@ -90,8 +91,9 @@ def _with_options(location: Location, query: str, name: str) -> Location:
             location = location._replace(secret=value)
         elif option == "timeout_s":
             try:
-                location = location._replace(timeout_s=float(value))
-            except ValueError:
+                has_unit = value.endswith(("s", "m", "min", "h", "d", "w"))
+                location = location._replace(timeout_s=parse_duration(value) if has_unit else float(value))
+            except (ValueError, SettingError):
                 raise SettingError(f"{name} has timeout_s={value!r}: give a number of seconds") from None
         else:
             raise SettingError(f"{name} has the option {option!r}: a URL takes only secret and timeout_s")

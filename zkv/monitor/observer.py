@@ -121,7 +121,7 @@ class Observer:
         try:
             view = self.view = self._poll_manager(self.view, now_ms)
         except ZkvError as error:
-            view = self.view = replace(self.view, summary=str(error).partition(": start a cluster")[0], is_fresh=False)
+            view = self.view = replace(self.view, summary=str(error).partition(": start ")[0], is_fresh=False)
         if view.status and (not view.samples or abs(now_ms - view.samples[-1].time_ms) >= 900 * POLL_S):
             self.view = self._poll_nodes(view, now_ms)
 

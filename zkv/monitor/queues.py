@@ -82,7 +82,7 @@ class QueueMonitor:
                 self._scan_if_needed(listing)
             listing = listing or Listing(count_collections(self._kv, self._scanned.collections))
         except ZkvError as error:
-            self.view = QueuesView(problem=str(error).partition(": start a cluster")[0])
+            self.view = QueuesView(problem=str(error).partition(": start ")[0])
             return
         queues = merged(listing.queues, self._scanned.old_jobs)
         if listing.error is None:  # otherwise, a missing queue need not be empty

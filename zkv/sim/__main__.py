@@ -49,8 +49,8 @@ import click
 
 from zkv.checkers.violations import Violation, kind_of
 from zkv.cli.common.live import is_terminal, progress
-from zkv.cli.common.options import FiniteRange
 from zkv.cli.common.signals import stop_on_signal
+from zkv.cli.common.times import Time
 from zkv.core import operations
 from zkv.runtime.system import die_with
 from zkv.sim.checks.in_step import FAST_CALL_COUNTERS, FAST_PATH_COUNTERS
@@ -434,7 +434,11 @@ def _variant_option(name: str, what: str) -> Callable[[Callable[..., None]], Cal
 @click.option("--seed", type=int, help="Run only this seed.")
 @click.option("--first-seed", type=int, default=1, show_default=True, help="First seed to run.")
 @click.option("--seeds", type=click.IntRange(min=1), help="Number of seeds to run.  [default: 100]")
-@click.option("--minutes", type=FiniteRange(min=0, min_open=True), help="Run for this long instead of using --seeds.")
+@click.option(
+    "--minutes",
+    type=Time(min=0, min_open=True, unit="m", finite=True),
+    help="Run for this long instead of using --seeds.",
+)
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Number of processes.")
 @click.option("--plant", metavar="NAME", help="Apply this mutation (a deliberate bug).")
 @click.option("--list-mutations", is_flag=True, help="Print the name and description of each mutation, and exit.")

@@ -127,7 +127,7 @@ def test_manager_with_unusable_port_or_state_exits_with_advice(start: Start, tmp
 
 
 def test_node_that_cannot_start_exits_with_documented_status() -> None:
-    assert re.search(r"(?is)exit status.*\b2\b.*\b3\b", succeed("node", "--help"))
+    assert re.search(r"(?is)exit status.*\b2\b.*\b3\b", succeed("node", "--help-all"))
     with LocalCluster(nodes=1, shards=16, **STEADY) as cluster:
         (node,) = cluster.status()["nodes"]
         for arguments, status, value in (

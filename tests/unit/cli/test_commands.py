@@ -40,7 +40,7 @@ def command(name: str) -> click.Command:
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_program_help_prints_examples_verbatim(name: str) -> None:
-    result = CliRunner().invoke(command(name), ["--help"])
+    result = CliRunner().invoke(command(name), ["--help-all" if command(name).brief else "--help"])
     assert result.exit_code == 0
     assert f"  zkv-{name} " in command(name).epilog
     assert command(name).epilog in result.output  # not reflowed; test_help.py checks the text
@@ -122,7 +122,7 @@ def test_list_of_client_commands_is_complete() -> None:
 
 
 def test_every_setting_has_flag_and_variable() -> None:
-    result = CliRunner().invoke(command("manager"), ["--help"])
+    result = CliRunner().invoke(command("manager"), ["--help-all"])
     for setting in settings_of(ClusterSettings):
         assert setting.flag in result.output
         assert setting.env is not None
@@ -255,7 +255,7 @@ def test_flags_override_environment() -> None:
     ("error", "status", "detail"),
     [
         (UsageError("bad key"), 2, "bad key"),
-        (unreachable("tcp://x:1", NOT_LISTENING), 3, "zkv start"),
+        (unreachable("tcp://x:1", NOT_LISTENING), 3, "start the manager"),
         (ShardUnavailable("shard 7 is lost"), 3, "zkv status"),
         (TimedOut("too late"), 4, "too late"),
         (TimedOut("too late", outcome_unknown=False), 4, "too late"),

@@ -19,6 +19,8 @@ GOLDEN = Path(__file__).with_name("golden")
 def help_lines(name, cmd, seen):
     """Yield the help of a command and its subcommands. An option that several of them share is listed once."""
     yield from (f"== {name}", inspect.cleandoc(cmd.help), "")
+    if cmd.brief:
+        yield cmd.brief
     for option in cmd.params:
         # The help of zkv-NAME --version is click's own.
         if isinstance(option, click.Option) and not option.hidden and option.name != "version":

@@ -23,7 +23,7 @@ HINT = re.compile(
 def is_documentation(node):
     """Return whether this is a docstring or a help text. The help of `zkv-admin` and the like uses their own names."""
     if isinstance(node, ast.Assign | ast.AnnAssign):
-        return re.match(r"\w*EPILOG\b", ast.unparse(node)) is not None
+        return re.match(r"(\w*EPILOG|BRIEF)\b", ast.unparse(node)) is not None
     if isinstance(node, ast.keyword):
         return node.arg == "epilog"
     return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)

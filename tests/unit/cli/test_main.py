@@ -65,7 +65,7 @@ def test_help_is_short_and_lists_every_command():
 
 def test_examples_in_all_help_texts_name_commands_that_exist():
     for path in all_paths():
-        result = run([*path, "--help"])
+        result = run([*path, "--help-all" if find_command(*path).brief else "--help"])
         assert result.exit_code == 0
         assert " ".join(("zkv", *path)) in result.output.splitlines()[0]
         assert not re.search(r"(?m)^ +zkv-[a-z]+ ", result.output), path
@@ -123,12 +123,12 @@ def test_wrong_command_line_is_a_usage_error_with_a_hint(line):
 
 def test_stop_without_a_cluster_names_the_start_command(tmp_path):
     result = run(["stop", "--run-dir", str(tmp_path)])
-    assert (result.exit_code, "`zkv start`" in result.stderr) == (3, True)
+    assert (result.exit_code, f"`zkv start --detach --run-dir {tmp_path}`" in result.stderr) == (3, True)
 
 
 def test_status_without_a_cluster_names_the_start_command(no_manager):
     result = run(f"status --manager {no_manager} --timeout 0.2", "python -m zkv")
-    assert (result.exit_code, "`python -m zkv start`" in result.stderr) == (3, True)
+    assert (result.exit_code, "`python -m zkv start --detach --port " in result.stderr) == (3, True)
 
 
 def test_get_imports_no_more_than_through_zkv_client(no_manager):

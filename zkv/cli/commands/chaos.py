@@ -18,6 +18,7 @@ import click
 from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, CommandFailure, FiniteRange, UserPath
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import stop_on_signal
+from zkv.cli.common.times import Time
 from zkv.text.render import as_json
 
 Bar = Callable[[str, str], AbstractContextManager[Callable[[int, int], None]]]
@@ -47,7 +48,11 @@ records and logs are; 2 usage error; 3 the history could not be written; 130 abo
 
 @click.command("campaign", cls=Command, epilog=EPILOG)
 @click.option(
-    "--minutes", type=FiniteRange(min=0, min_open=True), default=10.0, show_default=True, help="Duration of the test."
+    "--minutes",
+    type=Time(min=0, min_open=True, unit="m", finite=True),
+    default=10.0,
+    show_default=True,
+    help="Duration of the test.",
 )
 @click.option("--seed", type=int, help="Seed for the faults and the load.  [default: random]")
 @click.option(

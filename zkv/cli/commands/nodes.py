@@ -13,6 +13,7 @@ from zkv.cli.common.admin_context import admin_options, open_admin_link, reporti
 from zkv.cli.common.options import Command, confirm_or_exit, resolve_manager, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import Report, describe_tally, print_result, report_on_failure
+from zkv.cli.common.times import Time
 from zkv.dump.tally import WriteTally
 from zkv.errors import Unavailable, UsageError
 from zkv.text.render import as_json, byte_count, counted
@@ -101,10 +102,9 @@ Examples:
 @click.option(
     "--max-wait",
     "max_wait_s",
-    type=click.FloatRange(min=0),
+    type=Time(min=0),
     default=600.0,
     show_default=True,
-    metavar="SECONDS",
     help="How long to wait for replicas to move.",
 )
 @admin_options

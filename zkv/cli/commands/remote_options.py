@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import click
 
+from zkv.cli.common.times import SlurmTime
 from zkv.errors import SettingError
 from zkv.launcher.spec import Remote
 
@@ -35,7 +36,7 @@ _OPTIONS: Final = {
     ),
     "cpus": ("N", "Slurm: CPUs per machine."),
     "mem": ("SIZE", "Slurm: memory per machine, such as 8G. --memory-limit defaults to at most 60 % of it."),
-    "time": ("H:MM:SS", "Slurm: time limit."),
+    "time": ("MINUTES", "Slurm: time limit, such as 2h, or in a form of sbatch, such as 2:00:00."),
     "partition": ("NAME", "Slurm: partition to submit to."),
     "options": ("'...'", "Extra options for ssh ('-i KEY') or for the Slurm jobs ('--account=NAME')."),
 }
@@ -44,7 +45,8 @@ _OPTIONS: Final = {
 def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options for remote machines to a command."""
     for name, (metavar, text) in reversed(_OPTIONS.items()):
-        command = click.option(f"--{name}", metavar=metavar, help=text)(command)
+        kind = SlurmTime() if name == "time" else None
+        command = click.option(f"--{name}", type=kind, metavar=metavar, help=text)(command)
     return command
 
 

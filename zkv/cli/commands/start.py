@@ -18,6 +18,7 @@ from zkv.cli.common.launcher_context import export_lines, process_table, resolve
 from zkv.cli.common.options import Command, CommandFailure, UserPath, select_settings, setting_options, was_given
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
+from zkv.cli.common.times import Time
 from zkv.core.backups import DEFAULT_EVERY_S, DEFAULT_KEEP
 from zkv.core.durations import exact_duration
 from zkv.core.locations import GATEWAY_NAMESPACE, parse_location
@@ -36,9 +37,32 @@ if TYPE_CHECKING:
 
 _LAST_START: Final = "last-start.json"
 
+BRIEF: Final = """\
+Start a cluster: a manager and N storage nodes. The next start resumes it
+with its data.
+
+  zkv-launch start --nodes 5 --rep 3 --detach
+
+Common options:
+  --nodes N            Number of storage nodes.  [default: 5]
+  --rep K              Replicas of each key, at most N.  [default: 3]
+  --detach             Run in the background, until `zkv-launch stop`.
+  --fresh              Delete the stored data and start empty.
+  --port PORT          The manager's port; 0 picks a free one.  [default: 5550]
+  --run-dir DIR        Directory for data and logs.  [default: ~/.zkv/default]
+  --respawn            Replace a node that crashes.
+  --memory-limit SIZE  Memory for the entries of each node, such as 512MiB.
+  --backup-dir DIR     Write regular backups into this directory.
+  --secure             Authenticate and encrypt all connections.
+  --web                Also serve a live page and metrics.
+  --gateway            Also serve Redis clients.
+  --on WHERE           Run on other machines: ssh:FILE, slurm or allocation.
+"""
+
 
 @click.command(
     cls=Command,
+    brief=BRIEF,
     epilog="""\
 The command starts a manager on --port, and server1 ... serverN on free ports. The cluster is ready when all nodes
 have joined and every shard is served. While nodes replay their WAL, the progress is printed on stderr. If the data
@@ -146,10 +170,9 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
 @click.option(
     "--autoscale-hold",
     "hold_s",
-    type=click.FloatRange(min=0),
+    type=Time(min=0),
     default=10.0,
     show_default=True,
-    metavar="SECONDS",
     envvar="ZKV_AUTOSCALE_HOLD",
     show_envvar=True,
     help="How long the same advice must last before it is followed.",
@@ -157,10 +180,9 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
 @click.option(
     "--autoscale-cooldown",
     "cooldown_s",
-    type=click.FloatRange(min=0),
+    type=Time(min=0),
     default=30.0,
     show_default=True,
-    metavar="SECONDS",
     envvar="ZKV_AUTOSCALE_COOLDOWN",
     show_envvar=True,
     help="Minimum time between two autoscaling changes.",

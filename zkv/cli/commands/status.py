@@ -15,6 +15,7 @@ from zkv.cli.common.admin_context import admin_options, open_admin_link
 from zkv.cli.common.options import EXIT_UNAVAILABLE, Command
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
+from zkv.cli.common.times import Time
 from zkv.core import features
 from zkv.errors import ManagerUnreachable
 from zkv.monitor.denials import denial_status
@@ -69,13 +70,7 @@ Examples:
 )
 @click.option("--watch", is_flag=True, help="Refresh the status until Ctrl-C.")
 @click.option(
-    "--interval",
-    "interval_s",
-    type=click.FloatRange(min=0.05),
-    default=1.0,
-    show_default=True,
-    metavar="SECONDS",
-    help="Refresh interval of --watch.",
+    "--interval", "interval_s", type=Time(min=0.05), default=1.0, show_default=True, help="Refresh interval of --watch."
 )
 @admin_options
 def status(manager: str | None, timeout: float, json_: bool, watch: bool, interval_s: float) -> None:

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv.cli.common.admin_context import admin_options, open_admin_link
-from zkv.cli.common.options import Command, FiniteRange
+from zkv.cli.common.options import Command
 from zkv.cli.common.output import echo
+from zkv.cli.common.times import Time
 from zkv.errors import ManagerUnreachable, Unavailable
 from zkv.text.render import as_json
 
@@ -49,10 +50,9 @@ Examples:
 @click.option(
     "--interval",
     "interval_s",
-    type=FiniteRange(0.05, 86400),
+    type=Time(0.05, 86400),
     default=2.0,
     show_default=True,
-    metavar="SECONDS",
     help="Refresh interval of --watch.",
 )
 @admin_options

@@ -12,6 +12,7 @@ from zkv.cli.common.launcher_context import call_launcher, launcher_secret, reso
 from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, CommandFailure
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import exit_on_signal
+from zkv.cli.common.times import Time
 from zkv.core.settings import RESET_WARNING
 from zkv.errors import ZkvError
 from zkv.text.render import as_json
@@ -32,10 +33,9 @@ Examples:
 @click.option(
     "--timeout",
     "timeout_s",
-    type=click.FloatRange(min=1),
+    type=Time(min=1),
     default=600.0,
     show_default=True,
-    metavar="SECONDS",
     help="How long the cluster may take to become healthy after each restart.",
 )
 @click.option("--json", "json_", is_flag=True, help="Print JSON.")

@@ -206,7 +206,6 @@ def shared(manager: str | None, timeout: float, json_: bool, state: str) -> None
     """Turn the client secrets that belong to no user off or on.
 
     This applies to all files from `secret client`, and closes their connections. Users and members keep their access.
-    A client of zkv 0.2 or earlier loses its access even with the member secret: give it the file of a user.
     """
     is_on = state == "on"
     with _administering(manager, timeout, json_, "setting", "changed") as (users, tally), tally.atomically(1):

@@ -11,6 +11,7 @@ import click
 
 from zkv.cli.common.options import MANAGER_HELP, SECRET_OPTION, resolve_manager
 from zkv.cli.common.partial_work import describe_tally, report_on_failure
+from zkv.cli.common.times import Time
 from zkv.core.locations import parse_location
 from zkv.dump.tally import WriteTally
 from zkv.errors import SettingError
@@ -38,8 +39,7 @@ def admin_options(command: Any, *, timeout_s: float = 5.0) -> Any:
         click.option("--json", "json_", is_flag=True, help="Print JSON."),
         click.option(
             "--timeout",
-            type=click.FloatRange(min=0, min_open=True),
-            metavar="SECONDS",
+            type=Time(min=0, min_open=True),
             default=timeout_s,
             show_default=True,
             envvar="ZKV_TIMEOUT",

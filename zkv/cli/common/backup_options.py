@@ -7,15 +7,7 @@ from typing import Any
 
 import click
 
-from zkv.core.durations import parse_duration
-from zkv.errors import SettingError
-
-
-def _parse_interval(_: click.Context, __: click.Parameter, text: str | None) -> float | None:
-    try:
-        return None if text is None else parse_duration(text)
-    except SettingError as error:
-        raise click.BadParameter(str(error)) from None
+from zkv.cli.common.times import Time
 
 
 def backup_options(*, default_every: str, default_keep: str) -> Callable[[Any], Any]:
@@ -30,8 +22,7 @@ def backup_options(*, default_every: str, default_keep: str) -> Callable[[Any], 
         ),
         click.option(
             "--backup-every",
-            metavar="INTERVAL",
-            callback=_parse_interval,
+            type=Time(min=0, finite=True),
             envvar="ZKV_BACKUP_EVERY",
             show_envvar=True,
             help=f"Time between two backups, such as 90s, 15m, 1h or 1d.  [default: {default_every}]",

@@ -18,6 +18,7 @@ import click
 
 from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, resolve_location
 from zkv.cli.common.output import echo, echo_raw
+from zkv.cli.common.times import Time
 from zkv.core.locations import Location, checked_namespace
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.core.text import decode_text
@@ -77,8 +78,7 @@ def common_options() -> list[click.Parameter]:
         click.Option(["--secret"], **SECRET_OPTION),
         click.Option(
             ["--timeout"],
-            type=click.FloatRange(min=0, min_open=True),
-            metavar="SECONDS",
+            type=Time(min=0, min_open=True),
             envvar="ZKV_TIMEOUT",
             show_envvar=True,
             help="How long to keep retrying.  [default: 5]",
@@ -147,8 +147,7 @@ def type_option(*types: str) -> Callable[[F], F]:
 
 def ttl_option(**extra: Any) -> Callable[[F], F]:
     """Return the `--ttl` option."""
-    kind = click.FloatRange(min=0.001)
-    return click.option("--ttl", "ttl_s", type=kind, metavar="SECONDS", **extra)
+    return click.option("--ttl", "ttl_s", type=Time(min=0.001), **extra)
 
 
 put_ttl_option = ttl_option(help="Expire the key after this time.  [default: never]")

@@ -38,12 +38,14 @@ from click.core import ParameterSource
 
 from zkv.cli.common.output import echo, lenient_output
 from zkv.cli.common.spelling import examples_as_typed, hints_as_typed
+from zkv.cli.common.times import TIME_HELP, Time
 from zkv.core.locations import Location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, Setting, check_managers, settings_of
 from zkv.core.text import escape_controls
 from zkv.core.units import exact_size, parse_size
 from zkv.errors import (
-    RESTART_ADVICE,
+    NOT_LISTENING,
+    START_COMMAND,
     AccessDenied,
     EntriesLost,
     LockLost,
@@ -171,11 +173,7 @@ def single_write_failure(error: Exception) -> CommandFailure:
 def to_failure(error: Exception) -> CommandFailure:
     """Convert an error to a message and an exit status, without stating what was changed."""
     if isinstance(error, ManagerUnreachable):
-        text, advice, rest = str(error).partition(": start a cluster")
-        if advice:  # replace the library's advice with one that names the flag
-            text += ": start a cluster with `zkv start`, or name the manager of another with "
-            text += "--manager or ZKV_MANAGER" + RESTART_ADVICE * rest.endswith(RESTART_ADVICE)
-        return CommandFailure(text, EXIT_UNAVAILABLE)
+        return CommandFailure(_describe_unreachable(error), EXIT_UNAVAILABLE)
     if isinstance(error, AccessDenied):
         return CommandFailure(str(error), EXIT_DENIED)
     if isinstance(error, WrongType | TooLarge):  # before UsageError, the base class of TooLarge
@@ -198,6 +196,18 @@ def to_failure(error: Exception) -> CommandFailure:
         f"internal error: {type(error).__name__}: {error} (please report this bug; ZKV_DEBUG=1 shows the traceback)",
         EXIT_INTERNAL,
     )
+
+
+def _describe_unreachable(error: ManagerUnreachable) -> str:
+    """Return the error's message, using what the run directory says about an endpoint at which nothing listens."""
+    from zkv.runtime.client.discovery import is_launched
+
+    problem, advice, _ = str(error).partition(f"{NOT_LISTENING}: start ")
+    if advice and is_launched(error.endpoint or ""):
+        return f"{problem}{NOT_LISTENING}: restart the manager with `zkv launch restart manager`"
+    if advice and error.endpoint == DEFAULT_MANAGER:
+        return f"no cluster is running at {DEFAULT_MANAGER}: start one with `{START_COMMAND}`"
+    return str(error)
 
 
 # Matches what may be the name of a setting in an error message: any word with underscores, and other words before "is"
@@ -299,8 +309,43 @@ def _refuse_secret_as_path(args: list[str]) -> None:
             raise CommandFailure(f"--secret takes the path of a file, not the secret itself: {advice}", EXIT_USAGE)
 
 
+def _show_full_help(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
+    if is_given and not ctx.resilient_parsing:
+        assert isinstance(ctx.command, Command)
+        echo(ctx.command.get_full_help(ctx))
+        ctx.exit()
+
+
+_HELP_ALL: Final = click.Option(
+    ["--help-all"],
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_show_full_help,
+    help="Show this message and exit.",
+)
+
+
 class Command(click.Command):
-    """A command that prints each error as one line and does not fail on characters that it cannot encode."""
+    """A command that prints each error as one line and does not fail on characters that it cannot encode.
+
+    A command with many options has a `brief`: one screen of text about the common ones. --help then prints that text,
+    and --help-all prints the complete help.
+    """
+
+    def __init__(self, *args: Any, brief: str = "", **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.brief = brief
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        params = super().get_params(ctx)
+        return [*params, _HELP_ALL] if self.brief else params
+
+    def get_help_option(self, ctx: click.Context) -> click.Option | None:
+        option = super().get_help_option(ctx)
+        if option and self.brief:
+            option.help = "Show the common options and exit."
+        return option
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         with lenient_output():
@@ -317,10 +362,20 @@ class Command(click.Command):
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Print the epilog line by line. click would reflow the examples into paragraphs."""
+        if any(isinstance(param.type, Time) for param in self.params):
+            formatter.write(f"\n{TIME_HELP}\n")
         if self.epilog:
             formatter.write("\n" + self.epilog.rstrip() + "\n")
 
     def get_help(self, ctx: click.Context) -> str:
+        if not self.brief:
+            return self.get_full_help(ctx)
+        with ctx.scope(cleanup=False):
+            more = f"`{ctx.command_path} --help-all` shows all options, and more examples."
+            return f"{self.get_usage(ctx)}\n\n{examples_as_typed(self.brief)}\n{more}"
+
+    def get_full_help(self, ctx: click.Context) -> str:
+        """Return the help with all options and the epilog."""
         with ctx.scope(cleanup=False):
             return examples_as_typed(super().get_help(ctx))
 
@@ -441,6 +496,8 @@ def _option(setting: Setting, changes: Mapping[str, Any]) -> Callable[[F], F]:
         extra["is_flag"] = True
     elif setting.choices:
         extra["type"] = click.Choice(setting.choices)
+    elif setting.unit in ("ms", "s"):
+        extra["type"] = Time(unit=setting.unit)
     elif setting.unit == "bytes":
         extra["type"] = Size()
         if isinstance(default, int):

@@ -10,14 +10,16 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import socket
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
-from zkv.errors import LaunchError, NoAnswer, NotRunning
+from zkv.errors import START_COMMAND, LaunchError, NoAnswer, NotRunning
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
-from zkv.runtime.client.discovery import address_of
+from zkv.runtime.client.discovery import address_of, default_run_dir
 
 __all__ = ["ControlReply", "ControlServer", "call"]
 
@@ -164,10 +166,10 @@ def call(
                 raise NotRunning(
                     f"the launcher in {run_dir} has exited, but its cluster is running: {advice}"
                 ) from None
-            raise NotRunning(
-                f"no cluster is running in {run_dir}: start one with `zkv start`, or select another directory "
-                "with --run-dir"
-            ) from None
+            start = START_COMMAND
+            if run_dir.path.resolve() != Path(default_run_dir()).resolve():
+                start += f" --run-dir {shlex.quote(str(run_dir.path))}"
+            raise NotRunning(f"no cluster is running in {run_dir}: start one with `{start}`") from None
         except TimeoutError:
             pending = "" if request.get("do") == "status" else "; it may still execute the request"
             raise NoAnswer(

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 
 from zkv.core.locations import Location, parse_location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, managers_in
-from zkv.errors import ManagerUnreachable, SettingError, ZkvError, holds_secret
+from zkv.errors import START_COMMAND, ManagerUnreachable, SettingError, ZkvError, holds_secret
 from zkv.runtime.files.origin import is_copied_cluster
 from zkv.runtime.system import has_proc, path_of_descriptor
 
@@ -97,7 +97,7 @@ def _local_manager() -> str:
     found = _manager_in(default_run_dir())
     if found is None and os.environ.get("ZKV_RUN_DIR"):
         where = f"{default_run_dir()} (from ZKV_RUN_DIR)"
-        text = f"no cluster is running in {where}: start a cluster there"
+        text = f"no cluster is running in {where}: start one with `{START_COMMAND}`"
         error = ManagerUnreachable(_OUTSIDE_OF_TEST if os.environ.get(ISOLATED_ENV) else text)
         error.certain = True
         raise error

@@ -216,7 +216,7 @@ def test_closed_port_fails_without_waiting_for_deadline(front_end: FrontEnd, por
     with front_end.open(f"tcp://127.0.0.1:{port}", timeout_s=WAIT_S) as kv:
         start = time.monotonic()
         for _ in range(20):
-            with pytest.raises(ManagerUnreachable, match=f"{NOT_LISTENING}.*`zkv start`"):
+            with pytest.raises(ManagerUnreachable, match=f"{NOT_LISTENING}.*`zkv start --detach --port "):
                 kv.get("key")
         assert time.monotonic() - start < WAIT_S  # no call waited for its deadline
 

@@ -9,6 +9,7 @@ import click
 from zkv.cli.commands.client import streams
 from zkv.cli.commands.client.items import ItemCall, Row, command_group, count_option, flag, parameter, several
 from zkv.cli.common.client_context import Number, raw_option, ttl_option, type_option
+from zkv.cli.common.times import Time
 
 _ABSENT: Final = object()
 _NAME_TYPES: Final = click.Choice(["str", "bytes", "int", "float"])
@@ -39,9 +40,8 @@ _LEFT: Final = flag("left", "Use the left end, which has the index 0.")
 _REVERSE: Final = flag("reverse", "Start with the highest score.")
 _WAIT: Final = click.Option(
     ["--wait", "wait_s"],
-    type=click.FloatRange(min=0),
+    type=Time(min=0),
     default=0.0,
-    metavar="SECONDS",
     help="How long to wait for an item; inf waits forever.  [default: 0]",
 )
 

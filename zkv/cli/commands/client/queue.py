@@ -30,9 +30,10 @@ from zkv.cli.common.client_context import (
     tuple_option,
     type_option,
 )
-from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, CommandGroup, FiniteRange
+from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, CommandGroup
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
+from zkv.cli.common.times import Time
 from zkv.core.protocol.collections import MAX_PRIORITY, STATES
 from zkv.errors import AccessDenied, GroupDeleted, ZkvError
 from zkv.text.key_lines import key_text
@@ -388,14 +389,7 @@ The first job creates the queue. Celery's workers skip a job that is not a messa
 @_queue_argument
 @click.argument("value")
 @type_option()
-@click.option(
-    "--delay",
-    "delay_s",
-    type=FiniteRange(0, 1e9),
-    default=0.0,
-    metavar="SECONDS",
-    help="Make the job ready only after this delay.",
-)
+@click.option("--delay", "delay_s", type=Time(0, 1e9), default=0.0, help="Make the job ready only after this delay.")
 @click.option(
     "--priority",
     type=click.IntRange(-MAX_PRIORITY, MAX_PRIORITY),

@@ -13,6 +13,7 @@ from zkv.cli.commands.client.items import ItemCall, Row, command_group, count_op
 from zkv.cli.commands.client.queue_output import print_groups
 from zkv.cli.common.client_context import type_option
 from zkv.cli.common.output import echo
+from zkv.cli.common.times import Time
 from zkv.errors import EntriesLost
 from zkv.text.key_lines import key_text
 
@@ -116,8 +117,7 @@ _LIMIT: Final = count_option("--limit", "Print at most N entries, and then exit.
 _MAXLEN: Final = count_option("--maxlen", "Remove the entries beyond the newest N.")
 _MAX_AGE: Final = click.Option(
     ["--max-age", "max_age_s"],
-    type=click.FloatRange(min=0.001),
-    metavar="SECONDS",
+    type=Time(min=0.001),
     help="From now on, remove entries at this age.  [default: keep the stream's setting]",
 )
 _READ: Final = Row(
