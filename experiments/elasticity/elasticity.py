@@ -1,7 +1,7 @@
 """Measure client latency while nodes join and leave.
 
 Four client processes read and write on 5 nodes with 3 replicas. Two nodes join, and then one is drained. For each step
-the script reports the duration, the slowest call, the p99 latency (with a baseline), and the entries sent. The lower
+the script reports the duration, the slowest call, the mean latency (with a baseline), and the entries sent. The lower
 bound for the entries sent is what the new nodes hold afterwards, or what the drained node held.
 
 \b
@@ -13,6 +13,7 @@ Exit status 1 if a call failed or a write was lost.
 
 from __future__ import annotations
 
+import statistics
 import sys
 import time
 from pathlib import Path
@@ -25,7 +26,6 @@ from experiments.shared.filling import fill
 from experiments.shared.healing import LOOK_S, Meter
 from experiments.shared.record import experiment, record
 from tests.support.load import loaded
-from tests.support.measuring import percentile
 from zkv import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink
 
@@ -71,14 +71,14 @@ def trial(keys: int, pace_s: float) -> list[dict[str, Any]]:
             sent += meter.total()[0]
             steps.append(("drain of one", start_s, end_s, {"sent": sent, "least": keys_of(before, ["server1"])}))
     calm = load.latencies_ms(*quiet)
-    rows = [{"step": "quiet", "p99_ms": round(percentile(calm, 0.99), 2), "longest_ms": round(calm[-1], 1)}]
+    rows = [{"step": "quiet", "mean_ms": round(statistics.fmean(calm), 2), "longest_ms": round(calm[-1], 1)}]
     for title, start_s, end_s, counts in steps:
         calls = load.latencies_ms(start_s, end_s)
         rows.append(
             {
                 "step": title,
                 "took_s": round(end_s - start_s, 2),
-                "p99_ms": round(percentile(calls, 0.99), 2),
+                "mean_ms": round(statistics.fmean(calls), 2),
                 "longest_ms": round(calls[-1], 1),
                 **counts,
             }

@@ -31,7 +31,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from tests.support.measuring import curve, summary
+from tests.support.measuring import summary
 from zkv import Client, LocalCluster, ZkvError
 from zkv.cli.common.live import progress
 from zkv.core.shardmap import shard_of
@@ -49,12 +49,12 @@ AFTER_S: Final = (0.15, 0.25)
 """Range of the time for which the writers run before the fault."""
 
 
-def latency(puts: int) -> dict[str, list[float]]:
-    """Return the latencies of single puts for each mode, in milliseconds."""
+def latency(seconds: float) -> dict[str, list[float]]:
+    """Make single puts for at least `seconds` in each mode. Return their latencies in milliseconds."""
     took_ms: dict[str, list[float]] = {ack: [] for ack in ACKS}
     with LocalCluster(NODES, NODES) as cluster, cluster.client() as kv:
         kv.mput({f"key{number}": "warm" for number in range(100)})
-        while len(took_ms[ACKS[-1]]) < puts:
+        while min(map(sum, took_ms.values())) < 1000 * seconds:
             for ack, took in took_ms.items():
                 for number in range(TURN_PUTS):
                     began_s = time.perf_counter()
@@ -113,16 +113,16 @@ def death(ack: str, after_s: float, cut_s: float) -> dict[str, int]:
 
 
 @experiment(__doc__)
-@click.option("--puts", default=5000, show_default=True, help="Puts of each kind whose latency is measured.")
+@click.option("--seconds", default=10.0, show_default=True, help="How long the latency of each mode is measured.")
 @click.option("--deaths", default=10, show_default=True, help="Kills per series and mode.")
 @click.option("--cut-ms", default=100.0, show_default=True, help="Length of the partition before the kill.")
 @click.option("--seed", default=1, show_default=True)
-@click.option("--quick", is_flag=True, help="Smoke test: 500 puts and one death of each kind.")
-def main(puts: int, deaths: int, cut_ms: float, seed: int, quick: bool) -> None:
+@click.option("--quick", is_flag=True, help="Smoke test: half a second of puts and one death of each kind.")
+def main(seconds: float, deaths: int, cut_ms: float, seed: int, quick: bool) -> None:
     if quick:
-        puts, deaths = 500, 1
+        seconds, deaths = 0.5, 1
     rng = random.Random(seed)
-    took_ms = latency(puts)
+    took_ms = latency(seconds)
     series: dict[str, dict[str, list[dict[str, int]]]] = {
         name: {ack: [] for ack in ACKS} for name in ("killed", "cut_off")
     }
@@ -142,11 +142,11 @@ def main(puts: int, deaths: int, cut_ms: float, seed: int, quick: bool) -> None:
         "acknowledgement",
         quick=quick,
         nodes=NODES,
+        seconds=seconds,
         deaths=deaths,
         cut_ms=cut_ms,
         seed=seed,
         latency=figures,
-        curves={ack: curve(took) for ack, took in took_ms.items()},
         killed=series["killed"],
         cut_off=series["cut_off"],
     )

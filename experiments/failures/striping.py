@@ -4,8 +4,8 @@ The setting `scatter_width` is the number of peers that share shards with a node
 sources when it crashes. Twelve nodes hold two replicas of each key, with widths 1, 3 and 6. Clients have priority: a
 busy source throttles backfill, down to 1/32 of `fill_bytes_per_s`.
 
-For each width the script measures batch write throughput, kills a node while two processes read and write, and reports
-the time until every key has two replicas again, with the p99 latency before and during recovery.
+For each width the script kills a node while two processes read and write, and reports the time until every key has two
+replicas again, with the mean latency before and during recovery.
 
 From the shard map it also computes how many pairs of nodes lose data if both crash at the same time, and how much (see
 Cidon et al., "Copysets", USENIX ATC 2013).
@@ -34,7 +34,6 @@ from experiments.shared.filling import fill
 from experiments.shared.healing import wait_healthy
 from experiments.shared.record import experiment, record
 from tests.support.load import loaded
-from tests.support.measuring import percentile
 from zkv import LocalCluster
 from zkv.core.shardmap import ShardMap
 from zkv.runtime.client.admin_link import AdminLink
@@ -69,7 +68,7 @@ def trial(width: int, keys: int) -> dict[str, Any]:
     ):
         found = risk(link.map())
         with cluster.client(timeout_s=60) as kv:
-            filled_s = fill(kv, range(keys), VALUE_BYTES)
+            fill(kv, range(keys), VALUE_BYTES)
         before = link.status()
         sent = {node["name"]: -node["fill_keys"] for node in before["nodes"]}
         with loaded(cluster.manager, processes=2, pace_s=PACE_S) as load:
@@ -84,9 +83,8 @@ def trial(width: int, keys: int) -> dict[str, Any]:
     return {
         "width": width,
         "healed_s": round(healed_s - killed_s, 2),
-        "puts_per_s": round(keys / filled_s),
-        "p99_before_ms": round(percentile(load.latencies_ms(began_s, killed_s), 0.99), 2),
-        "p99_during_ms": round(percentile(load.latencies_ms(killed_s, healed_s), 0.99), 2),
+        "mean_before_ms": round(statistics.fmean(load.latencies_ms(began_s, killed_s)), 2),
+        "mean_during_ms": round(statistics.fmean(load.latencies_ms(killed_s, healed_s)), 2),
         "sent_keys": sorted((count for name, count in sent.items() if name != VICTIM), reverse=True),
         **found,
         "acknowledged": load.acknowledged,

@@ -21,6 +21,7 @@ import asyncio
 import os
 import random
 import signal
+import statistics
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -34,7 +35,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.failures.slow_replica import cluster
 from experiments.shared.filling import fill, key_of
 from experiments.shared.record import experiment, record
-from tests.support.measuring import median_of, summary
+from tests.support.measuring import median_of
 from tests.support.processes import answer, running
 from zkv import AsyncClient, Client
 from zkv.bench.clients import exact_loop
@@ -164,7 +165,7 @@ def reader(end: Connection, manager: str, way: str) -> None:
                 ByCapacity.weights.update(weights)
                 await read_always(kv, time.perf_counter() + WARM_S)
                 took_ms = await read_always(kv, time.perf_counter() + seconds)
-                end.send(summary(took_ms) | {"reads_per_s": round(len(took_ms) / seconds)})
+                end.send({"mean_ms": round(statistics.fmean(took_ms), 3), "longest_ms": round(max(took_ms), 3)})
 
     with asyncio.Runner(loop_factory=exact_loop) as runner:
         runner.run(work())

@@ -2,7 +2,7 @@
 
 The cluster has three nodes and three replicas, and the load is half gets and half puts. First, clients with many
 operations in flight measure the maximum throughput. The same clients then send at increasing fractions of that rate.
-Finally, one client sends values of 16 bytes to 1 MB at a low rate. Latency is measured from when an operation was due,
+Finally, one client sends values of 4 KB to 1 MB at a low rate. Latency is measured from when an operation was due,
 so it includes queueing.
 
 \b
@@ -13,7 +13,6 @@ so it includes queueing.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -22,16 +21,15 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from tests.support.measuring import median_of
 from zkv import Client, LocalCluster
 from zkv.bench.clients import Plan, fill, run
 from zkv.bench.tally import KINDS
 from zkv.bench.workload import Workload
 
 NODES: Final = 3
-PARTS: Final = (0.1, 0.25, 0.5, 0.7, 0.9, 1.0)
+PARTS: Final = (0.1, 0.25, 0.5, 0.75)
 """The loads, as fractions of the maximum throughput."""
-SIZES: Final = {"16 B": 16, "256 B": 256, "4 KB": 4096, "64 KB": 65_536, "256 KB": 262_144, "1 MB": 1_048_576}
+SIZES: Final = {"4 KB": 4096, "64 KB": 65_536, "1 MB": 1_048_576}
 CLIENTS: Final = 2
 IN_FLIGHT: Final = 64
 """Maximum operations in flight per client."""
@@ -44,35 +42,25 @@ def quiet(done: int, total: int) -> None:
     """Show no progress."""
 
 
-def latencies(plans: Mapping[Any, Plan], runs: int) -> dict[Any, dict[str, Any]]:
-    """Run the plans in turn, several times. Return for each the median p50 and p99 of gets and puts."""
-    rows: dict[Any, list[dict[str, Any]]] = {name: [] for name in plans}
-    for _ in range(runs):
-        for name, plan in plans.items():
-            tally = run(plan, quiet)
-            assert not tally.failures, f"operations failed: {tally.errors}"
-            assert not tally.missed, "a key that had been put was not found"
-            rows[name].append(tally.figures()["kinds"])
-    return {
-        name: {
-            kind: {percentile: median_of([row[kind] for row in of], percentile) for percentile in PERCENTILES}
-            for kind in KINDS
-        }
-        for name, of in rows.items()
-    }
+def latencies(plan: Plan) -> dict[str, Any]:
+    """Run a plan, and return the p50 and p99 of its gets and puts."""
+    tally = run(plan, quiet)
+    assert not tally.failures, f"operations failed: {tally.errors}"
+    assert not tally.missed, "a key that had been put was not found"
+    kinds = tally.figures()["kinds"]
+    return {kind: {percentile: kinds[kind][percentile] for percentile in PERCENTILES} for kind in KINDS}
 
 
-def by_load(manager: str, seconds: float, runs: int) -> tuple[float, list[dict[str, Any]]]:
+def by_load(manager: str, seconds: float) -> tuple[float, list[dict[str, Any]]]:
     """Return the maximum throughput and the latencies at each fraction of it."""
     plan = Plan(manager, mode="asyncio", batch=IN_FLIGHT, clients=CLIENTS, seconds=seconds)
     full = run(plan, quiet)
     full_per_s = full.operations / full.seconds
     click.echo(f"maximum throughput: {full_per_s:,.0f} operations per second")
-    found = latencies({part: replace(plan, per_s=part * full_per_s) for part in PARTS}, runs)
-    return full_per_s, [{"part": part, **measured} for part, measured in found.items()]
+    return full_per_s, [{"part": part, **latencies(replace(plan, per_s=part * full_per_s))} for part in PARTS]
 
 
-def by_size(manager: str, seconds: float, runs: int) -> list[dict[str, Any]]:
+def by_size(manager: str, seconds: float) -> list[dict[str, Any]]:
     """Return the latencies for each value size under light load."""
     plans = {}
     with Client(manager, timeout_s=30) as kv:
@@ -80,35 +68,25 @@ def by_size(manager: str, seconds: float, runs: int) -> list[dict[str, Any]]:
             workload = Workload(keys=50, value_bytes=value_bytes, prefix=f"latency {size}:")
             fill(kv, workload, quiet)
             plans[size] = Plan(manager, seconds=seconds, per_s=SIZES_PER_S, workload=workload)
-    return [{"size": size, "bytes": SIZES[size], **measured} for size, measured in latencies(plans, runs).items()]
+    return [{"size": size, "bytes": SIZES[size], **latencies(plan)} for size, plan in plans.items()]
 
 
 @experiment(__doc__)
-@click.option("--seconds", default=1.0, show_default=True, help="Length of each measurement.")
-@click.option("--runs", default=3, show_default=True)
-@click.option("--quick", is_flag=True, help="Smoke test: one run of one second each.")
-def main(seconds: float, runs: int, quick: bool) -> None:
+@click.option("--seconds", default=10.0, show_default=True, help="Length of each measurement.")
+@click.option("--quick", is_flag=True, help="Smoke test: measurements of one second.")
+def main(seconds: float, quick: bool) -> None:
     if quick:
-        seconds, runs = 1.0, 1
+        seconds = 1.0
     with LocalCluster(nodes=NODES, replicas=NODES) as cluster:
         with cluster.client(timeout_s=30) as kv:
             fill(kv, Workload(), quiet)
-        full_per_s, loads = by_load(cluster.manager, seconds, runs)
-        sizes = by_size(cluster.manager, seconds, runs)
+        full_per_s, loads = by_load(cluster.manager, seconds)
+        sizes = by_size(cluster.manager, seconds)
     for case in (*loads, *sizes):
         name = case["size"] if "size" in case else f"{case['part']:.0%} of it"
         texts = (f"{kind}s p50 {case[kind]['p50_ms']:.2f} ms, p99 {case[kind]['p99_ms']:.2f} ms" for kind in KINDS)
         click.echo(f"{name:12}{'; '.join(texts)}")
-    record(
-        "latency",
-        quick=quick,
-        nodes=NODES,
-        seconds=seconds,
-        runs=runs,
-        full_per_s=round(full_per_s),
-        loads=loads,
-        sizes=sizes,
-    )
+    record("latency", quick=quick, nodes=NODES, seconds=seconds, full_per_s=round(full_per_s), loads=loads, sizes=sizes)
 
 
 if __name__ == "__main__":

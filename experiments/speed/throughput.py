@@ -1,12 +1,12 @@
-"""Measure the throughput of seven nodes with 1, 3 and 5 replicas.
+"""Measure the throughput of seven nodes with 1, 3 and 5 replicas, with single calls and with batches.
 
-One client process puts new keys with small values and reads each of them back, so half of the operations are puts and
-half are gets. It uses mput and mget (`batched`), pipelines of alternating puts and gets (`pipelined`), or coroutines
-with one operation in flight each (`asyncio`). Every value read is checked.
+In a *run*, one caller puts 100,000 new keys into a new cluster and reads them back, which makes 200,000 operations. It
+uses either put and get (`single`) or mput and mget (`batched`), and waits for each call before it makes the next. Every
+value that it reads is checked. The caller is not concurrent, because a client combines concurrent calls into batches.
 
-A *round* measures each number of replicas once, on a new cluster, and starts with another one than the round before.
-Rounds are repeated until all numbers of replicas can be told apart for every client (`ordering.py`), or until
---runs or --seconds is reached. The script reports medians and ranges.
+The speed of a machine can drift by more than a replica costs. The clusters therefore exist side by side, and the runs
+are divided into *slices* in which the clusters take turns. The script records the duration of each slice, and the CPU
+time that the client, the nodes, and the nodes of the waiting clusters used. It takes about eight minutes on two cores.
 
 \b
     python experiments/speed/throughput.py
@@ -15,172 +15,166 @@ Rounds are repeated until all numbers of replicas can be told apart for every cl
 
 from __future__ import annotations
 
-import asyncio
-import gc
-import statistics
 import sys
 import time
-from collections import defaultdict
-from collections.abc import Callable, Sequence
-from itertools import zip_longest
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from itertools import cycle, permutations
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import key_of, value_of
-from experiments.shared.ordering import undecided, verdict
 from experiments.shared.record import experiment, record
-from zkv import AsyncClient, Client, LocalCluster
+from tests.support.measuring import cpu_s
+from zkv import Client, LocalCluster
+from zkv.runtime.client.admin_link import AdminLink
 
-STEP: Final = 8192
-"""Operations in one call or pipeline."""
-COROUTINES: Final = 256
+BATCH_KEYS: Final = 10_000
+VALUE_BYTES: Final = 16
+WARM_KEYS: Final = 200
 TIMEOUT_S: Final = 30.0
-WARM_KEYS: Final = 1000
+SETTINGS: Final[dict[str, Any]] = {"heartbeat_ms": 1000, "suspect_ms": 4000, "lease_ms": 6000, "dead_ms": 8000}
+"""Ten times the defaults, so that the heartbeats of the waiting clusters take little CPU time from the measured one."""
 
-Items = list[tuple[str, bytes]]
-Rates = dict[str, dict[int, list[int]]]
-"""Client -> number of replicas -> the operations per second in each round."""
-Timed = tuple[float, list[Any]]
-"""The seconds that a workload took, and the values that it read."""
+Items = dict[str, bytes]
 
 
-def batched(manager: str, items: Items) -> Timed:
-    """Alternate between mput and mget."""
-    batches = [dict(items[first : first + STEP]) for first in range(0, len(items), STEP)]
-    found: list[Any] = []
-    with Client(manager, timeout_s=TIMEOUT_S) as kv:
-        kv.mget([key for key, _ in items[:WARM_KEYS]])  # connect to all nodes
-        began_s = time.perf_counter()
-        for batch in batches:
-            kv.mput(batch)
-            found += kv.mget(list(batch))
-        return time.perf_counter() - began_s, found
+class Calls(NamedTuple):
+    """One way to write and read the keys of a slice."""
+
+    put: Callable[[Client, Items], object]
+    get: Callable[[Client, Items], list[Any]]
+    call_keys: int
+    slice_keys: int
 
 
-def pipelined(manager: str, items: Items) -> Timed:
-    """Run pipelines in which each put is followed by a get of a key that the previous pipeline wrote."""
-    size = STEP // 2
-    batches = [items[first : first + size] for first in range(0, len(items), size)]
-    found: list[Any] = []
-    with Client(manager, timeout_s=TIMEOUT_S) as kv:
-        kv.mget([key for key, _ in items[:WARM_KEYS]])
-        began_s = time.perf_counter()
-        for written, read in zip([*batches, []], [[], *batches], strict=True):
-            with kv.pipeline() as pipeline:
-                for put, get in zip_longest(written, read):
-                    if put:
-                        pipeline.put(*put)
-                    if get:
-                        pipeline.get(get[0])
-            found += [result for result in pipeline.results if isinstance(result, bytes)]
-        return time.perf_counter() - began_s, found
-
-
-async def coroutines(manager: str, items: Items) -> Timed:
-    """Alternate between puts and gets in coroutines that share a client."""
-    found: list[Any] = [None] * len(items)
-    async with AsyncClient(manager, timeout_s=TIMEOUT_S) as kv:
-
-        async def work(first: int) -> None:
-            for index in range(first, len(items), COROUTINES):
-                key, value = items[index]
-                await kv.put(key, value)
-                found[index] = await kv.get(key)
-
-        await kv.mget([key for key, _ in items[:WARM_KEYS]])
-        began_s = time.perf_counter()
-        await asyncio.gather(*map(work, range(COROUTINES)))
-        return time.perf_counter() - began_s, found
-
-
-CLIENTS: Final[dict[str, tuple[Callable[[str, Items], Timed], int]]] = {
-    "batched": (batched, 1),
-    "pipelined": (pipelined, 4),
-    "asyncio": (lambda manager, items: asyncio.run(coroutines(manager, items)), 10),
+CLIENTS: Final = {
+    "batched": Calls(
+        put=lambda kv, items: kv.mput(items),
+        get=lambda kv, items: kv.mget(list(items)),
+        call_keys=BATCH_KEYS,
+        slice_keys=BATCH_KEYS,
+    ),
+    "single": Calls(
+        put=lambda kv, items: [kv.put(key, value) for key, value in items.items()],
+        get=lambda kv, items: [kv.get(key) for key in items],
+        call_keys=1,
+        slice_keys=1000,
+    ),
 }
-"""Name -> (workload, divisor of the number of operations). The divisors give the workloads similar durations."""
 
 
-def measure(client: str, manager: str, operations: int, value_bytes: int) -> float:
-    """Run one workload on keys of its own and return the operations per second."""
-    workload, divisor = CLIENTS[client]
-    first = list(CLIENTS).index(client) * operations
-    numbers = range(first, first + operations // divisor // 2)
-    items = [(key_of(number), value_of(number, value_bytes)) for number in numbers]
-    gc.collect()
-    gc.freeze()  # the collector must not spend the measured time on the prepared items
-    took_s, found = workload(manager, items)
-    gc.unfreeze()
-    if found != [value for _, value in items]:
-        raise click.ClickException(f"a get of the {client} client returned a wrong value")
-    return 2 * len(items) / took_s
+@dataclass
+class Measurement:
+    """The times of one number of replicas, over all runs."""
+
+    slices_s: list[float] = field(default_factory=list)
+    puts_s: float = 0.0
+    client_cpu_s: float = 0.0
+    nodes_cpu_s: float = 0.0
+    waiting_cpu_s: float = 0.0
+    groups: int = 0
+    """Replication groups in the cluster. A primary sends one batch for each group to each of the group's backups."""
+
+    def add_slice(self, kv: Client, calls: Calls, items: Items, pids: list[int], waiting_pids: list[int]) -> None:
+        """Write and read the items. `pids` are the cluster's nodes, and `waiting_pids` those of the other clusters."""
+        waiting_s, nodes_s, client_s = cpu_s(waiting_pids), cpu_s(pids), time.process_time()
+        began_s = time.perf_counter()
+        calls.put(kv, items)
+        self.puts_s += time.perf_counter() - began_s
+        found = calls.get(kv, items)
+        self.slices_s.append(time.perf_counter() - began_s)
+        self.client_cpu_s += time.process_time() - client_s
+        self.nodes_cpu_s += cpu_s(pids) - nodes_s
+        self.waiting_cpu_s += cpu_s(waiting_pids) - waiting_s
+        if found != list(items.values()):
+            raise click.ClickException("a get returned a wrong value")
+
+    def figures(self, operations: int) -> dict[str, Any]:
+        """Return the fields to record, given the number of operations in all slices."""
+        total_s = sum(self.slices_s)
+        used_s = {"client": self.client_cpu_s, "nodes": self.nodes_cpu_s, "waiting": self.waiting_cpu_s}
+        return {
+            "per_s": round(operations / total_s),
+            "put_part": round(self.puts_s / total_s, 4),
+            "cpu_us": {name: round(1e6 * seconds / operations, 2) for name, seconds in used_s.items()},
+            "groups": self.groups,
+            "slices_s": [round(seconds, 5) for seconds in self.slices_s],
+        }
 
 
-def in_turn(run: Callable[[int], dict[str, int]], replicas: Sequence[int], most_rounds: int, seconds: float) -> Rates:
-    """Measure rounds until the order is stable. `run(count)` returns the rate of each client with `count` replicas."""
-    rates: Rates = defaultdict(lambda: defaultdict(list))
-    deadline_s = time.monotonic() + seconds
-    for number in range(most_rounds):
-        first = number % len(replicas)
-        for count in (*replicas[first:], *replicas[:first]):
-            for client, rate in run(count).items():
-                rates[client][count].append(rate)
-        is_stable = len(replicas) > 1 and not any(map(undecided, rates.values()))
-        if is_stable or time.monotonic() >= deadline_s:
-            break
-    return rates
+def count_groups(manager: str) -> int:
+    """Return the number of different combinations of a primary and its backups."""
+    with AdminLink(manager) as link:
+        return len({(shard.replicas[0], frozenset(shard.replicas)) for shard in link.map().shards})
+
+
+def turns(keys: int, slice_keys: int, orders: Iterator[Sequence[int]]) -> Iterator[tuple[int, range]]:
+    """Yield a number of replicas and the keys of its next slice. Each slice takes the next of the `orders`."""
+    for first in range(0, keys, slice_keys):
+        for replicas in next(orders):
+            yield replicas, range(first, min(first + slice_keys, keys))
+
+
+def run(
+    calls: Calls, nodes: int, keys: int, orders: Iterator[Sequence[int]], measured: Mapping[int, Measurement]
+) -> None:
+    """Make one run on a new cluster for each number of replicas in `measured`, and add its times there."""
+    clients: dict[int, Client] = {}
+    pids: dict[int, list[int]] = {}
+    with ExitStack() as stack:
+        for replicas, measurement in measured.items():
+            cluster = stack.enter_context(LocalCluster(nodes, replicas, **SETTINGS))
+            clients[replicas] = stack.enter_context(cluster.client(timeout_s=TIMEOUT_S))
+            pids[replicas] = [node["pid"] for node in cluster.status()["nodes"]]
+            measurement.groups = count_groups(cluster.manager)
+            calls.put(clients[replicas], {f"warm:{number}": b"" for number in range(WARM_KEYS)})  # connect all nodes
+        for replicas, numbers in turns(keys, calls.slice_keys, orders):
+            items = {key_of(number): value_of(number, VALUE_BYTES) for number in numbers}
+            waiting_pids = [pid for other in pids if other != replicas for pid in pids[other]]
+            measured[replicas].add_slice(clients[replicas], calls, items, pids[replicas], waiting_pids)
 
 
 @experiment(__doc__)
 @click.option("--nodes", default=7, show_default=True)
 @click.option("--replicas", multiple=True, type=click.IntRange(min=1), default=(1, 3, 5), show_default=True)
 @click.option("--client", "clients", multiple=True, type=click.Choice(list(CLIENTS)), default=tuple(CLIENTS))
-@click.option("--operations", type=click.IntRange(min=100), default=200_000, show_default=True, help="For `batched`.")
-@click.option("--value-bytes", default=16, show_default=True)
-@click.option("--runs", type=click.IntRange(min=1), default=20, show_default=True, help="The most rounds.")
-@click.option("--seconds", default=300.0, show_default=True, help="Start no round after this time.")
-def main(
-    nodes: int,
-    replicas: tuple[int, ...],
-    clients: tuple[str, ...],
-    operations: int,
-    value_bytes: int,
-    runs: int,
-    seconds: float,
-) -> None:
+@click.option("--operations", type=click.IntRange(min=100), default=200_000, show_default=True, help="In each run.")
+@click.option(
+    "--runs", type=click.IntRange(min=1), default=10, show_default=True, help="Runs of `batched`; `single` has one."
+)
+def main(nodes: int, replicas: tuple[int, ...], clients: tuple[str, ...], operations: int, runs: int) -> None:
     if max(replicas) > nodes:
         raise click.UsageError(f"--replicas {max(replicas)} exceeds --nodes {nodes}")
-
-    def run(count: int) -> dict[str, int]:
-        with LocalCluster(nodes, count) as cluster:
-            return {client: round(measure(client, cluster.manager, operations, value_bytes)) for client in clients}
-
-    for client, rates in in_turn(run, sorted(set(replicas)), runs, seconds).items():
-        for count, found in rates.items():
-            median = round(statistics.median(found))
-            click.echo(f"{client:10} replicas: {count} {median:10,} operations/s ({min(found):,} to {max(found):,})")
+    keys = operations // 2
+    for client in clients:
+        calls = CLIENTS[client]
+        client_runs = runs if client == "batched" else 1
+        measured = {count: Measurement() for count in sorted(replicas)}
+        orders = cycle(permutations(measured))
+        for _ in range(client_runs):
+            run(calls, nodes, keys, orders, measured)
+        for count, measurement in measured.items():
+            figures = measurement.figures(2 * keys * client_runs)
+            used = ", ".join(f"{name} {used_us:g}" for name, used_us in figures["cpu_us"].items())
+            click.echo(f"{client:8} replicas: {count} {figures['per_s']:9,} operations/s; µs of CPU for each: {used}")
             record(
                 "throughput",
                 key=("client", "replicas"),
-                part="operations",
-                quick=False,
                 client=client,
-                processes=1,
                 nodes=nodes,
                 replicas=count,
-                operations={"zkv": operations // CLIENTS[client][1]},
-                step=STEP,
-                coroutines=COROUTINES,
-                value_bytes=value_bytes,
-                runs=len(found),
-                ops_per_s={"zkv": found},
-                medians={"zkv": median},
+                operations=2 * keys,
+                call_keys=min(keys, calls.call_keys),
+                slice_keys=min(keys, calls.slice_keys),
+                value_bytes=VALUE_BYTES,
+                runs=client_runs,
+                **figures,
             )
-        if len(rates) > 1:
-            click.echo(f"{client:10} {verdict(rates)}")
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""The throughput experiment repeats its rounds until the order is stable, and says when it is not."""
+"""The throughput experiment measures its clusters in turn, and says whether they can be told apart."""
 
-from itertools import cycle
+from itertools import cycle, permutations
 
 import pytest
 
 from experiments.shared.ordering import differ, verdict
-from experiments.speed.throughput import in_turn
+from experiments.speed.throughput import CLIENTS, Measurement, run, turns
 
 
 @pytest.mark.parametrize(
@@ -22,19 +22,19 @@ def test_verdict_names_the_pairs_that_cannot_be_told_apart():
     assert verdict({1: [9], 3: [5], 5: [4]}) == "no two numbers of replicas can be told apart"
 
 
-def test_rounds_rotate_and_end_when_the_order_is_stable():
-    order = []
-
-    def run(count):
-        order.append(count)
-        return {"batched": 100 // count}
-
-    assert in_turn(run, [1, 3, 5], 20, float("inf")) == {"batched": {1: [100] * 7, 3: [33] * 7, 5: [20] * 7}}
-    assert order[:9] == [1, 3, 5, 3, 5, 1, 5, 1, 3]
+def test_clusters_take_turns_in_changing_order_and_each_gets_every_key():
+    found = list(turns(25, 10, cycle(permutations([1, 3, 5]))))
+    assert [replicas for replicas, _ in found] == [1, 3, 5, 1, 5, 3, 3, 1, 5]
+    for count in (1, 3, 5):
+        assert [key for replicas, keys in found if replicas == count for key in keys] == list(range(25))
 
 
-@pytest.mark.parametrize(("seconds", "rounds"), [(float("inf"), 20), (0, 1)])
-def test_rounds_are_bounded_if_one_client_has_no_stable_order(seconds, rounds):
-    noise = cycle([1, 2])
-    rates = in_turn(lambda count: {"batched": 100 // count, "asyncio": next(noise)}, [1, 3], 20, seconds)
-    assert {len(found) for by_count in rates.values() for found in by_count.values()} == {rounds}
+@pytest.mark.process
+@pytest.mark.parametrize("client", CLIENTS)
+def test_run_measures_each_slice_on_a_real_cluster(client):
+    measurement = Measurement()
+    run(CLIENTS[client]._replace(slice_keys=10), 1, 30, cycle([[1]]), {1: measurement})
+    figures = measurement.figures(60)
+    assert len(figures["slices_s"]) == 3
+    assert figures["groups"] == 1
+    assert figures["per_s"] == round(60 / sum(measurement.slices_s))
