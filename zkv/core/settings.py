@@ -426,8 +426,12 @@ class ClusterSettings:
                 raise SettingError(f"{values}, but {constraint.text} must hold: {constraint.reason}")
 
     def amended(self, changes: Mapping[str, Any]) -> ClusterSettings:
-        """Return these settings with those of `changes` that are `CHANGEABLE`. Raises SettingError."""
-        return replace(self, **{name: value for name, value in changes.items() if name in CHANGEABLE})
+        """Return these settings with those of `changes` that are `CHANGEABLE`. Raises SettingError.
+
+        `nodes` is the size at which the cluster was formed. It may have grown since, so `nodes` rises with `replicas`.
+        """
+        allowed = {name: value for name, value in changes.items() if name in CHANGEABLE}
+        return replace(self, nodes=max(self.nodes, allowed.get("replicas", 0)), **allowed)
 
     @property
     def live_fingerprint(self) -> int:

@@ -108,7 +108,8 @@ class LocalCluster:
         `respawn`, `autoscale`, `shard_map`, `web`, `gateway` and `backup_dir`. With a `data_dir`, `durability` says
         what an acknowledged write survives: a crash of all processes ("process", the default) or a power failure
         ("disk"). `restore` confirms that `data_dir` is a copy or backup that this cluster should use. `fresh` deletes
-        the data in it.
+        the data in it. With other `nodes` or `replicas` than before, the start waits until the data has moved, and
+        drains surplus nodes. If that cannot be completed, the cluster runs, and a RuntimeWarning gives the reason.
 
         `backup_dir` turns on automatic backups (docs/operating/backup.md). `backup_every` is their interval, in seconds
         or as text such as `"15m"`, and defaults to an hour. `backup_keep` is their number, and defaults to 24.

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
 from zkv.core.settings import join_endpoint, split_endpoint
-from zkv.errors import LaunchError
+from zkv.errors import LaunchError, ZkvError
 from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.datadir import open_data_dir, spec_files
@@ -46,7 +46,20 @@ class LocalSupervisor(Supervisor):
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
         cleanup.callback(self._close_port)
         # Reserve the port before the data is modified, so that a start that fails deletes nothing.
-        return cleanup.enter_context(open_data_dir(self.spec, self._data_lock, self._reserve_port))
+        previous = cleanup.enter_context(open_data_dir(self.spec, self._data_lock, self._reserve_port))
+        if self.spec.data_dir is not None and not self.spec.fresh:
+            from zkv.launcher.files.rollback import Rollback
+
+            rollback = Rollback(self.spec, Path(self.spec.data_dir), is_resuming=bool(previous))
+            cleanup.callback(self._undo_failed_start, rollback.apply)
+        return previous
+
+    def _undo_failed_start(self, undo: Callable[[], None]) -> None:
+        if not self._has_run and self._data_lock is not None and self._data_lock.is_held:
+            try:
+                undo()
+            except (OSError, ZkvError) as error:
+                self._log.write(f"cannot undo the changes of this start: {error}")
 
     def _reserve_port(self) -> None:
         self._listener = reserve(self.spec.port)

@@ -121,10 +121,11 @@ class Nodes:
         return names
 
     def start_all(self, previous: Mapping[str, NodeTraits]) -> None:
-        """Start the previous cluster's nodes, and then new ones up to the spec's count. Raises LaunchError."""
+        """Start the previous cluster's nodes, or those of a new cluster if there are none. Raises LaunchError."""
         for name, traits in previous.items():
             self._add(name, traits)
-        self.add(self._spec.nodes - len(previous))
+        if not previous:
+            self.add(self._spec.nodes)
 
     def _add(self, name: str, given: NodeTraits) -> None:
         weight = self._spec.weight(len(self._nodes)) if given.weight is None else given.weight
@@ -140,6 +141,18 @@ class Nodes:
             for name, node in self._nodes.items()
             if node.state != "left" or has_segments(Path(self._spec.data_dir or "", name))
         }
+
+    def drained(self) -> list[str]:
+        """Return the names of the nodes that are no longer `members`."""
+        members = self.members()
+        return [name for name in self._nodes if name not in members]
+
+    def forget_drained(self) -> list[str]:
+        """Stop listing the nodes that were drained, and return their names."""
+        names = self.drained()
+        for name in names:
+            del self._nodes[name]
+        return names
 
     def _emptiest_zone(self) -> str:
         zones = self._spec.zones

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.backups import BackupSchedule
 from zkv.core.locations import checked_gateway_namespace
+from zkv.core.placement.initial import natural_order
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError
@@ -24,6 +25,7 @@ from zkv.runtime.manager.placement_file import read_layout
 __all__ = [
     "BACKUP",
     "MANAGER",
+    "RESIZE",
     "Autoscale",
     "ClusterSpec",
     "Remote",
@@ -37,6 +39,8 @@ MANAGER: Final = "manager"
 """The process name of the manager. The nodes are `server1` … `serverN`."""
 BACKUP: Final = "backup"
 """The name of the process that makes automatic backups."""
+RESIZE: Final = "resize"
+"""The subject of the warning that a start has not reached its new numbers of nodes and replicas."""
 
 
 def node_names(nodes: int) -> list[str]:
@@ -161,6 +165,8 @@ class ClusterSpec:
     """Whether the data is a copy that this cluster should adopt."""
     resumes: bool = False
     """Whether `nodes` comes from an earlier cluster, which may have grown or shrunk beyond `autoscale`."""
+    changes_replicas: bool = False
+    """Whether the earlier cluster had another number of replicas."""
     bound_to_parent: bool = False
     """Whether the launcher and all its processes exit as soon as the launcher's parent exits."""
     ephemeral: bool = False
@@ -223,6 +229,10 @@ class ClusterSpec:
     def weight(self, index: int) -> float:
         """Return the weight of the node with this zero-based index."""
         return self.weights[index % len(self.weights)] if self.weights else 1.0
+
+    def surplus(self, members: Iterable[str]) -> list[str]:
+        """Return those of an earlier cluster's `members` that this start drains: the ones with the highest numbers."""
+        return sorted(members, key=natural_order)[self.nodes :]
 
     def cluster_settings(self) -> ClusterSettings:
         """Return the validated cluster settings."""

@@ -46,7 +46,7 @@ from zkv.launcher.services import (
     reserve_for_gateway,
     reserve_usual,
 )
-from zkv.launcher.spec import BACKUP, MANAGER, ClusterSpec, NodeTraits
+from zkv.launcher.spec import BACKUP, MANAGER, RESIZE, ClusterSpec, NodeTraits
 from zkv.runtime.files.origin import origin_of
 from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
 from zkv.runtime.signals import hangup_means_exit
@@ -91,7 +91,9 @@ class Supervisor(ABC):
         self.lacks_data = False
         """Whether some shards were still not served at the start timeout, because no node has their data."""
         self._warnings: dict[str, str] = {}
-        """Node, "manager" or "secret" -> a warning from the start, such as why a node's data was not used."""
+        """Node or other subject -> a warning from the start, such as why a node's data was not used."""
+        self._drained: list[str] = []
+        """The surplus nodes that this start has drained."""
         self._manager_endpoint = ""
         self.nodes = Nodes(spec, start=self._start_node, call_later=self.call_later, announce=self.announce)
         self._stop_replies: list[ControlReply] = []
@@ -351,6 +353,45 @@ class Supervisor(ABC):
         self._write_cluster_file()
         self._files.flush()
         self._start_services()
+        if self._is_resuming and (self.spec.changes_replicas or self.spec.nodes != len(self._previous_nodes)):
+            self._resize()
+        else:
+            self._finish_start()
+
+    def _resize(self) -> None:
+        from zkv.launcher.resize import Resize
+
+        try:
+            self.nodes.add(max(0, self.spec.nodes - len(self._previous_nodes)))
+        except LaunchError as error:
+            self._on_resized(str(error))
+            return
+        if self.lacks_data:
+            self._on_resized("the data of some shards is missing")
+            return
+        Resize(
+            self.spec.surplus(self._previous_nodes),
+            self.nodes,
+            self.manager_link,
+            timeout_s=self.spec.start_timeout_s,
+            call_later=self.call_later,
+            on_status=lambda status: self._progress.update_resize(status, time.monotonic()),
+            on_done=self._on_resized,
+        ).begin()
+
+    def _on_resized(self, problem: str) -> None:
+        if self.phase != "running":
+            return
+        self._drained = self.nodes.forget_drained()
+        if problem:
+            self._warnings[RESIZE] = f"the change of nodes or replicas is not complete, because {problem}"
+        self._changed = True
+        self._write_cluster_file()
+        self._files.flush()
+        self._finish_start()
+
+    def _finish_start(self) -> None:
+        self._start_backups()  # after a resize, because a dump delays the moves of primaries
         self._on_ready(self.status())
         if self.spec.autoscale is not None:
             AutoscaleLoop(
@@ -365,12 +406,16 @@ class Supervisor(ABC):
             if warning:
                 self._warnings["gateway"] = warning
 
-    def _start_services(self) -> None:
-        context: dict[str, Any] = {"loop": self._loop, "run_dir": self.run_dir, "announce": self.announce}
+    def _start_backups(self) -> None:
         if self.spec.backup is not None:
-            self._services[BACKUP] = BackupService(self.spec.backup, self.spec.secret_file, **context)
+            self._services[BACKUP] = BackupService(
+                self.spec.backup, self.spec.secret_file, loop=self._loop, run_dir=self.run_dir, announce=self.announce
+            )
         elif self._is_resuming:  # the last start may have made backups, which must not become overdue
             self.manager_link.request(lambda link: link.ask("forget-backups", name=LAUNCHER), _ignore, _ignore)
+
+    def _start_services(self) -> None:
+        context: dict[str, Any] = {"loop": self._loop, "run_dir": self.run_dir, "announce": self.announce}
         if self.spec.web is not None:
             listener = reserve_usual(self.spec, WEB_PORT)
             self._services["web"] = ListeningService(
@@ -554,6 +599,7 @@ class Supervisor(ABC):
             }
             | {name: service.status() for name, service in self._services.items()}
             | ({"lacks_data": True} if self.lacks_data else {})
+            | ({"drained": self._drained} if self._drained else {})
             | ({"warnings": self._warnings} if self._warnings else {})
         )
 

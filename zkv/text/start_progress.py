@@ -1,4 +1,4 @@
-"""Describes the progress of a start that takes long, because the nodes replay their WALs or do not join."""
+"""Describes the progress of a start that takes long, because nodes replay their WALs or do not join, or shards move."""
 
 from __future__ import annotations
 
@@ -31,13 +31,27 @@ class StartProgress:
         self._show = show
         self._began_s = self._due_s = now_s
         self._line = ""
+        self._is_resizing = False
 
     def update(self, status: Mapping[str, Any], now_s: float) -> None:
         """Consider the manager's `status` of a cluster that is not ready yet."""
         is_late = now_s - self._began_s >= PATIENCE_S and any(node["state"] != "up" for node in status["nodes"])
-        if now_s < self._due_s or not (status["reading"] or is_late):
-            return
-        if (line := f"starting: {describe_start(status)}") != self._line:
+        if status["reading"] or is_late:
+            self._report(describe_start(status), now_s)
+
+    def update_resize(self, status: Mapping[str, Any], now_s: float) -> None:
+        """Consider the `status` of a cluster that serves, but has not reached its new size yet."""
+        if not self._is_resizing:
+            self._is_resizing, self._due_s = True, now_s
+            self._report("the data is served, and is moving to its new nodes and replicas", now_s)
+            self._due_s = now_s + PATIENCE_S
+        elif now_s >= self._due_s:
+            work = f"draining {', '.join(status['draining'])}" if status["draining"] else "moving shards"
+            self._report(f"{work} ({now_s - self._began_s:.0f} s)", now_s)
+            self._due_s = now_s + PATIENCE_S
+
+    def _report(self, progress: str, now_s: float) -> None:
+        if now_s >= self._due_s and (line := f"starting: {progress}") != self._line:
             self._line, self._due_s = line, now_s + INTERVAL_S
             with suppress(OSError):  # the terminal may have been closed
                 self._show(line)

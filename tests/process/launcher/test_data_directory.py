@@ -76,13 +76,12 @@ def test_acknowledged_writes_survive_killing_all_processes(tmp_path: Path) -> No
             assert all(map(gone, pids))
 
 
-def test_resume_allows_more_nodes_but_refuses_fewer_nodes_or_other_shards(tmp_path: Path) -> None:
+def test_resume_allows_more_nodes_but_refuses_other_shards(tmp_path: Path) -> None:
     with steady(nodes=2, replicas=2, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.mput({f"key{number}": number for number in range(100)})
         counted = kv.incr("counter")
-    for wrong in ({"nodes": 1, "replicas": 1, "shards": 8}, {"nodes": 2, "replicas": 2, "shards": 16}):
-        with raises(LaunchError):
-            LocalCluster(**wrong, data_dir=tmp_path)  # type: ignore[arg-type]
+    with raises(LaunchError):
+        LocalCluster(nodes=2, replicas=2, shards=16, data_dir=tmp_path)
     with LocalCluster(nodes=3, replicas=2, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
         assert kv.mget([f"key{number}" for number in range(100)]) == list(range(100))
         assert kv.incr("counter") == counted + 1

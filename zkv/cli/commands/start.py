@@ -28,7 +28,7 @@ from zkv.launcher.files.backup_schedule import BackupOptions
 from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
-from zkv.launcher.spec import Autoscale, ClusterSpec, Remote, web_flags
+from zkv.launcher.spec import RESIZE, Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.files.atomic import write_atomically
 from zkv.text.render import counted
 
@@ -388,6 +388,9 @@ def start(
             ready(status := start_in_background(spec, echo, show_progress).status)
             if "lacks_data" in status:
                 raise CommandFailure("the cluster keeps running, but does not serve every shard: see `zkv status`", 3)
+            if len(status["nodes"]) != spec.nodes and RESIZE in status.get("warnings", ()):
+                size = counted(len(status["nodes"]), "node")
+                raise CommandFailure(f"the cluster keeps running with {size}, not {spec.nodes}: see `zkv status`", 3)
         else:
             from zkv.launcher.factory import create_supervisor
 
@@ -479,8 +482,11 @@ def _print_ready(
     copies = f"with {counted(spec.replicas, 'replica')} of each key"
     if spec.shard_map is not None:
         copies = f"with shards placed by {spec.shard_map}"
+    is_resized = RESIZE not in status.get("warnings", ())
+    size = counted(spec.nodes if is_resized else len(status["nodes"]), "node")
     lines = [
-        f"A cluster of {counted(spec.nodes, 'node')} {copies} is {'running' if 'lacks_data' in status else 'ready'}.",
+        f"A cluster of {size} {copies} is {'ready' if is_resized and 'lacks_data' not in status else 'running'}.",
+        *(f"{name} was drained: its data has moved to the other nodes." for name in status.get("drained", ())),
         *([as_typed(_MISSING_DATA)] if "lacks_data" in status else []),
         *(f"Warning: {name}: {why}" for name, why in status.get("warnings", {}).items()),
         *notes,

@@ -31,13 +31,14 @@ from zkv.launcher.spec import MANAGER, Autoscale, ClusterSpec, NodeTraits
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied, origin_of
 from zkv.runtime.wal.node_directory import adopt_copy, has_segments, is_copy
+from zkv.text.render import counted
 
 SPEC_VERSION: Final = 2
 """Version 1 has no "version", "options", "origin", "run_dir" or "formed"."""
 SPEC_FILE: Final = "plan.json"
 LOCATIONS_FILE: Final = "places.json"
 """Says where the nodes' data is, if it is on other machines (`zkv.launcher.remote.data_locations`)."""
-_SECURE_MARKER: Final = ".zkv-closed"
+SECURE_MARKER: Final = ".zkv-closed"
 """A second record that the cluster has a secret, so that losing `SPEC_FILE` cannot turn encryption off."""
 
 
@@ -100,11 +101,9 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
     except (ValueError, TypeError, LookupError, AttributeError):
         if not found:
             return None
-        secure = any((directory / name).exists() for name in ("secret", _SECURE_MARKER))
+        secure = any((directory / name).exists() for name in ("secret", SECURE_MARKER))
         known = rebuild_spec_fields(directory, nodes)
-        previous = known | {
-            "secure": known.get("secure", secure) or was_secure or (directory / _SECURE_MARKER).exists()
-        }
+        previous = known | {"secure": known.get("secure", secure) or was_secure or (directory / SECURE_MARKER).exists()}
     return previous | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
 
 
@@ -142,6 +141,11 @@ def merge_spec_fields(previous: Mapping[str, Any] | None, settings: Mapping[str,
     elif not fields.get("secure"):
         fields["secret"] = ""
     if given.get("replicas") is None:
+        if 0 < fields["nodes"] < min(inherited.get("nodes", 0), inherited.get("replicas", 0)):
+            raise SettingError(
+                f"the cluster keeps {inherited['replicas']} copies of each key, and each copy needs its own node: to "
+                f"shrink it to {counted(fields['nodes'], 'node')}, also give --rep {fields['nodes']}"
+            )
         fields["replicas"] = min(inherited.get("replicas", defaults.replicas), fields["nodes"])
     return fields | {"settings": {**inherited.get("settings", {}), **settings}}
 
@@ -163,9 +167,9 @@ def spec_files(spec: ClusterSpec, members: Mapping[str, NodeTraits], *, formed: 
     }
     files = {Path(spec.data_dir, SPEC_FILE): Content(json.dumps(content).encode())}
     if spec.secure:
-        files[Path(spec.data_dir, _SECURE_MARKER)] = Content(b"")
+        files[Path(spec.data_dir, SECURE_MARKER)] = Content(b"")
     else:
-        Path(spec.data_dir, _SECURE_MARKER).unlink(missing_ok=True)
+        Path(spec.data_dir, SECURE_MARKER).unlink(missing_ok=True)
     return files
 
 
@@ -251,21 +255,21 @@ def _resumed_members(spec: ClusterSpec, data_dir: Path) -> dict[str, NodeTraits]
         raise LaunchError(f"a memory limit of {limit} bytes is too small: did you mean {limit}MiB?", exit_status=2)
     inherited = ClusterSettings().to_wire() | previous["settings"]
     other = [name for name in given if given[name] != inherited[name] and name not in (*CHANGEABLE, "nodes")]
-    if previous["nodes"] > spec.nodes:
-        what = f"{previous['nodes']} nodes, but this start has {spec.nodes}"
-    elif other:
+    if other:
         what = "; ".join(f"{name} = {inherited[name]}, but this start has {given[name]}" for name in other)
-    else:
-        reset: dict[str, Any] = {"zone": ""} if spec.zones != previous.get("zones") else {}
-        reset |= {"weight": None} if spec.weights != previous.get("weights") else {}
-        return {name: traits._replace(**reset) for name, traits in previous["members"].items()}
-    raise LaunchError(
-        (
+        raise LaunchError(
             f"{data_dir} holds the data of a cluster with {what}: omit these options to resume it. "
-            "(`zkv admin dump` and `load` move the data to a cluster with other settings; --fresh deletes it.)"
-        ),
-        exit_status=2,
-    )
+            "(`zkv admin dump` and `load` move the data to a cluster with other settings; --fresh deletes it.)",
+            exit_status=2,
+        )
+    reset: dict[str, Any] = {"zone": ""} if spec.zones != previous.get("zones") else {}
+    reset |= {"weight": None} if spec.weights != previous.get("weights") else {}
+    members = {name: traits._replace(**reset) for name, traits in previous["members"].items()}
+    if spec.surplus(members):
+        from zkv.launcher.files.shrink_check import check_shrink
+
+        check_shrink(spec, members, data_dir)
+    return members
 
 
 __all__ = ["merge_spec_fields", "delete", "open_data_dir", "previous_cluster", "spec_files", "security_of"]

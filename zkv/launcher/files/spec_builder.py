@@ -77,6 +77,7 @@ def build_spec(
         remote=remote,
         fresh=options.fresh,
         restore=options.restore,
+        changes_replicas=previous is not None and previous.get("replicas") not in (None, stored_fields["replicas"]),
         **stored_fields,
         **resumed.fields,
         **launcher_fields,

@@ -157,7 +157,8 @@ class RemoteSupervisor(Supervisor):
         self.announce(f"requesting machines ({self._remote.on})")
         self._tick()
         self.call_later(3.0, self._announce_queued)
-        self._backend.begin(self._loop, self.spec.nodes, self.run_dir.log("engine"), start_nodes, on_lost)
+        machines = max(self.spec.nodes, len(previous))  # surplus nodes must run to be drained
+        self._backend.begin(self._loop, machines, self.run_dir.log("engine"), start_nodes, on_lost)
 
     def _announce_queued(self) -> None:
         if not self.nodes.children():

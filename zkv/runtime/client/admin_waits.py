@@ -42,7 +42,7 @@ def poll_until_settled(link: AdminLink, processes: Processes, *, healthy: bool =
         status = with_retries(link.status)
         yield status
         well = health_apart_from_memory(status) == "healthy" or not healthy
-        if well and _matches_processes(status, processes()) and _is_settled(link, status):
+        if well and has_settled(link, status, processes()):
             return
         time.sleep(POLL_S)
 
@@ -58,7 +58,10 @@ def _matches_processes(status: Mapping[str, Any], processes: Iterable[Mapping[st
     return True
 
 
-def _is_settled(link: AdminLink, status: Mapping[str, Any]) -> bool:
+def has_settled(link: AdminLink, status: Mapping[str, Any], processes: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether a cluster with this `status` has settled, as `poll_until_settled` defines it."""
+    if not _matches_processes(status, processes):
+        return False
     if status["health"] in ("forming", "healing") or status["moving"]["shards"] or status["draining"]:
         return False
     if status["inactive_shards"] > status["lost_shards"]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
 from zkv.runtime.files.atomic import sync_path, write_atomically
@@ -59,6 +60,7 @@ class ReplayedData(NamedTuple):
     positions: Mapping[int, int]
     keys: Mapping[int, int]
     """`positions` and `keys` (the number of live keys) are indexed by shard."""
+    load: Load
     stale_keys: Mapping[int, int]
     """By shard, the number of keys in its stale copy (SAFETY 67)."""
     stale_problem: str
@@ -180,7 +182,8 @@ def _replay(wal: WalReader) -> ReplayedData:
     former_boots = frozenset(core.wal.recovered.former_boots)
     positions = core.wal.recovered_positions()
     keys = core.wal.count_keys(positions)
-    return ReplayedData(core.map, former_boots, positions, keys, *_count_stale_keys(core.wal, wal))
+    load = core.state.stats.load(core.state, core.state.storage)
+    return ReplayedData(core.map, former_boots, positions, keys, load, *_count_stale_keys(core.wal, wal))
 
 
 def _count_stale_keys(port: WalPort, wal: WalReader) -> tuple[dict[int, int], str]:
