@@ -16,7 +16,7 @@ from zkv import __version__
 
 NAVIGATION: Final = {
     "README": {
-        "Getting started": ["docs/tutorial", "docs/comparison", "examples/README"],
+        "Getting started": ["docs/tutorial", "docs/guarantees", "docs/comparison", "examples/README"],
         "Guides": [
             "docs/guide/client",
             "docs/guide/errors",
@@ -56,8 +56,19 @@ NAVIGATION: Final = {
             "docs/operating/load-testing",
         ],
         "Reference": [
+            "docs/reference/README",
             "docs/reference/api",
+            "docs/reference/client",
+            "docs/reference/structures",
             "docs/reference/integrations",
+            "docs/reference/gateway",
+            "docs/reference/transfer",
+            "docs/reference/cluster",
+            "docs/reference/deployment",
+            "docs/reference/memory",
+            "docs/reference/security",
+            "docs/reference/backups",
+            "docs/reference/monitoring",
             "docs/reference/commands",
             "docs/reference/settings",
             "docs/benchmarks",
@@ -73,6 +84,7 @@ NAVIGATION: Final = {
             "docs/internals/extending",
             "docs/REPORT",
             "experiments/README",
+            "results/README",
             "CONTRIBUTING",
         ],
     },
@@ -88,6 +100,7 @@ include_patterns = [
     "*.md",
     "docs/**.md",
     "examples/*",
+    "results/README.md",
     "experiments/**.md",
     "experiments/notebooks/*.ipynb",
     "launch/**.md",
