@@ -1,7 +1,8 @@
 """Run example sessions against real clusters, and print each command with its output.
 
-`python launch/traces.py [NAME …]` runs the named traces, or all of them. Each expectation is checked and printed as a
-comment. The exit status is 1 if a check fails.
+`python launch/traces.py [NAME …]` runs the named traces, or all of them. They run one after another in one temporary
+home directory, so each trace resizes the cluster of the one before, and finds its keys. Each expectation is checked and
+printed as a comment. The exit status is 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -9,17 +10,20 @@ from __future__ import annotations
 import argparse
 import os
 import shlex
-import shutil
+import site
 import subprocess
 import sys
 import tempfile
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 MODULES = {"zkv": "zkv.cli.main", "zkv-client": "zkv.cli.client"}
-TIMEOUT_S = 60.0
+LAUNCH = "launch/launch.py"
+TIMEOUT_S = 300.0
 KEPT_SETTINGS = ("ZKV_DEAD_MS",)
 """On a busy machine, a higher value prevents failovers that a trace does not expect."""
 
@@ -29,26 +33,21 @@ class Unexpected(Exception):
 
 
 class Shell:
-    """Runs commands with a private run directory, so that they find only the cluster started here."""
+    """Runs commands with a private home directory, so that they find only the cluster started here."""
 
-    def __init__(self) -> None:
-        self._run_dir = tempfile.mkdtemp(prefix="zkv-trace-")
+    def __init__(self, home: str) -> None:
         self._environment = {
             name: value for name, value in os.environ.items() if name in KEPT_SETTINGS or not name.startswith("ZKV_")
         }
         self._environment["PYTHONPATH"] = os.pathsep.join(
             path for path in (str(ROOT), os.environ.get("PYTHONPATH", "")) if path
         )
-        self._running = False
-        self._tried = False
+        # Any free port will do, because the user's own cluster may have the default one.
+        self._environment |= {"HOME": home, "PYTHONUSERBASE": site.getuserbase(), "ZKV_PORT": "0"}
+        self.latest: dict[str, str] = {}
+        """The latest value of each key that any trace has written."""
         self.uses_flags = False
         """Whether `put` and `get` are spelled `zkv-client --put KEY --val VALUE` and `zkv-client --get KEY`."""
-        self.export("ZKV_RUN_DIR", self._run_dir)
-
-    def export(self, name: str, value: str) -> None:
-        """Set an environment variable for the commands that follow."""
-        print(f"$ export {name}={value}", flush=True)
-        self._environment[name] = value
 
     def run(self, line: str) -> str:
         """Run one command, print it and its output, and return the output. Raises Unexpected unless it succeeds."""
@@ -61,10 +60,12 @@ class Shell:
 
     def _execute(self, line: str) -> subprocess.CompletedProcess[str]:
         program, *arguments = shlex.split(line)
-        # The script may not be on the PATH, and `python -m zkv` would print that name in its hints.
-        script = f"from {MODULES[program]} import main; main(prog_name={program!r})"
+        if program == LAUNCH:
+            script = [str(ROOT / LAUNCH)]
+        else:  # the command may not be on the PATH, and `python -m zkv` would print that name in its hints
+            script = ["-P", "-c", f"from {MODULES[program]} import main; main(prog_name={program!r})"]
         return subprocess.run(
-            [sys.executable, "-P", "-c", script, *arguments],
+            [sys.executable, *script, *arguments],
             env=self._environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -75,23 +76,38 @@ class Shell:
         )
 
     def start(self, nodes: int, replicas: int) -> None:
-        """Start the cluster that the following commands use."""
-        self._tried = True
-        self.run(f"zkv start --nodes {nodes} --rep {replicas} --port 0 --detach")
-        self._running = True
+        """Start the cluster that the following commands use, and check the keys of the earlier traces."""
+        self.run(f"{LAUNCH} --nodes {nodes} --rep {replicas} --detach")
+        if self.latest:
+            kept = {key: value for key, (value, _) in self.get(*self.latest).items()}
+            check(kept == self.latest, "the keys of the earlier traces have kept their values")
+
+    def wait_until_healthy(self) -> None:
+        """Wait until every key has all its replicas."""
+        print("$ until zkv admin ready > /dev/null 2>&1; do sleep 1; done", flush=True)
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while self._execute("zkv admin ready").returncode:
+            check(time.monotonic() < deadline_s, "the cluster becomes healthy", quiet=True)
+            time.sleep(1)
 
     def put(self, key: str, value: str) -> str:
         """Put a key, and return the server that acknowledged it."""
-        line = f"zkv-client --put {key} --val {value}" if self.uses_flags else f"zkv put {key} {value}"
+        line = f"zkv-client --put {key} --val {value}" if self.uses_flags else f"zkv-client put {key} {value}"
         answer = self.run(line).strip()
         word, _, server = answer.partition(", ")
         check(word == "OK" and server.startswith("server"), f"put {key} is acknowledged", quiet=True)
+        self.latest[key] = value
         return server
+
+    def put_all(self, values: dict[str, str]) -> None:
+        """Put several keys with one command."""
+        self.run("zkv-client mput " + " ".join(f"{key}={value}" for key, value in values.items()))
+        self.latest |= values
 
     def get(self, *keys: str) -> dict[str, tuple[str, str]]:
         """Get one or several keys, and return {key: (value, the server that replied)}."""
-        get = "zkv-client --get" if self.uses_flags else "zkv get"
-        lines = self.run(f"{get if len(keys) == 1 else 'zkv mget'} {' '.join(keys)}").splitlines()
+        get = "zkv-client --get" if self.uses_flags else "zkv-client get"
+        lines = self.run(f"{get if len(keys) == 1 else 'zkv-client mget'} {' '.join(keys)}").splitlines()
         answers = {}
         for line in lines:
             key, value, server = line.split(", ")
@@ -100,12 +116,8 @@ class Shell:
         return answers
 
     def close(self) -> None:
-        """Stop the cluster if one was started, and remove the run directory."""
-        if self._running:
-            self.run("zkv stop")
-        elif self._tried:
-            self._execute("zkv stop")  # a start that hung may have left processes
-        shutil.rmtree(self._run_dir, ignore_errors=True)
+        """Stop the processes that a failed or interrupted trace has left."""
+        self._execute(f"{LAUNCH} stop")
 
 
 def check(holds: bool, what: str, *, quiet: bool = False) -> None:
@@ -146,75 +158,66 @@ def one_node(shell: Shell) -> None:
     shell.start(1, 1)
     put_by, got_by = same_trace(shell)
     check({*put_by.values(), *got_by.values()} == {"server1"}, "all keys are on server1")
+    shell.uses_flags = False
 
 
 def five_nodes(shell: Shell) -> None:
     """Five nodes, three replicas: keys are spread over the servers, and each key stays on its server."""
     shell.start(5, 3)
     put_by, got_by = same_trace(shell)
-    for number in range(4, 9):
-        key = f"key{number}"
-        put_by[key] = shell.put(key, f"value{number + 1}")
-        got_by[key] = shell.get(key)[key][1]
+    put_by |= {f"key{number}": shell.put(f"key{number}", f"value{number + 1}") for number in range(4, 15)}
+    got_by = {key: server for key, (_, server) in shell.get(*put_by).items()} | got_by
     check(put_by == got_by, "the server of a key is the same in put and get")
-    check(len(set(put_by.values())) >= 3, f"{len(put_by)} keys are spread over {len(set(put_by.values()))} servers")
+    check(len(set(put_by.values())) >= 3, f"{len(put_by)} keys are spread over at least three servers")
 
 
 def three_nodes(shell: Shell) -> None:
-    """Three nodes, two replicas: the server that holds three keys is killed."""
+    """Three nodes, two replicas: a server that holds at least three keys is killed."""
     shell.start(3, 2)
-    latest: dict[str, str] = {}
-    server_of: dict[str, str] = {}
-    victim = ""
-    while not victim:
-        key = f"key{len(latest) + 1}"
-        shell.put(key, f"old{len(latest) + 1}")
-        latest[key] = f"new{len(latest) + 1}"
-        server_of[key] = shell.put(key, latest[key])
-        name, keys = Counter(server_of.values()).most_common(1)[0]
-        victim = name if keys == 3 else ""
-    check(True, f"three keys are on {victim}")
-    shell.run(f"zkv launch kill {victim}")
-    for key in latest:
-        check_values(shell.get(key), latest, [victim])
+    server_of = {f"key{number}": shell.put(f"key{number}", f"new{number}") for number in range(1, 8)}
+    victim, keys = Counter(server_of.values()).most_common(1)[0]
+    check(keys >= 3, f"at least three of these keys are on {victim}")
+    shell.run(f"{LAUNCH} kill {victim}")
+    check_values({key: shell.get(key)[key] for key in server_of}, shell.latest, [victim])
 
 
-def _seven_nodes(shell: Shell) -> tuple[dict[str, str], list[str]]:
-    """Start seven nodes, put 20 keys and overwrite three. Return the latest values and the two servers to kill."""
-    shell.start(7, 3)
-    latest = {f"key{number}": f"value{number}" for number in range(1, 21)}
-    server_of = {key: shell.put(key, value) for key, value in latest.items()}
-    check(len(set(server_of.values())) >= 4, f"20 keys are spread over {len(set(server_of.values()))} servers")
-    for key in ("key3", "key11", "key20"):
-        latest[key] = f"again{key.removeprefix('key')}"
-        check(shell.put(key, latest[key]) == server_of[key], f"{key} is overwritten on the same server")
-    check_values(shell.get(*latest), latest)
-    busiest = [name for name, _ in Counter(sorted(server_of.values())).most_common(2)]
-    return latest, busiest
+def _two_busiest(shell: Shell) -> list[str]:
+    """Read all keys, and return the two servers that serve most of them."""
+    answers = shell.get(*shell.latest)
+    check_values(answers, shell.latest)
+    return [name for name, _ in Counter(sorted(server for _, server in answers.values())).most_common(2)]
 
 
-def _overwrite_all(shell: Shell, latest: dict[str, str], dead: list[str]) -> None:
-    latest = {key: f"last{key.removeprefix('key')}" for key in latest}
-    shell.run("zkv mput " + " ".join(f"{key}={value}" for key, value in latest.items()))
-    check_values(shell.get(*latest), latest, dead)
-    check(len(latest) == 20, "all 20 keys were overwritten")
+def _overwrite_all(shell: Shell, dead: list[str]) -> None:
+    shell.put_all({key: f"last{key.removeprefix('key')}" for key in shell.latest})
+    check_values(shell.get(*shell.latest), shell.latest, dead)
+    check(len(shell.latest) == 20, "all 20 keys were overwritten")
 
 
 def seven_nodes_in_turn(shell: Shell) -> None:
     """Seven nodes, three replicas: two servers are killed, one after the other."""
-    latest, victims = _seven_nodes(shell)
+    shell.start(7, 3)
+    server_of = {f"key{number}": shell.put(f"key{number}", f"value{number}") for number in range(1, 21)}
+    check(len(set(server_of.values())) >= 4, "20 keys are spread over at least four servers")
+    for number in (3, 11, 20):
+        key = f"key{number}"
+        check(shell.put(key, f"again{number}") == server_of[key], f"{key} is overwritten on the same server")
+    victims = _two_busiest(shell)
     for number, victim in enumerate(victims, start=1):
-        shell.run(f"zkv launch kill {victim}")
-        check_values(shell.get(*latest), latest, victims[:number])
-    _overwrite_all(shell, latest, victims)
+        shell.run(f"{LAUNCH} kill {victim}")
+        check_values(shell.get(*shell.latest), shell.latest, victims[:number])
+    _overwrite_all(shell, victims)
 
 
 def seven_nodes_at_once(shell: Shell) -> None:
     """Seven nodes, three replicas: two servers are killed simultaneously."""
-    latest, victims = _seven_nodes(shell)
-    shell.run(f"zkv launch kill {' '.join(victims)}")
-    check_values(shell.get(*latest), latest, victims)
-    _overwrite_all(shell, latest, victims)
+    shell.start(7, 3)
+    shell.wait_until_healthy()  # the last trace may have stopped before it had replaced its lost replicas
+    shell.put_all({f"key{number}": f"value{number}" for number in range(1, 21)})
+    victims = _two_busiest(shell)
+    shell.run(f"{LAUNCH} kill {' '.join(victims)}")
+    check_values(shell.get(*shell.latest), shell.latest, victims)
+    _overwrite_all(shell, victims)
 
 
 TRACES: dict[str, Callable[[Shell], None]] = {
@@ -226,16 +229,13 @@ TRACES: dict[str, Callable[[Shell], None]] = {
 }
 
 
-def play(name: str) -> bool:
+def play(shell: Shell, name: str) -> bool:
     """Run one trace, and return whether all its checks passed."""
     trace = TRACES[name]
     print(f"## {name}: {(trace.__doc__ or '').splitlines()[0]}", flush=True)
-    shell = Shell()
     try:
-        try:
-            trace(shell)
-        finally:
-            shell.close()
+        trace(shell)
+        shell.run(f"{LAUNCH} stop")
     except (Unexpected, subprocess.TimeoutExpired) as error:
         print(f"! {error}", flush=True)
         return False
@@ -250,12 +250,13 @@ def main() -> int:
     for name in names:
         if name not in TRACES:
             parser.error(f"unknown trace {name!r}: choose from {', '.join(TRACES)}")
-    good = True
-    for number, name in enumerate(names or TRACES):
-        if number:
-            print()
-        good = play(name) and good
-    return 0 if good else 1
+    with tempfile.TemporaryDirectory(prefix="zkv-trace-") as home, closing(Shell(home)) as shell:
+        for number, name in enumerate(names or TRACES):
+            if number:
+                print()
+            if not play(shell, name):
+                return 1
+    return 0
 
 
 if __name__ == "__main__":

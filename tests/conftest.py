@@ -98,6 +98,7 @@ FIRST = (
     "tests/docs/test_documentation.py",
     "tests/compat/test_manual_of_release.py",
     "tests/compat/test_upgrade.py",
+    "tests/docs/test_traces.py",
     "tests/process/client/interruptions/",
     "tests/process/launcher/",
     "tests/process/bench/",

@@ -18,7 +18,6 @@ SECONDS = {
     "tests/compat/test_upgrade.py::*": 25,
     "tests/process/dump/test_load_memory.py::*": 12,
     "tests/docs/test_standby_managers.py::*": 20,
-    "tests/docs/test_traces.py::*": 15,
     "tests/experiments/test_endurance.py::*": 10,
     "tests/experiments/test_groups.py::*killed": 35,
     "tests/experiments/test_notebooks.py::*": 15,
