@@ -33,7 +33,7 @@ SIZES: Final = {"4 KB": 4096, "64 KB": 65_536, "1 MB": 1_048_576}
 CLIENTS: Final = 2
 IN_FLIGHT: Final = 64
 """Maximum operations in flight per client."""
-SIZES_PER_S: Final = 80.0
+SIZES_PER_S: Final = 40.0
 """Operation rate for the comparison of sizes. It is low enough that the largest values do not queue."""
 PERCENTILES: Final = ("p50_ms", "p99_ms")
 
