@@ -72,7 +72,7 @@ class LocalSupervisor(Supervisor):
     def _durable_files(self) -> dict[Path, Content]:
         if self._is_resuming and not self._has_run:  # do not store the options of a start that fails
             return {}
-        return spec_files(self.spec, self._members, formed=self._has_run)
+        return spec_files(self.spec, self._members, formed=self._has_run, resizing=self._is_resizing)
 
     def stop(self, reason: str, *, announce: bool = True) -> None:
         self._fail_restart_requests("the cluster is being stopped")

@@ -49,8 +49,8 @@ class Resize:
         self._is_done = False
         self._progress: object = None
         self._progress_s = time.monotonic()
-        self._processes = nodes.children()
-        """The processes at the beginning. A node that keeps being respawned must not prolong the wait."""
+        self._processes = [child for child in nodes.children() if child.up or surplus]
+        """The processes that must not fail. A cluster may grow while a node is broken, but it must not shrink."""
 
     def begin(self) -> None:
         """Start the work."""

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
@@ -165,8 +166,8 @@ class ClusterSpec:
     """Whether the data is a copy that this cluster should adopt."""
     resumes: bool = False
     """Whether `nodes` comes from an earlier cluster, which may have grown or shrunk beyond `autoscale`."""
-    changes_replicas: bool = False
-    """Whether the earlier cluster had another number of replicas."""
+    resizes: bool = False
+    """Whether this start changes the numbers of nodes or replicas, or repeats a start that has not finished that."""
     bound_to_parent: bool = False
     """Whether the launcher and all its processes exit as soon as the launcher's parent exits."""
     ephemeral: bool = False
@@ -230,9 +231,14 @@ class ClusterSpec:
         """Return the weight of the node with this zero-based index."""
         return self.weights[index % len(self.weights)] if self.weights else 1.0
 
-    def surplus(self, members: Iterable[str]) -> list[str]:
-        """Return those of an earlier cluster's `members` that this start drains: the ones with the highest numbers."""
-        return sorted(members, key=natural_order)[self.nodes :]
+    def surplus(self, members: Mapping[str, NodeTraits]) -> list[str]:
+        """Return those of an earlier cluster's `members` that this start drains: the last ones of the largest zones."""
+        zone_sizes: Counter[str] = Counter()
+        place_in_zone = {}
+        for name in sorted(members, key=natural_order):
+            zone_sizes[members[name].zone] += 1
+            place_in_zone[name] = zone_sizes[members[name].zone]
+        return sorted(place_in_zone, key=place_in_zone.__getitem__)[self.nodes :]
 
     def cluster_settings(self) -> ClusterSettings:
         """Return the validated cluster settings."""
@@ -257,9 +263,10 @@ class ClusterSpec:
         return ["--amend", "--keep", ",".join(kept), *_setting_flags(omitted)]
 
     def changes(self, previous: Mapping[str, Any]) -> bool:
-        """Return whether this start was given other replicas or settings than the one that `previous` describes."""
+        """Return whether this start has fewer nodes, or other replicas or settings, than the `previous` one."""
         given = {name: self.settings[name] for name in self.given_settings}
-        return self.replicas != previous["replicas"] or not given.items() <= previous["settings"].items()
+        has_other_size = self.nodes < previous["nodes"] or self.replicas != previous["replicas"]
+        return has_other_size or not given.items() <= previous["settings"].items()
 
     def to_json(self) -> str:
         """Return the spec as one line of JSON."""

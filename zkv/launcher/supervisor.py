@@ -92,6 +92,7 @@ class Supervisor(ABC):
         """Whether some shards were still not served at the start timeout, because no node has their data."""
         self._warnings: dict[str, str] = {}
         """Node or other subject -> a warning from the start, such as why a node's data was not used."""
+        self._is_resizing = spec.resizes
         self._drained: list[str] = []
         """The surplus nodes that this start has drained."""
         self._manager_endpoint = ""
@@ -353,7 +354,7 @@ class Supervisor(ABC):
         self._write_cluster_file()
         self._files.flush()
         self._start_services()
-        if self._is_resuming and (self.spec.changes_replicas or self.spec.nodes != len(self._previous_nodes)):
+        if self._is_resuming and self._is_resizing:
             self._resize()
         else:
             self._finish_start()
@@ -383,6 +384,7 @@ class Supervisor(ABC):
         if self.phase != "running":
             return
         self._drained = self.nodes.forget_drained()
+        self._is_resizing = bool(problem)
         if problem:
             self._warnings[RESIZE] = f"the change of nodes or replicas is not complete, because {problem}"
         self._changed = True

@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from tests.process.support import NO_FAILOVER, WAIT_S, eventually, run
 from tests.support.wording import raises
 from zkv import Client, LocalCluster
 from zkv.errors import LaunchError, SettingError
+from zkv.launcher.spec import ClusterSpec, NodeTraits
 from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = pytest.mark.process
@@ -54,11 +56,33 @@ def test_shrink_that_cannot_fit_is_refused_and_changes_no_file(tmp_path):
         LocalCluster(2, data_dir=tmp_path)
     with raises(LaunchError):
         LocalCluster(2, data_dir=tmp_path, autoscale=(3, 5))
+    for changes in ({"nodes": 2, "eviction": "lru"}, {"nodes": 4, "replicas": 4, "memory_limit": "1800KiB"}):
+        with raises(LaunchError):
+            LocalCluster(data_dir=tmp_path, **changes)
     assert files_in(tmp_path) == before
     with LocalCluster(2, data_dir=tmp_path, memory_limit="4MiB") as cluster:
         assert has_data(cluster)
     with LocalCluster(data_dir=tmp_path) as cluster:
         assert cluster.names == ["server1", "server2"]
+
+
+def test_repeated_start_completes_an_interrupted_growth(tmp_path):
+    data = tmp_path / "data"
+    store(data, 1, 1)
+    flags = ("--nodes=2", "--rep=2", "--fill-bytes-per-s=100000", "--port=0", "--detach", f"--run-dir={tmp_path}")
+    with ThreadPoolExecutor() as pool:
+        started = pool.submit(run, "launch", "start", *flags)
+        eventually(lambda: "server2" in (data / "plan.json").read_text(), "the new size is stored")
+        run("launch", "stop", f"--run-dir={tmp_path}")
+    assert started.result().returncode == 3
+    with LocalCluster(2, 2, data_dir=data, fill_bytes_per_s=2_000_000) as cluster:
+        cluster.kill("server1")
+        assert has_data(cluster)
+
+
+def test_surplus_comes_from_the_largest_zones():
+    members = {f"server{number}": NodeTraits(zone) for number, zone in enumerate("aaab", start=8)}
+    assert ClusterSpec("/run", nodes=2, replicas=2).surplus(members) == ["server9", "server10"]
 
 
 def test_nothing_is_drained_if_a_node_that_should_stay_cannot_start(tmp_path):

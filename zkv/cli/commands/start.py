@@ -107,7 +107,8 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     envvar="ZKV_NODES",
     show_envvar=True,
     metavar="N",
-    help="Number of storage nodes.  [default: 5, one per host, or from --shard-map]",
+    help="Number of storage nodes. If the last start had more, the others are drained.  "
+    "[default: as at the last start, or 5, one per host, or from --shard-map]",
 )
 @click.option(
     "--rep",
@@ -388,9 +389,8 @@ def start(
             ready(status := start_in_background(spec, echo, show_progress).status)
             if "lacks_data" in status:
                 raise CommandFailure("the cluster keeps running, but does not serve every shard: see `zkv status`", 3)
-            if len(status["nodes"]) != spec.nodes and RESIZE in status.get("warnings", ()):
-                size = counted(len(status["nodes"]), "node")
-                raise CommandFailure(f"the cluster keeps running with {size}, not {spec.nodes}: see `zkv status`", 3)
+            if RESIZE in status.get("warnings", ()):
+                raise CommandFailure("the cluster keeps running, but has not reached its new size: see `zkv status`", 3)
         else:
             from zkv.launcher.factory import create_supervisor
 

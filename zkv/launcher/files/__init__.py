@@ -6,7 +6,7 @@ spec_builder    builds the spec of a start from its options and the data directo
 resume          which options the next start inherits
 backup_schedule the same for the options of automatic backups
 data_check      refuses a start that could serve none of the stored data
-shrink_check    refuses a start with fewer nodes on which the data would not fit
+size_check      refuses a start with fewer nodes or more replicas if the data would not fit
 rollback        undoes the changes of a start that has failed
 ineffective     finds options that have no effect together with the others
 spec_recovery   rebuilds a lost `plan.json` from the other files

@@ -88,6 +88,8 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
             name: tuple(stored[name]) if isinstance(stored[name], list) else stored[name] for name in STORED_FIELDS
         }
         found |= {name: NodeTraits(*traits) for name, traits in stored["members"].items()}  # even if lost on disk
+        if stored.get("resizing"):
+            previous["resizing"] = True
         if "options" in stored:
             options = {name: stored["options"][name] for name in _OPTIONS}
             optional = _GATEWAY_OPTIONS + _LATER_OPTIONS
@@ -150,8 +152,13 @@ def merge_spec_fields(previous: Mapping[str, Any] | None, settings: Mapping[str,
     return fields | {"settings": {**inherited.get("settings", {}), **settings}}
 
 
-def spec_files(spec: ClusterSpec, members: Mapping[str, NodeTraits], *, formed: bool) -> dict[Path, Content]:
-    """Return the files that the next start needs. `formed` tells whether the cluster has served. Raises OSError."""
+def spec_files(
+    spec: ClusterSpec, members: Mapping[str, NodeTraits], *, formed: bool, resizing: bool = False
+) -> dict[Path, Content]:
+    """Return the files that the next start needs. Raises OSError.
+
+    `formed` tells whether the cluster has served, and `resizing` whether its data has yet to move to a new size.
+    """
     if spec.data_dir is None:
         return {}
     fields = asdict(spec)
@@ -164,6 +171,7 @@ def spec_files(spec: ClusterSpec, members: Mapping[str, NodeTraits], *, formed: 
         "origin": origin_of(spec.data_dir),
         "run_dir": str(Path(spec.run_dir).resolve()),
         "formed": formed,
+        **({"resizing": True} if resizing else {}),
     }
     files = {Path(spec.data_dir, SPEC_FILE): Content(json.dumps(content).encode())}
     if spec.secure:
@@ -265,10 +273,13 @@ def _resumed_members(spec: ClusterSpec, data_dir: Path) -> dict[str, NodeTraits]
     reset: dict[str, Any] = {"zone": ""} if spec.zones != previous.get("zones") else {}
     reset |= {"weight": None} if spec.weights != previous.get("weights") else {}
     members = {name: traits._replace(**reset) for name, traits in previous["members"].items()}
-    if spec.surplus(members):
-        from zkv.launcher.files.shrink_check import check_shrink
+    if spec.resizes:
+        from zkv.launcher.files.size_check import check_more_replicas, check_shrink
 
-        check_shrink(spec, members, data_dir)
+        if spec.nodes < len(members):
+            check_shrink(spec, members, data_dir)
+        elif spec.replicas > previous.get("replicas", spec.replicas):
+            check_more_replicas(spec, members, data_dir)
     return members
 
 

@@ -77,7 +77,7 @@ def build_spec(
         remote=remote,
         fresh=options.fresh,
         restore=options.restore,
-        changes_replicas=previous is not None and previous.get("replicas") not in (None, stored_fields["replicas"]),
+        resizes=previous is not None and _resizes(options, stored_fields, previous),
         **stored_fields,
         **resumed.fields,
         **launcher_fields,
@@ -86,6 +86,12 @@ def build_spec(
     if stored and not previous and options.backup.directory is None and "backup" in stored.get("options", {}):
         resumed.notes.append("this cluster makes no backups, because it does not inherit the last one's --backup-dir")
     return BuiltSpec(spec, previous, resumed.kept, resumed.notes, [RESET_WARNING] if inherits_reset else [])
+
+
+def _resizes(options: Options, fields: Mapping[str, Any], previous: Mapping[str, Any]) -> bool:
+    if previous.get("resizing") and (options.nodes or options.replicas):
+        return True
+    return any(fields[name] != previous[name] for name in ("nodes", "replicas") if name in previous)
 
 
 def _with_current_limit(previous: dict[str, Any], data_dir: str) -> dict[str, Any]:

@@ -220,7 +220,7 @@ class RemoteSupervisor(Supervisor):
             return {}
         if self.phase == "running":
             self._locations_content = Content(self._locations.to_json(self._data_dir))
-        return spec_files(self.spec, self._members, formed=True) | {
+        return spec_files(self.spec, self._members, formed=True, resizing=self._is_resizing) | {
             self._data_dir / LOCATIONS_FILE: self._locations_content
         }
 

@@ -182,7 +182,7 @@ def _replay(wal: WalReader) -> ReplayedData:
     former_boots = frozenset(core.wal.recovered.former_boots)
     positions = core.wal.recovered_positions()
     keys = core.wal.count_keys(positions)
-    load = core.state.stats.load(core.state, core.state.storage)
+    load = core.wal.recovered_load()
     return ReplayedData(core.map, former_boots, positions, keys, load, *_count_stale_keys(core.wal, wal))
 
 

@@ -38,7 +38,7 @@ from zkv.core.node.wal.replayed_tombstones import DROP_AFTER_BYTES, drop_replaye
 from zkv.core.node.wal.rewrite import compact, header_records, rewrite
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
-from zkv.core.protocol.messages import SuffixesPart, WritesPart
+from zkv.core.protocol.messages import Load, SuffixesPart, WritesPart
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, ShardMap
@@ -151,6 +151,10 @@ class WalPort:
     def recovered_entries(self) -> int:
         """Return the number of entries that `recover` has loaded, including tombstones."""
         return self.state.storage.store.count_keys()
+
+    def recovered_load(self) -> Load:
+        """Return the sizes of the recovered data, as a heartbeat would report them."""
+        return self.state.stats.load(self.state, self.state.storage)
 
     def count_keys(self, shards: Iterable[int]) -> dict[int, int]:
         """Return the number of keys in each of these shards. This visits every entry."""
