@@ -1,12 +1,12 @@
 """Run the experiments, and then write the benchmarks page, the README's headline figures, the figures and the report.
 
-This is `make bench`. It takes over two hours on two cores, and the machine must be otherwise idle. With NAMES,
+This is `make bench`. It takes about 40 minutes on two cores, and the machine must be otherwise idle. With NAMES,
 only those experiments run. A failure does not stop the others; the summary at the end lists it, and the exit status
 is 1. An experiment that records nothing keeps its previous results.
 
 \b
     python experiments/bench.py
-    python experiments/bench.py compare failover
+    python experiments/bench.py calls failover
 """
 
 from __future__ import annotations
@@ -29,49 +29,39 @@ Script = tuple[str, int]
 """A script in experiments/ with its arguments, and its timeout in seconds, which is well above its usual duration."""
 
 EXPERIMENTS: Final[dict[str, list[Script]]] = {
-    "compare": [("speed/compare.py", 300)],
-    "deployed": [("speed/deployed.py", 800)],
-    "cached_reads": [("speed/cached_reads.py", 600)],
-    "users": [("speed/users.py", 400)],
-    "transactions": [("speed/transactions.py", 400)],
-    "contention": [("speed/contention.py", 1500)],
-    "waiting": [("speed/waiting.py", 600)],
-    "idle_workers": [("speed/idle_workers.py", 400)],
-    "collections": [("speed/collection_costs.py", 600), ("speed/collection_sizes.py", 600)],
-    "groups": [("speed/groups.py", 600), ("speed/group_sizes.py", 600)],
-    "group_workers": [("failures/group_workers.py", 1800)],
-    "celery": [("frameworks/celery_tasks.py --part speed", 400), ("frameworks/celery_tasks.py --part faults", 900)],
-    "gateway": [("gateway/speed.py", 1200), ("gateway/faults.py --jobs 1000", 2400)],
-    "gateway_workers": [
-        ("gateway/workers.py --nodes 2", 1800),
-        ("gateway/workers.py --redis", 900),
-        ("gateway/workers.py --library celery --library bullmq --nodes 2 --outage kill --jobs 150 --outage-s 8", 400),
+    "throughput": [("speed/throughput.py --runs 5", 1200)],
+    "calls": [("speed/calls.py", 700)],
+    "latency": [("latency/latency.py", 180)],
+    "balancing": [("latency/balancing.py --runs 3 --seconds 0.3", 160)],
+    "acknowledgement": [("failures/acknowledgement.py --deaths 3", 140)],
+    "striping": [("failures/striping.py", 140)],
+    "elasticity": [("elasticity/elasticity.py --keys 100000 --trials 1", 100)],
+    "deployments": [("speed/deployments.py", 150)],
+    "cached_reads": [("speed/cached_reads.py", 400)],
+    "gateway": [("gateway/speed.py --rounds 3", 400)],
+    "celery": [("frameworks/celery_tasks.py --part speed --rounds 3", 200)],
+    "contention": [
+        ("speed/contention.py --part callers --workload worker --workload lock --callers 32 --callers 512", 400),
+        ("speed/contention.py --part overload --workload order", 100),
     ],
-    "one_shard": [
-        ("gateway/speed.py --part namespaces", 400),
-        ("speed/contention.py --part namespaces --seconds 1", 300),
+    "failover": [
+        ("failures/failover.py --part trials --kills 9 --stops 3 --partitions 3", 220),
+        ("failures/failover.py --part timeline", 150),
     ],
-    "throughput": [("speed/throughput.py", 700)],
-    "durability": [("speed/durability.py", 70)],
-    "latency": [("latency/latency.py --seconds 0.7", 180)],
-    "failover": [("failures/failover.py --part trials", 220), ("failures/failover.py --part timeline", 150)],
-    "recovery": [("failures/recovery.py --keys 300000", 130)],
-    "memory": [("memory/memory.py --part bytes", 120), ("memory/memory.py --part eviction --accesses 80000", 200)],
-    "full_cache": [("memory/full_cache.py", 1200)],
-    "large_shard": [("memory/large_shard.py", 900)],
-    "backup_delay": [("latency/backup_delay.py", 400)],
-    "quotas": [("memory/quotas.py", 300)],
-    "top": [("speed/top.py", 400)],
-    "idle": [("latency/idle.py --gets 0", 60), ("latency/idle.py --gets 0 --wal --secret", 60)],
-    "scale": [("elasticity/scale.py", 130)],
+    "memory": [
+        ("memory/memory.py --part bytes --keys 500000", 120),
+        ("memory/memory.py --part eviction --accesses 80000", 200),
+    ],
+    "items": [("memory/items.py", 120)],
+    "collections": [("speed/collection_sizes.py --part largest --part deletion --items 100000 --rounds 3", 200)],
+    "backup_delay": [("latency/backup_delay.py --keys 300000", 200)],
+    "large_shard": [("memory/large_shard.py --keys 100000", 300)],
+    "idle": [("latency/idle.py --gets 0 --seconds 10 --wal --secret", 60)],
+    "scale": [("elasticity/scale.py", 200)],
     "balance": [("elasticity/balance.py", 60)],
     "cleanup": [("memory/cleanup.py --seconds 2 --runs 1", 100)],
-    "balancing": [("latency/balancing.py --runs 3 --seconds 0.3", 130)],
     "retries": [("failures/retries.py", 100)],
-    "acknowledgement": [("failures/acknowledgement.py --puts 2000 --deaths 3", 110)],
-    "striping": [("failures/striping.py", 110)],
-    "respawn": [("failures/respawn.py --trials 6", 300)],
-    "elasticity": [("elasticity/elasticity.py --keys 100000 --trials 1", 100)],
+    "respawn": [("failures/respawn.py --trials 4", 300)],
     "stress": [
         ("latency/stress.py --duration 10s", 45),
         ("latency/stress.py --duration 10s --get-qps 600 --set-qps 200 --ttl 0.5s --num-keys 1000 --churn", 45),

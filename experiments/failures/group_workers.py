@@ -8,7 +8,7 @@ last entry has been handled. That takes about seven minutes on two cores, or two
 
 \b
     python experiments/failures/group_workers.py
-    python experiments/failures/group_workers.py --batch 20 --no-record
+    python experiments/failures/group_workers.py --batch 20
 
 Exit status 1 if a check has failed.
 """
@@ -26,7 +26,6 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster, ZkvError
 from zkv.bench.chaos.crews.member import MemberJob
 from zkv.bench.chaos.groups.crew import GroupCrew
@@ -85,14 +84,13 @@ def trial(entries: int, seed: int, batch: int = 1, per_s: float = ENTRIES_PER_S)
         return totals | crew.figures() | {"violations": list(map(str, violations))}
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--entries", type=click.IntRange(min=1), default=10_000, show_default=True)
 @click.option("--batch", type=click.IntRange(1, 100), default=1, show_default=True, help="Most entries per commit.")
 @click.option("--seed", type=int, help="Seed for the faults; random by default.")
 def main(entries: int, batch: int, seed: int | None) -> None:
     figures = trial(entries, secrets.randbelow(2**31) if seed is None else seed, batch)
     click.echo(figures)
-    record("group_workers", **figures)
     sys.exit(bool(figures["violations"]))
 
 

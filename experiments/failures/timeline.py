@@ -216,15 +216,11 @@ def binned(done: Sequence[Done], began_s: float, ended_s: float) -> dict[str, li
             (errors if call.error else succeeded)[ended] += 1
         if due is not None and not call.error:
             took_ms[due].append(1000 * (call.ended_s - call.due_s))
-    for column in took_ms:
-        column.sort()
     return {
         "ops_per_s": [number * 1000 / BIN_MS for number in succeeded],
         "errors": [*errors],
-        **{
-            f"p{percent}_ms": [round(percentile(column, percent / 100), 2) if column else None for column in took_ms]
-            for percent in (50, 99)
-        },
+        "mean_ms": [round(sum(column) / len(column), 2) if column else None for column in took_ms],
+        "longest_ms": [round(max(column), 2) if column else None for column in took_ms],
     }
 
 

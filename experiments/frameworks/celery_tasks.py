@@ -1,10 +1,10 @@
 """Run Celery with zkv as its broker and result backend, on three nodes with two replicas.
 
 \b
-speed    Tasks per second, and the time of delay().get(), in turn with one Redis server. Each side has one prefork
+speed    Tasks per second, and the rate of delay().get(), in turn with one Redis server. Each side has one prefork
          worker with two processes. A round publishes empty tasks one by one and then waits for all their results.
 faults   Tasks with acks_late, half of them in chords, while nodes and workers are killed with SIGKILL. Exit status 1 if
-         a task did not run to its end, or a result is missing or wrong.
+         a task did not run to its end, or a result is missing or wrong. This part is not recorded.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from tests.support.processes import Children
 from zkv import LocalCluster
 from zkv.launcher.ports import HOST
 
-ROUND_TASKS: Final = 1000
-ROUND_CALLS: Final = 100
+ROUND_TASKS: Final = 500
+ROUND_CALLS: Final = 50
 TIMEOUT_S: Final = 300.0
 WORKERS: Final = 3
 CHORD_SIZE: Final = 10
@@ -59,13 +59,11 @@ def tasks_per_s(side: Deployment) -> float:
     return ROUND_TASKS / (time.perf_counter() - started_s)
 
 
-def round_trip_ms(side: Deployment) -> float:
-    times = []
+def round_trips_per_s(side: Deployment) -> float:
+    started_s = time.perf_counter()
     for _ in range(ROUND_CALLS):
-        started_s = time.perf_counter()
         side.tasks["echo"].delay().get(timeout=TIMEOUT_S)
-        times.append(1000 * (time.perf_counter() - started_s))
-    return statistics.median(times)
+    return ROUND_CALLS / (time.perf_counter() - started_s)
 
 
 def medians(measure: Callable[[Deployment], float], sides: dict[str, Deployment], rounds: int) -> dict[str, float]:
@@ -84,8 +82,8 @@ def speed(rounds: int) -> None:
         sides = {name: stack.enter_context(Deployment(url)) for name, url in urls.items()}
         for side in sides.values():
             side.start_worker("worker", "--concurrency=2")
-        rates, times = medians(tasks_per_s, sides, rounds), medians(round_trip_ms, sides, rounds)
-        report("speed", rounds=rounds, tasks=ROUND_TASKS, tasks_per_s=rates, round_trip_ms=times)
+        rates, trips = medians(tasks_per_s, sides, rounds), medians(round_trips_per_s, sides, rounds)
+        report("speed", rounds=rounds, tasks=ROUND_TASKS, tasks_per_s=rates, round_trips_per_s=trips)
 
 
 def count_wrong_results(deployment: Deployment, names: list[str]) -> int:
@@ -129,7 +127,7 @@ def faults(tasks: int) -> None:
                 kills["workers"] += 1
         wrong, runs = running.result(), Counter(deployment.journal())
     lost, repeated = sum(not runs[f"end {name}"] for name in names), sum(runs[f"begin {name}"] > 1 for name in names)
-    report("faults", tasks=tasks, killed=kills, lost=lost, wrong_results=wrong, repeated=repeated)
+    click.echo(f"{tasks} tasks, killed {dict(kills)}: {lost} lost, {wrong} wrong results, {repeated} ran twice")
     if lost or wrong:
         sys.exit(1)
 

@@ -10,7 +10,7 @@ after a minute. This script requeues it at the end instead, and counts a job as 
 
 \b
     python experiments/gateway/faults.py
-    python experiments/gateway/faults.py --jobs 300 --no-record
+    python experiments/gateway/faults.py --jobs 300
 
 Exit status 1 if a job was lost, or if a check of the chaos test failed.
 """
@@ -34,7 +34,7 @@ from redis.retry import Retry
 from rq import Queue, get_current_job
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import ROOT, experiment, record
+from experiments.shared.record import ROOT
 from tests.support.processes import Children
 from zkv import LocalCluster
 from zkv.bench.chaos.check import ClusterRecords
@@ -163,7 +163,7 @@ def report_transfers(results: GatewayResults) -> Counter[str]:
     return outcomes
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--jobs", type=click.IntRange(min=1), default=5000, show_default=True)
 def main(jobs: int) -> None:
     with LocalCluster(4, 3, shards=SHARDS, respawn=True) as cluster, Children() as children, WorkerPool() as workers:
@@ -184,7 +184,6 @@ def main(jobs: int) -> None:
     violations = list(map(str, trial.violations + results.violations))
     for violation in violations:
         click.echo(f"wrong: {violation}", err=True)
-    record("gateway", key=("part",), part="faults", **result, kills=kills, transfers=outcomes, violations=violations)
     sys.exit(bool(result["lost"] or violations))
 
 

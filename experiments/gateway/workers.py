@@ -11,7 +11,7 @@ the directory in `--arq-path` or ARQ_PATH. BullMQ must be in NODE_PATH. A librar
 \b
     python experiments/gateway/workers.py
     python experiments/gateway/workers.py --redis
-    python experiments/gateway/workers.py --library celery --outage kill --jobs 100 --outage-s 8 --no-record
+    python experiments/gateway/workers.py --library celery --outage kill --jobs 100 --outage-s 8
 
 Exit status 1 if a worker of the gateway exited or a job was lost during a pause. With Redis too, a kill ends some
 workers.
@@ -35,7 +35,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.gateway.processes import start_gateway
-from experiments.shared.record import ROOT, experiment, record
+from experiments.shared.record import ROOT
 from tests.support.processes import Children, free_ports
 from zkv import LocalCluster
 from zkv.launcher.ports import HOST
@@ -225,7 +225,7 @@ class Trial:
         return True
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--library", "names", type=click.Choice(list(LIBRARIES)), multiple=True, help="The default is all.")
 @click.option("--redis", "uses_redis", is_flag=True, help="Run against Redis instead of a gateway.")
 @click.option("--outage", type=click.Choice(("pause", "kill")), default="pause", show_default=True)
@@ -265,9 +265,6 @@ def main(
             environment = environment_for(server.url, producers, path)
             result = Trial(children, LIBRARIES[name], environment).run(jobs, server.outages[outage](), outage_s)
         click.echo(f"{name}: {result}")
-        setup = {"library": name, "server": "redis" if uses_redis else "gateway", "outage": outage}
-        sizes = {"outage_s": outage_s, "jobs": jobs, "producers": producers, "nodes": 1 if uses_redis else nodes}
-        record("gateway_workers", key=(*setup, *sizes), **setup, **sizes, **result)
         has_failed |= bool(result["worker_exits"] or result["lost"] or result["accepted"] < jobs)
     sys.exit(has_failed and outage == "pause" and not uses_redis)
 

@@ -95,7 +95,7 @@ def main(keys: int, think_ms: float) -> None:
         found = asyncio.run(measure(cluster.manager, Path(top, "backups"), keys, think_ms))
     for phase, figures in found.items():
         click.echo(f"{phase}: {', '.join(f'{name} {value}' for name, value in figures.items())}")
-    record("backup_delay", quick=keys < KEYS, keys=keys, writers=WRITERS, think_ms=think_ms, **found)
+    record("backup_delay", keys=keys, writers=WRITERS, think_ms=think_ms, **found)
     sys.exit(int(found["backup"]["longest_ms"] - found["baseline"]["p50_ms"] > TARGET_MS))
 
 

@@ -8,7 +8,7 @@ node is read from the manager after each turn.
 
 \b
     python experiments/memory/full_cache.py
-    python experiments/memory/full_cache.py --seconds 5 --limit-mb 8 --no-record
+    python experiments/memory/full_cache.py --seconds 5 --limit-mb 8
 
 Exit status 1 if a call fails or reads wrong data, a call of zkv takes more than 250 ms, the node is marked as down, or
 its memory use leaves the range from 80 to 100 % of the limit.
@@ -31,7 +31,6 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
-from experiments.shared.record import experiment, record
 from tests.support.processes import Children
 from zkv import Client, LocalCluster, ZkvError
 from zkv.launcher.ports import HOST
@@ -275,7 +274,7 @@ def problems(figures: dict[str, Any]) -> list[str]:
     return found
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--seconds", type=click.FloatRange(min=0), default=600, show_default=True, help="For both sides in all.")
 @click.option("--limit-mb", type=click.IntRange(min=4), default=64, show_default=True, help="Of each side.")
 @click.option("--seed", default=1, show_default=True)
@@ -286,7 +285,6 @@ def main(seconds: float, limit_mb: int, seed: int, nodes: int, namespace: str) -
         click.echo(f"Redis is left out, because it needs {missing}", err=True)
     figures = measure(seconds, limit_mb * 10**6, seed, nodes, namespace or None)
     click.echo(json.dumps(figures))
-    record("full_cache", **figures)
     if found := problems(figures):
         sys.exit("\n".join(found))
 

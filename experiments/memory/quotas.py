@@ -10,7 +10,7 @@ tombstones and the members of evicted collections that have not been freed yet.
 
 \b
     python experiments/memory/quotas.py
-    python experiments/memory/quotas.py --quota-mb 2 --only "large values" --no-record
+    python experiments/memory/quotas.py --quota-mb 2 --only "large values"
 
 Exit status 1 if the neighbour loses a key or gets an error, if the peak exceeds the quota by more than 25 %, or if the
 writer gets another error than OutOfMemory with the name of a namespace that does not evict.
@@ -32,7 +32,6 @@ from typing import Any, Final, NamedTuple
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import experiment, record
 from zkv import AsyncClient, Client, LocalCluster, OutOfMemory, ZkvError
 from zkv.core.node.storage.ledger import LISTED_KEY_BYTES
 from zkv.runtime.client.admin_link import AdminLink
@@ -175,7 +174,7 @@ def problems(figures: dict[str, Any]) -> Iterator[str]:
         yield f"the peak was {figures['peak_bytes'] / figures['quota_bytes']:.0%} of the quota"
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--quota-mb", type=click.IntRange(min=1), default=4, show_default=True)
 @click.option("--only", type=click.Choice(list(WORKLOADS)), help="Run only this workload.")
 def main(quota_mb: int, only: str | None) -> None:
@@ -183,7 +182,6 @@ def main(quota_mb: int, only: str | None) -> None:
     for workload, name, eviction in product([only] if only else WORKLOADS, NAMES, EVICTIONS):
         figures = measure(name, eviction, workload, quota_mb * 10**6)
         click.echo(json.dumps(figures))
-        record("quotas", key=("namespace", "eviction", "workload"), **figures)
         found += [f"{name}, {eviction}, {workload}: {problem}" for problem in problems(figures)]
     if found:
         sys.exit("\n".join(found))

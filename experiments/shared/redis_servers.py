@@ -14,17 +14,11 @@ from collections.abc import Callable
 from importlib.metadata import version
 from typing import Any, Final
 
-from tests.support.processes import Children, Closing, free_ports
+from tests.support.processes import Children, free_ports
 from zkv.launcher.ports import HOST
 
-SLOTS: Final = 16384
 FORM_S: Final = 60.0
-"""How long the cluster may take to form, and replicas to catch up."""
-FORMING: Final = {"cluster-node-timeout": 1000, "repl-ping-replica-period": 1}
-"""Settings until the cluster has formed. The servers exchange messages more often, so this takes seconds, not a
-minute."""
-SERVING: Final = {"cluster-node-timeout": 15_000, "repl-ping-replica-period": 10}
-"""Settings after that: the defaults of Redis."""
+"""How long replicas may take to connect."""
 LOOK_S: Final = 0.02
 CERTIFICATE: Final = "redis.crt"
 PROGRAM: Final = "redis-server"
@@ -92,132 +86,9 @@ def _tls_options(children: Children) -> list[str]:
     return ["--port", "0", *files, "--tls-auth-clients", "no", "--tls-replication", "yes"]
 
 
-class RedisServers(Closing):
-    """A context manager: `masters` masters with `replicas` replicas each, ready within the block.
-
-    Servers 0 … masters-1 are the masters. Server n is a replica of master n % masters.
-    """
-
-    def __init__(self, masters: int = 7, replicas: int = 2) -> None:
-        self.masters = masters
-        self.replicas = replicas
-        self._children = Children()
-        self._links: list[Any] = []
-        # Two for each server: one for clients, one for the cluster's own messages.
-        ports = free_ports(2 * masters * (1 + replicas))
-        self.ports, self._bus_ports = ports[::2], ports[1::2]
-        try:
-            self._start()
-            self._form()
-        except BaseException:
-            self.close()
-            raise
-
-    @property
-    def address(self) -> tuple[str, int]:
-        """The (host, port) of the first master, to which clients connect."""
-        return HOST, self.ports[0]
-
-    def settle(self) -> float:
-        """Wait until every replica has caught up with its master. Return how many seconds that took.
-
-        Redis still replicates after it has answered. This must not slow down the next measurement.
-        """
-        began_s = time.monotonic()
-        for number in range(self.masters, len(self._links)):
-            _until("a replica does not catch up", self._has_all, number)
-        return time.monotonic() - began_s
-
-    def close(self) -> None:
-        """Stop all servers and wait for them to exit."""
-        for link in self._links:
-            link.close()
-        self._children.close()
-
-    def _start(self) -> None:
-        import redis
-
-        options = [
-            "--bind",
-            HOST,
-            "--save",
-            "",
-            "--appendonly",
-            "no",
-            "--cluster-enabled",
-            "yes",
-            # By default a master waits for more replicas before it gives the first one its data.
-            "--repl-diskless-sync-delay",
-            "0",
-            *(word for name, value in FORMING.items() for word in (f"--{name}", str(value))),
-        ]
-        for number, (port, bus_port) in enumerate(zip(self.ports, self._bus_ports, strict=True)):
-            directory = self._children.directory / f"redis{number}"
-            directory.mkdir()
-            own = ["--port", str(port), "--cluster-port", str(bus_port), "--dir", str(directory)]
-            self._children.start_listening(f"redis-server{number}", ["redis-server", *own, *options], port)
-            self._links.append(redis.Redis(HOST, port, decode_responses=True, socket_timeout=FORM_S))
-
-    def _form(self) -> None:
-        """Assign the slots, connect the servers, give each master its replicas, and wait until the cluster is ready."""
-        links = self._links
-        for number, link in enumerate(links):
-            link.execute_command("CLUSTER", "SET-CONFIG-EPOCH", number + 1)
-            if number < self.masters:
-                first, end = SLOTS * number // self.masters, SLOTS * (number + 1) // self.masters
-                link.execute_command("CLUSTER", "ADDSLOTSRANGE", first, end - 1)
-            if number:
-                link.execute_command("CLUSTER", "MEET", HOST, self.ports[0], self._bus_ports[0])
-        for link in links:
-            _until("the servers do not meet", _knows, link, len(links))
-        for number, link in enumerate(links[self.masters :]):
-            master_id = links[number % self.masters].execute_command("CLUSTER", "MYID")
-            _until("a replica finds no master", _replicate, link, master_id)
-        for link in links:
-            _until("the cluster does not become ok", self._is_whole, link)
-        for link in links:
-            for name, value in SERVING.items():
-                link.config_set(name, value)
-        self.settle()
-
-    def _is_whole(self, link: Any) -> bool:
-        """Return whether a server reports the cluster as ok, and lists every replica to clients."""
-        if "cluster_state:ok" not in link.execute_command("CLUSTER", "INFO"):
-            return False
-        ranges = link.execute_command("CLUSTER", "SLOTS")  # first slot, last slot, master, replica, …
-        return len(ranges) == self.masters and all(len(slot_range) == 3 + self.replicas for slot_range in ranges)
-
-    def _has_all(self, number: int) -> bool:
-        """Return whether a replica has caught up with its master. Both are asked, because the master hears from it only
-        once a second."""
-        master = self._links[number % self.masters].info("replication")
-        replica = self._links[number].info("replication")
-        return bool(
-            replica.get("master_link_status") == "up"
-            and not replica["master_sync_in_progress"]
-            and replica["slave_repl_offset"] >= master["master_repl_offset"]
-        )
-
-
-def _knows(link: Any, count: int) -> bool:
-    """Return whether a server knows `count` servers, not counting those whose handshake has not ended."""
-    return sum("handshake" not in line for line in link.execute_command("CLUSTER", "NODES").splitlines()) == count
-
-
-def _replicate(link: Any, master_id: str) -> bool:
-    """Make a server a replica. Return False while it does not know yet that the other one is a master with slots."""
-    import redis
-
-    try:
-        link.execute_command("CLUSTER", "REPLICATE", master_id)
-    except redis.ResponseError:
-        return False
-    return True
-
-
-def _until(why: str, condition: Callable[..., bool], *arguments: Any) -> None:
+def _until(why: str, condition: Callable[[], bool]) -> None:
     deadline_s = time.monotonic() + FORM_S
-    while not condition(*arguments):
+    while not condition():
         if time.monotonic() > deadline_s:
             raise TimeoutError(f"Redis: {why} after {FORM_S:g} s")
         time.sleep(LOOK_S)

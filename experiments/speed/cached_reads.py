@@ -6,8 +6,8 @@ rates    operations per second, for five mixes of reads and writes, with one cal
 writes   the latency of a write to a cached key, while the reader is idle, busy, or stopped by SIGSTOP
 stale    how often a reader gets the old value right after another client's write was acknowledged
 
-`rates` and `writes` run on one node, and on seven nodes with three replicas and a secret. In the second case, Redis is
-one server with TLS and two replicas, for which it does not wait. The modules in speed/caching/ describe the methods.
+`rates` and `writes` run on a cluster that keeps a replica in the memory of each node. Redis is one server with as many
+copies, for which it does not wait. The modules in speed/caching/ describe the methods.
 
 redis-py's cache needs Redis 7.4 or later, and redis.asyncio has none. Name such a server with --redis-server if the one
 on the PATH is older. Otherwise that cache is left out.
@@ -43,11 +43,10 @@ from experiments.speed.contention import selection
 
 Line = dict[str, Any]
 PARTS: Final = ("rates", "writes", "stale")
-DEPLOYMENTS: Final = (Deployment(1, 1, secret=False), Deployment(7, 3, secret=True))
 RATIOS: Final = {"reads": (REDIS, 50.0), "other-keys": (REDIS, 3.0), "reads-50": (UNCACHED, 0.7)}
 """Mix -> (side, the least ratio of the cached rate to that side's rate), for one caller on one node."""
 MAX_WRITE_MS: Final = 50.0
-KEY: Final = ("part", "nodes", "mix", "callers", "link_ms")
+KEY: Final = ("part", "nodes", "secret", "mix", "callers", "link_ms")
 
 
 def find_redis(program: str) -> Redis | None:
@@ -65,9 +64,9 @@ def find_redis(program: str) -> Redis | None:
     return Redis(program, has_cache)
 
 
-def measure(parts: Sequence[str], redis: Redis | None, *, quick: bool) -> Iterator[Line]:
+def measure(parts: Sequence[str], deployment: Deployment, redis: Redis | None, *, quick: bool) -> Iterator[Line]:
     """Yield the results of these parts."""
-    for deployment in DEPLOYMENTS if {"rates", "writes"} & {*parts} else ():
+    if {"rates", "writes"} & {*parts}:
         with ExitStack() as stack:
             stores = Stores(stack, deployment, redis)
             if "writes" in parts:
@@ -110,6 +109,8 @@ def missed(line: Line, *, quick: bool = False) -> str:
 
 @experiment(__doc__)
 @selection("part", PARTS)
+@click.option("--nodes", type=click.IntRange(1, 7), default=3, show_default=True)
+@click.option("--secret", is_flag=True, help="Give zkv a secret, and Redis TLS.")
 @click.option("--quick", is_flag=True, help="One short turn of each side, and few writes.")
 @click.option(
     "--redis-server",
@@ -121,11 +122,11 @@ def missed(line: Line, *, quick: bool = False) -> str:
     metavar="PROGRAM",
     help="The Redis server to run.",
 )
-def main(parts: Sequence[str], quick: bool, program: str) -> None:
+def main(parts: Sequence[str], nodes: int, secret: bool, quick: bool, program: str) -> None:
     redis = find_redis(program)
     peers = redis_servers.versions(program) if redis else {}
     misses: list[str] = []
-    for line in measure(parts or PARTS, redis, quick=quick):
+    for line in measure(parts or PARTS, Deployment(nodes, nodes, secret), redis, quick=quick):
         click.echo(describe(line))
         record("cached_reads", key=KEY, quick=quick, **line, peers=peers)
         misses += filter(None, [missed(line, quick=quick)])

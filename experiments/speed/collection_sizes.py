@@ -3,12 +3,15 @@
 \b
 growth    Each operation on a collection of 1,000 items and on a large one, in turn. A second call undoes any growth.
 largest   The processor time that the node spends on the largest request of each kind, on the large collections.
+deletion  The time to free the large sorted set, and the longest get of another key meanwhile.
 """
 
 from __future__ import annotations
 
+import math
 import statistics
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -17,14 +20,16 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from experiments.speed.compare import TIMEOUT_S, timed
-from experiments.speed.transactions import median_us
+from experiments.shared.turns import interleave, timed
 from zkv import Client, LocalCluster
 from zkv.client.recipes.queues.operations import PUT_AT_ONCE
 from zkv.core.protocol.collections import BRIEF_ITEMS, MAX_ITEMS, MEMBER_BYTES, PAGE_BYTES
 from zkv.core.protocol.steps import SERIES_OPS
 
 SMALL: Final = 1000
+TIMEOUT_S: Final = 30.0
+SETTLED_S: Final = 3.0
+"""A deleted collection counts as freed once the node has not shrunk for this long."""
 Calls = dict[str, Callable[[], object]]
 
 
@@ -134,9 +139,10 @@ def growth(small: Collections, large: Collections, rounds: int) -> None:
         return timed(lambda _: call())
 
     sides = {"small": small.single_calls(), "large": large.single_calls()}
-    times_us = {
-        name: median_us({side: turn(calls[name]) for side, calls in sides.items()}, rounds) for name in sides["small"]
-    }
+    times_us = {}
+    for name in sides["small"]:
+        per_s = interleave({side: turn(calls[name]) for side, calls in sides.items()}, rounds)
+        times_us[name] = {side: round(1e6 / statistics.median(rates)) for side, rates in per_s.items()}
     report("growth", items=[small.size, large.size], median_us=times_us)
 
 
@@ -154,8 +160,24 @@ def largest(large: Collections, pid: int, rounds: int) -> None:
     report("largest", items=large.size, median_ms=median_ms)
 
 
+def deletion(large: Collections, cluster: LocalCluster) -> None:
+    members = len(large.scores)
+    time.sleep(2)  # until a heartbeat has the present size
+    longest_ms, least_bytes = 0.0, math.inf
+    began_s = shrunk_s = time.perf_counter()
+    large.kv.delete(large.scores.name)
+    while time.perf_counter() < shrunk_s + SETTLED_S:
+        for _ in range(200):
+            sent_s = time.perf_counter()
+            large.kv.get("other")
+            longest_ms = max(longest_ms, 1000 * (time.perf_counter() - sent_s))
+        if (used_bytes := cluster.health()["nodes"][0]["bytes"]) < least_bytes:
+            least_bytes, shrunk_s = used_bytes, time.perf_counter()
+    report("deletion", items=members, longest_get_ms=round(longest_ms, 1), freed_s=round(shrunk_s - began_s, 1))
+
+
 @experiment(__doc__)
-@click.option("--part", "parts", type=click.Choice(["growth", "largest"]), multiple=True)
+@click.option("--part", "parts", type=click.Choice(["growth", "largest", "deletion"]), multiple=True)
 @click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True, help="Turns of each side.")
 @click.option("--items", type=click.IntRange(min=50_000), default=1_000_000, show_default=True, help="The large size.")
 def main(parts: tuple[str, ...], rounds: int, items: int) -> None:
@@ -165,6 +187,8 @@ def main(parts: tuple[str, ...], rounds: int, items: int) -> None:
             growth(Collections(kv, SMALL), large, rounds)
         if not parts or "largest" in parts:
             largest(large, cluster.status()["nodes"][0]["pid"], rounds)
+        if not parts or "deletion" in parts:
+            deletion(large, cluster)
 
 
 if __name__ == "__main__":

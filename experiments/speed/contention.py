@@ -25,10 +25,9 @@ The part `overload` gives 512 callers a timeout in which only some of them can c
 the default timeout. After a failure, a caller pauses for a random time up to --pause. With 0, the failing calls alone
 can use all the processor time of the callers' process. This part has one round, because its turns are long.
 
-The part `namespaces` runs only if it is named, and is saved in results/one_shard.jsonl. It compares the namespace
-`shop` with `{shop}`, which lives in one shard, and a gateway for `redis` with one for `{redis}`. By default, it gives
-the workload `enqueue` to 1, 32 and 100 threads, and to as many connections of the gateway. The other parts leave out
-that workload by default.
+The part `namespaces` runs only if it is named. It compares the namespace `shop` with `{shop}`, which lives in one
+shard, and a gateway for `redis` with one for `{redis}`. By default, it gives the workload `enqueue` to 1, 32 and 100
+threads, and to as many connections of the gateway. The other parts leave out that workload by default.
 
 The exit status is 1 if a total is wrong or a target is missed. Up to 128 callers, no call may fail, and the rate must
 be at least half of one caller's. With 32 threads on a queue, no call may take over a second. With more callers, the
@@ -97,7 +96,7 @@ def show(label: str, figures: Figures, reference: Figures) -> None:
     requests = f", {figures['requests_per_commit']} requests each" if figures["requests_per_commit"] else ""
     failures = f", failed: {figures['failures']}, {figures['unknown']} unknown" if figures["failures"] else ""
     click.echo(
-        f"{label:34}{figures['per_s']:7,.0f}/s ({share:.2f}), p99 {figures['p99_ms']:,.1f} ms, "
+        f"{label:34}{figures['per_s']:7,.0f}/s ({share:.2f}), "
         f"longest {figures['longest_ms']:,.0f} ms{requests}{failures}"
     )
 
@@ -159,8 +158,7 @@ def overload(bed: Testbed, workload: str, mode: str, timeout_s: float, pause_s: 
 
 
 def save(part: str, workload: str, mode: str, **figures: Any) -> None:
-    name = "one_shard" if part == "namespaces" else "contention"
-    record(name, key=("part", "workload", "mode"), part=part, workload=workload, mode=mode, **figures)
+    record("contention", key=("part", "workload", "mode"), part=part, workload=workload, mode=mode, **figures)
 
 
 def selection(name: str, choices: Sequence[str]) -> Callable[[Callable[..., None]], Callable[..., None]]:

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from experiments import bench, benchmarks_page
+from experiments.shared import record
+from experiments.shared.percentiles import RunTooShort
 from experiments.shared.record import RESULTS, ROOT
 
 LINK = re.compile(r"\(docs/benchmarks\.md#([\w-]+)\)")
@@ -17,11 +21,27 @@ def test_page_matches_results() -> None:
 
 def test_method_names_the_experiments_that_ran_on_another_machine() -> None:
     small = {"cpus": 2, "processor": "Small", "memory_gib": 8, "system": "Linux"}
-    runs = {"top": small | {"processor": "Other"}, "compare": small, "latency": small}
+    runs = {"idle": small | {"processor": "Other"}, "calls": small, "latency": small}
     assert benchmarks_page.machines({"experiment": name, "machine": runs[name]} for name in runs) == [
         "Machine: 2 cores (Small), 8 GiB of memory, Linux.",
-        "Machine for `top`: 2 cores (Other), 8 GiB of memory, Linux.",
+        "Machine for `idle`: 2 cores (Other), 8 GiB of memory, Linux.",
     ]
+
+
+@pytest.mark.parametrize("phase", ["baseline", "backup"])
+def test_percentile_needs_a_run_of_ten_seconds(phase, monkeypatch) -> None:
+    results = {name: record.recorded(name) for name in benchmarks_page.USED}
+    monkeypatch.setattr(benchmarks_page, "recorded", results.__getitem__)
+    results["backup_delay"][-1][phase]["seconds"] = 10
+    assert "p99" in benchmarks_page.page()
+    results["backup_delay"][-1][phase]["seconds"] = 9.9
+    with pytest.raises(RunTooShort, match=r"9\.9 s"):
+        benchmarks_page.page()
+
+
+def test_only_the_section_with_the_guard_has_percentiles() -> None:
+    others = benchmarks_page.page().replace(benchmarks_page.backup_delay(), "")
+    assert not re.findall(r"\bp\d\d|\dth percentile", others)
 
 
 def test_readme_headline_matches_results() -> None:

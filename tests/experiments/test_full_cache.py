@@ -1,4 +1,4 @@
-"""A short run of `experiments/memory/full_cache.py`, its verdict, and its section of the benchmarks page."""
+"""A short run of `experiments/memory/full_cache.py`, and its verdict."""
 
 from __future__ import annotations
 
@@ -8,16 +8,14 @@ import sys
 
 import pytest
 
-from experiments import benchmarks_page
 from experiments.memory import full_cache
-from experiments.shared import record
 from tests.process.support import WAIT_S, environment
 
 
 @pytest.mark.process
-def test_short_run_reads_correct_data_and_yields_a_section(tmp_path, monkeypatch) -> None:
+def test_short_run_reads_correct_data() -> None:
     done = subprocess.run(
-        [sys.executable, full_cache.__file__, "--seconds", "1", "--limit-mb", "8", "--no-record"],
+        [sys.executable, full_cache.__file__, "--seconds", "1", "--limit-mb", "8"],
         env=environment(),
         text=True,
         stdin=subprocess.DEVNULL,
@@ -30,13 +28,9 @@ def test_short_run_reads_correct_data_and_yields_a_section(tmp_path, monkeypatch
     assert done.returncode == bool(full_cache.problems(figures)), done.stderr  # a busy machine makes calls long
     sides = figures["sides"]
     assert len({side["requests"] for side in sides.values()}) == 1
-    (tmp_path / "full_cache.jsonl").write_text(done.stdout)
-    monkeypatch.setattr(record, "RESULTS", tmp_path)
-    section = benchmarks_page.full_cache()
-    for name, side in sides.items():
+    for side in sides.values():
         assert side["errors"] == []
         assert 0 < side["hit_rate"] < 1
-        assert f"|{name}|{side['hit_rate']:.1%}|" in section
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import redis
 
-from experiments.speed.contended import group_workloads, redis_workloads, zkv_workloads
+from experiments.speed.contended import redis_workloads, zkv_workloads
 from experiments.speed.contended.redis_workloads import GaveUp, Link
 from experiments.speed.contended.workload import NoJobLeft, Workload, result, run_blocking
 from zkv import AsyncClient, Client, ZkvError
@@ -36,9 +36,7 @@ class Store(NamedTuple):
     """The namespace of zkv's client."""
 
     def workload(self, name: str) -> Workload:
-        if self.manager:
-            return (zkv_workloads.WORKLOADS | group_workloads.ZKV)[name]
-        return (redis_workloads.WORKLOADS | group_workloads.REDIS)[name]
+        return (zkv_workloads.WORKLOADS if self.manager else redis_workloads.WORKLOADS)[name]
 
 
 class Turn(NamedTuple):

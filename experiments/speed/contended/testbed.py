@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import resource
 from collections import Counter
 from collections.abc import Sequence
@@ -73,7 +72,6 @@ def summary(outcomes: Sequence[Outcome]) -> dict[str, Any]:
     commits, requests = sum(outcome.commits for outcome in outcomes), sum(outcome.requests for outcome in outcomes)
     return {
         "per_s": round(median(outcome.per_s for outcome in outcomes), 1),
-        "p99_ms": round(1000 * durations_s[math.ceil(0.99 * len(durations_s)) - 1], 2),
         "longest_ms": round(1000 * durations_s[-1], 2),
         "turns": len(outcomes),
         "commits": commits,
@@ -113,8 +111,6 @@ class Testbed:
             jobs = range(setup.callers + round(JOBS_PER_S * seconds))
             for first in jobs[::JOBS_AT_ONCE]:
                 functions.add_jobs(client, prefix, jobs[first : first + JOBS_AT_ONCE])
-        if functions.prepare:
-            functions.prepare(client, prefix)
         turn = Turn(store, workload, prefix, setup.callers, setup.callers_are == "tasks", seconds, setup.pause_s)
         ends = self._prepare(turn, setup.callers if setup.callers_are == "processes" else 1)
         before = self._requests(store)

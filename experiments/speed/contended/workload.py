@@ -37,8 +37,6 @@ class Workload(NamedTuple):
     is_consistent: Callable[[Any, str, Calls], bool]
     """Checks the stored data after the turn."""
     add_jobs: Callable[[Any, str, range], object] | None = None
-    prepare: Callable[[Any, str], object] | None = None
-    """Runs before the turn."""
 
 
 class NoJobLeft(Exception):

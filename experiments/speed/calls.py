@@ -1,0 +1,127 @@
+"""Measure everyday calls on three nodes with three replicas and a WAL, in turn with Redis.
+
+Redis has two replicas and an append-only file that it syncs every second. Each of its writes is followed by WAIT 2 in
+the same round trip. With --secret, zkv has a secret and Redis has TLS, but the gateway has no TLS.
+speed/everyday/workloads.py defines the calls.
+
+\b
+callers  who makes the calls
+one      one thread
+threads  four threads
+tasks    100 asyncio tasks
+beside   one thread, while another process waits for a lock and reads a key ten times a second
+
+Threads and tasks share one client of zkv. With redis-py, each has its own connection, which is its fastest setting.
+A turn takes a tenth of a second, or three tenths with tasks. A ratio is zkv's median rate divided by that of Redis.
+The exit status is 1 if a call fails.
+
+\b
+    python experiments/speed/calls.py
+    python experiments/speed/calls.py --call get --call counter --secret --no-record
+"""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+from statistics import median
+from typing import Any, Final, NamedTuple
+
+import click
+import redis.asyncio
+
+sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared import redis_servers
+from experiments.shared.record import experiment, record
+from experiments.shared.turns import Turn, interleave
+from experiments.speed.contention import selection
+from experiments.speed.everyday import workloads
+from experiments.speed.everyday.bystander import bystander
+from experiments.speed.everyday.callers import TASKS, in_tasks, in_threads
+from experiments.speed.everyday.workloads import WORKLOADS, Call
+from tests.support.processes import Children
+from zkv import AsyncClient, LocalCluster
+
+CALLERS: Final = ("one", "threads", "tasks", "beside")
+THREADS: Final = 4
+TIMEOUT_S: Final = 60.0
+
+
+class Clients(NamedTuple):
+    """The clients of one store."""
+
+    of_threads: list[Any]
+    of_tasks: Any
+
+
+class Stores:
+    """A cluster with a gateway, Redis, and their clients. They hold the data, and run until `stack` is closed."""
+
+    def __init__(self, stack: ExitStack, *, secret: bool) -> None:
+        self._stack, self._runner = stack, stack.enter_context(asyncio.Runner())
+        children = stack.enter_context(Children())
+        cluster = LocalCluster(3, 3, data_dir=children.directory / "data", secure=secret, gateway=True)
+        self._cluster = stack.enter_context(cluster)
+        port = redis_servers.start_redis(children, 2, tls=secret, append_only=True)
+        self._redis_options = redis_servers.client_options(children, port, tls=secret)
+        kv = stack.enter_context(cluster.client(timeout_s=TIMEOUT_S))
+        async_kv = AsyncClient(cluster.manager, timeout_s=TIMEOUT_S, secret=cluster.secret)
+        stack.callback(lambda: self._runner.run(async_kv.close()))
+        self.zkv, self.redis = Clients([kv] * THREADS, async_kv), self._connect(self._redis_options)
+        command = [sys.executable, "-m", "zkv", "admin", "secret", "text", cluster.secret]
+        password = subprocess.check_output(command, text=True).strip() if secret else None
+        self.gateway = self._connect({**redis.asyncio.connection.parse_url(cluster.gateway_url), "password": password})
+        workloads.fill(kv)
+        workloads.fill_redis(self.redis.of_threads[0])
+        with cluster.client(namespace="redis", timeout_s=TIMEOUT_S) as behind_gateway:
+            behind_gateway.mput(workloads.ITEMS)
+
+    def measure(self, name: str, callers: str, rounds: int) -> dict[str, list[float]]:
+        """Return the rates of each side's turns."""
+        workload = WORKLOADS[name]
+        turns = {
+            "zkv": self._turn(workload.zkv, self.gateway if workload.uses_gateway else self.zkv, callers),
+            "Redis": self._turn(workload.redis, self.redis, callers),
+        }
+        other = bystander(self._cluster.manager, self._cluster.secret, self._redis_options)
+        with other if callers == "beside" else nullcontext():
+            return interleave(turns, rounds)
+
+    def _turn(self, call: Call, clients: Clients, callers: str) -> Turn:
+        if callers == "tasks":
+            return in_tasks(call, clients.of_tasks, self._runner)
+        return in_threads(call, clients.of_threads[: THREADS if callers == "threads" else 1])
+
+    def _connect(self, address: dict[str, Any]) -> Clients:
+        options = address | {"socket_timeout": TIMEOUT_S, "socket_connect_timeout": TIMEOUT_S}
+        links = [redis.Redis(**options, single_connection_client=True) for _ in range(THREADS)]
+        pool = redis.asyncio.Redis(**options, max_connections=TASKS)
+        self._stack.callback(lambda: self._runner.run(pool.aclose()))
+        return Clients([self._stack.enter_context(link) for link in links], pool)
+
+
+@experiment(__doc__)
+@selection("call", list(WORKLOADS))
+@click.option("--rounds", type=click.IntRange(min=1), default=7, show_default=True, help="Turns of each side.")
+@click.option("--secret", is_flag=True, help="Encrypt the connections.")
+def main(calls: Sequence[str], rounds: int, secret: bool) -> None:
+    if missing := redis_servers.missing():
+        raise click.ClickException(f"install {missing}")
+    common = {"secret": secret, "peers": redis_servers.versions()}
+    click.echo(f"{'call':13}{'callers':9}{'zkv/s':>10}{'Redis/s':>10}{'ratio':>8}")
+    with ExitStack() as stack:
+        stores = Stores(stack, secret=secret)
+        for name in calls or WORKLOADS:
+            for callers in CALLERS if WORKLOADS[name].is_concurrent else ("one", "beside"):
+                per_s = stores.measure(name, callers, rounds)
+                ours, theirs = map(median, per_s.values())
+                click.echo(f"{name:13}{callers:9}{ours:10,.1f}{theirs:10,.1f}{ours / theirs:8.3f}")
+                record("calls", key=("call", "callers", "secret"), call=name, callers=callers, per_s=per_s, **common)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,231 @@
+"""The data of the everyday calls, and each call for zkv and for Redis.
+
+A call receives a client and its own number, and works with both blocking and asyncio clients. If it has several steps,
+it is a generator: it yields what each method of the client returns, and is sent the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from functools import cache
+from itertools import chain
+from types import GeneratorType
+from typing import Any, Final, NamedTuple
+
+from zkv import AsyncClient, Client
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import shard_of
+
+VALUE: Final = b"x" * 100
+SIZE: Final = 1000
+"""The number of keys, of pairs of accounts, and of items in each collection."""
+KEYS: Final = [f"key:{number}" for number in range(SIZE)]
+ITEMS: Final[dict[Any, bytes]] = dict.fromkeys(KEYS, VALUE)
+RARE_KEYS: Final = [f"rare:{number}" for number in range(10)]
+OTHER_KEYS: Final = 16_000
+"""These bring the number of keys to about 20,000."""
+ENTRIES: Final = 100
+SHARDS: Final = ClusterSettings().shards
+TRANSFER: Final = "redis.call('DECR', KEYS[1]) return redis.call('INCR', KEYS[2])"
+
+Call = Callable[[Any, int], Any]
+Steps = Generator[Any, Any, Any]
+
+
+class Workload(NamedTuple):
+    """A call on zkv, and the commands that do the same on Redis."""
+
+    zkv: Call
+    redis: Call
+    uses_gateway: bool = False
+    is_concurrent: bool = True
+
+
+def finish(steps: Any) -> Any:
+    """Return the result of a call on a blocking client."""
+    if not isinstance(steps, GeneratorType):
+        return steps
+    result = None
+    try:
+        while True:
+            result = steps.send(result)
+    except StopIteration:
+        return result
+
+
+async def finish_async(steps: Any) -> Any:
+    """Return the result of a call on an asyncio client."""
+    if not isinstance(steps, GeneratorType):
+        return await steps
+    result = None
+    try:
+        while True:
+            result = await steps.send(result)
+    except StopIteration:
+        return result
+
+
+def key(number: int) -> str:
+    return KEYS[number % SIZE]
+
+
+def five_keys(number: int) -> list[str]:
+    first = 5 * number % SIZE
+    return KEYS[first : first + 5]
+
+
+def _in_two_shards(number: int) -> tuple[str, str]:
+    source, target = f"source:{number}", f"target:{number}"
+    while shard_of(source, SHARDS) == shard_of(target, SHARDS):
+        target += "+"
+    return source, target
+
+
+ACCOUNTS: Final = [_in_two_shards(number) for number in range(SIZE)]
+
+
+def _plain_keys() -> dict[Any, Any]:
+    counters = [*(f"visits:{number}" for number in range(SIZE)), *(name for pair in ACCOUNTS for name in pair)]
+    others = [*RARE_KEYS, *(f"other:{number}" for number in range(OTHER_KEYS))]
+    return ITEMS | dict.fromkeys(counters, 0) | dict.fromkeys(others, VALUE)
+
+
+# --- zkv --------------------------------------------------------------------------------------------------------------
+
+
+def fill(kv: Client) -> None:
+    kv.mput(_plain_keys())
+    kv.hash("hash").update(ITEMS)
+    kv.sorted_set("scores").update(dict.fromkeys(KEYS, 0))
+
+
+def _transact(kv: Any, function: Callable[..., Steps], *arguments: Any) -> Any:
+    async def run_async(tx: Any) -> Any:
+        return await finish_async(function(tx, *arguments))
+
+    return kv.transact(run_async if isinstance(kv, AsyncClient) else lambda tx: finish(function(tx, *arguments)))
+
+
+def _transfer(tx: Any, source: Any, target: Any) -> Steps:
+    balances = yield tx.mget([source, target], 0)
+    yield tx.put(source, balances[0] - 1)
+    yield tx.put(target, balances[1] + 1)
+
+
+def _count(tx: Any, number: int) -> Steps:
+    yield tx.put(key(number), VALUE)
+    yield tx.incr("total")
+
+
+def _limit_rate(kv: Any, number: int) -> Any:
+    pipeline, name = kv.pipeline(), f"visits:{number % SIZE}"
+    pipeline.incr(name)
+    pipeline.touch(name, 3600)
+    return pipeline.execute()
+
+
+def _run_job(kv: Any, _: int) -> Steps:
+    jobs = kv.queue("jobs")
+    yield jobs.put(VALUE)
+    yield jobs.done((yield jobs.take(timeout_s=kv.timeout_s)))
+
+
+def _handle_entries(kv: Client, _: int) -> None:
+    stream = kv.stream("events")
+    stream.add_many([VALUE] * ENTRIES)
+    group = _group_of(kv)
+    jobs = group.take_many(ENTRIES, timeout_s=kv.timeout_s)
+    _expect([job.value for job in jobs], [VALUE] * ENTRIES)
+    group.done(*jobs)
+    stream.trim(0)
+
+
+@cache
+def _group_of(kv: Client) -> Any:
+    """Return the consumer group. Making the object takes a request."""
+    return kv.stream("events").group("workers", from_start=True)
+
+
+def _expect(found: object, expected: object) -> None:
+    if found != expected:
+        raise RuntimeError(f"a store returned {found!r:.200} instead of {expected!r:.200}")
+
+
+# --- Redis ------------------------------------------------------------------------------------------------------------
+
+
+def fill_redis(link: Any) -> None:
+    link.mset(_plain_keys())
+    link.hset("hash", mapping=ITEMS)
+    link.zadd("scores", dict.fromkeys(KEYS, 0))
+    link.xgroup_create("events", "workers", "0", mkstream=True)
+
+
+def _write(link: Any, *commands: tuple[Any, ...]) -> Any:
+    """Send commands, and wait in the same round trip until both replicas have their writes."""
+    pipeline = link.pipeline(transaction=False)
+    pipeline.response_callbacks = {}  # they cannot parse the reply QUEUED
+    for command in commands:
+        pipeline.execute_command(*command)
+    return pipeline.execute_command("WAIT", 2, 0).execute()
+
+
+def _run_redis_job(link: Any, _: int) -> Steps:
+    yield _write(link, ("RPUSH", "jobs", VALUE))
+    job, _ = yield _write(link, ("LMOVE", "jobs", "taken", "LEFT", "RIGHT"))
+    yield _write(link, ("LREM", "taken", 1, job))
+
+
+def _handle_redis_entries(link: Any, _: int) -> None:
+    *ids, _ = _write(link, *[("XADD", "events", "*", "value", VALUE)] * ENTRIES)
+    _write(link, ("XREADGROUP", "GROUP", "workers", "worker", "COUNT", ENTRIES, "STREAMS", "events", ">"))
+    _expect(_write(link, ("XACK", "events", "workers", *ids))[0], ENTRIES)
+    _write(link, ("XTRIM", "events", "MAXLEN", 0))
+
+
+def _get(client: Any, number: int) -> Any:
+    return client.get(key(number))
+
+
+def _set(link: Any, number: int) -> Any:
+    return _write(link, ("SET", key(number), VALUE))
+
+
+def _redis_transfer(link: Any, number: int) -> Any:
+    return _write(link, ("EVAL", TRANSFER, 2, *ACCOUNTS[number % SIZE]))
+
+
+WORKLOADS: Final = {
+    "search": Workload(
+        lambda kv, _: _expect(sorted(kv.keys("rare:")), RARE_KEYS),
+        lambda link, _: _expect(sorted({name.decode() for name in link.scan_iter("rare:*", 1000)}), RARE_KEYS),
+        is_concurrent=False,
+    ),
+    "get": Workload(_get, _get),
+    "put": Workload(lambda kv, n: kv.put(key(n), VALUE), _set),
+    "mget-5": Workload(lambda kv, n: kv.mget(five_keys(n)), lambda link, n: link.mget(five_keys(n))),
+    "mget-1000": Workload(lambda kv, _: kv.mget(KEYS), lambda link, _: link.mget(KEYS)),
+    "mput-1000": Workload(
+        lambda kv, _: kv.mput(ITEMS), lambda link, _: _write(link, ("MSET", *chain.from_iterable(ITEMS.items())))
+    ),
+    "pipeline": Workload(
+        _limit_rate,
+        lambda link, n: _write(link, ("INCR", f"visits:{n % SIZE}"), ("EXPIRE", f"visits:{n % SIZE}", 3600)),
+    ),
+    "hash-get": Workload(lambda kv, n: kv.hash("hash").get(key(n)), lambda link, n: link.hget("hash", key(n))),
+    "sorted-incr": Workload(
+        lambda kv, n: kv.sorted_set("scores").incr(key(n)),
+        lambda link, n: _write(link, ("ZINCRBY", "scores", 1, key(n))),
+    ),
+    "job": Workload(_run_job, _run_redis_job),
+    "group": Workload(_handle_entries, _handle_redis_entries, is_concurrent=False),
+    "one-shard": Workload(lambda kv, n: _transact(kv, _transfer, (key(n), 1), (key(n), 2)), _redis_transfer),
+    "two-shards": Workload(lambda kv, n: _transact(kv, _transfer, *ACCOUNTS[n % SIZE]), _redis_transfer),
+    "counter": Workload(
+        lambda kv, n: _transact(kv, _count, n),
+        lambda link, n: _write(link, ("MULTI",), ("SET", key(n), VALUE), ("INCR", "total"), ("EXEC",)),
+    ),
+    "gateway-get": Workload(_get, _get, uses_gateway=True),
+    "gateway-set": Workload(lambda link, n: link.set(key(n), VALUE), _set, uses_gateway=True),
+}
+"""The search comes first, before other calls have added keys."""

@@ -1,0 +1,42 @@
+"""The everyday calls do the work that the benchmarks page says, with both kinds of client."""
+
+import asyncio
+
+import pytest
+
+from experiments import benchmarks_page
+from experiments.shared.turns import interleave
+from experiments.speed.everyday import workloads
+from experiments.speed.everyday.workloads import ACCOUNTS, SHARDS, VALUE, WORKLOADS, finish, finish_async, key
+from zkv import AsyncClient
+from zkv.core.shardmap import shard_of
+
+
+def test_benchmarks_page_shows_each_call():
+    assert benchmarks_page.CALLS.keys() == WORKLOADS.keys()
+
+
+def test_accounts_of_a_transfer_are_in_different_shards():
+    assert all(shard_of(source, SHARDS) != shard_of(target, SHARDS) for source, target in ACCOUNTS)
+
+
+def test_sides_take_turns_in_rotating_order_after_a_warm_up():
+    turn = iter(range(6)).__next__
+    assert interleave({"a": turn, "b": turn}, 2) == {"a": [3, 4], "b": [2, 5]}
+
+
+@pytest.mark.process
+def test_calls_take_effect_with_a_blocking_and_an_asyncio_client(local_cluster):
+    cluster = local_cluster(1, 1)
+    native = {name: workload for name, workload in WORKLOADS.items() if not workload.uses_gateway}
+
+    async def call_all():
+        async with AsyncClient(cluster.manager, timeout_s=60) as kv:
+            return {name: await finish_async(its.zkv(kv, 0)) for name, its in native.items() if its.is_concurrent}
+
+    with cluster.client(timeout_s=60) as kv:
+        workloads.fill(kv)
+        for results in ({name: finish(its.zkv(kv, 0)) for name, its in native.items()}, asyncio.run(call_all())):
+            assert [results["get"], results["hash-get"], *results["mget-5"], *results["mget-1000"]] == [VALUE] * 1007
+        assert kv.mget([*ACCOUNTS[0], (key(0), 1), (key(0), 2), "total", "visits:0"]) == [-2, 2, -2, 2, 2, 2]
+        assert not any(kv.queue("jobs").counts().values())
