@@ -169,9 +169,10 @@ def test_memory_limit_is_derived_from_the_history_size_unless_it_is_given(tmp_pa
 def test_only_a_given_setting_is_a_change_of_a_running_cluster(given, changes):
     settings = {"memory_limit_bytes": 8 * MIB, "eviction": "lru"}
     spec = ClusterSpec(run_dir="/run", nodes=3, replicas=2, settings=settings, given_settings=given)
-    previous = {"replicas": spec.replicas, "settings": settings | {"memory_limit_bytes": MIB}}
+    previous = {"nodes": 3, "replicas": spec.replicas, "settings": settings | {"memory_limit_bytes": MIB}}
     assert spec.changes(previous) == changes
     assert spec.changes(previous | {"replicas": 1})
+    assert spec.changes(previous | {"nodes": 4})
 
 
 def store_backups(run_dir):
