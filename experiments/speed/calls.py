@@ -106,9 +106,10 @@ class Stores:
 
 @experiment(__doc__)
 @selection("call", list(WORKLOADS))
+@click.option("--callers", "kinds", type=click.Choice(CALLERS), multiple=True, default=CALLERS, help="May be repeated.")
 @click.option("--rounds", type=click.IntRange(min=1), default=7, show_default=True, help="Turns of each side.")
 @click.option("--secret", is_flag=True, help="Encrypt the connections.")
-def main(calls: Sequence[str], rounds: int, secret: bool) -> None:
+def main(calls: Sequence[str], kinds: Sequence[str], rounds: int, secret: bool) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
     common = {"secret": secret, "peers": redis_servers.versions()}
@@ -116,7 +117,7 @@ def main(calls: Sequence[str], rounds: int, secret: bool) -> None:
     with ExitStack() as stack:
         stores = Stores(stack, secret=secret)
         for name in calls or WORKLOADS:
-            for callers in CALLERS if WORKLOADS[name].is_concurrent else ("one", "beside"):
+            for callers in (kind for kind in kinds if WORKLOADS[name].is_concurrent or kind in ("one", "beside")):
                 per_s = stores.measure(name, callers, rounds)
                 ours, theirs = map(median, per_s.values())
                 click.echo(f"{name:13}{callers:9}{ours:10,.1f}{theirs:10,.1f}{ours / theirs:8.3f}")

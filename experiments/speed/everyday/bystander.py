@@ -5,43 +5,53 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import count
 from multiprocessing.connection import Connection
 from typing import Any, Final
 
 import redis
 
-from experiments.speed.everyday.workloads import key
+from experiments.speed.everyday.workloads import SHARDS, key
 from tests.support.processes import answer, running
 from zkv import Client
+from zkv.client.recipes.lock_record import LOCK_PREFIX
+from zkv.core.shardmap import shard_of
 
 INTERVAL_S: Final = 0.1
 SETTLE_S: Final = 1.0
+LOCK: Final = next(
+    name for name in map("leader{}".format, count()) if shard_of(LOCK_PREFIX + name, SHARDS) == shard_of(key(0), SHARDS)
+)
+"""The lock shares its shard with a key of the batches, so that the result does not depend on the luck of a hash."""
 LOCK_S: Final = 3600
 
 
 @contextmanager
 def bystander(manager: str, secret: Any, redis_options: dict[str, Any]) -> Iterator[None]:
-    """Run the process during the block. Raises RuntimeError if it has failed."""
-    with running(_stand_by, manager, secret, redis_options) as end:
-        answer(end)
-        time.sleep(SETTLE_S)
-        yield
+    """Run the process during the block. Raises RuntimeError if it has failed.
+
+    The calling process holds the lock, because a waiter in the holder's process would not wait at the node.
+    """
+    with Client(manager, secret=secret) as kv, redis.Redis(**redis_options) as link, ExitStack() as stack:
+        with kv.lock(LOCK, ttl_s=LOCK_S), link.lock(LOCK):
+            end = stack.enter_context(running(_stand_by, manager, secret, redis_options))
+            answer(end)
+            time.sleep(SETTLE_S)
+            yield
         end.send("stop")
         answer(end)
 
 
 def _stand_by(end: Connection, manager: str, secret: Any, redis_options: dict[str, Any]) -> None:
     with Client(manager, secret=secret) as kv, redis.Redis(**redis_options) as link, ThreadPoolExecutor(2) as pool:
-        with kv.lock("leader", ttl_s=LOCK_S), link.lock("leader"):
-            waits = [pool.submit(_wait, kv.lock("leader"), LOCK_S), pool.submit(_wait, link.lock("leader"))]
-            end.send("ready")
-            numbers = count()
-            while not end.poll(INTERVAL_S):
-                name = key(next(numbers))
-                kv.get(name)
-                link.get(name)
+        waits = [pool.submit(_wait, kv.lock(LOCK), LOCK_S), pool.submit(_wait, link.lock(LOCK))]
+        end.send("ready")
+        numbers = count()
+        while not end.poll(INTERVAL_S):
+            name = key(next(numbers))
+            kv.get(name)
+            link.get(name)
         for wait in waits:
             wait.result()
     end.recv()
