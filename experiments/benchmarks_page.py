@@ -407,7 +407,8 @@ def headline() -> str:
         return f"[{text}](docs/benchmarks.md#{section})"
 
     caption = (
-        f"In these {link('everyday calls', 'everyday-calls')}, both stores log each write and wait for three copies."
+        f"In these {link('everyday calls', 'everyday-calls')}, both stores log each write and wait for three copies. "
+        "Redis is called through redis-py."
     )
     head = ["calls per second", "zkv", "Redis", "ratio", f"ratio with {CALLERS['tasks']}"]
     rates = table(head, (call_row(call, ("one", "tasks")) for call in HEADLINE_CALLS))
