@@ -19,6 +19,7 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))  # if this is run as a script
 from experiments.report_values import EXPERIMENTS, PARTS, Records, table  # noqa: E402
+from experiments.shared.percentiles import RunTooShort  # noqa: E402
 from experiments.shared.record import Damaged, recorded  # noqa: E402
 
 PIECES: Final = ROOT / "docs" / "report"
@@ -93,17 +94,14 @@ def values() -> dict[str, str]:
 
 
 def measured() -> str:
-    """Return a table with the command, date and commit of each experiment."""
-    rows = []
-    for name in EXPERIMENTS:
-        newest = {record["command"]: record for record in results(name) if not record.get("only_transactions")}
-        rows += [[f"`{command}`", record["when"][:10], record["commit"]] for command, record in newest.items()]
-    return table(["command", "date", "commit"], rows)
+    """Return a table with the command and the results file of each experiment."""
+    files = {record["command"]: f"results/{name}.jsonl" for name in EXPERIMENTS for record in results(name)}
+    return table(["command", "results"], ([f"`{command}`", f"`{file}`"] for command, file in files.items()))
 
 
 def unexplained(template: str) -> list[int]:
-    """Return the seeds that failed in a recorded run of the simulator and that the template does not mention."""
-    named = set(re.findall(r"\d+", template))
+    """Return the seeds that failed in a recorded run of the simulator, unless the template or settled.md names them."""
+    named = set(re.findall(r"\d+", template + (PIECES / "settled.md").read_text()))
     return [seed for record in results("prove") for seed in record["failed_seeds"] if str(seed) not in named]
 
 
@@ -132,7 +130,7 @@ def main() -> None:
     """Write the report, or check that it is up to date."""
     try:
         made = report()
-    except (Wrong, Damaged) as error:
+    except (Wrong, Damaged, RunTooShort) as error:
         sys.exit(str(error))
     if "--check" not in sys.argv[1:]:
         REPORT.write_text(made)

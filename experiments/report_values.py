@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Iterable, Sequence
+from itertools import pairwise
 from typing import Any, Final
 
-from experiments.shared.ordering import undecided, verdict
+from experiments import benchmarks_page
+from experiments.shared.ordering import SIGNIFICANCE, differ, speedups, wins
+from experiments.shared.percentiles import publishable
 
 Records = Sequence[dict[str, Any]]
 Values = dict[str, str]
@@ -29,6 +32,7 @@ RETRY_VARIANTS: Final = {
     "late_counts": "arrival order, late replies accepted",
     "both": "retries last, late replies accepted",
 }
+THROUGHPUT_CLIENTS: Final = {"single": "single calls", "batched": "batches"}
 EXPIRY_METHODS: Final = {"wheel": "timing wheel", "scan": "full scan"}
 
 
@@ -62,35 +66,58 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def throughput(records: Records) -> Values:
-    """Return the conditions of the chart of batched calls, and whether its bars can be told apart."""
-    lines = {line["replicas"]: line for line in records if line["client"] == "batched"}
-    line = lines[3]
-    *fewer, most = sorted(lines)
-    rates = {replicas: lines[replicas]["ops_per_s"]["zkv"] for replicas in sorted(lines)}
-    stable = "The order of the bars is statistically significant."
+    """Return the conditions of the chart, the costs of an operation, and how well the bars can be told apart."""
+    lines = {(line["client"], line["replicas"]): line for line in records}
+    single, batched = lines["single", 3], lines["batched", 3]
+    counts = sorted({replicas for _, replicas in lines})
+    series = {name: [lines[client, count] for count in counts] for client, name in THROUGHPUT_CLIENTS.items()}
+    cores = batched["machine"]["cpus"]
     return {
-        "operations": counted(line["operations"]["zkv"], "operation"),
-        "nodes": counted(line["nodes"], "node"),
-        "replicas": f"{', '.join(map(str, fewer))} and {most}",
-        "cores": counted(line["machine"]["cpus"], "core"),
-        "value": counted(line["value_bytes"], "byte"),
-        "batch": counted(line["step"], "key"),
-        "runs": counted(line["runs"], "run"),
-        "order": f"In these runs, {verdict(rates)}." if undecided(rates) else stable,
+        "operations": counted(batched["operations"], "operation"),
+        "nodes": counted(batched["nodes"], "node"),
+        "replicas": f"{', '.join(map(str, counts[:-1]))} and {counts[-1]}",
+        "cores": counted(cores, "core"),
+        "value": counted(batched["value_bytes"], "byte"),
+        "batch": counted(batched["call_keys"], "key"),
+        "single_slice": counted(2 * single["slice_keys"], "operation"),
+        "runs": counted(batched["runs"], "run"),
+        "waiting": percent(max(line["cpu_us"]["waiting"] * line["per_s"] for line in records) / 1e6 / cores),
+        "gain": number(batched["per_s"] / single["per_s"]),
+        "costs": _throughput_costs(series),
+        **{f"groups_{count}": str(lines["batched", count]["groups"]) for count in (3, 5)},
+        **{f"streams_{count}": str(lines["batched", count]["groups"] * (count - 1)) for count in (3, 5)},
+        **_throughput_comparisons(series),
     }
 
 
-def cached_reads(records: Records) -> Values:
-    """Return the gain from the cache for one caller on one node, the longest write, and the stale reads."""
-    rates = {line["mix"]: line["per_s"] for line in records if (line.get("nodes"), line.get("callers")) == (1, 1)}
-    gains = {
-        mix: statistics.median(per_s["zkv cached"]) / statistics.median(per_s["zkv"]) for mix, per_s in rates.items()
-    }
-    stale = [line for line in records if line["part"] == "stale"]
-    return {mix.replace("-", "_"): number(gains[mix]) for mix in ("reads", "other-keys", "reads-95")} | {
-        "stopped": number(max(max(line["ms"]["stopped"]) for line in records if line["part"] == "writes"), "ms"),
-        "trials": counted(sum(line["trials"] for line in stale), "read"),
-        "stale": str(sum(line["stale"]["zkv cached"] for line in stale)),
+def _throughput_costs(series: dict[str, list[dict[str, Any]]]) -> str:
+    head = ["calls", "replicas", "operations per second", "time spent in puts"]
+    head += ["client's CPU time per operation", "nodes' CPU time per operation", "busy cores"]
+    rows = []
+    for name, lines in series.items():
+        for line in lines:
+            client_us, nodes_us = line["cpu_us"]["client"], line["cpu_us"]["nodes"]
+            busy_cores = (client_us + nodes_us) * line["per_s"] / 1e6
+            row = [name, str(line["replicas"]), benchmarks_page.number(line["per_s"]), percent(line["put_part"])]
+            rows.append([*row, number(client_us, "µs"), number(nodes_us, "µs"), f"{busy_cores:.1f}"])
+    return table(head, rows)
+
+
+def _throughput_comparisons(series: dict[str, list[dict[str, Any]]]) -> Values:
+    rows, undecided = [], []
+    for name, lines in series.items():
+        for fewer, more in pairwise(lines):
+            pair = f"{fewer['replicas']} and {more['replicas']}"
+            fewer_s, more_s = fewer["slices_s"], more["slices_s"]
+            parts = speedups(fewer_s, more_s)
+            ratio = f"{sum(more_s) / sum(fewer_s):.2f} ({min(parts):.2f} to {max(parts):.2f})"
+            rows.append([name, pair, ratio, f"{wins(fewer_s, more_s)} of {len(fewer_s)}"])
+            if not differ(fewer_s, more_s):
+                undecided.append(f"With {name}, {pair} replicas cannot be told apart.")
+    head = ["calls", "replicas", "ratio of the rates (range)", "slices in which fewer replicas are faster"]
+    return {
+        "comparisons": table(head, rows),
+        "order": " ".join(undecided) or f"Every difference is significant in a sign test (p ≤ {SIGNIFICANCE}).",
     }
 
 
@@ -111,8 +138,9 @@ def failover(records: Records) -> Values:
 
 
 def latency(records: Records) -> Values:
-    """Return the rate that saturates the cluster."""
-    return {"saturated": number(records[-1]["full_per_s"])}
+    """Return the rate that saturates the cluster, and the length of a run."""
+    line = publishable(records[-1], records[-1]["seconds"], "latency")
+    return {"saturated": number(line["full_per_s"]), "duration": duration(line["seconds"])}
 
 
 def cleanup(records: Records) -> Values:
@@ -139,14 +167,14 @@ def cleanup(records: Records) -> Values:
 
 
 def balancing(records: Records) -> Values:
-    """Return the p99 latency of each selection policy."""
+    """Return the mean latency of each selection policy."""
     medians = records[-1]["medians"]
     states = list(medians["zkv"])
     return {
         "table": table(
-            ["p99 latency", *("all healthy" if state == "healthy" else f"one {state}" for state in states)],
+            ["mean latency", *("all healthy" if state == "healthy" else f"one {state}" for state in states)],
             (
-                [label, *(number(medians[policy][state]["p99_ms"], "ms") for state in states)]
+                [label, *(number(medians[policy][state]["mean_ms"], "ms") for state in states)]
                 for policy, label in SELECTION_POLICIES.items()
             ),
         )
@@ -204,11 +232,13 @@ def striping(records: Records) -> Values:
             [
                 ["time to restore all replicas", *(number(duration_s, "s") for duration_s in medians("healed_s"))],
                 [
-                    "p99 latency before the crash",
-                    *(number(latency_ms, "ms") for latency_ms in medians("p99_before_ms")),
+                    "mean latency before the crash",
+                    *(number(latency_ms, "ms") for latency_ms in medians("mean_before_ms")),
                 ],
-                ["p99 latency during recovery", *(number(latency_ms, "ms") for latency_ms in medians("p99_during_ms"))],
-                ["batched writes per second", *map(number, medians("puts_per_s"))],
+                [
+                    "mean latency during recovery",
+                    *(number(latency_ms, "ms") for latency_ms in medians("mean_during_ms")),
+                ],
                 [
                     f"pairs of nodes (of {rows[0]['pairs']}) whose simultaneous loss loses data",
                     *(f"{pairs:.0f}" for pairs in medians("fatal_pairs")),
@@ -257,6 +287,12 @@ def respawn(records: Records) -> Values:
     }
 
 
+def relative_latency(line: dict[str, Any], mode: str, percentile: str) -> float:
+    """Return a percentile of the puts in an acknowledgement mode, divided by that of the default mode."""
+    latencies = publishable(line["latency"], line["seconds"], "acknowledgement")
+    return latencies[mode][percentile] / latencies["all"][percentile]
+
+
 def acknowledgement(records: Records) -> Values:
     """Return the latency and the lost writes of both modes."""
     line = records[-1]
@@ -267,13 +303,14 @@ def acknowledgement(records: Records) -> Values:
     modes = ("all", "primary")
     return {
         "trials": counted(line["deaths"], "trial"),
+        "duration": duration(line["seconds"]),
         "cut": f"{line['cut_ms']:g} ms",
         "lost": lost(line["killed"]["all"] + line["cut_off"]["all"]),
         "table": table(
             ["", *(f'`ack="{mode}"`' for mode in modes)],
             [
-                ["median latency of a put", *(f"{line['latency'][mode]['p50_ms']:.2f} ms" for mode in modes)],
-                ["p99 latency of a put", *(number(line["latency"][mode]["p99_ms"], "ms") for mode in modes)],
+                ["median latency of a put", *(percent(relative_latency(line, mode, "p50_ms")) for mode in modes)],
+                ["p99 latency of a put", *(percent(relative_latency(line, mode, "p99_ms")) for mode in modes)],
                 ["acknowledged writes lost: crash", *(lost(line["killed"][mode]) for mode in modes)],
                 ["acknowledged writes lost: partition, then crash", *(lost(line["cut_off"][mode]) for mode in modes)],
             ],
@@ -288,9 +325,9 @@ def elasticity(records: Records) -> Values:
         "keys": counted(records[-1]["keys"], "key"),
         "join": number(join["took_s"], "s"),
         "drain": number(drain["took_s"], "s"),
-        "p99_before": number(quiet["p99_ms"], "ms"),
-        "p99_join": number(join["p99_ms"], "ms"),
-        "p99_drain": number(drain["p99_ms"], "ms"),
+        "mean_before": number(quiet["mean_ms"], "ms"),
+        "mean_join": number(join["mean_ms"], "ms"),
+        "mean_drain": number(drain["mean_ms"], "ms"),
         "sent": f"{join['sent']:,}",
         "minimum": f"{join['least']:,}",
         "errors": counted(total["errors"], "failed call"),
@@ -302,7 +339,8 @@ def stress(records: Records) -> Values:
     """Return a table with one column for each run of the stress tester."""
 
     def column(line: dict[str, Any]) -> dict[str, str]:
-        settings, kinds, churn = line["settings"], line["kinds"], line["churn"]
+        settings, churn = line["settings"], line["churn"]
+        kinds = publishable(line["kinds"], settings["duration_s"], "stress")
         followed_ms = churn["followed_ms"] if churn else []
         sent, succeeded = sum(line["requests"].values()), kinds["all"]["count"]
         return {
@@ -325,27 +363,6 @@ def stress(records: Records) -> Values:
     columns = [column(line) for line in records]
     head = ["", *("with `--churn`" if line["churn"] else "without edits" for line in records)]
     return {"table": table(head, ([name, *(column[name] for column in columns)] for name in columns[0]))}
-
-
-def prove(records: Records) -> Values:
-    """Return the summary of the simulation run with all variants."""
-    line = [record for record in records if not record.get("only_transactions")][-1]
-    return {
-        "duration": duration(line["seconds"]),
-        "seeds": counted(line["seeds"], "seed"),
-        "simulated": duration(3600 * line["simulated_hours"]),
-        "operations": counted(line["operations"], "operation"),
-        "faults": counted(sum(line["faults"].values()), "fault"),
-        "violations": counted(line["violations"], "violation"),
-        "rules": f"{len(line['rules'])} of the {len(line['rules']) + len(line['rules_not_exercised'])}",
-    }
-
-
-def group_workers(records: Records) -> Values:
-    """Return the summary of the consumer groups under faults."""
-    line = records[-1]
-    nouns = {"commits": "transaction", "nodes_killed": "time", "clients_killed": "time", "wrong_results": "violation"}
-    return {field: counted(line[field], noun) for field, noun in nouns.items()} | {"entries": f"{line['entries']:,}"}
 
 
 def campaign(records: Records) -> Values:
@@ -424,7 +441,6 @@ EXPERIMENTS: Final[dict[str, Callable[[Records], Values]]] = {
     for function in (
         failover,
         throughput,
-        cached_reads,
         balance,
         latency,
         cleanup,
@@ -436,10 +452,8 @@ EXPERIMENTS: Final[dict[str, Callable[[Records], Values]]] = {
         acknowledgement,
         elasticity,
         stress,
-        prove,
         campaign,
-        group_workers,
     )
 }
-PARTS: Final = {"failover": "timeline", "throughput": "operations", "memory": "eviction"}
+PARTS: Final = {"failover": "timeline", "memory": "eviction"}
 """The part that the report uses, for experiments that have several."""

@@ -27,7 +27,17 @@ import click
 ROOT: Final = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))  # if this is run as a script
 from experiments import benchmarks_page  # noqa: E402
-from experiments.report_values import EXPIRY_METHODS, RETRY_POLICIES, RETRY_VARIANTS, SELECTION_POLICIES, counted  # noqa: E402
+from experiments.report_values import (  # noqa: E402
+    EXPIRY_METHODS,
+    RETRY_POLICIES,
+    RETRY_VARIANTS,
+    SELECTION_POLICIES,
+    counted,
+    number,
+    relative_latency,
+)
+from experiments.shared.ordering import wins  # noqa: E402
+from experiments.shared.percentiles import RunTooShort, publishable  # noqa: E402
 from experiments.shared.record import Damaged, recorded  # noqa: E402
 
 if TYPE_CHECKING:
@@ -109,30 +119,37 @@ def newest(experiment: str, each: Each | None = None, **where: Any) -> Line | No
 
 
 def distributions(axes: Axes, curves: dict[str, tuple[list[list[float]], str]]) -> None:
-    """Draw percentiles so that p90, p99 and p99.9 are equally far apart: label -> ([[fraction, ms]], colour)."""
+    """Draw percentiles so that the tail is stretched: label -> ([[fraction, ms]], colour)."""
 
     def place(fraction: float) -> float:
         return -math.log10(1 - fraction)
 
     for label, (curve, colour) in curves.items():
-        inner = [(fraction, ms) for fraction, ms in curve if 0.5 <= fraction < 1]
+        inner = [(fraction, ms) for fraction, ms in curve if 0.5 <= fraction <= 0.99]
         axes.plot(
             [place(point[0]) for point in inner], [point[1] for point in inner], marker=".", color=colour, label=label
         )
-    shown = (0.5, 0.9, 0.99, 0.999)
+    shown = (0.5, 0.75, 0.9, 0.95, 0.99)
     axes.set_xticks([place(fraction) for fraction in shown], [f"p{100 * fraction:g}" for fraction in shown])
     axes.set_yscale("log")
     axes.set_ylabel("latency, ms")
-    axes.legend()
 
 
-def bars(axes: Axes, groups: list[str], series: dict[str, tuple[list[float], str]], form: str = "{:,.0f}") -> None:
+def legend_above(drawn: Figure, axes: Axes, title: str) -> None:
+    """Put the title and the legend of `axes` above all panels, where they cannot cover any data."""
+    handles, labels = axes.get_legend_handles_labels()
+    drawn.legend(handles, labels, loc="outside upper center", ncols=len(labels), title=title, title_fontsize=10)
+
+
+def bars(
+    axes: Axes, groups: list[str], series: dict[str, tuple[list[float], str]], form: Callable[[float], str] = number
+) -> None:
     """Draw groups of bars: label -> (a value for each group, colour)."""
     width = 0.8 / len(series)
-    for number, (label, (values, colour)) in enumerate(series.items()):
-        places = [group + (number - (len(series) - 1) / 2) * width for group in range(len(groups))]
+    for index, (label, (values, colour)) in enumerate(series.items()):
+        places = [group + (index - (len(series) - 1) / 2) * width for group in range(len(groups))]
         drawn = axes.bar(places, values, width * 0.92, color=colour, label=label)
-        axes.bar_label(drawn, [form.format(value) for value in values], fontsize=7, padding=1)
+        axes.bar_label(drawn, [form(value) for value in values], fontsize=8, padding=1)
     axes.set_xticks(range(len(groups)), groups)
     axes.grid(visible=False, axis="x")
 
@@ -152,7 +169,7 @@ def memory_eviction(drawn: Figure, line: Line) -> None:
             "zkv, --eviction lru": ([100 * row["zkv"] for row in rows], BLUE),
             "exact LRU": ([100 * row["exact_lru"] for row in rows], ORANGE),
         },
-        "{:.1f}",
+        "{:.1f}".format,
     )
     axes.set_ylim(0, 100)
     axes.set_ylabel("hit rate, %")
@@ -171,7 +188,7 @@ def cleanup(drawn: Figure, line: Line) -> None:
             name: ([rows[method, rate][field] for rate in rates], colour)
             for (method, name), colour in zip(EXPIRY_METHODS.items(), (BLUE, ORANGE), strict=True)
         }
-        bars(axes, [f"{rate:,}" for rate in rates], series, "{:,.1f}")
+        bars(axes, [f"{rate:,}" for rate in rates], series)
         axes.margins(y=0.25)
         axes.set(xlabel="writes per second", ylabel=label)
         axes.legend(ncols=2, loc="upper left")
@@ -181,19 +198,24 @@ def cleanup(drawn: Figure, line: Line) -> None:
 # --- balance --------------------------------------------------------------------------------------------------------
 
 
-@figure("balance", size=(9.6, 3.2))
+@figure("balance", size=(8.4, 3.4))
 def balance(drawn: Figure, line: Line) -> None:
     kinds = line["kinds"]
     names = {"sequential": "sequential keys", "uuid": "UUIDs"}
     places = drawn.subplots(1, len(kinds), sharey=True, squeeze=False)[0]
     for axes, (kind, found) in zip(places, kinds.items(), strict=True):
         counts = list(found["keys_per_node"].values())
-        bars(axes, [f"{node + 1}" for node in range(len(counts))], {"": (counts, BLUE)})
-        axes.margins(x=0.02, y=0.1)
+        shown = axes.bar([f"{node + 1}" for node in range(len(counts))], counts, color=BLUE)
+        axes.bar_label(shown, fmt="{:,.0f}", label_type="center", rotation=90, color="white")
+        axes.axhline(statistics.mean(counts), color=ORANGE, linestyle="--", linewidth=1, label="an equal share")
+        axes.grid(visible=False, axis="x")
         axes.yaxis.set_major_formatter("{x:,.0f}")
-        axes.set(xlabel="node", title=names.get(kind, kind))
-    places[0].set_ylabel("keys")
-    drawn.suptitle(f"Distribution of {line['keys']:,} keys over {line['nodes']} nodes", fontsize=10)
+        axes.set_xlabel("node")
+        fullest = f"fullest node: {100 * (found['max_to_mean'] - 1):.1f} % above its share"
+        axes.set_title(f"{names.get(kind, kind)}\n{fullest}", fontsize=9)
+    places[0].set_ylabel("keys on the node")
+    cluster = f"{line['nodes']} nodes with {counted(line['replicas'], 'replica')}"
+    legend_above(drawn, places[0], f"Balance: {line['keys']:,} keys on {cluster}, for each kind of key")
 
 
 # --- failover -------------------------------------------------------------------------------------------------------
@@ -208,19 +230,21 @@ def fault_of(line: Line) -> Hashable:
 def failover_timeline(drawn: Figure, line: Line) -> None:
     rate, latency, errors = drawn.subplots(3, sharex=True, height_ratios=(3, 3, 1))
     bins = line["bins"]
-    at_s = [(number + 0.5) * line["bin_ms"] / 1000 for number in range(len(bins["ops_per_s"]))]
+    at_s = [(index + 0.5) * line["bin_ms"] / 1000 for index in range(len(bins["ops_per_s"]))]
     rate.plot(at_s, bins["ops_per_s"], color=BLUE, linewidth=0.8)
     rate.set_ylim(bottom=0)
     rate.set_ylabel("operations per second")
-    for name, colour in (("p99", ORANGE), ("p50", BLUE)):
+    for name, colour in (("longest", ORANGE), ("mean", BLUE)):
         figures = [math.nan if ms is None else ms for ms in bins[f"{name}_ms"]]
         latency.plot(at_s, figures, color=colour, linewidth=0.8, label=name)
     latency.set_yscale("log")
     latency.set_ylabel("latency, ms")
-    latency.legend(ncols=2, loc="upper right")
+    latency.yaxis.set_major_formatter("{x:,g}")
+    latency.legend(loc="upper left", bbox_to_anchor=(1, 1))
     errors.bar(at_s, bins["errors"], line["bin_ms"] / 1000, color=RED)
     errors.set_ylim(0, max(1, *bins["errors"]))
-    errors.set_ylabel("errors")
+    errors.locator_params(axis="y", integer=True)
+    errors.set_ylabel(f"errors\n({sum(bins['errors'])} in all)")
     errors.set_xlabel(f"time, s (intervals of {line['bin_ms']} ms)")
     errors.set_xlim(0, at_s[-1])
     for event in line["events"]:
@@ -247,27 +271,18 @@ def failover_timeline(drawn: Figure, line: Line) -> None:
     )
 
 
-@figure("failover", each=fault_of, size=(8.4, 4.2))
+@figure("failover", each=fault_of, size=(7.2, 2.8))
 def failover_interruptions(drawn: Figure, line: Line) -> None:
-    """Use two scales, because a crash is detected at once and an unresponsive node only after a timeout."""
-    deaths = [trial for trial in line["lines"] if "SIGKILL" in trial["fault"]]
-    silences = [trial for trial in line["lines"] if "SIGKILL" not in trial["fault"]]
-    left, right = drawn.subplots(1, 2, sharey=True)
-    calm_ms = [ms for trial in line["lines"] for ms in trial["without_fault_ms"]]
-    if calm_ms:
-        left.ecdf(calm_ms, color=GREY, linestyle="--", label=f"without a fault: {len(calm_ms)} trials")
-    for axes, lines in ((left, deaths), (right, silences)):
-        for trial, colour in zip(lines, (BLUE, ORANGE, GREEN, "#CC79A7"), strict=False):
-            axes.ecdf(
-                trial["interrupted_ms"], color=colour, label=f"{trial['fault']}: {len(trial['interrupted_ms'])} trials"
-            )
-        axes.set_xlim(left=0)
-        axes.set_xlabel("longest time between two acknowledged writes, ms")
-        axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.2))
-    left.set_ylabel("fraction of trials")
-    drawn.suptitle("Interruption of writes when a node fails", fontsize=10)
-    left.set_title("crash")
-    right.set_title("pause or partition")
+    axes = drawn.subplots()
+    series = {"no fault": [ms for trials in line["lines"] for ms in trials["without_fault_ms"]]}
+    series |= {trials["fault"]: trials["interrupted_ms"] for trials in line["lines"]}
+    for fault, gaps_ms in series.items():
+        axes.scatter(gaps_ms, [f"{fault}\n{counted(len(gaps_ms), 'trial')}"] * len(gaps_ms), color=BLUE, alpha=0.5)
+    axes.margins(y=0.15)
+    axes.invert_yaxis()
+    axes.set_xlim(left=0)
+    axes.set_xlabel("longest time between two acknowledged writes, ms")
+    axes.set_title("Interruption of writes when a node fails (one dot for each trial)")
 
 
 def counted_trial(line: Line) -> Hashable:
@@ -286,7 +301,6 @@ def respawn(drawn: Figure, line: Line) -> None:
             "second crash": ([trial["second_crash_s"] for trial in trials], ORANGE),
             "recovered": ([trial["healed_s"] for trial in trials], BLUE),
         },
-        "{:.1f}",
     )
     axes.set_xlabel("role of the second node, and backfills interrupted")
     axes.set_ylabel("time after the first crash, s")
@@ -305,18 +319,20 @@ def striping(drawn: Figure, line: Line) -> None:
         return [statistics.median(row[what] for row in rows if row["width"] == width) for width in widths]
 
     recovery, latency, risk = drawn.subplots(1, 3)
-    bars(recovery, names, {"": (medians("healed_s"), BLUE)}, "{:.1f}")
+    bars(recovery, names, {"": (medians("healed_s"), BLUE)})
     recovery.set_ylabel("recovery time, s")
     recovery.set_title("recovery")
-    calls = {"before": (medians("p99_before_ms"), GREY), "during recovery": (medians("p99_during_ms"), BLUE)}
-    bars(latency, names, calls, "{:.1f}")
-    latency.set_ylabel("p99 latency, ms")
+    calls = {"before": (medians("mean_before_ms"), GREY), "during recovery": (medians("mean_during_ms"), BLUE)}
+    bars(latency, names, calls)
+    latency.set_ylabel("mean latency, ms")
     latency.set_title("client latency")
     latency.set_ylim(0, latency.get_ylim()[1] * 1.25)
     latency.legend(ncols=2, loc="upper center", fontsize=7)
     fatal = [100 * count / rows[0]["pairs"] for count in medians("fatal_pairs")]
     lost = [100 * part for part in medians("lost_part")]
-    bars(risk, names, {"pairs that lose data": (fatal, RED), "keys lost with such a pair": (lost, GREY)}, "{:.0f}")
+    bars(
+        risk, names, {"pairs that lose data": (fatal, RED), "keys lost with such a pair": (lost, GREY)}, "{:.0f}".format
+    )
     risk.set_ylabel("%")
     risk.set_title("two simultaneous crashes")
     risk.set_ylim(0, risk.get_ylim()[1] * 1.25)
@@ -332,21 +348,23 @@ def striping(drawn: Figure, line: Line) -> None:
 def acknowledgement(drawn: Figure, line: Line) -> None:
     colours = {"all": BLUE, "primary": ORANGE}
     latency, losses = drawn.subplots(1, 2)
-    distributions(latency, {f'ack="{ack}"': (line["curves"][ack], colour) for ack, colour in colours.items()})
-    latency.yaxis.set_major_formatter("{x:g}")
-    latency.yaxis.set_minor_formatter("{x:g}")
-    latency.set_title("single puts")
-    names = {"killed": "crash", "cut_off": f"partition, then crash\nafter {line['cut_ms']:g} ms"}
-    for group, series in enumerate(names):
-        for place, (ack, colour) in enumerate(colours.items()):
-            lost = [trial["lost"] for trial in line[series][ack]]
-            spots = [group + 0.3 * place - 0.15 + 0.15 * (number / len(lost) - 0.5) for number in range(len(lost))]
-            losses.scatter(spots, lost, s=12, color=colour, label=f'ack="{ack}"' if group == 0 else None)
-    losses.set_xticks(range(len(names)), list(names.values()))
-    losses.set_xlim(-0.5, len(names) - 0.5)
-    losses.set_ylabel("acknowledged writes lost")
-    losses.set_title(f"loss of the primary, {counted(line['deaths'], 'trial')} each")
-    losses.legend(loc="upper left")
+    relative = {
+        f'ack="{ack}"': ([100 * relative_latency(line, ack, name) for name in ("p50_ms", "p99_ms")], colour)
+        for ack, colour in colours.items()
+    }
+    bars(latency, ["median", "p99"], relative)
+    latency.set(ylabel='% of the latency with ack="all"', title="latency of a put")
+    faults = {"killed": "crash", "cut_off": f"partition, then crash\nafter {line['cut_ms']:g} ms"}
+    lost = {
+        ack: ([sum(trial["lost"] for trial in line[fault][ack]) for fault in faults], colour)
+        for ack, colour in colours.items()
+    }
+    bars(losses, list(faults.values()), lost, "{:,.0f}".format)
+    losses.yaxis.set_major_formatter("{x:,.0f}")
+    losses.set(ylabel=f"acknowledged writes lost in {counted(line['deaths'], 'trial')}", title="loss of the primary")
+    for axes in (latency, losses):
+        axes.margins(y=0.12)
+    legend_above(drawn, latency, "Acknowledgement by all replicas or by the primary alone")
 
 
 # --- elasticity -----------------------------------------------------------------------------------------------------
@@ -355,10 +373,13 @@ def acknowledgement(drawn: Figure, line: Line) -> None:
 @figure("elasticity")
 def elasticity(drawn: Figure, line: Line) -> None:
     axes = drawn.subplots()
-    steps = [row for row in line["rows"] if "p99_ms" in row]
-    names = [f"{row['step']}\n{row['took_s']:.1f} s" if "took_s" in row else row["step"] for row in steps]
-    series = {"p99": ([row["p99_ms"] for row in steps], BLUE), "maximum": ([row["longest_ms"] for row in steps], GREY)}
-    bars(axes, names, series, "{:.1f}")
+    steps = [row for row in line["rows"] if "mean_ms" in row]
+    names = [f"{row['step']}\n(took {number(row['took_s'], 's')})" if "took_s" in row else "before" for row in steps]
+    series = {
+        "mean": ([row["mean_ms"] for row in steps], BLUE),
+        "longest": ([row["longest_ms"] for row in steps], GREY),
+    }
+    bars(axes, names, series)
     axes.set_ylabel("latency, ms")
     axes.set_title(f"Latency while nodes join and leave: 5 nodes, {line['keys']:,} keys")
     axes.margins(y=0.2)
@@ -369,74 +390,43 @@ def elasticity(drawn: Figure, line: Line) -> None:
 
 
 def workload_of(line: Line) -> Hashable:
-    """Return the client and replica count of a throughput measurement with one client process."""
-    return (line["client"], line["replicas"]) if line["processes"] == 1 else None
+    """Return the client and the number of replicas of a throughput measurement."""
+    return line["client"], line["replicas"]
 
 
-@figure("throughput", each=workload_of, part="operations", client="batched", size=(6.4, 3.6))
-def throughput(drawn: Figure, line: Line) -> None:
-    axes = drawn.subplots()
-    runs = {measured["replicas"]: measured["ops_per_s"]["zkv"] for measured in line["lines"]}
-    for replicas, rates in sorted(runs.items()):
-        name, median = counted(replicas, "replica"), statistics.median(rates)
-        spread = [[median - min(rates)], [max(rates) - median]]
-        shown = axes.bar([name], [median], 0.6, color=BLUE, yerr=spread, capsize=6)
-        axes.bar_label(shown, [benchmarks_page.number(median)], fontsize=11, padding=3)
-    axes.margins(y=0.12)
+def throughput_panel(axes: Axes, lines: list[Line], colour: str) -> None:
+    """Draw the rates of one client. The lines are sorted by the number of replicas."""
+    rates = [line["per_s"] for line in lines]
+    shown = axes.bar([counted(line["replicas"], "replica") for line in lines], rates, 0.6, color=colour)
+    axes.bar_label(shown, [benchmarks_page.number(rate) for rate in rates], fontsize=11, padding=2)
+    axes.margins(y=0.14)
     axes.yaxis.set_major_formatter("{x:,.0f}")
-    axes.tick_params(axis="x", labelsize=11)
-    axes.grid(visible=False, axis="x")
+    axes.tick_params(axis="x", labelsize=10)
+    axes.grid(visible=False)
     axes.set_ylabel("operations per second")
-    axes.set_title(
-        f"{line['operations']['zkv']:,} operations, half of them reads, on {line['nodes']} nodes", fontsize=11
+    keys = lines[0]["call_keys"]
+    title = "Single calls (put, get)" if keys == 1 else f"Batches of {keys:,} keys (mput, mget)"
+    axes.set_title(title, fontweight="bold")
+    if len(lines) > 1:
+        fewer, more = lines[-2:]
+        turns = f"{wins(fewer['slices_s'], more['slices_s'])} of {len(more['slices_s'])} turns"
+        faster = f"{counted(fewer['replicas'], 'replica')} beat {more['replicas']}"
+        axes.set_xlabel(f"measured in turn; {faster} in {turns}", fontsize=8)
+
+
+@figure("throughput", each=workload_of, size=(8.4, 3.8))
+def throughput(drawn: Figure, line: Line) -> None:
+    lines = sorted(line["lines"], key=lambda measured: measured["replicas"])
+    for axes, client, colour in zip(drawn.subplots(1, 2), ("single", "batched"), (BLUE, GREEN), strict=True):
+        if chosen := [measured for measured in lines if measured["client"] == client]:
+            throughput_panel(axes, chosen, colour)
+    drawn.suptitle(
+        f"Throughput of one caller: {line['operations']:,} operations, half of them reads, "
+        f"with values of {line['value_bytes']} bytes\n"
+        f"The caller and {line['nodes']} in-memory nodes share {counted(line['machine']['cpus'], 'core')}. "
+        "The two panels have different scales.",
+        fontsize=10,
     )
-
-
-# --- contention -----------------------------------------------------------------------------------------------------
-
-
-def series_of(line: Line) -> Hashable:
-    """Return the workload and the kind of callers of a measurement of contention."""
-    return line["workload"], line["mode"]
-
-
-def by_callers(drawn: Figure, lines: list[Line], field: str, title: str) -> None:
-    """Draw one panel for each workload, with a solid line for zkv and a dotted one for Redis in each mode."""
-    colours = {"tasks": BLUE, "threads": ORANGE, "processes": GREEN, "gateway": RED}
-    workloads = list(dict.fromkeys(line["workload"] for line in lines))
-    grid = drawn.subplots(math.ceil(len(workloads) / 3), 3, sharex=True, sharey=True, squeeze=False)
-    panels = dict(zip(workloads, grid.flat, strict=False))
-    legend = {}
-    for line in lines:
-        axes = panels[line["workload"]]
-        axes.set(xscale="log", yscale="log", title=line["workload"])
-        for side, series in line["sides"].items():
-            mode = "tasks" if (side, line["mode"]) == ("Redis", "gateway") else line["mode"]
-            values = [figures[field] for figures in series.values()]
-            style = "-" if side == "zkv" else ":"
-            (legend[f"{side}, {mode}"],) = axes.plot(
-                list(map(int, series)), values, style, marker=".", color=colours[mode]
-            )
-    counts = sorted({int(count) for line in lines for count in line["sides"]["zkv"]})
-    for axes in grid.flat:
-        axes.set_xticks(counts, list(map(str, counts)))
-        axes.yaxis.set_major_formatter("{x:,g}")
-        axes.minorticks_off()
-    for axes in grid[-1]:
-        axes.set_xlabel("callers")
-    labels = sorted(legend, reverse=True)
-    drawn.legend([legend[label] for label in labels], labels, loc="outside right center")
-    drawn.suptitle(title, fontsize=10)
-
-
-@figure("contention", each=series_of, part="callers", size=(9.6, 7.2))
-def contention_rate(drawn: Figure, line: Line) -> None:
-    by_callers(drawn, line["lines"], "per_s", "Commits per second of callers that share a key")
-
-
-@figure("contention", each=series_of, part="callers", size=(9.6, 7.2))
-def contention_p99(drawn: Figure, line: Line) -> None:
-    by_callers(drawn, line["lines"], "p99_ms", "p99 latency of callers that share a key, ms")
 
 
 # --- stress ---------------------------------------------------------------------------------------------------------
@@ -459,12 +449,12 @@ def stress(drawn: Figure, line: Line) -> None:
                 f"{settings['get_qps']:g} gets/s, {settings['set_qps']:g} sets/s, TTL {settings['ttl_s']:g} s{churn}"
             )
             if kind in scenario["kinds"]:
-                curves[label] = scenario["kinds"][kind]["curve_ms"], colour
+                curve = publishable(scenario["kinds"][kind]["curve_ms"], settings["duration_s"], "stress")
+                curves[label] = curve, colour
         distributions(axes, curves)
-        axes.legend(fontsize=7)
         axes.yaxis.set_major_formatter("{x:g}")
         axes.set_title(title)
-    drawn.suptitle("Latency of gets and sets at a steady rate", fontsize=10)
+    legend_above(drawn, drawn.axes[0], "Latency of gets and sets at a steady rate")
 
 
 # --- latency, balancing, retries ------------------------------------------------------------------------------------
@@ -479,13 +469,13 @@ def latency(drawn: Figure, line: Line) -> None:
     ):
         for kind, colour in (("get", BLUE), ("put", ORANGE)):
             for name, style in (("p99", "-"), ("p50", ":")):
-                figures = [case[kind][f"{name}_ms"] for case in rows]
+                figures = publishable([case[kind][f"{name}_ms"] for case in rows], line["seconds"], "latency")
                 axes.plot(places, figures, style, marker=".", color=colour, label=f"{kind}s, {name}")
     by_load.set_yscale("log")
     by_load.yaxis.set_major_formatter("{x:g}")
     by_load.set_ylabel("latency, ms")
     by_load.set_xlabel(f"load, % of {line['full_per_s']:,} operations per second")
-    by_load.legend(ncols=2, fontsize=8)
+    legend_above(drawn, by_load, "Latency on three nodes with three replicas")
     by_load.set_title("By load, with values of 100 bytes")
     by_size.set_xscale("log")
     by_size.set_xticks([size["bytes"] for size in line["sizes"]], [size["size"] for size in line["sizes"]], fontsize=8)
@@ -501,14 +491,12 @@ def balancing(drawn: Figure, line: Line) -> None:
     states = list(line["medians"]["zkv"])
     groups = ["all healthy" if state == "healthy" else f"one {state}" for state in states]
     above, below = drawn.subplots(2, sharex=True)
-    for axes, name, unit in ((above, "reads_per_s", 1000), (below, "p99_ms", 1)):
-        values = {way: [line["medians"][way][state][name] / unit for state in states] for way in ways}
-        bars(axes, groups, {label: (values[way], colour) for way, (label, colour) in ways.items()}, "{:.1f}")
-    above.set_ylabel("thousand reads per second")
-    above.set_title("Reads from three replicas, by selection policy")
-    above.set_ylim(top=1.25 * above.get_ylim()[1])
-    above.legend(ncols=len(ways), loc="upper center", fontsize=8)
-    below.set_ylabel("p99 latency, ms")
+    for axes, field in ((above, "mean_ms"), (below, "longest_ms")):
+        values = {way: [line["medians"][way][state][field] for state in states] for way in ways}
+        bars(axes, groups, {label: (values[way], colour) for way, (label, colour) in ways.items()})
+    above.set_ylabel("mean latency, ms")
+    below.set_ylabel(f"longest read in {line['seconds']:g} s, ms")
+    legend_above(drawn, above, f"Reads from three replicas by selection policy, median of {line['runs']} runs")
 
 
 @figure("retries", size=(10, 5))
@@ -532,8 +520,8 @@ def retries(drawn: Figure, line: Line) -> None:
         tries.set_xlabel("attempts per request")
     below[0].invert_yaxis()
     above[0].set_ylabel("answered on first attempt, %")
-    above[1].legend(title="retry policy", fontsize=8, title_fontsize=8, loc="lower center")
-    drawn.suptitle(f"Queueing model: load {line['load']:.0%}, one of three nodes stalls (grey)", fontsize=10)
+    title = f"Retry policies in a queueing model: load {line['load']:.0%}, one of three nodes stalls (grey)"
+    legend_above(drawn, above[0], title)
 
 
 # --- drawing --------------------------------------------------------------------------------------------------------
@@ -551,9 +539,8 @@ def drawn_of(name: str) -> tuple[Figure, Line] | None:
     with mpl.rc_context(STYLE):
         drawn = Figure(figsize=drawing.size, layout="constrained")
         drawing.draw(drawn, line)
-        about = f"{line['command']}, {line['when'][:10]}, commit {line['commit']}"
         quick = "quick run · " if line.get("quick") else ""
-        drawn.supxlabel(quick + about, fontsize=6, color=RED if quick else GREY, ha="right", x=0.99)
+        drawn.supxlabel(quick + line["command"], fontsize=6, color=RED if quick else GREY, ha="right", x=0.99)
     return drawn, line
 
 
@@ -643,7 +630,7 @@ def main(names: tuple[str, ...], listed: bool) -> None:
     try:
         for name in names or DRAWINGS:
             click.echo(draw(name))
-    except Damaged as error:
+    except (Damaged, RunTooShort) as error:
         sys.exit(str(error))
 
 

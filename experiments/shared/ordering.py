@@ -1,39 +1,34 @@
 """Decide whether configurations that were measured in turn can be told apart.
 
-Each configuration has one rate for each round. Two of them are compared round by round, with a sign test, so neither a
-slow round nor a drift of the machine's speed decides the order.
+Each configuration has one duration for each slice of the work. Two of them are compared slice by slice, so neither a
+slow slice nor a drift of the machine's speed decides the order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from itertools import combinations
+from collections.abc import Sequence
+from itertools import pairwise
 from math import comb
 from typing import Final
 
 SIGNIFICANCE: Final = 0.02
-"""It takes 7 wins in 7 rounds, 10 in 11, or 12 in 14. It is below 0.05 because the test is repeated each round."""
+"""It takes 7 wins in 7 slices, 34 in 50, or 63 in 100."""
+PARTS: Final = 5
 
 
-def differ(first: Sequence[float], second: Sequence[float]) -> bool:
-    """Return whether one configuration was faster in more rounds than chance explains."""
-    rounds = [(ours, theirs) for ours, theirs in zip(first, second, strict=True) if ours != theirs]
-    wins = sum(ours > theirs for ours, theirs in rounds)
-    exceptions = min(wins, len(rounds) - wins)
-    outcomes = 2 * sum(comb(len(rounds), count) for count in range(exceptions + 1))
-    return outcomes <= SIGNIFICANCE * (1 << len(rounds))
+def wins(first_s: Sequence[float], second_s: Sequence[float]) -> int:
+    """Return the number of slices in which the first configuration was faster."""
+    return sum(ours < theirs for ours, theirs in zip(first_s, second_s, strict=True))
 
 
-def undecided(rates: Mapping[int, Sequence[float]]) -> list[tuple[int, int]]:
-    """Return the pairs of configurations that cannot be told apart, given the rates of each."""
-    return [(low, high) for low, high in combinations(sorted(rates), 2) if not differ(rates[low], rates[high])]
+def differ(first_s: Sequence[float], second_s: Sequence[float]) -> bool:
+    """Return whether one configuration was faster in more slices than chance explains, by a sign test."""
+    won, lost = wins(first_s, second_s), wins(second_s, first_s)
+    outcomes = 2 * sum(comb(won + lost, count) for count in range(min(won, lost) + 1))
+    return outcomes / (1 << (won + lost)) <= SIGNIFICANCE
 
 
-def verdict(rates: Mapping[int, Sequence[float]]) -> str:
-    """Return a clause that says which numbers of replicas cannot be told apart, given the rates of each."""
-    pairs = undecided(rates)
-    if not pairs:
-        return "the order is stable"
-    if len(pairs) == comb(len(rates), 2):
-        return "no two numbers of replicas can be told apart"
-    return ", and ".join(f"{low} and {high} replicas cannot be told apart" for low, high in pairs)
+def speedups(first_s: Sequence[float], second_s: Sequence[float]) -> list[float]:
+    """Return the first configuration's rate divided by the second's, in up to `PARTS` consecutive parts."""
+    bounds = sorted({len(first_s) * part // PARTS for part in range(PARTS + 1)})
+    return [sum(second_s[start:end]) / sum(first_s[start:end]) for start, end in pairwise(bounds)]

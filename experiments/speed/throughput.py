@@ -6,7 +6,7 @@ value that it reads is checked. The caller is not concurrent, because a client c
 
 The speed of a machine can drift by more than a replica costs. The clusters therefore exist side by side, and the runs
 are divided into *slices* in which the clusters take turns. The script records the duration of each slice, and the CPU
-time that the client, the nodes, and the nodes of the waiting clusters used. It takes about eight minutes on two cores.
+time that the client, the nodes, and the nodes of the waiting clusters used. It takes about ten minutes on two cores.
 
 \b
     python experiments/speed/throughput.py
@@ -145,7 +145,7 @@ def run(
 @click.option("--client", "clients", multiple=True, type=click.Choice(list(CLIENTS)), default=tuple(CLIENTS))
 @click.option("--operations", type=click.IntRange(min=100), default=200_000, show_default=True, help="In each run.")
 @click.option(
-    "--runs", type=click.IntRange(min=1), default=10, show_default=True, help="Runs of `batched`; `single` has one."
+    "--runs", type=click.IntRange(min=1), default=5, show_default=True, help="Runs of `batched`; `single` has one."
 )
 def main(nodes: int, replicas: tuple[int, ...], clients: tuple[str, ...], operations: int, runs: int) -> None:
     if max(replicas) > nodes:

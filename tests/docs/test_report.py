@@ -10,6 +10,7 @@ import pytest
 
 from experiments import report, report_values
 from experiments.shared import record
+from experiments.shared.percentiles import RunTooShort
 
 
 def test_report_is_up_to_date() -> None:
@@ -26,7 +27,7 @@ def test_report_figures_are_drawn_from_results() -> None:
         assert figure.stem in DRAWINGS
 
 
-@pytest.mark.parametrize("content", ["", '{"part": "operations", "processes": 1, "client": "batched", "replicas": 1}'])
+@pytest.mark.parametrize("content", ["", '{"client": "batched", "replicas": 1}'])
 def test_missing_result_names_its_file(content: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for file in record.RESULTS.glob("*.jsonl"):
         shutil.copy(file, tmp_path)
@@ -46,12 +47,29 @@ def test_violation_without_an_explanation_is_refused(tmp_path: Path, monkeypatch
         report.report()
 
 
-def test_throughput_chart_has_the_workload_that_the_report_names() -> None:
-    lines = [line for line in report.results("throughput") if line["client"] == "batched"]
-    workloads = sorted((line["operations"]["zkv"], line["nodes"], line["replicas"]) for line in lines)
+@pytest.mark.parametrize("client", ["single", "batched"])
+def test_throughput_chart_has_the_workload_that_the_report_names(client: str) -> None:
+    lines = [line for line in report.results("throughput") if line["client"] == client]
+    workloads = sorted((line["operations"], line["nodes"], line["replicas"]) for line in lines)
     assert workloads == [(200_000, 7, 1), (200_000, 7, 3), (200_000, 7, 5)]
     sentence = "200,000 operations, half of them reads, on 7 nodes with 1, 3 and 5 replicas"
     assert sentence in " ".join(report.report().split())
+
+
+def test_throughput_names_the_clusters_that_cannot_be_told_apart() -> None:
+    slices_s = {1: [1] * 8, 3: [4, 6] * 4, 5: [5] * 8}
+    lines = [line | {"slices_s": slices_s[line["replicas"]]} for line in report.results("throughput")]
+    order = report_values.throughput(lines)["order"]
+    assert "3 and 5" in order
+    assert "1 and 3" not in order
+
+
+@pytest.mark.parametrize("name", ["latency", "acknowledgement", "stress"])
+def test_percentile_of_a_short_run_is_refused(name: str) -> None:
+    line = report.results(name)[-1]
+    short = line | {"seconds": 9, "settings": line.get("settings", {}) | {"duration_s": 9}}
+    with pytest.raises(RunTooShort):
+        report_values.EXPERIMENTS[name]([short])
 
 
 def test_stress_table_counts_failed_requests_and_wrong_gets() -> None:

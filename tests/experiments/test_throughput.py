@@ -4,7 +4,7 @@ from itertools import cycle, permutations
 
 import pytest
 
-from experiments.shared.ordering import differ, verdict
+from experiments.shared.ordering import differ, speedups
 from experiments.speed.throughput import CLIENTS, Measurement, run, turns
 
 
@@ -12,14 +12,13 @@ from experiments.speed.throughput import CLIENTS, Measurement, run, turns
     ("wins", "losses", "expected"), [(0, 0, False), (6, 0, False), (7, 0, True), (9, 1, False), (10, 1, True)]
 )
 def test_configurations_differ_only_after_enough_wins(wins, losses, expected):
-    first, second = [3] * wins + [1] * losses + [2], [2] * (wins + losses + 1)  # the last round is a tie
+    first, second = [3] * wins + [1] * losses + [2], [2] * (wins + losses + 1)  # the last slice is a tie
     assert differ(first, second) is differ(second, first) is expected
 
 
-def test_verdict_names_the_pairs_that_cannot_be_told_apart():
-    assert verdict({1: [9] * 8, 3: [5] * 8, 5: [4] * 8}) == "the order is stable"
-    assert verdict({1: [9] * 8, 3: [4, 6] * 4, 5: [5] * 8}) == "3 and 5 replicas cannot be told apart"
-    assert verdict({1: [9], 3: [5], 5: [4]}) == "no two numbers of replicas can be told apart"
+def test_speedups_do_not_depend_on_a_drift_of_the_machine():
+    assert speedups(range(1, 13), range(2, 26, 2)) == [2] * 5
+    assert speedups([1, 4], [2, 2]) == [2, 0.5]
 
 
 def test_clusters_take_turns_in_changing_order_and_each_gets_every_key():
