@@ -100,7 +100,7 @@ def measured() -> str:
 
 
 def unexplained(template: str) -> list[int]:
-    """Return the seeds that failed in a recorded run of the simulator, unless the template or settled.md names them."""
+    """Return the simulator's failed seeds that neither the template nor docs/report/settled.md names."""
     named = set(re.findall(r"\d+", template + (PIECES / "settled.md").read_text()))
     return [seed for record in results("prove") for seed in record["failed_seeds"] if str(seed) not in named]
 

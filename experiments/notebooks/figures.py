@@ -131,7 +131,6 @@ def distributions(axes: Axes, curves: dict[str, tuple[list[list[float]], str]]) 
         )
     shown = (0.5, 0.75, 0.9, 0.95, 0.99)
     axes.set_xticks([place(fraction) for fraction in shown], [f"p{100 * fraction:g}" for fraction in shown])
-    axes.set_yscale("log")
     axes.set_ylabel("latency, ms")
 
 
@@ -305,7 +304,7 @@ def respawn(drawn: Figure, line: Line) -> None:
     axes.set_xlabel("role of the second node, and backfills interrupted")
     axes.set_ylabel("time after the first crash, s")
     axes.set_title("A second crash during recovery")
-    axes.set_ylim(0, axes.get_ylim()[1] * 1.15)
+    axes.set_ylim(0, axes.get_ylim()[1] * 1.25)
     axes.legend(ncols=2, loc="upper center")
 
 
