@@ -2,7 +2,7 @@
 
 Redis has two replicas and an append-only file that it syncs every second. Each of its writes is followed by WAIT 2 in
 the same round trip. With --secret, zkv has a secret and Redis has TLS, but the gateway has no TLS.
-speed/everyday/workloads.py defines the calls.
+everyday/workloads.py defines the calls.
 
 \b
 callers  who makes the calls

@@ -1,6 +1,6 @@
 """Measure how the durability, a secret and the replicas change the rate of one caller, and compare zkv with etcd.
 
-The reference is the cluster of speed/calls.py: three nodes with three replicas and a WAL. Each other cluster differs
+The reference is the cluster of calls.py: three nodes with three replicas and a WAL. Each other cluster differs
 from it in one respect. All of them run at the same time, and take turns of a tenth of a second. etcd has three members,
 and is called through gRPC. Its transaction commits if the revisions of both keys are unchanged.
 
