@@ -1,4 +1,4 @@
-"""Starts with other options than the last start on the same data: all that running.md allows, and starts that fail."""
+"""Starts with other options than the last start on the same data: all that the manual allows, and starts that fail."""
 
 import json
 import re

@@ -78,6 +78,18 @@ def test_over_ssh_a_cluster_outlives_its_launcher_and_keeps_its_data(site: Site)
 
 @on_ssh
 @pytest.mark.slow
+def test_start_over_ssh_grows_and_shrinks_the_cluster(site: Site) -> None:
+    site.run("printf 'alpha\\nbeta\\ngamma\\n' > hosts")
+    for count, nodes in enumerate((1, 3, 2), start=1):
+        site.run(f"zkv-launch start --on ssh:hosts --detach --nodes {nodes} --rep {nodes}")
+        assert site.run("zkv-client incr starts --timeout 30") == f"starts, {count}\n"
+        assert [node["host"] for node in Trial(site).status()["nodes"]] == [*HOSTS[:nodes]]
+        site.run("zkv-launch stop")
+        wait_until_idle(site)
+
+
+@on_ssh
+@pytest.mark.slow
 def test_launcher_backs_up_a_cluster_on_other_machines_again_after_a_restart(site: Site) -> None:
     def keys_in_last_backup() -> list[int]:
         return [schedule["keys"] for schedule in Trial(site).health()["backups"]]
