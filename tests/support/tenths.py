@@ -19,7 +19,7 @@ SECONDS = {
     "tests/process/dump/test_load_memory.py::*": 12,
     "tests/docs/test_standby_managers.py::*": 20,
     "tests/experiments/test_endurance.py::*": 10,
-    "tests/experiments/test_groups.py::*killed": 35,
+    "tests/experiments/test_group_workers.py::*killed": 35,
     "tests/experiments/test_notebooks.py::*": 15,
     "tests/fuzz/test_mutants.py::*": 30,
     "tests/process/bench/test_chaos.py::*": 60,
