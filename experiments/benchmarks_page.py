@@ -408,7 +408,7 @@ def headline() -> str:
 
     caption = (
         f"In these {link('everyday calls', 'everyday-calls')}, both stores log each write and wait for three copies. "
-        "Redis is called through redis-py."
+        "Redis is called through redis-py. There is one caller, or 100 asyncio tasks in the last column."
     )
     head = ["calls per second", "zkv", "Redis", "ratio", f"ratio with {CALLERS['tasks']}"]
     rates = table(head, (call_row(call, ("one", "tasks")) for call in HEADLINE_CALLS))
