@@ -194,7 +194,7 @@ class ClientBase:
         if not self._has_explicit_manager:
             default = _location_in_environment()
             self._adopt_namespace(default.namespace, "ZKV_MANAGER")
-            self.manager = default.managers or find_manager()
+            self.manager = default.managers or find_manager(self.manager)
         if self._given_secret is None:
             self._secret = find_secret(self.manager, self._secret)
         return (self.manager, self._secret) != previous

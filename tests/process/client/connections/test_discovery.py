@@ -35,6 +35,18 @@ def test_client_without_manager_discovers_cluster_started_later(
                 assert kv.manager == cluster.manager
 
 
+def test_client_does_not_turn_to_the_default_port_when_its_cluster_stops(monkeypatch, tmp_path):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for name in ("ZKV_MANAGER", "ZKV_RUN_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    with LocalCluster(nodes=1, shards=4, run_dir=tmp_path / ".zkv" / "default") as cluster, Client() as kv:
+        kv.put("key", 1, timeout_s=WAIT_S)
+        cluster.close()
+        with pytest.raises(ManagerUnreachable):
+            kv.get("key", timeout_s=WAIT_S)
+        assert kv.manager == cluster.manager
+
+
 def test_client_that_is_pickled_before_its_first_call_uses_the_discovered_cluster(
     monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
