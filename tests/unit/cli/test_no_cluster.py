@@ -75,12 +75,19 @@ def new_home(tmp_path, monkeypatch):
 @pytest.fixture(params=["default", "run directory"])
 def no_cluster(request, new_home, tmp_path, monkeypatch):
     """Move the default endpoint to a port at which nothing can listen, and possibly name an unused run directory."""
-    if request.param == "run directory":
-        monkeypatch.setenv("ZKV_RUN_DIR", str(tmp_path / "run"))
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
-        for prefix in ("zkv.runtime.client.discovery.", "zkv.cli.common.options.", "zkv.errors._"):
+        for prefix in (
+            "zkv.client.options.",
+            "zkv.runtime.client.discovery.",
+            "zkv.cli.common.options.",
+            "zkv.errors._",
+        ):
             monkeypatch.setattr(f"{prefix}DEFAULT_MANAGER", f"tcp://127.0.0.1:{reserved.getsockname()[1]}")
+        with Client() as kv:  # commands such as flush must never reach a developer's own cluster
+            assert DEFAULT_MANAGER not in (discovery.find_manager(), kv.manager)
+        if request.param == "run directory":
+            monkeypatch.setenv("ZKV_RUN_DIR", str(tmp_path / "run"))
         yield request.param
 
 

@@ -81,7 +81,7 @@ def find_location(named: str | None) -> Location:
     )
 
 
-def find_manager(previous: str = DEFAULT_MANAGER) -> str:
+def find_manager(previous: str = "") -> str:
     """Return the managers' endpoints as comma-separated `tcp://HOST:PORT`. Raises the same errors as `find_location`.
 
     A caller that has used a cluster passes it as `previous`, and gets it back if no other is found. While its own
@@ -95,7 +95,7 @@ def _location_in_environment() -> Location:
     return parse_location(text, "ZKV_MANAGER") if text else Location("")
 
 
-def _local_manager(fallback: str = DEFAULT_MANAGER) -> str:
+def _local_manager(previous: str = "") -> str:
     found = _manager_in(default_run_dir())
     if found is None and os.environ.get("ZKV_RUN_DIR"):
         where = f"{default_run_dir()} (from ZKV_RUN_DIR)"
@@ -103,7 +103,7 @@ def _local_manager(fallback: str = DEFAULT_MANAGER) -> str:
         error = ManagerUnreachable(_OUTSIDE_OF_TEST if os.environ.get(ISOLATED_ENV) else text)
         error.certain = True
         raise error
-    return found or fallback
+    return found or previous or DEFAULT_MANAGER
 
 
 def find_secret(manager: str, previous: SecretSource = "") -> SecretSource:
