@@ -145,6 +145,7 @@ class Summarizer:
         if health == "healthy":
             count = _REPLICA_COUNTS[replicas] if replicas < len(_REPLICA_COUNTS) else f"{replicas} replicas"
             parts = [f"healthy: {count} of every key"]
+            parts += [f"{node['name']} is missing" for node in status.get("missing_nodes", ())[:3]]
             parts += [f"{name} is being drained" for name in status["draining"][:3]]
             full = [
                 node["name"]

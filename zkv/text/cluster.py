@@ -13,6 +13,7 @@ from zkv.core.manager.admin.health import (
     may_have_stale_users,
     namespaces_refusing,
     shown_health,
+    shown_nodes,
     starting_shards,
 )
 from zkv.core.text import one_line
@@ -44,7 +45,7 @@ _DURABILITY_TEXT: Final = {
 def status_text(status: Mapping[str, Any], respell: Callable[[str], str] = str) -> str:
     """Format the output of `zkv-admin status`. `respell` is applied to the lines that may name commands."""
     lines = [headline(status), *map(respell, remarks(status))]
-    if status["nodes"]:
+    if shown_nodes(status):
         lines += ["", table(*node_table(status))]
     return "\n".join(lines)
 
@@ -97,7 +98,7 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(
             f"{_shards(moving['shards'])} being backfilled: {counted(moving['left_keys'], 'key')} left to send"
         )
-    lines += problems
+    lines += problems + _missing_nodes(status)
     copies = {node["name"]: node["primaries"] + node["backups"] for node in status["nodes"] if node["draining"]}
     lines += [f"{name} is being drained: {counted(left, 'replica')} left" for name, left in copies.items()]
     if status["resets"]:
@@ -109,6 +110,15 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     if status["layout"]:
         lines += _placement_file(status["layout"])
     return lines
+
+
+def _missing_nodes(status: Mapping[str, Any]) -> list[str]:
+    """Return a line for each of the first missing nodes, unless it is on its way back."""
+    starting = {*status["reading"], *status.get("starting_nodes", ())}
+    missing = [node for node in status.get("missing_nodes", ()) if node["name"] not in starting]
+    return [
+        f"{node['name']} has been MISSING since {local_time(node['since_ms'])[:-4]}" for node in missing[:REASONS_SHOWN]
+    ]
 
 
 def _gateways(status: Mapping[str, Any]) -> list[str]:
@@ -309,7 +319,7 @@ def _shards(count: int) -> str:
 
 def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[object, ...]]]:
     """Return the header and rows of the node table. Optional columns appear only if some node has a value for them."""
-    nodes = _without_former_boots(status["nodes"])
+    nodes = _without_former_boots(shown_nodes(status))
     weights = any(node["weight"] != 1 for node in nodes)
     backfilling = any(node["fill_left_keys"] for node in nodes)
     limited = any(node["limit_bytes"] for node in nodes)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from zkv.core.manager.admin.health import shown_health, stalls_in
+from zkv.core.manager.admin.health import shown_health, shown_nodes, stalls_in
 from zkv.core.stalls import SYNC
 from zkv.text.render import as_text, counted
 from zkv.text.stale_copies import ADOPT_COMMAND, absent_disks
@@ -22,13 +22,24 @@ _WATCH: Final = "`zkv status --watch` shows the progress"
 
 
 def next_steps(status: Mapping[str, Any]) -> list[str]:
-    """Return at least one line of advice, or none if the cluster is healthy."""
+    """Return at least one line of advice, or none if the cluster is healthy and no node is missing."""
     if status["health"] == "healthy":
-        return []
+        return [f"what to do: {step}" for step in _missing_node_steps(status)]
     steps = [*stall_steps(status), *_shard_steps(status), *_disk_steps(status), *_memory_steps(status)] or [
         "look for the cause in `zkv admin events`"
     ]
     return [f"what to do: {step}" for step in steps]
+
+
+def _missing_node_steps(status: Mapping[str, Any]) -> Iterator[str]:
+    """Yield what to do about missing nodes whose replicas the other nodes have taken over."""
+    from zkv.core.manager.event_log import join_names
+
+    if names := sorted({node["name"] for node in status.get("missing_nodes", ())} - _returning(status)):
+        yield (
+            f"bring back {join_names(names)}{_restart_hint(status, _argument(names))}, {_add_node(status)}, "
+            f"or run `zkv admin forget {_argument(names)}` to keep the cluster smaller"
+        )
 
 
 def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
@@ -149,7 +160,7 @@ def _replacement_steps(status: Mapping[str, Any]) -> Iterator[str]:
     from zkv.core.manager.event_log import join_names
 
     up = {node["name"] for node in status["nodes"] if node["state"] == "up"}
-    absent = {node["name"] for node in status["nodes"]} - up
+    absent = {node["name"] for node in shown_nodes(status)} - up
     stopped = sorted(absent - _returning(status))
     if absent and not stopped:
         return

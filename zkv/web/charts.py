@@ -12,7 +12,7 @@ from html import escape
 from itertools import cycle, groupby
 from typing import Any, Final
 
-from zkv.core.manager.admin.health import shown_health
+from zkv.core.manager.admin.health import shown_health, shown_nodes
 from zkv.core.placement.initial import natural_order
 from zkv.core.shardmap import ShardMap
 from zkv.monitor.observer import ALL, Speed, View
@@ -29,7 +29,7 @@ ICONS: Final = {
     **dict.fromkeys(("degraded", "suspect", "memory", "full", "doubt", "unknown", "disk", "protocol"), ("!", "warn")),
     **dict.fromkeys(("unavailable", "death", "dead", "down", "isolated", "lost", "reset", "stall"), ("✕", "bad")),
     "adopted": ("!", "warn"),
-    **dict.fromkeys(("fill", "draining", "drain", "drained"), ("→", "plain")),
+    **dict.fromkeys(("fill", "draining", "drain", "drained", "forgotten"), ("→", "plain")),
 }
 MARKED: Final = ("death", "down", "isolated", "takeover", "join", "back", "fill")
 COLOURS: Final = {"good": "#1f9d61", "warn": "#c98200", "bad": "#e0484d", "plain": "#7d8794"}
@@ -73,7 +73,7 @@ def shard_strips(map: ShardMap) -> dict[str, str]:
 
 def nodes(status: Mapping[str, Any], strips: Mapping[str, str]) -> str:
     """Render the list of nodes, grouped by zone. `strips` is the result of `shard_strips`."""
-    known = sorted(status.get("nodes", ()), key=lambda node: (node["zone"], natural_order(node["name"])))
+    known = sorted(shown_nodes(status), key=lambda node: (node["zone"], natural_order(node["name"])))
     is_small, has_hosts = len(known) > MANY_NODES, len({node["host"] for node in known}) > 1
     parts = ["<small>primaries + backups · memory</small>"] * is_small
     for zone, members in groupby(known, lambda node: node["zone"]):

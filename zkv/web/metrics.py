@@ -9,7 +9,7 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from zkv.core.manager.admin.health import stalls_in, starting_shards
+from zkv.core.manager.admin.health import shown_nodes, stalls_in, starting_shards
 from zkv.core.manager.event_log import KINDS
 from zkv.core.manager.membership.disk_reports import TROUBLES
 from zkv.core.node.latency_stats import BOUNDS_MS, REFUSALS
@@ -90,7 +90,7 @@ class Metrics(Collector):
         yield from top_metrics(view.top, with_keys=self._with_keys)
         # If several members have the same name, prefer the one that is up.
         nodes = {
-            node["name"]: node for node in sorted(view.status.get("nodes", ()), key=lambda node: node["state"] == "up")
+            node["name"]: node for node in sorted(shown_nodes(view.status), key=lambda node: node["state"] == "up")
         }
         reports = {name: view.reports[node["boot"]] for name, node in nodes.items() if node["boot"] in view.reports}
         if view.is_fresh:

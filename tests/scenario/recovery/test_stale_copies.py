@@ -258,6 +258,26 @@ def test_rule_67_flawed_disk_of_the_last_replica_does_not_win_against_a_newer_on
     assert cluster.adopt() == NEW
 
 
+def test_rule_67_backup_does_not_win_against_a_missing_node_that_joined_after_it():
+    cluster = Cluster(nodes=2)
+    backups = {name: drive.backup() for name, drive in cluster.drives.items()}
+    cluster.stop_in_turn("server2")
+    cluster.start_nodes("server3")
+    assert cluster.until(lambda: all(len(shard.replicas) == 2 for shard in cluster.map.shards))
+    cluster.write(NEW)
+    cluster.stop_in_turn("server3")
+    cluster.advance(FORGET_DEAD_MS + 5000)
+    cluster.stop_in_turn("server1")
+    for name, backup in backups.items():
+        cluster.restore_node(name, backup)
+    cluster.start_nodes(*backups)
+    assert not cluster.until(cluster.served, 12_000)
+    assert "restart server3" in " ".join(next_steps(cluster.status()))
+    cluster.start_nodes("server3")
+    cluster.advance(3000)
+    assert cluster.adopt() == NEW
+
+
 def test_backup_that_is_newer_than_every_stale_copy_is_served_without_an_operator():
     cluster = Cluster(nodes=2)
     cluster.stop_in_turn("server1")

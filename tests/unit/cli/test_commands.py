@@ -58,6 +58,7 @@ def test_program_help_prints_examples_verbatim(name: str) -> None:
         "rebalance",
         "advise",
         "reset-shards",
+        "forget",
         "declare-dead",
         "slow",
         "top",

@@ -3,7 +3,7 @@
 zkv-admin:
     status           status, ready, slow, map, events, advise
     top              top
-    nodes            drain, prepare-stop, join, declare-dead, drill
+    nodes            drain, prepare-stop, join, forget, declare-dead, drill
     drill            the fault injection and measurement behind `drill`
     shards           rebalance, adopt-shards, reset-shards
     settings         set

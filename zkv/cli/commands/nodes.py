@@ -1,4 +1,4 @@
-"""The `zkv-admin` commands that act on nodes: drain them, cancel a drain, declare them dead, or test a failover."""
+"""The `zkv-admin` commands that act on nodes: drain or forget them, declare them dead, or test a failover."""
 
 from __future__ import annotations
 
@@ -144,6 +144,26 @@ def join(manager: str | None, timeout: float, json_: bool, name: str) -> None:
 
 
 @click.command(
+    cls=Command,
+    epilog="""\
+A node that stops without a drain is reported as missing until it returns or a node with a new name joins. Use this
+command if neither will happen. It deletes no data, and the node can still join again.
+
+Examples:
+
+  zkv-admin forget server3
+""",
+)
+@click.argument("name")
+@admin_options
+def forget(manager: str | None, timeout: float, json_: bool, name: str) -> None:
+    """Stop reporting the node NAME as missing."""
+    with open_admin_link(manager, timeout) as link:
+        reply = link.forget(name)
+    print_result(as_json(reply) if json_ else f"{name} is no longer reported as missing")
+
+
+@click.command(
     "declare-dead",
     cls=Command,
     epilog="""\
@@ -237,4 +257,4 @@ def drill(
     raise click.exceptions.Exit(int(any(receipt[kind] for kind in ("errors", "lost", "doubled", "vanished"))))
 
 
-COMMANDS: Final[tuple[click.Command, ...]] = (drain, prepare_stop, join, declare_dead, drill)
+COMMANDS: Final[tuple[click.Command, ...]] = (drain, prepare_stop, join, forget, declare_dead, drill)

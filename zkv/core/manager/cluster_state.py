@@ -16,6 +16,7 @@ from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import StoredState, count_resets
 from zkv.core.manager.event_log import CLIENT_EVENT_EVERY_MS, CLIENT_EVENTS_BURST, EventLog
 from zkv.core.manager.idle_mode import IdleMode
+from zkv.core.manager.membership.departures import Departures
 from zkv.core.manager.membership.memory_reports import MemoryReports
 from zkv.core.manager.membership.roster import LivenessVerdict, Roster
 from zkv.core.manager.membership.user_sync import UserSync
@@ -72,6 +73,7 @@ class ClusterState:
         """The time of the current step."""
         self.clock = ClusterClock(settings, is_new=is_new, now_ms=now_ms, anchor=stored.anchor, clock_id=clock_id)
         self.roster = Roster(settings, self.map, log, now_ms, connected=connected)
+        self.departures = Departures(stored.departures, log)
         self.liveness = LivenessVerdict(set(), set())
         """The result of the last evaluation of the members."""
         self.recovery = MapRecovery(self.map, adopted=adopted)
@@ -94,7 +96,7 @@ class ClusterState:
         self.starting = StartingShards()
         self.lost_shards = LostShards(settings, log, self.starting)
         self.stale_offers = StaleOffers()
-        self.disk_rejoin = DiskRejoin(self.stale_offers)
+        self.disk_rejoin = DiskRejoin(self.stale_offers, self.departures)
         self.least_epoch = 0
         """The epoch to which a load has asked to raise the shards, until that is done; otherwise 0."""
         self.backups = BackupReports(stored.backups, log)

@@ -14,7 +14,7 @@ from zkv.core.backups import BackupReport
 from zkv.core.manager.cluster_clock import Anchor
 from zkv.core.quotas import PolicyTable
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import Delta, ShardMap
+from zkv.core.shardmap import Delta, Member, ShardMap
 from zkv.core.users import UserTable
 
 
@@ -41,6 +41,22 @@ class StoredBackup(NamedTuple):
     """The cluster time of the first report."""
 
 
+class Departure(NamedTuple):
+    """A node that is no longer up; see `membership.departures`."""
+
+    member: Member
+    """Its last process, as the map last listed it."""
+    since_ms: int
+    """The Unix time at which it ceased to be up."""
+    is_dismissed: bool = False
+    """Whether another node has replaced it, or an operator has removed it."""
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether the node is expected back."""
+        return not (self.member.draining or self.is_dismissed)
+
+
 @dataclass(frozen=True, slots=True)
 class StoredState:
     """The manager's durable state."""
@@ -65,6 +81,7 @@ class StoredState:
     users: UserTable = field(default_factory=UserTable)
     backups: tuple[StoredBackup, ...] = ()
     policies: PolicyTable = field(default_factory=PolicyTable)
+    departures: tuple[Departure, ...] = ()
 
 
 class Persist(NamedTuple):
@@ -88,6 +105,7 @@ class Persist(NamedTuple):
     users: UserTable | None = None
     backups: tuple[StoredBackup, ...] | None = None
     policies: PolicyTable | None = None
+    departures: tuple[Departure, ...] | None = None
 
 
 def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
@@ -114,6 +132,8 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
         stored = replace(stored, backups=persist.backups)
     if persist.policies is not None:
         stored = replace(stored, policies=persist.policies)
+    if persist.departures is not None:
+        stored = replace(stored, departures=persist.departures)
     if persist.delta is not None:
         before = stored.map
         resets = count_resets(before, persist.delta)

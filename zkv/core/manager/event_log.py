@@ -25,6 +25,7 @@ KINDS: Final = frozenset(
         "healed",
         "drain",
         "drained",
+        "forgotten",  # a missing node was replaced, or removed by an operator
         "move",
         "handover",
         "memory",

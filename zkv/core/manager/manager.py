@@ -28,7 +28,7 @@ from zkv.core import features, users
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.health import HealthReport
 from zkv.core.manager.admin.loss_commands import stale_copies
-from zkv.core.manager.admin.status import NodeReports, status
+from zkv.core.manager.admin.status import NodeReports, missing_nodes, status
 from zkv.core.manager.beacons import Beacons
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.cluster_state import ClusterState
@@ -224,6 +224,8 @@ class Manager:
         layout = state.update_placement(wall_ms)
         factors = state.update_pressure() if is_tick else None
         delta = self._next_delta()
+        if delta is not None:
+            state.departures.update(state.map.members, state.roster.members)
         backfilled = state.reports.take_unstored(delta.shards if delta is not None else ())
         # Only a map that is known to be the newest lists every member.
         knows_members = state.recovery.is_done and (delta is not None or (is_tick and state.map.version))
@@ -248,6 +250,7 @@ class Manager:
             users=state.users.take_changed(),
             backups=state.backups.take_changed(),
             policies=state.policies.take_changed(),
+            departures=state.departures.take_changed(),
         )
 
     def _next_delta(self) -> Delta | None:
@@ -339,6 +342,7 @@ class Manager:
         return {
             **status(state.map, state.settings, members.values(), weighted, health, reports),
             **self._features.status(members),
+            "missing_nodes": missing_nodes(state.departures.missing(), members.values()),
             "resets": state.resets,
             "layout": state.placement.status(),
             "recovery": waiting if state.map.version else self._foreign.describe_conflict(),

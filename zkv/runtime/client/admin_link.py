@@ -302,6 +302,10 @@ class AdminLink:
 
         return self._request_change("join", recover, name=name)
 
+    def forget(self, name: str) -> dict[str, Any]:
+        """Stop reporting a node as missing, and return {"name"}. Raises the same errors as `ask`."""
+        return self._request_change("forget", lambda: None, name=name)
+
     def plan(self) -> dict[str, Any]:
         """Return what `rebalance` would do now. Raises the same errors as `ask`.
 

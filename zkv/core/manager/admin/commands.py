@@ -64,7 +64,10 @@ def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     _require_formed(state)
     if state.placement.layout is not None:
         raise CommandRefused("cannot drain a node while a placement file is in use: remove the node from that file")
-    member = _find_member(state, _string_argument(args, "name"))
+    name = _string_argument(args, "name")
+    if any(departure.member.name == name for departure in state.departures.missing()):
+        raise CommandRefused(f"cannot drain {name}: it is not up; if it will not return, run zkv admin forget {name}")
+    member = _find_member(state, name)
     roster, force = state.roster, args.get("force", False)
     if not isinstance(force, bool):
         raise Malformed("force must be true or false")
@@ -102,6 +105,20 @@ def _join(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
         raise CommandRefused(f"{member.name} is not being drained")
     state.roster.drain(member.boot, False)
     return {"name": member.name}
+
+
+def _forget(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Stop reporting a node as missing. The command may be repeated."""
+    name = _string_argument(args, "name")
+    named = state.roster.find("name", name)
+    if any(member.state == UP for member in named):
+        raise CommandRefused(f"cannot forget {name}: it is up; zkv admin drain {name} removes a running node")
+    copies = count_copies(state.map)[1]
+    if any(copies[member.boot] for member in named):
+        raise CommandRefused(f"cannot forget {name}: shards still need its data; zkv status says what to do")
+    if not state.departures.forget(name):
+        raise CommandRefused(f"no missing node is named {name[:80]!r}; zkv status lists them")
+    return {"name": name}
 
 
 def _plan(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
@@ -266,6 +283,7 @@ def _events(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
 VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, Any]]]] = {
     "drain": _drain,
     "join": _join,
+    "forget": _forget,
     "plan": _plan,
     "rebalance": _rebalance,
     "advise": _advise,

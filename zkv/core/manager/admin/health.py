@@ -14,15 +14,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zkv.core.placement.layout import Layout
+from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, ShardMap
 from zkv.core.stalls import SYNC, limit_ms
 
 RepairCheck = Callable[[int, frozenset[int]], bool]
 """Given a shard and its replicas that are up, return whether some node could take another copy."""
+
+_EMPTY_NODE: Final = {**dict.fromkeys(Load._fields, 0), "primaries": 0, "backups": 0, "draining": False}
 
 
 class HealthReport(NamedTuple):
@@ -103,6 +106,20 @@ def stalls_in(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     """Return the stalls in a STATUS. The manager of an earlier release lists none."""
     stalls: Sequence[Mapping[str, Any]] = status.get("stalls", ())
     return stalls
+
+
+def shown_nodes(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the nodes in a STATUS that concern people: those that are up, hold replicas or are missing.
+
+    The manager of an earlier release knows no missing nodes, so all its members are returned.
+    """
+    nodes = list(status.get("nodes", ()))
+    if "missing_nodes" in status:
+        nodes = [node for node in nodes if node["state"] == "up" or node["primaries"] + node["backups"]]
+        names = {node["name"] for node in nodes}
+        nodes += [_EMPTY_NODE | node for node in status["missing_nodes"] if node["name"] not in names]
+        nodes.sort(key=lambda node: node["name"])
+    return nodes
 
 
 def namespaces_refusing(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:

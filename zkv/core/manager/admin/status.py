@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from zkv.core.manager.admin.capacity import memory_status
 from zkv.core.manager.admin.failure_impact import failure_impact
 from zkv.core.manager.admin.health import HealthReport, reported_health
+from zkv.core.manager.effects import Departure
 from zkv.core.manager.membership.disk_reports import NOT_DURABLE
 from zkv.core.protocol.messages import DURABILITIES, Load, SettingsReport
 from zkv.core.settings import ClusterSettings
@@ -128,6 +129,26 @@ def status(
         "balance": balance(map, weighted),
         "nodes": nodes,
     }
+
+
+def missing_nodes(missing: Iterable[Departure], members: Iterable[Member]) -> list[dict[str, Any]]:
+    """Describe the missing nodes, except those that are up among the `members` but not yet in the map."""
+    up = {member.name for member in members if member.state == UP}
+    return [
+        {
+            "name": member.name,
+            "endpoint": member.endpoint,
+            "state": STATE_NAMES[member.state],
+            "zone": member.zone,
+            "host": member.host,
+            "weight": member.weight,
+            "disk": member.disk,
+            "boot": f"{member.boot:016x}",
+            "since_ms": since_ms,
+        }
+        for member, since_ms, _ in missing
+        if member.name not in up
+    ]
 
 
 def count_copies(map: ShardMap) -> tuple[Counter[int], Counter[int]]:

@@ -1,6 +1,7 @@
 """Cluster membership and failure detection.
 
 - `roster`: the members, and whether each is up, down or dead.
+- `departures`: the nodes that are no longer up, and which of them are missing.
 - `admission`: whether a node may join.
 - `failure_detector`: when a silent node counts as down.
 - `probes`: connection attempts that can prove a silent node dead.

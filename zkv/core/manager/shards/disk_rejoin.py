@@ -21,6 +21,7 @@ from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
 from zkv.core.epochs import epoch_after_backup, first_epoch
+from zkv.core.manager.membership.departures import Departures
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.manager.shards.stale_offers import Offer, StaleOffers
 from zkv.core.manager.shards.starting_shards import expected_after_restart
@@ -75,7 +76,8 @@ class DiskClaim(NamedTuple):
 class DiskRejoin:
     """The claims of the nodes that restarted with data on disk."""
 
-    def __init__(self, stale: StaleOffers) -> None:
+    def __init__(self, stale: StaleOffers, departures: Departures) -> None:
+        self._departures = departures
         self._stale = stale
         self._claims: dict[int, DiskClaim] = {}
         self._rolled_back: dict[int, int] = {}
@@ -294,10 +296,11 @@ class DiskRejoin:
             return True
         if self.has_unreported_copy(number, shard, members):
             return True
-        # The roster forgets dead members, so the number of nodes counts too.
+        # The departures are lost with the manager's state, so the number of nodes counts too.
         up = sum(member.state == UP for member in members.values())
         expected = max(settings.nodes, *(claim.disk_nodes for claim in claims))
         is_node_missing = not all_reported or up < expected or bool(expected_after_restart(members))
+        is_node_missing |= any(departure.member.disk for departure in self._departures.missing())
         return is_node_missing and (is_whole or len(shard.replicas) < settings.replicas)
 
     def _awaits_newer_map(self, returned: Collection[int], awake_ms: float) -> bool:

@@ -157,6 +157,7 @@ class MapAdoption:
             users=state.users.table if is_same_cluster else UserTable(),
             backups=state.backups.stored if is_same_cluster else (),
             policies=state.policies.table if is_same_cluster else PolicyTable(),
+            departures=state.departures.stored if is_same_cluster else (),
         )
         self._on_adopt(adopted)
         replaced = f"map {old.version}" if old.version else "the lost state"

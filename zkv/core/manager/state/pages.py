@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 from zkv.core import features
 from zkv.core.backups import BackupReport
 from zkv.core.manager.cluster_clock import Anchor
-from zkv.core.manager.effects import Effect, OperatorEvent, Persist, StoredBackup, StoredState, apply_persist
+from zkv.core.manager.effects import Departure, Effect, OperatorEvent, Persist, StoredBackup, StoredState, apply_persist
 from zkv.core.manager.event_log import EVENTS_KEPT
 from zkv.core.manager.shards.reconfigure import subset_violation
 from zkv.core.protocol import wire
@@ -142,6 +142,8 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
     }
     if stored.backups:  # an earlier release ignores this field
         pages["cluster"]["backups"] = [[report.to_wire(), since_ms] for report, since_ms in stored.backups]
+    if stored.departures:  # likewise
+        pages["cluster"]["departures"] = _pack_departures(stored.departures)
     if stored.users.digest:
         pages["cluster"]["has_users"] = True
         if persist.created or persist.users is not None:
@@ -157,6 +159,17 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
             0, 0, {}, map.shards[page * PAGE_SHARDS : (page + 1) * PAGE_SHARDS]
         ).to_wire()
     return pages
+
+
+def _pack_departures(departures: tuple[Departure, ...]) -> list[Any]:
+    members = {member.boot: member for member, _, _ in departures}
+    rows = [[member.boot, since_ms, is_dismissed] for member, since_ms, is_dismissed in departures]
+    return [ShardMap(0, 0, members, ()).to_wire(), rows]
+
+
+def _unpack_departures(packed: list[Any]) -> tuple[Departure, ...]:
+    members = ShardMap.from_wire(packed[0]).members
+    return tuple(Departure(members[boot], since_ms, is_dismissed) for boot, since_ms, is_dismissed in packed[1])
 
 
 def _read(pages: Pages) -> StoredState:
@@ -193,4 +206,5 @@ def _read(pages: Pages) -> StoredState:
         UserTable.unpacked(body("users")) if about.get("has_users") else UserTable(),
         tuple(StoredBackup(BackupReport.from_wire(report), since_ms) for report, since_ms in about.get("backups", ())),
         PolicyTable.unpacked(body("policies")) if about.get("has_policies") else PolicyTable(),
+        _unpack_departures(about["departures"]) if "departures" in about else (),
     )
