@@ -49,6 +49,7 @@ NAVIGATION: Final = {
             "docs/operating/running",
             "launch/shardmaps/README",
             "docs/operating/monitoring",
+            "docs/operating/logs",
             "docs/operating/backup",
             "docs/operating/file-backup",
             "docs/operating/upgrading",

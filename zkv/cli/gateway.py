@@ -11,8 +11,9 @@ import click
 
 from zkv import __version__
 from zkv.cli.common.listener import listen
-from zkv.cli.common.options import CONTEXT, MANAGER_HELP, Command, UserPath, resolve_location
-from zkv.cli.common.output import echo, start_logging
+from zkv.cli.common.options import CONTEXT, MANAGER_HELP, UserPath, resolve_location
+from zkv.cli.common.output import echo
+from zkv.cli.common.server_command import ServerCommand
 from zkv.core.locations import GATEWAY_NAMESPACE, checked_gateway_namespace
 from zkv.errors import SettingError
 from zkv.launcher.services import GATEWAY_PORT, gateway_url
@@ -41,7 +42,7 @@ loopback and cannot reach the cluster within 30 seconds of its start.
 """
 
 
-@click.command(cls=Command, epilog=EPILOG, context_settings=CONTEXT)
+@click.command(cls=ServerCommand, epilog=EPILOG, context_settings=CONTEXT)
 @click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
 @click.option(
     "--bind",
@@ -156,7 +157,6 @@ def main(
             if ready_fd is not None:
                 os.write(ready_fd, f"{url}\n".encode())
 
-        start_logging()
         tune_garbage_collector()
         with asyncio.Runner(loop_factory=_new_loop) as runner:
             runner.run(_serve(gateway, announce))

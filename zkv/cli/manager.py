@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from zkv import __version__
-from zkv.cli.common.options import CONTEXT, Command, select_settings, setting_options, was_given
-from zkv.cli.common.output import start_logging
+from zkv.cli.common.options import CONTEXT, select_settings, setting_options, was_given
+from zkv.cli.common.server_command import ServerCommand
 from zkv.core.settings import ClusterSettings, ManagerConfig
 
 BRIEF = """\
@@ -51,7 +51,7 @@ state directory, or the cluster is run by managers with another NAME in the same
 """
 
 
-@click.command(cls=Command, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
+@click.command(cls=ServerCommand, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
 @setting_options(ManagerConfig)
 @setting_options(ClusterSettings)
 @click.version_option(__version__, prog_name="zkv-manager")
@@ -66,7 +66,6 @@ def main(**options: Any) -> None:
 
     from zkv.runtime.manager.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
-    start_logging()
     run(config)
 
 

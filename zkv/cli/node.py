@@ -16,13 +16,13 @@ from zkv import __version__
 from zkv.cli.common.options import (
     CONTEXT,
     MANAGER_HELP,
-    Command,
     resolve_location,
     resolve_manager,
     select_settings,
     setting_options,
 )
-from zkv.cli.common.output import echo, start_logging
+from zkv.cli.common.output import echo
+from zkv.cli.common.server_command import ServerCommand
 from zkv.core.settings import NodeConfig
 
 BRIEF = """\
@@ -62,7 +62,7 @@ refuses the node, for example because its name is in use; 77 if the secret is mi
 """
 
 
-@click.command(cls=Command, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
+@click.command(cls=ServerCommand, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
 @setting_options(NodeConfig, skip=("manager",))
 @click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
 @click.option("--boot-id", metavar="HEX", hidden=True)
@@ -81,7 +81,6 @@ def main(**options: Any) -> None:
 
     from zkv.runtime.node.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
-    start_logging()
     run(config)
 
 

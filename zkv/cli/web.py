@@ -12,8 +12,9 @@ import click
 
 from zkv import __version__
 from zkv.cli.common.listener import listen
-from zkv.cli.common.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, resolve_location
+from zkv.cli.common.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, resolve_location
 from zkv.cli.common.output import echo
+from zkv.cli.common.server_command import ServerCommand
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
 from zkv.launcher.services import WEB_PORT, derive_token, page_url
@@ -35,7 +36,7 @@ Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is
 """
 
 
-@click.command(cls=Command, epilog=EPILOG, context_settings=CONTEXT)
+@click.command(cls=ServerCommand, epilog=EPILOG, context_settings=CONTEXT)
 @click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
 @click.option("--secret", **SECRET_OPTION)
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address to listen on.")

@@ -7,12 +7,14 @@ is followed by a cooldown, in which the cluster settles and its load figures bec
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from zkv.errors import LaunchError
 from zkv.launcher.control.manager_link import ManagerRequests
+from zkv.launcher.files.logfile import Announce
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.spec import Autoscale
 
@@ -75,7 +77,7 @@ class AutoscaleLoop:
         manager_link: ManagerRequests,
         *,
         call_later: Callable[[float, Callable[[], None]], None],
-        announce: Callable[[str], None],
+        announce: Announce,
     ) -> None:
         self._bounds = bounds
         self._nodes = nodes
@@ -103,11 +105,15 @@ class AutoscaleLoop:
             try:
                 (name,) = self._nodes.add(1)
             except LaunchError as error:
-                self._announce(f"autoscale cannot add a node: {error}")
+                self._announce(f"autoscale cannot add a node: {error}", logging.WARNING)
                 return
-            self._announce(f"autoscale adds {name}: {change.reason} (at most {self._bounds.high} nodes)")
+            self._announce(f"autoscale adds {name}: {change.reason} (at most {self._bounds.high} nodes)", logging.INFO)
         else:
-            self._announce(f"autoscale drains {name}: {change.reason} (at least {self._bounds.low} nodes)")
+            self._announce(
+                f"autoscale drains {name}: {change.reason} (at least {self._bounds.low} nodes)", logging.INFO
+            )
             self._manager_link.request(
-                lambda link: link.drain(name), lambda _: None, lambda why: self._announce(f"cannot drain {name}: {why}")
+                lambda link: link.drain(name),
+                lambda _: None,
+                lambda why: self._announce(f"cannot drain {name}: {why}", logging.WARNING),
             )

@@ -16,14 +16,13 @@ import selectors
 import signal
 import subprocess
 import sys
-import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from zkv.errors import LaunchError
+from zkv.launcher.files.logfile import logger, logging_to
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.processes import child_environment, python_command
 from zkv.launcher.spec import ClusterSpec
@@ -150,8 +149,8 @@ def main() -> None:
         send_reply(False, error=str(error), exit_status=error.exit_status)
         sys.exit(error.exit_status)
     except Exception as error:  # noqa: BLE001  # stderr is discarded, so write the traceback to the log
-        with suppress(OSError), RunDir(Path(spec.run_dir)).log("launcher").open("a", encoding="utf-8") as log:
-            traceback.print_exc(file=log)
+        with logging_to(RunDir(Path(spec.run_dir)).log("launcher"), spec.logs):
+            logger.exception("internal error")
         send_reply(False, error=f"internal error in zkv: {type(error).__name__}: {error}", exit_status=70)
         sys.exit(70)
     finally:

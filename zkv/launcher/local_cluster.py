@@ -85,6 +85,8 @@ class LocalCluster:
         backup_dir: str | os.PathLike[str] | Literal[False] | None = None,
         backup_every: Duration | str | None = None,
         backup_keep: int | None = None,
+        log_level: str | None = None,
+        log_format: str | None = None,
         restore: bool = False,
         fresh: bool = False,
         **settings: int | Duration | str,
@@ -101,7 +103,8 @@ class LocalCluster:
         restarts a manager that dies. `respawn` replaces a node that dies with a new one of the same name. `autoscale`
         gives the minimum and maximum number of nodes, between which nodes are added and drained according to the load.
         `run_dir` is a directory for the logs, which is kept. Without it, a temporary directory is used, and removed at
-        the end unless the start fails.
+        the end unless the start fails. `log_level` is "debug", "info" (the default), "warning" or "error", and
+        `log_format` is "text" (the default) or "json". Both apply to all processes (docs/operating/logs.md).
 
         `data_dir` stores the data, so that another `LocalCluster` can resume from it; without it the data is in memory
         only. If it already holds data, every option that is not given keeps its previous value, and False turns off
@@ -160,6 +163,8 @@ class LocalCluster:
                 gateway=gateway,
                 gateway_namespace=gateway_namespace,
                 backup=BackupOptions(backup_dir, every_s, backup_keep),
+                log_level=log_level,
+                log_format=log_format,
                 zones=zones,
                 weights=weights,
                 durability=durability,

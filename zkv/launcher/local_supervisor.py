@@ -5,6 +5,7 @@ The launcher keeps the manager's port open, and restarts the manager on it with 
 
 from __future__ import annotations
 
+import logging
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -18,7 +19,7 @@ from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.datadir import open_data_dir, spec_files
 from zkv.launcher.files.disk_writer import Content
-from zkv.launcher.files.logfile import last_line
+from zkv.launcher.files.logfile import last_line, logger
 from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, Process, python_command
 from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
@@ -59,7 +60,7 @@ class LocalSupervisor(Supervisor):
             try:
                 undo()
             except (OSError, ZkvError) as error:
-                self._log.write(f"cannot undo the changes of this start: {error}")
+                logger.error(f"cannot undo the changes of this start: {error}")
 
     def _reserve_port(self) -> None:
         self._listener = reserve(self.spec.port)
@@ -129,7 +130,7 @@ class LocalSupervisor(Supervisor):
                 on_exit=self.on_child_exit,
                 boot_id=boot_id,
                 pass_fds=pass_fds,
-                environment=environment,
+                environment={**self.spec.logs.environment(), **(environment or {})},
             )
         except OSError as error:
             raise LaunchError(f"cannot start {name}: {error.strerror}") from None
@@ -160,9 +161,11 @@ class LocalSupervisor(Supervisor):
             delay_s = self._manager_backoff.delay_after_exit(time.monotonic())
         else:
             self._close_port()
-            self._log.announce(f"the manager (pid {child.pid}) {how}; restart it with `zkv launch restart manager`")
+            self.announce(
+                f"the manager (pid {child.pid}) {how}; restart it with `zkv launch restart manager`", logging.ERROR
+            )
             return
-        self._log.announce(f"the manager (pid {child.pid}) {how}; restarting it")
+        self.announce(f"the manager (pid {child.pid}) {how}; restarting it", logging.WARNING)
         self._restart_due = True
         self._loop.call_later(delay_s, self._restart_now)
 
@@ -172,7 +175,7 @@ class LocalSupervisor(Supervisor):
         try:
             self._start_manager()
         except LaunchError as error:  # for example at the process limit: keep retrying
-            self._log.announce(str(error))
+            self.announce(str(error), logging.ERROR)
             self._restart_due = True
             self._loop.call_later(_BACKOFF_MAX_S, self._restart_now)
 

@@ -7,6 +7,7 @@ has that data (SAFETY 35). A node that exits with status 0 was drained or asked 
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -17,6 +18,7 @@ from typing import Any, Final
 from zkv.errors import LaunchError
 from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import ControlReply
+from zkv.launcher.files.logfile import Announce
 from zkv.launcher.processes import Process
 from zkv.launcher.spec import ClusterSpec, NodeTraits, node_names
 from zkv.runtime.wal.node_directory import has_segments
@@ -71,7 +73,7 @@ class Nodes:
         *,
         start: Callable[[str, NodeTraits], Process],
         call_later: Callable[[float, Callable[[], None]], None],
-        announce: Callable[[str], None],
+        announce: Announce,
     ) -> None:
         """`start(name, traits)` starts a process or raises LaunchError. The other callbacks are the supervisor's."""
         self._spec = spec
@@ -197,15 +199,15 @@ class Nodes:
         self._update_additions(child.name, f"{child.name} {how} during its start: see its log")
         who = f"{child.name} (pid {child.pid})" if child.pid else child.name
         if child.exit_status == 0:
-            self._announce(f"{who} has left")
+            self._announce(f"{who} has left", logging.INFO)
         elif self._spec.respawn:
             delay_s = node.backoff.delay_after_exit(time.monotonic())
             when = f"in {delay_s:g} s" if delay_s else "now"
-            self._announce(f"{who} {how}; replacing it {when}")
+            self._announce(f"{who} {how}; replacing it {when}", logging.WARNING)
             node.respawn_due = True
             self._call_later(delay_s, lambda: self._replace(child.name))
         else:
-            self._announce(f"{who} {how}")
+            self._announce(f"{who} {how}", logging.WARNING)
 
     def restart(self, name: str) -> None:
         """Restart a node that has exited. Raises LaunchError."""
@@ -225,7 +227,7 @@ class Nodes:
         try:
             node.child = self._start(name, node.traits)
         except LaunchError as error:  # for example at the process limit: keep retrying
-            self._announce(str(error))
+            self._announce(str(error), logging.ERROR)
             self._call_later(_BACKOFF_MAX_S, lambda: self._replace(name))
             return
         node.respawn_due = False

@@ -7,6 +7,7 @@ The launcher owns the listening sockets, so their addresses accept connections i
 from __future__ import annotations
 
 import hmac
+import logging
 import signal
 import socket
 import time
@@ -19,11 +20,13 @@ from zkv.core.backups import LAUNCHER, BackupSchedule
 from zkv.core.settings import join_endpoint
 from zkv.errors import LaunchError
 from zkv.launcher.backoff import Backoff
+from zkv.launcher.files.logfile import Announce
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, python_command
 from zkv.launcher.spec import BACKUP, ClusterSpec
+from zkv.runtime.logs.options import LogOptions
 
 if TYPE_CHECKING:
     from zkv.runtime.transport.secret import SecretSource
@@ -85,8 +88,9 @@ def describe_gateway(spec: ClusterSpec, manager: str, host: str, port: int) -> t
 class Service(ABC):
     """A process that runs beside a cluster, and is restarted when it exits."""
 
-    def __init__(self, name: str, *, loop: Loop, run_dir: RunDir, announce: Callable[[str], None]) -> None:
+    def __init__(self, name: str, *, loop: Loop, run_dir: RunDir, logs: LogOptions, announce: Announce) -> None:
         self._name, self._loop, self._run_dir, self._announce = name, loop, run_dir, announce
+        self._environment = {"ZKV_RUN_DIR": str(run_dir.path), **logs.environment()}
         self._backoff = Backoff(0.5, 30.0, 30.0)
         self._child: Child | None = None
         self._is_stopped = False
@@ -113,14 +117,14 @@ class Service(ABC):
                 on_ready=lambda _: None,
                 on_exit=lambda child: self._restart_later(child.describe_exit()),
                 pass_fds=descriptors,
-                environment={"ZKV_RUN_DIR": str(self._run_dir.path)},
+                environment=self._environment,
             )
         except (OSError, ValueError) as error:
             self._restart_later(f"could not be started ({error})")
 
     def _restart_later(self, why: str) -> None:
         if not self._is_stopped:
-            self._announce(f"zkv {self._name} {why}; restarting it")
+            self._announce(f"zkv {self._name} {why}; restarting it", logging.WARNING)
             self._loop.call_later(self._backoff.delay_after_exit(time.monotonic()), self._start)
 
     def restart(self) -> None:

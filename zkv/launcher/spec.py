@@ -21,6 +21,7 @@ from zkv.core.placement.initial import natural_order
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError
+from zkv.runtime.logs.options import DEFAULT_LOGS, LogOptions
 from zkv.runtime.manager.placement_file import read_layout
 
 __all__ = [
@@ -160,6 +161,9 @@ class ClusterSpec:
     """The namespace of its database 0; None for the gateway's default. It is stored even if there is no gateway."""
     backup: BackupSchedule | None = None
     """If set, the launcher runs `zkv admin backup`. The directory is an absolute path on the launcher's machine."""
+    log_level: str | None = None
+    log_format: str | None = None
+    """The options for the logs of the launcher and all its processes; None for the defaults."""
     fresh: bool = False
     """Whether to delete existing data instead of resuming from it."""
     restore: bool = False
@@ -196,6 +200,7 @@ class ClusterSpec:
             raise SettingError(f"data_dir and run_dir are both {self.run_dir}: use two different directories")
         if self.restore and (self.fresh or self.data_dir is None):
             raise SettingError("restore needs stored data: give data_dir, and do not use fresh or durability none")
+        _ = self.logs  # raises SettingError
         if not all(self.zones):
             raise SettingError("zones must not contain an empty name")
         try:
@@ -221,6 +226,11 @@ class ClusterSpec:
             raise SettingError(f"nodes must be within `autoscale` {bounds.low}:{bounds.high}, not {self.nodes}")
         if self.shard_map is not None:
             raise SettingError("autoscale must not be combined with shard_map, which fixes the nodes: choose one")
+
+    @property
+    def logs(self) -> LogOptions:
+        """The level and the format of all logs."""
+        return LogOptions(self.log_level or DEFAULT_LOGS.level, self.log_format or DEFAULT_LOGS.format)
 
     @property
     def secret_file(self) -> str:

@@ -10,6 +10,7 @@ that wait for the disk (`zkv.launcher.files.disk_writer`), which have their own 
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import socket
@@ -29,7 +30,7 @@ from zkv.launcher.control.manager_link import ManagerRequests
 from zkv.launcher.files.data_check import recovery_advice
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content, FileWriter, full_disk
-from zkv.launcher.files.logfile import LauncherLog, last_line
+from zkv.launcher.files.logfile import last_line, logger, logging_to, message_of
 from zkv.launcher.files.rundir import FORMAT, RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
@@ -80,7 +81,7 @@ class Supervisor(ABC):
         self.spec = spec
         self.run_dir = RunDir(Path(spec.run_dir))
         self._on_ready = on_ready
-        self._log = LauncherLog(self.run_dir.log("launcher"), announce)
+        self._show = announce
         self.phase: Phase = "starting"
         """Changes only in the order in which `Phase` lists the values."""
         self.orphaned = False
@@ -122,7 +123,7 @@ class Supervisor(ABC):
         """Node -> why its WAL was not up to date when it stopped."""
         self._exit_signals = (signal.SIGTERM, signal.SIGHUP) if hangup_means_exit() else (signal.SIGTERM,)
         self._loop = Loop()
-        self.partitions = Partitions(self._loop, self.run_dir, self._log.write)
+        self.partitions = Partitions(self._loop, self.run_dir, logger.info)
 
     # --- implemented by subclasses ------------------------------------------------------------------------------------
 
@@ -187,7 +188,8 @@ class Supervisor(ABC):
         control: ControlServer | None = None
         manager_link: ManagerRequests | None = None
         cleanup = ExitStack()
-        self._files = FileWriter(self._log.write)
+        cleanup.enter_context(logging_to(self.run_dir.log("launcher"), self.spec.logs))
+        self._files = FileWriter()
         try:
             self._loop.on_signals((signal.SIGHUP,), lambda: None)
             self._loop.on_signals((signal.SIGINT, *self._exit_signals), self._on_signal)
@@ -206,7 +208,7 @@ class Supervisor(ABC):
             self._start_processes(previous)
             self._write_cluster_file()
             self.manager_link = manager_link = ManagerRequests(
-                secret=self.spec.secret_file, post=self._loop.post, on_error=self._log.write
+                secret=self.spec.secret_file, post=self._loop.post, on_error=logger.warning
             )
             self._poll_readiness()
             self._repair(control)
@@ -297,7 +299,7 @@ class Supervisor(ABC):
     def on_child_ready(self, child: Process) -> None:
         """Handle a node or manager that has started listening."""
         self._changed, self._last_ready_s = True, time.monotonic()
-        self._log.write(f"{child.name} listens on {child.endpoint} (pid {child.pid})")
+        logger.info(f"{child.name} listens on {child.endpoint} (pid {child.pid})")
         (self._on_manager_ready if child.name.startswith(MANAGER) else self.nodes.on_ready)(child)
 
     def _poll_readiness(self) -> None:
@@ -334,7 +336,7 @@ class Supervisor(ABC):
             return
         if "doubt" in status:
             self._warnings[MANAGER] = status["doubt"]
-        self._log.write("every shard is served")
+        logger.info("every shard is served")
         self._enter_running()
 
     def _enter_running(self) -> None:
@@ -345,7 +347,7 @@ class Supervisor(ABC):
                     if WITHOUT_DATA in line:
                         empty.add(node.name)
                     if WITHOUT_DATA in line or INCOMPLETE_DATA in line:
-                        self._warnings[node.name] = line.split(" ", 2)[2]  # without date and time
+                        self._warnings[node.name] = message_of(line)
         if self._is_resuming and empty.issuperset(self._previous_nodes):
             self._fail_without_data()
             return
@@ -411,13 +413,23 @@ class Supervisor(ABC):
     def _start_backups(self) -> None:
         if self.spec.backup is not None:
             self._services[BACKUP] = BackupService(
-                self.spec.backup, self.spec.secret_file, loop=self._loop, run_dir=self.run_dir, announce=self.announce
+                self.spec.backup,
+                self.spec.secret_file,
+                loop=self._loop,
+                run_dir=self.run_dir,
+                logs=self.spec.logs,
+                announce=self.announce,
             )
         elif self._is_resuming:  # the last start may have made backups, which must not become overdue
             self.manager_link.request(lambda link: link.ask("forget-backups", name=LAUNCHER), _ignore, _ignore)
 
     def _start_services(self) -> None:
-        context: dict[str, Any] = {"loop": self._loop, "run_dir": self.run_dir, "announce": self.announce}
+        context: dict[str, Any] = {
+            "loop": self._loop,
+            "run_dir": self.run_dir,
+            "logs": self.spec.logs,
+            "announce": self.announce,
+        }
         if self.spec.web is not None:
             listener = reserve_usual(self.spec, WEB_PORT)
             self._services["web"] = ListeningService(
@@ -441,7 +453,7 @@ class Supervisor(ABC):
             child.name for child in self.nodes.children() if child.up and child.start_requested and not child.endpoint
         ]
         if self._is_resuming and reading:  # a node listens only after replaying its WAL, which may take long
-            self._log.write(f"waiting for WAL replay on {', '.join(reading)}")
+            logger.info(f"waiting for WAL replay on {', '.join(reading)}")
             self._loop.call_later(self.spec.start_timeout_s, self._on_start_timeout)
         elif self._is_resuming and (left_s := self._last_ready_s + self.spec.start_timeout_s - time.monotonic()) > 0:
             self._loop.call_later(left_s, self._on_start_timeout)  # a node that has just replayed must still join
@@ -449,7 +461,7 @@ class Supervisor(ABC):
             self._fail_without_data()
         elif self._is_resuming:  # the other shards are usable, and only a running manager can report what is missing
             self.lacks_data = True
-            self._log.write("the data of some shards is missing")
+            logger.error("the data of some shards is missing")
             self._enter_running()
         else:
             lines = [last_line(self.run_dir.log(manager.name)) for manager in self._managers()[:1]]
@@ -481,7 +493,7 @@ class Supervisor(ABC):
         self._changed = True
         how = child.describe_exit()
         if self.phase == "stopping":
-            self._log.write(f"{child.name} {how}")
+            logger.log(logging.WARNING if child.exit_status else logging.INFO, "%s %s", child.name, how)
             if child.exit_status and NOT_SAVED in (last := last_line(self.run_dir.log(child.name))):
                 self._not_saved[child.name] = last
             elif child.exit_status and self._is_saving(child):
@@ -509,11 +521,11 @@ class Supervisor(ABC):
         def on_reported(_: None) -> None:
             after_ms = (time.monotonic() - reaped_s) * 1000
             who = f"{child.name} (boot {boot_id:016x})"
-            self._log.write(f"reported the death of {who} to the manager in {after_ms:.1f} ms")
+            logger.info(f"reported the death of {who} to the manager in {after_ms:.1f} ms")
 
         refused = f"the manager refused the death report for {child.name}"
         self.manager_link.request(
-            lambda link: link.report_dead(boot_id), on_reported, lambda why: self._log.write(f"{refused}: {why}")
+            lambda link: link.report_dead(boot_id), on_reported, lambda why: logger.warning(f"{refused}: {why}")
         )
 
     def _fail_on_early_exit(self, child: Process, how: str) -> None:
@@ -536,7 +548,10 @@ class Supervisor(ABC):
         self._write_cluster_file()
         self.phase = "stopping"
         self._changed = True
-        (self._log.announce if announce else self._log.write)(f"stopping: {reason}")
+        if announce:
+            self.announce(f"stopping: {reason}")
+        else:
+            logger.log(logging.ERROR if self._failure else logging.INFO, "stopping: %s", reason)
         self.nodes.fail_additions("the cluster is being stopped")
         if BACKUP in self._services:  # otherwise it would report the stop as a failed backup
             self._services[BACKUP].stop()
@@ -569,7 +584,7 @@ class Supervisor(ABC):
 
     def _kill_unless_saving(self, child: Process) -> None:
         if child.up and self._is_saving(child):
-            self._log.announce(f"waiting for {child.name} to rewrite its WAL")
+            self.announce(f"waiting for {child.name} to rewrite its WAL")
             self._loop.call_later(SAVE_S + _TERM_TIMEOUT_S, lambda: self._kill_if_running(child))
         else:
             self._kill_if_running(child)
@@ -620,7 +635,7 @@ class Supervisor(ABC):
         for child in children:
             child.signal(SIGNALS[signal_name])
         for child in children:
-            self._log.write(f"sent SIG{signal_name} to {child.name} (pid {child.pid})")
+            logger.info(f"sent SIG{signal_name} to {child.name} (pid {child.pid})")
 
     def on_death(self, name: str, callback: Callable[[str], None]) -> None:
         """Call `callback(name)` once that process has been reaped."""
@@ -652,10 +667,12 @@ class Supervisor(ABC):
 
     # --- log and cluster.json --------------------------------------------------------------------------------------
 
-    def announce(self, message: str) -> None:
+    def announce(self, message: str, level: int = logging.INFO) -> None:
         """Write a line to the log, and show it to the user who started the cluster."""
         self._changed = True
-        self._log.announce(message)
+        logger.log(level, "%s", message)
+        with suppress(OSError):  # the terminal may have been closed
+            self._show(message)
 
     def _repair(self, control: ControlServer) -> None:
         """Restore the locks and files that were deleted or could not be written, now and at regular intervals."""
@@ -674,7 +691,7 @@ class Supervisor(ABC):
         why = "another launcher has locked it" if isinstance(error, BlockingIOError) else error.strerror
         if why != self._file_error:
             self._file_error = why or ""
-            self._log.write(f"cannot write to the run or data directory ({why}); the launcher will retry")
+            logger.error(f"cannot write to the run or data directory ({why}); the launcher will retry")
 
     def _save_durable_files(self) -> None:
         """Schedule the durable files to be written, unless this launcher has lost the lock on the directory."""

@@ -8,6 +8,7 @@ The cores make all protocol decisions, and this package does their I/O. `zkv.sim
     client/         connections of clients and admin tools
     transport/      sockets, authentication and name resolution, shared by all processes
     files/          atomic writes, file locks and format versions
+    logs/           the levels and formats of logs
     clock           the monotonic clock for leases and deadlines
     timers          asyncio timers that fire even while a test has frozen the time
     signals         SIGTERM and SIGINT as a pollable event

@@ -4,6 +4,7 @@ On Linux, the kernel kills a launcher's children when it exits (see `zkv.launche
 and managers call `parent_is_gone` periodically, and exit when it returns True.
 
 Launchers search the logs of nodes for the phrases below, possibly across releases, so their wording must not change.
+The logger `zkv.lifecycle` writes them at every log level.
 """
 
 from __future__ import annotations

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import threading
-import traceback
 from typing import Final
 
 import uvicorn
@@ -16,6 +16,7 @@ from prometheus_client import generate_latest
 from zkv.client import Client
 from zkv.monitor.observer import Observer
 from zkv.monitor.queues import QueueMonitor
+from zkv.runtime.logs.process import remove_library_handlers
 from zkv.web.access import METRICS_PATH, is_authorized, with_access_control
 from zkv.web.faults import FaultActions
 from zkv.web.metrics import Metrics
@@ -64,11 +65,13 @@ def serve(
         message_history_length=50,
         show_welcome_message=False,
     )
+    remove_library_handlers()
     for poller in (observer, queues):
         threading.Thread(target=_run_observer, args=(poller,), daemon=True).start()
     config = uvicorn.Config(
         with_access_control(app, token, any_name=any_name),
-        log_level="warning",
+        log_config=None,
+        log_level=max(logging.root.level, logging.WARNING),
         timeout_graceful_shutdown=1,
         limit_concurrency=500,
     )
@@ -80,5 +83,5 @@ def _run_observer(observer: Observer | QueueMonitor) -> None:
     try:
         observer.run()
     finally:
-        traceback.print_exc()
+        logging.getLogger("zkv.web").exception("the cluster can no longer be observed")
         os._exit(70)

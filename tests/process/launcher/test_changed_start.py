@@ -137,6 +137,7 @@ TURNED_ON = {
     "--fill-bytes-per-s 50000000": {"fill_bytes_per_s": 50_000_000},
     "--respawn --no-manager-restart": {"respawn": True, "manager_restart": False},
     "--autoscale 3:3": {"autoscales": True},
+    "--log-level warning --log-format json": {"log_level": "warning", "log_format": "json"},
     "--secure": {"is_secure": True},
     "--web --gateway --gateway-port 0 --gateway-namespace shop": {"has_web": True, "gateway_namespace": "shop"},
     "--backup-dir {tmp}/backups --backup-every 2h --backup-keep 2": {"has_backup": True},
@@ -148,6 +149,7 @@ TURNED_OFF = {
     "--memory-limit 0": {"limit_bytes": [0, 0]},
     "--eviction none --overflow none --on-loss keep": {"eviction": "none", "overflow": "none", "on_loss": "keep"},
     "--no-respawn --manager-restart": {"respawn": False, "manager_restart": True},
+    "--log-level info --log-format text": {"log_level": None, "log_format": None},
     "--no-autoscale --no-secure": {"autoscales": False, "is_secure": False},
     "--no-web --no-gateway --no-backup": {"has_web": False, "has_gateway": False, "has_backup": False},
 }
@@ -161,6 +163,7 @@ def observe(run_dir, link, secret):
     options = json.loads((run_dir / "data" / "plan.json").read_text())["options"]
     processes = json.loads(run("launch", "status", "--json", f"--run-dir={run_dir}").stdout)
     return {
+        **dict.fromkeys(("log_level", "log_format")),
         **options,
         **link.settings().to_wire(),
         **{field: [node[field] for node in nodes] for field in nodes[0]},

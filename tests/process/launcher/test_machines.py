@@ -149,6 +149,22 @@ def test_ssh_cluster_survives_host_that_returns_with_new_address(site: Site) -> 
     assert len([*site.home.glob("alpha/.zkv/clusters/*")]) == 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", [HOSTS[:2]], ids=["two hosts"])
+@pytest.mark.parametrize(("site", "on"), [("sshd", "ssh:hosts"), ("slurmd", "slurm")], indirect=["site"])
+def test_logs_of_other_machines_are_json(site: Site, on: str) -> None:
+    def loggers() -> set[str]:
+        return {json.loads(line)["logger"] for line in site.run("cat .zkv/default/*.log").splitlines()}
+
+    start = f"echo alpha > hosts; zkv-launch start --on {on} --nodes 1 --detach --log-format json"
+    site.run(f"{start} && zkv-launch stop")
+    assert loggers() >= {"zkv.launcher", "zkv.manager", "zkv.node"}
+    wait_until_idle(site)
+    assert re.search("/bin/false|srun: error", site.run(f"{start} --python /bin/false", 3))
+    assert "zkv.launcher" in loggers()
+    wait_until_idle(site)
+
+
 @on_slurm
 def test_on_slurm_a_cluster_heals_when_it_gets_another_machine(site: Site) -> None:
     run_manual_block(site, "Slurm")

@@ -133,7 +133,7 @@ def test_respawned_node_keeps_its_traits() -> None:
         return FakeProcess(name)
 
     spec = ClusterSpec(run_dir="/run", nodes=1, replicas=1, respawn=True)
-    nodes = Nodes(spec, start=start, call_later=lambda delay_s, then: due.append(then), announce=lambda text: None)
+    nodes = Nodes(spec, start=start, call_later=lambda delay_s, then: due.append(then), announce=lambda *_: None)
     assert nodes.add(1) == ["server1"]
     assert nodes.add(1, "rack2", 2.0, 2**30) == ["server2"]
     (child,) = (child for child in nodes.children() if child.name == "server2")

@@ -12,11 +12,13 @@ import click
 
 from zkv.cli.common.admin_context import open_admin_link, slow_admin_options
 from zkv.cli.common.backup_options import backup_options
-from zkv.cli.common.options import CONTEXT, EXIT_UNAVAILABLE, Command, CommandFailure, resolve_manager
-from zkv.cli.common.output import echo, start_logging
+from zkv.cli.common.options import CONTEXT, EXIT_UNAVAILABLE, CommandFailure, resolve_manager, was_given
+from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
+from zkv.cli.common.server_command import ServerCommand
 from zkv.cli.common.signals import exit_on_signal
 from zkv.core.backups import DEFAULT_KEEP, MANUAL, BackupSchedule
+from zkv.runtime.logs.options import LogOptions
 from zkv.runtime.parent_process import parent_is_gone
 from zkv.text.render import as_json, byte_count, counted
 
@@ -42,7 +44,15 @@ Examples:
 """
 
 
-@click.command(cls=Command, context_settings=CONTEXT, epilog=EPILOG)
+class _BackupCommand(ServerCommand):
+    def begin_log(self, ctx: click.Context, options: LogOptions) -> None:
+        """Start the log of a schedule. A single backup prints its outcome, and has a log only on request."""
+        is_schedule = ctx.params["backup_every"] is not None and not ctx.params["once"]
+        if is_schedule or options.is_json or was_given(ctx, "log_level"):
+            super().begin_log(ctx, options)
+
+
+@click.command(cls=_BackupCommand, context_settings=CONTEXT, epilog=EPILOG)
 @backup_options(default_every="make one backup", default_keep=f"{DEFAULT_KEEP} with --backup-every, otherwise all")
 @click.option("--once", is_flag=True, help="Make one backup now. --backup-every then says when the next is expected.")
 @click.option(
@@ -121,7 +131,6 @@ def _run_once(process: BackupProcess, schedule: BackupSchedule, json_: bool) -> 
 def _run_until_stopped(process: BackupProcess) -> None:
     from zkv.runtime.signals import hangup_means_exit
 
-    start_logging()
     if not hangup_means_exit():
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     process.watchdog.start()

@@ -15,8 +15,9 @@ import click
 from zkv.cli.commands.remote_options import build_remote, check_options, memory_limit_for, remote_options
 from zkv.cli.common.backup_options import backup_options
 from zkv.cli.common.launcher_context import export_lines, process_table, resolve_run_dir, run_dir_option
-from zkv.cli.common.options import Command, CommandFailure, UserPath, select_settings, setting_options, was_given
+from zkv.cli.common.options import CommandFailure, UserPath, select_settings, setting_options, was_given
 from zkv.cli.common.output import echo
+from zkv.cli.common.server_command import ServerCommand, log_output
 from zkv.cli.common.spelling import as_typed
 from zkv.cli.common.times import Time
 from zkv.core.backups import DEFAULT_EVERY_S, DEFAULT_KEEP
@@ -30,6 +31,7 @@ from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
 from zkv.launcher.spec import RESIZE, Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.files.atomic import write_atomically
+from zkv.runtime.logs.options import LogOptions
 from zkv.text.render import counted
 
 if TYPE_CHECKING:
@@ -60,8 +62,17 @@ Common options:
 """
 
 
+class _StartCommand(ServerCommand):
+    def begin_log(self, ctx: click.Context, options: LogOptions) -> None:
+        """Pass the options on to `start`. Its own output is a log only in the foreground and in JSON."""
+        for name, value in (("log_level", options.level), ("log_format", options.format)):
+            ctx.params[name] = value if was_given(ctx, name) else None
+        if options.is_json and not ctx.params["detach"]:
+            super().begin_log(ctx, options)
+
+
 @click.command(
-    cls=Command,
+    cls=_StartCommand,
     brief=BRIEF,
     epilog="""\
 The command starts a manager on --port, and server1 ... serverN on free ports. The cluster is ready when all nodes
@@ -300,6 +311,8 @@ def start(
     backup_every: float | None,
     backup_keep: int | None,
     no_backup: bool,
+    log_level: str | None,
+    log_format: str | None,
     run_dir: Path | None,
     **settings: Any,
 ) -> None:
@@ -354,6 +367,8 @@ def start(
         gateway_port=gateway_port,
         gateway_namespace=gateway_namespace,
         backup=BackupOptions(False if no_backup else backup_dir, backup_every, backup_keep),
+        log_level=log_level,
+        log_format=log_format,
         zones=zones.split(",") if zones else (),
         weights=_parse_weights(weights),
         durability=durability if durability != "none" and was_given(context, "durability") else None,
@@ -394,7 +409,11 @@ def start(
         else:
             from zkv.launcher.factory import create_supervisor
 
-            create_supervisor(spec, on_ready=ready, say=echo).run(on_progress=show_progress)
+            if spec.logs.is_json:  # the format or the level may be that of the last start
+                log_output(context, spec.logs)
+            create_supervisor(spec, on_ready=ready, say=(lambda _: None) if spec.logs.is_json else echo).run(
+                on_progress=show_progress
+            )
     except LaunchError as error:
         raise CommandFailure(str(error), error.exit_status) from None
 

@@ -8,7 +8,8 @@ client_context     options, argument parsing and the client, for `zkv-client`
 dump_context       options, progress and the description of a dump, for `dump`, `load` and `verify`
 load_text          what a load would do or has done, as text and JSON
 launcher_context   the run directory and requests to the launcher, for `zkv-launch`
-output             terminal-safe printing and logging
+output             terminal-safe printing
+server_command     --log-level and --log-format, for the commands that run a server
 listener           the listening socket of `zkv-web` and `zkv-gateway`
 spelling           names commands in help and hints as the user typed them
 signals            cleanup on SIGINT, SIGTERM and SIGHUP

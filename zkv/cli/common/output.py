@@ -8,19 +8,26 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import click
 
-from zkv.core.text import escape_controls, one_line
+from zkv.core.text import escape_controls
 from zkv.text.render import DIGITS_LIMIT, encoding_of
+
+Rewrite = Callable[[str, bool], str | None]
+"""Takes the arguments of `echo`, and returns the text to print, or None to print nothing."""
+_rewrites: list[Rewrite] = []
 
 
 def echo(text: str = "", *, err: bool = False) -> None:
     """Print text and a newline to stdout, or to stderr if `err` is set."""
+    shown = _rewrites[-1](text, err) if _rewrites else text
+    if shown is None:
+        return
     encoding = encoding_of(sys.stderr if err else sys.stdout)
-    click.echo(escape_controls(text).encode(encoding, "backslashreplace").decode(encoding), err=err)
+    click.echo(escape_controls(shown).encode(encoding, "backslashreplace").decode(encoding), err=err)
 
 
 def echo_raw(data: bytes) -> None:
@@ -48,17 +55,11 @@ def lenient_output() -> Iterator[None]:
         sys.set_int_max_str_digits(digits)
 
 
-def start_logging() -> None:
-    """Send a server's log to stderr, one line per message. Messages are escaped because they contain peers' names."""
-    import logging
-
-    class OneLine(logging.Formatter):
-        def formatMessage(self, record: logging.LogRecord) -> str:
-            return one_line(super().formatMessage(record))
-
-        def format(self, record: logging.LogRecord) -> str:
-            return escape_controls(super().format(record))  # a traceback keeps its lines
-
-    handler = logging.StreamHandler()
-    handler.setFormatter(OneLine("%(asctime)s %(message)s"))
-    logging.basicConfig(level=logging.INFO, handlers=[handler])
+@contextmanager
+def rewritten_output(rewrite: Rewrite) -> Iterator[None]:
+    """Make `echo` print what `rewrite` returns, in all threads."""
+    _rewrites.append(rewrite)
+    try:
+        yield
+    finally:
+        _rewrites.pop()

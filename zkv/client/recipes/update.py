@@ -27,6 +27,7 @@ from zkv.core.limits import OLD_TRANSACTION_BYTES
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap
 from zkv.errors import Unsupported, UsageError
+from zkv.runtime.client.debug_log import debug
 from zkv.runtime.clock import now_ms
 from zkv.values import Encoding
 from zkv.values.codes import short
@@ -137,6 +138,7 @@ class _Update:
                         return value
                 backoff_ms = min(FIRST_BACKOFF_MS * 2 ** min(coordinator.conflicts, 16), MAX_BACKOFF_MS)
                 coordinator.conflicts += 1
+                debug("retrying an update after conflict %s", coordinator.conflicts)
                 self._shared.hot_keys.add([self._stored])
                 yield Pause(min(random.uniform(0, backoff_ms) / 1000, coordinator.left_s()))
             coordinator.declare([self._stored])

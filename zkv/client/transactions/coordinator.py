@@ -48,6 +48,7 @@ from zkv.errors import (
     Unsupported,
     ZkvError,
 )
+from zkv.runtime.client.debug_log import debug
 
 OPTIMISTIC_ATTEMPTS: Final = 2
 FIRST_BACKOFF_MS: Final = 1.0
@@ -167,6 +168,7 @@ class Coordinator:
                             yield from contender.begin_attempt(footprint, attempt, locks_everything=False)
                         elif (yield from contender.take_turn_for(footprint)):
                             self.conflicts += 1
+                            debug("retrying a transaction after conflict %s", self.conflicts)
                             continue
                 return result, (yield from self._commit_run(footprint, attempt, shards))
             except Conflict:
@@ -186,6 +188,7 @@ class Coordinator:
                 raise
             backoff_ms = min(FIRST_BACKOFF_MS * 2 ** min(failures, 16), MAX_BACKOFF_MS)
             self.conflicts += 1
+            debug("retrying a transaction after conflict %s", self.conflicts)
             failures += 1
             yield Pause(min(self._rng.uniform(0, backoff_ms) / 1000, self.left_s()))
 

@@ -100,6 +100,8 @@ class ReplyHandler:
             # The estimate of the node's clock was correct, so the call's timeout is too long.
             self.unanswered.refuse(batch, to_retry, "the timeout exceeds the cluster's limit (timeout_limit_ms)")
         to_retry = [index for index in to_retry if batch.remaining is None or index in batch.remaining]
+        if to_retry:
+            self.state.record_setback(sender, attempt, statuses)
         if to_retry and attempt.op in operations.REPLICA_READS:
             self.router.retry(batch, to_retry)  # go to the primary at once; for replica reads this is not a retry
         elif to_retry and wire.BUSY in statuses:

@@ -154,6 +154,8 @@ class Sender:
         if link.direct_request is not None:
             self.state.out.append((boot, link.direct_request.frame))
             link.direct_request = None
+            if (attempt := link.in_flight.get(link.last_request)) is not None:
+                self.state.record_setback(boot, attempt, "has returned no result on the direct connection")
 
     def _send_to(self, boot: int, link: Link) -> None:
         """Send small calls and give queued attempts a turn, or send only a HELLO if the link is broken."""
@@ -401,6 +403,7 @@ class Sender:
         for request in list(link.in_flight) if requests is None else requests:
             attempt = link.mark_late(request)
             attempt.mark_in_doubt()
+            self.state.record_setback(boot, attempt, "has disconnected" if requests is None else "has not replied")
             if attempt.batch.any_replica:
                 link.record_latency(attempt.timeout_ms)
             self._retries.append((self.state.now_ms, attempt.batch, attempt.still_open(), False))
@@ -432,6 +435,7 @@ class Sender:
         for attempt in link.in_flight.values():
             attempt.mark_in_doubt()
             self._retries.append((due_ms, attempt.batch, attempt.still_open(), False))
+            self.state.record_setback(boot, attempt, "is down or was replaced")
         for attempt in link.queue:
             self._retries.append((due_ms, attempt.batch, attempt.still_open(), True))
         self.router.reroute_small_ops(link)

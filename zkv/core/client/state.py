@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from typing import Any
 
-from zkv.core.client.calls import Call
+from zkv.core.client.calls import BatchAttempt, Call
 from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.client.links import Link
 from zkv.core.client.read_cache import DEFAULT_CACHE_BYTES, ReadCache
+from zkv.core.client.setbacks import SETBACKS_KEPT, Setback
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address, DirectPeer
 from zkv.core.protocol.messages import KIND_OF, packed
@@ -32,12 +33,19 @@ class ClientState:
         """The calls that finished in the last step."""
         self.counts: Counter[str] = Counter()
         """Counters of requests, operations, retries and hedged reads."""
+        self.setbacks: deque[Setback] = deque(maxlen=SETBACKS_KEPT)
+        """The failed attempts that the runtime has not logged yet."""
         self.tick_due = False
         """Whether this step or the next must run the periodic tasks, even if `due_ms` has not been reached."""
         self.due_ms = float("-inf")
         """The time at which the next periodic task is due."""
         self.out: list[tuple[Address, bytes]] = []
         """The (destination, frame) pairs that the current step will return."""
+
+    def record_setback(self, node: int, attempt: BatchAttempt, cause: str | bytes) -> None:
+        """Record why the unfinished operations of an attempt are sent again."""
+        if count := len(attempt.still_open()):
+            self.setbacks.append(Setback(node, attempt.op, count, attempt.number, cause))
 
     def send(self, to: Address, message: tuple[Any, ...]) -> None:
         """Queue one message (`zkv.core.protocol.messages`)."""

@@ -8,11 +8,12 @@ from __future__ import annotations
 import errno
 import tempfile
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from zkv.launcher.files.logfile import logger
 from zkv.runtime.files.atomic import write_atomically
 
 _PROBE_BYTES: Final = 256 * 1024
@@ -30,9 +31,7 @@ class Content(NamedTuple):
 class FileWriter:
     """Keeps files at their desired content. A file is written only if it is missing or its content differs."""
 
-    def __init__(self, log: Callable[[str], None]) -> None:
-        """`log(message)` is called from the thread when a file cannot be written, and when it is written again."""
-        self._log = log
+    def __init__(self) -> None:
         self._changed = threading.Condition()
         self._wanted: Mapping[Path, Content] | None = None
         self._is_writing = self._is_closed = False
@@ -79,10 +78,10 @@ class FileWriter:
             except OSError as error:
                 failures[path] = error.strerror or str(error)
                 if path not in self.failures:
-                    self._log(f"cannot write {path} ({failures[path]}); the launcher will retry")
+                    logger.error(f"cannot write {path} ({failures[path]}); the launcher will retry")
             else:
                 if path in self.failures:
-                    self._log(f"{path} has now been written")
+                    logger.info(f"{path} has now been written")
         self.failures = failures
 
 

@@ -1,41 +1,68 @@
-"""Writes `launcher.log`, one line for each event, and reads the last line of other processes' logs."""
+"""Writes the launcher's log records to `launcher.log`, and reads the logs of other processes in either format."""
 
 from __future__ import annotations
 
-import contextlib
-import time
-from collections.abc import Callable
+import logging
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Final
 
-__all__ = ["LauncherLog", "last_line"]
+from zkv.runtime.logs.lines import LINE_BYTES, JsonFormatter, TextFormatter, json_message
+from zkv.runtime.logs.options import LogOptions
+
+__all__ = ["Announce", "last_line", "logger", "logging_to", "message_of"]
+
+logger: Final = logging.getLogger("zkv.launcher")
+logger.addHandler(logging.NullHandler())  # a thread may still log after `logging_to` has ended
+
+Announce = Callable[[str, int], None]
+"""Logs a message at a level, and shows it to the user who started the cluster."""
+_SHOWN_CHARS: Final = 4096
 
 
-class LauncherLog:
-    """The launcher's log. Thread-safe, because each line is appended with one write."""
+class _AppendingHandler(logging.Handler):
+    """Opens the file for each record, so that a log that was deleted or rotated is created again."""
 
-    def __init__(self, log: Path, echo: Callable[[str], None]) -> None:
+    def __init__(self, log: Path) -> None:
+        super().__init__()
         self._log = log
-        self._echo = echo
 
-    def write(self, message: str) -> None:
-        """Write a line to the log."""
-        now = time.time()
-        stamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now))
+    def emit(self, record: logging.LogRecord) -> None:
         # A full disk must not take the cluster down.
-        with contextlib.suppress(OSError), self._log.open("a", encoding="utf-8") as log:
-            log.write(f"{stamp}.{int(now * 1000) % 1000:03d} launcher: {message}\n")
+        with suppress(OSError), self._log.open("a", encoding="utf-8") as log:
+            log.write(self.format(record) + "\n")
 
-    def announce(self, message: str) -> None:
-        """Write a line to the log, and show it to the user who started the cluster."""
-        self.write(message)
-        with contextlib.suppress(OSError):  # the terminal may have been closed
-            self._echo(message)
+
+@contextmanager
+def logging_to(log: Path, options: LogOptions) -> Iterator[None]:
+    """Append the launcher's records to a file."""
+    handler, text = _AppendingHandler(log), TextFormatter("launcher: ")
+    text.default_msec_format = "%s.%03d"
+    handler.setFormatter(JsonFormatter() if options.is_json else text)
+    logger.setLevel(options.level.upper())
+    logger.addHandler(handler)
+    with suppress(OSError):
+        log.touch()  # readers expect the file, even if the level leaves it empty
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+
+
+def message_of(line: str) -> str:
+    """Return the message of a record, without its date and time."""
+    return json_message(line) or line.split(" ", 2)[-1]
 
 
 def last_line(log: Path) -> str:
-    """Return the last non-empty line of a log, in which a process reports why it exited; "" if there is none."""
+    """Return the last non-empty line of a log as text; "" if there is none. There a process reports why it exited."""
     try:
-        lines = log.read_bytes()[-4096:].decode("utf-8", "replace").splitlines()
+        with log.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - LINE_BYTES))
+            lines = file.read(LINE_BYTES).decode("utf-8", "replace").splitlines()
     except OSError:
         return ""
-    return next((line.strip() for line in reversed(lines) if line.strip() and not line.startswith('Try "')), "")
+    last = next((line.strip() for line in reversed(lines) if line.strip() and not line.startswith('Try "')), "")
+    return (json_message(last) or last)[-_SHOWN_CHARS:]

@@ -20,6 +20,7 @@ from zkv.errors import SettingError, ZkvError
 from zkv.launcher.files.backup_schedule import BackupOptions, resume_backups
 from zkv.launcher.spec import MANAGER, Autoscale, check_web_installed, nodes_of_shard_map
 from zkv.runtime.files.atomic import write_atomically
+from zkv.runtime.logs.options import DEFAULT_LOGS
 
 DEFAULT_PORT: Final = split_endpoint(DEFAULT_MANAGER)[1]
 
@@ -42,6 +43,8 @@ class Options:
     gateway_port: int | None = None
     gateway_namespace: str | None = None
     backup: BackupOptions = field(default_factory=BackupOptions)
+    log_level: str | None = None
+    log_format: str | None = None
     zones: Sequence[str] = ()
     weights: Sequence[float] = ()
     durability: str | None = None
@@ -78,6 +81,12 @@ def resume(given: Options, previous: Mapping[str, Any] | None, data_dir: str | N
         result.fields[name] = last.get(name, default) if value is None else value
         if value is None and result.fields[name] != default:
             result.kept.append(flag)
+    for name, usual in (("log_level", DEFAULT_LOGS.level), ("log_format", DEFAULT_LOGS.format)):
+        value = getattr(given, name)
+        chosen = last.get(name, usual) if value is None else str(value).lower()
+        if chosen != usual:
+            result.fields[name] = chosen
+            result.kept += [f"--{name.replace('_', '-')} {chosen}"] * (value is None)
     is_copy = bool(previous and previous.get("is_copy"))
     result.fields |= {
         "port": _port(given, last.get("port"), default_port, result, is_copy=is_copy),

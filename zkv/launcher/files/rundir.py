@@ -33,6 +33,7 @@ from zkv.runtime.clock import now_ms
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, write_atomically
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied_cluster
+from zkv.runtime.logs.options import LogOptions
 from zkv.runtime.system import signal_process, start_time_of
 
 __all__ = ["RunDir", "display_path"]
@@ -69,6 +70,10 @@ class RunDir:
     def log(self, name: str) -> Path:
         """Return the path of a process's log, such as `manager.log`, `server1.log` or `launcher.log`."""
         return self.path / f"{name}.log"
+
+    def remote_output(self, name: str, logs: LogOptions) -> Path:
+        """Return the file for what ssh or Slurm prints. That is plain text, so it stays out of a JSON log."""
+        return self.path / f"{name}.remote.txt" if logs.is_json else self.log(name)
 
     def user_secret(self, name: str) -> Path:
         """Return the path to which `zkv launch env --user` writes the secret of a user."""
@@ -204,3 +209,6 @@ class RunDir:
         for log in self.path.glob("*.log") if logs else ():
             with contextlib.suppress(OSError):
                 log.replace(log.with_suffix(_OLD_LOG))
+        for output in self.path.glob("*.remote.txt") if logs else ():
+            with contextlib.suppress(OSError):
+                output.unlink()

@@ -36,6 +36,7 @@ from zkv.launcher.remote.slurm import local_environment
 from zkv.runtime.client.discovery import address_of
 from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.files.format_version import check_version
+from zkv.runtime.logs.lines import LINE_BYTES
 from zkv.runtime.node.bind_address import OUTSIDE, OUTSIDE_IPV6
 from zkv.runtime.parent_process import BOOT_ID_ENV, DRAINED, random_id
 from zkv.runtime.system import all_pids, is_listened_on, signal_process, start_time_of
@@ -49,7 +50,7 @@ STORE_SOCKET: Final = "register.sock"
 POLL_S: Final = 0.2
 EXIT_TIMEOUT_S: Final = 2.0
 LOG_BYTES: Final = 65_536
-"""Maximum number of bytes of each log that one poll forwards."""
+"""One poll forwards this many bytes of each log, and the rest of the last line."""
 _RECORD: Final = "processes.json"
 _RECORD_VERSION: Final = 1
 """Stored in the first entry, which describes the agent itself."""
@@ -255,7 +256,7 @@ class Agent:
     def _forward_log(self, name: str) -> None:
         with suppress(OSError), self._file(f"{name}.log").open("rb") as log:
             log.seek(self._logged_bytes.get(name, 0))
-            if text := log.read(LOG_BYTES):
+            if text := log.read(LOG_BYTES) + log.readline(LINE_BYTES):
                 self._pipes.send("log", name=name, text=text)
             self._logged_bytes[name] = log.tell()
 

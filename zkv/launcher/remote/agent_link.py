@@ -12,7 +12,8 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from zkv.core.manager.state.election import StoreRead, StoreReply, Swap
-from zkv.launcher.files.logfile import last_line
+from zkv.core.text import one_line
+from zkv.launcher.files.logfile import last_line, logger
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.processes import Process
@@ -20,12 +21,15 @@ from zkv.launcher.remote.agent import EXIT_TIMEOUT_S, VERSION
 from zkv.launcher.remote.backends import spawn, stop_command
 from zkv.launcher.remote.hostfile import Host
 from zkv.launcher.remote.pipes import Pipes
+from zkv.launcher.spec import ClusterSpec
+from zkv.runtime.logs.lines import json_line
 
 
 class LinkOwner(Protocol):
     """The part of `zkv.launcher.remote.supervisor.RemoteSupervisor` to which an `AgentLink` reports."""
 
     run_dir: RunDir
+    spec: ClusterSpec
 
     @property
     def phase(self) -> str: ...
@@ -88,7 +92,9 @@ class AgentLink:
         """Number of consecutive pings without a reply."""
         self.is_closing = False
         self._log = launcher.run_dir.log(name)
-        self._command = spawn(command, self._log)
+        self._output = launcher.run_dir.remote_output(name, launcher.spec.logs)
+        self._earlier_output_bytes = self._output_bytes()
+        self._command = spawn(command, self._output)
         assert self._command.stdout is not None
         assert self._command.stdin is not None
         self.pipes = Pipes(loop, self._command.stdout.fileno(), self._command.stdin.fileno(), self)
@@ -116,12 +122,11 @@ class AgentLink:
         self._loop.call_later(0, lambda: self.on_ended(name, 0, last=False))
 
     def on_hello(self, version: str) -> None:
+        self._earlier_output_bytes = self._output_bytes()  # a login banner explains no later failure
         if version == VERSION:
             self._launcher.on_agent_started(self)
         else:
-            self.on_log(
-                self.name, f"that machine has zkv {version}, this one {VERSION}: install the same version\n".encode()
-            )
+            self._log_error(f"that machine has zkv {version}, this one {VERSION}: install the same version")
             self.pipes.close()
 
     def on_here(self, address: str, host: str, job: str, running: list[str], stack: int) -> None:
@@ -152,6 +157,16 @@ class AgentLink:
             with suppress(OSError), self._launcher.run_dir.log(name).open("ab") as log:
                 log.write(text)
 
+    def _log_error(self, message: str) -> None:
+        """Add a line to the node's log, where the launcher looks for the reason of a failure."""
+        line = json_line(logger.name, "ERROR", message) if self._launcher.spec.logs.is_json else one_line(message)
+        self.on_log(self.name, f"{line}\n".encode())
+
+    def _output_bytes(self) -> int:
+        with suppress(OSError):
+            return self._output.stat().st_size
+        return 0
+
     def on_request(self, number: int, request: dict[str, Any]) -> None:
         """Execute a manager's request on the launcher's state store, and send the reply under the same `number`."""
         answer = self._launcher.serve_store_request(StoreRead(**request) if "whole" in request else Swap(**request))
@@ -167,6 +182,8 @@ class AgentLink:
         self._loop.post(self._on_disconnected)
 
     def _on_disconnected(self) -> None:
+        if self._output != self._log and self._output_bytes() > self._earlier_output_bytes:
+            self._log_error(last_line(self._output))
         self._launcher.on_agent_lost(self)
         where = self.host.name or "another machine"
         for process in [*self.processes.values()]:

@@ -7,6 +7,7 @@ any process that is missing.
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import time
@@ -26,7 +27,7 @@ from zkv.errors import LaunchError, UsageError
 from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.datadir import LOCATIONS_FILE, delete, open_data_dir, previous_cluster, spec_files
 from zkv.launcher.files.disk_writer import Content
-from zkv.launcher.files.logfile import last_line
+from zkv.launcher.files.logfile import last_line, logger
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.processes import Process
 from zkv.launcher.remote.agent import STORE_SOCKET
@@ -158,11 +159,14 @@ class RemoteSupervisor(Supervisor):
         self._tick()
         self.call_later(3.0, self._announce_queued)
         machines = max(self.spec.nodes, len(previous))  # surplus nodes must run to be drained
-        self._backend.begin(self._loop, machines, self.run_dir.log("engine"), start_nodes, on_lost)
+        self._backend.begin(
+            self._loop, machines, self.run_dir.remote_output("engine", self.spec.logs), start_nodes, on_lost
+        )
 
     def _announce_queued(self) -> None:
         if not self.nodes.children():
-            self.announce(f"{last_line(self.run_dir.log('engine'))}: `squeue --me` shows why, Ctrl-C cancels")
+            last = last_line(self.run_dir.remote_output("engine", self.spec.logs))
+            self.announce(f"{last}: `squeue --me` shows why, Ctrl-C cancels")
 
     def _on_start_timeout(self) -> None:
         """Measure the start timeout from the arrival of the last machine."""
@@ -267,7 +271,9 @@ class RemoteSupervisor(Supervisor):
             raise LaunchError(f"cannot start {name}: {error}", exit_status=2) from None
         if self._backend.persistent and (previous := self._locations.hosts.get(name, host.name)) != host.name:
             self._abandoned_hosts.add(previous)
-            self.announce(f"{name} is moving from {previous} to {host.name}, where it starts without data")
+            self.announce(
+                f"{name} is moving from {previous} to {host.name}, where it starts without data", logging.WARNING
+            )
         self._locations.hosts[name] = host.name
         return self._machines[-1]
 
@@ -283,7 +289,7 @@ class RemoteSupervisor(Supervisor):
         if self._swap_if_occupied(machine):
             return
         self._unreached.discard(machine.name)
-        self._log.write(f"{machine.name} is placed on {machine.host.name} at {machine.address} {machine.job}".rstrip())
+        logger.info(f"{machine.name} is placed on {machine.host.name} at {machine.address} {machine.job}".rstrip())
         machine.pipes.send("secret", text=self._secret)
         if self.spec.restore and self.phase == "starting" and self._remote.directory:
             machine.pipes.send(
@@ -302,9 +308,9 @@ class RemoteSupervisor(Supervisor):
         try:
             machine.hand_over(self._request_machine(machine.name))
         except LaunchError as error:
-            self.announce(f"{error}; it shares {machine.host.name} with another node")
+            self.announce(f"{error}; it shares {machine.host.name} with another node", logging.WARNING)
             return False
-        self._log.write(f"{machine.name} was given {machine.host.name}, which has a node: requesting another")
+        logger.info(f"{machine.name} was given {machine.host.name}, which has a node: requesting another")
         return True
 
     def on_agent_lost(self, machine: AgentLink) -> None:
@@ -413,7 +419,7 @@ class RemoteSupervisor(Supervisor):
         for machine in ready:
             if (node := machine.processes.get(machine.name)) is not None and not node.start_requested:
                 where = ["--bind", join_endpoint(machine.address, 0), "--host", machine.host.name]
-                node.start("zkv.cli.node", ["--manager", self._manager_endpoint, *where], {})
+                node.start("zkv.cli.node", ["--manager", self._manager_endpoint, *where], self.spec.logs.environment())
 
     def _reconcile_managers(self, ready: Sequence[AgentLink]) -> None:
         """Keep three managers on different hosts. Prefer those that are already running, then the first machines."""
@@ -434,7 +440,8 @@ class RemoteSupervisor(Supervisor):
             mode = ["--founding"] if self._is_new else self.spec.amend_flags()
         credentials = {name: value for name, value in os.environ.items() if name.startswith("ETCDCTL_")}
         self._manager_processes[name] = manager = RemoteProcess(name, machine, self.spec.manager_flags())
-        manager.start("zkv.cli.manager", ["--bind", endpoint, "--state", state, *mode], credentials)
+        environment = credentials | self.spec.logs.environment()
+        manager.start("zkv.cli.manager", ["--bind", endpoint, "--state", state, *mode], environment)
         with suppress(ValueError):
             machine.running.remove(name)
 
@@ -454,9 +461,9 @@ class RemoteSupervisor(Supervisor):
             self._fail_on_early_exit(child, how)
         elif child.endpoint is None:
             self._failed_s[child.name] = time.monotonic()
-            self.announce(f"{child.name} {how} ({last_line(self.run_dir.log(child.name))})")
+            self.announce(f"{child.name} {how} ({last_line(self.run_dir.log(child.name))})", logging.WARNING)
         else:
-            self.announce(f"{child.name} {how}; the other managers continue, and it will be replaced")
+            self.announce(f"{child.name} {how}; the other managers continue, and it will be replaced", logging.WARNING)
 
     def restart_manager(self, reply: ControlReply) -> None:
         reply.error(

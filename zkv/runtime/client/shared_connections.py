@@ -30,6 +30,7 @@ from zkv.core.locations import parse_location
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.shardmap import DEAD, ShardMap
 from zkv.errors import Unavailable, UsageError
+from zkv.runtime.client.debug_log import debug, log_failovers, log_setbacks
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import EXHAUSTED_ERRNOS
 from zkv.runtime.transport import sockets
@@ -215,10 +216,14 @@ class BaseConnection:
                 core.disconnected(peer)
             self.links.broken.clear()
         while self.links.direct.changes:
-            core.on_direct_changed(*self.links.direct.changes.popitem())
+            peer, is_up = self.links.direct.changes.popitem()
+            core.on_direct_changed(peer, is_up)
+            if not is_up:
+                debug("the direct connection to %s is closed", core.map.name_of(peer))
         if self.links.manager_changed:
             self.links.manager_changed, self._listening_to = False, ""
             core.liveness.on_manager_changed()
+            debug("switching to the manager at %s", self.links.leaders.current)
         diagnoses: list[tuple[int, Diagnosis]] = []
         time_ms = now_ms()
         while self._probe_results:
@@ -229,6 +234,8 @@ class BaseConnection:
                 core.on_probe_result(peer, diagnosis.why)
                 diagnoses.append((peer, diagnosis))
         out = core.step(frames, time_ms)
+        if core.state.setbacks:
+            log_setbacks(core.state.setbacks, self._linked_map, core.map)
         if diagnoses:
             self._fail_if_features_are_denied()
         try:
@@ -270,6 +277,7 @@ class BaseConnection:
     def check_retired(self, call: Call) -> None:
         """Raise ConnectionRetired if a finished call had no effect because its cluster no longer exists."""
         if call.failures and call.can_resubmit:
+            debug("the cluster at %s is gone, so the call needs a new connection", self.links.managers)
             raise ConnectionRetired(call.failures[0].text)
 
     def request_step(self) -> None:
@@ -287,6 +295,7 @@ class BaseConnection:
                     raise  # other errors are harmless: without a subscription, the core pulls the map
             self._listening_to = core.map_endpoint
         if core.map is not self._linked_map:
+            log_failovers(self._linked_map, core.map)
             self._linked_map = core.map
             self.links.keep_only(core.map.living)
         for address, frame in out:

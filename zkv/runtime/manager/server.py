@@ -27,7 +27,9 @@ from zkv.core.users import UserTable
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
+from zkv.runtime.logs.process import lifecycle
 from zkv.runtime.manager.disk_full_responder import refuse_requests
+from zkv.runtime.manager.event_levels import level_of
 from zkv.runtime.manager.placement_file import PlacementFile
 from zkv.runtime.manager.probes import ProbeSockets
 from zkv.runtime.manager.state_ownership import ElectedOwnership, SoleOwnership, StateUnwritable, StepInput
@@ -54,7 +56,6 @@ def run(config: ManagerConfig) -> None:
     Raises SettingError if the port or the state directory is in use, and ZkvError if the state cannot be written and no
     cluster depends on it yet.
     """
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     raise_limit()
     occupy_standard_streams()
     with Termination() as termination:
@@ -109,7 +110,7 @@ class _ManagerServer:
             _bind(partial(self._listeners.bind, self._maps), host, ownership.ports[1]),
         )
         ownership.begin(self._create_manager, [split_endpoint(bound)[1] for bound in self._pubsub_endpoints], now_ms())
-        logger.info("manager listening on %s", endpoint)
+        lifecycle.info("manager listening on %s", endpoint)
         if config.ready_fd is not None:
             with os.fdopen(config.ready_fd, "w") as ready:
                 ready.write(endpoint + "\n")
@@ -206,7 +207,7 @@ class _ManagerServer:
             case Publish(frame):
                 sockets.send(self._maps, frame, sockets.NOW)
             case OperatorEvent():
-                logger.info("%s", effect.text)
+                logger.log(level_of(effect), "%s", effect.text)
             case Probe(boot, endpoint, stack):
                 self._probes.start(boot, endpoint, stack, now)
 

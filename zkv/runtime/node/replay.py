@@ -11,6 +11,7 @@ from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import encode
 from zkv.core.protocol.wire import Malformed
 from zkv.runtime.clock import now_ms
+from zkv.runtime.logs.process import lifecycle
 from zkv.runtime.node.resident_memory import Reclaimer
 from zkv.runtime.parent_process import INCOMPLETE_DATA, WITHOUT_DATA
 from zkv.runtime.signals import Termination
@@ -50,7 +51,7 @@ def replay_wal(
         )
     except (WalDamaged, Malformed, ValueError, TypeError, LookupError) as error:
         aside = wal.set_aside()
-        logger.error(
+        lifecycle.error(
             (
                 "%s. The WAL was moved to %s, and %s. If no other node has that data, stop the node and run "
                 "`zkv admin recover %s`"
@@ -62,7 +63,7 @@ def replay_wal(
         keys, shards = core.wal.recovered_entries(), len(core.wal.recovered.shards)
         logger.info("recovered %d keys of %d shards from %s in %d ms", keys, shards, wal.path, now_ms() - began_ms)
     if wal.is_copy:
-        logger.warning(
+        lifecycle.warning(
             (
                 "%s is a copy of another node's directory, so %s. If the original is permanently lost, "
                 "stop this node and run `zkv admin recover %s`"
@@ -70,7 +71,7 @@ def replay_wal(
             *(wal.path, WITHOUT_DATA, wal.path),
         )
     if wal.is_incomplete and core.wal.recovered.shards:
-        logger.warning("%s: it is used only for shards of which no node has a complete copy", INCOMPLETE_DATA)
+        lifecycle.warning("%s: it is used only for shards of which no node has a complete copy", INCOMPLETE_DATA)
     core.wal.check_held_segments(segment_files(wal.path))
     wal.held = core.wal.held_segments()
     wal.begin(core.wal.segment_header())

@@ -39,6 +39,7 @@ from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.errors import AccessDenied, SettingError, ZkvError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
+from zkv.runtime.logs.process import lifecycle
 from zkv.runtime.node import gc_tuning
 from zkv.runtime.node.bind_address import NodeAddress, wait_for_address
 from zkv.runtime.node.cgroup import Cgroup
@@ -448,10 +449,12 @@ class NodeServer:
         core, contact = self.core, self.core.manager_link
         if contact.trouble != self._trouble:
             self._trouble = contact.trouble
-            logger.warning("%s", contact.trouble or "the manager belongs to this node's cluster again")
+            level = logging.WARNING if contact.trouble else logging.INFO
+            logger.log(level, "%s", contact.trouble or "the manager belongs to this node's cluster again")
         if core.clock_trouble != self._clock_trouble:
             self._clock_trouble = core.clock_trouble
-            logger.warning("%s", self._clock_trouble or "this node has learned cluster time")
+            level = logging.WARNING if core.clock_trouble else logging.INFO
+            logger.log(level, "%s", self._clock_trouble or "this node has learned cluster time")
         if time_ms >= self._socket_retry_ms:
             try:
                 self._listen_to_manager()
@@ -536,7 +539,6 @@ class NodeServer:
 
 def run(config: NodeConfig) -> None:
     """Run a storage node until SIGTERM or SIGINT. Raises `ZkvError` if it cannot start or the manager rejects it."""
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     raise_limit()
     occupy_standard_streams()
     with Termination() as termination:
@@ -554,7 +556,7 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
     try:
         server = NodeServer(config, address, context, termination, reclaimer)
         try:
-            logger.info("%s (boot %016x) listening on %s", config.name, server.core.boot, server.endpoint)
+            lifecycle.info("%s (boot %016x) listening on %s", config.name, server.core.boot, server.endpoint)
             if config.ready_fd is not None:
                 with os.fdopen(config.ready_fd, "w") as ready:
                     ready.write(server.endpoint + "\n")
@@ -569,7 +571,7 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                     server.core.work_queue.record_upkeep(now_ms() - time_ms)
                     warning.check(server.core.heap, time_ms)
                 if server.core.manager_link.released:
-                    logger.info("%s %s", config.name, DRAINED)
+                    lifecycle.info("%s %s", config.name, DRAINED)
                     termination.ignore_afterwards()  # Kubernetes sends SIGTERM as soon as the drain is done
                     return
                 if server.core.manager_link.rejected is not None:

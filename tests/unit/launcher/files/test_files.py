@@ -200,7 +200,7 @@ def test_file_writer_update_returns_while_disk_blocks_and_retries_after_failure(
         raise OSError(errno.ENOSPC, "full")
 
     monkeypatch.setattr(disk_writer, "write_atomically", blocked)
-    writer, files = FileWriter(lambda message: None), {tmp_path / "plan.json": Content(b"1")}
+    writer, files = FileWriter(), {tmp_path / "plan.json": Content(b"1")}
     writer.update(files)
     assert writer.failures == {}
     release.set()
@@ -226,7 +226,7 @@ def test_add_of_several_nodes_reports_those_that_started_despite_a_failure():
         return SimpleNamespace(name=name, pid=1, up=True, endpoint=None, boot_id=1, exit_status=None)
 
     nodes = Nodes(
-        ClusterSpec(run_dir="/run", nodes=1, replicas=1), start=start, call_later=None, announce=lambda text: None
+        ClusterSpec(run_dir="/run", nodes=1, replicas=1), start=start, call_later=None, announce=lambda *_: None
     )
     replies = []
     reply = SimpleNamespace(error=lambda message, nodes: replies.append([node["name"] for node in nodes]))
