@@ -11,6 +11,7 @@ import fcntl
 import os
 import signal
 import socket
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -21,6 +22,7 @@ from typing import Final
 BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """A monotonic clock that keeps counting while the machine is suspended. On macOS, CLOCK_MONOTONIC does that."""
 
+_CANNOT_SYNC: Final = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 _CLOCK_REALTIME_COARSE: Final = 5
 _PR_SET_PDEATHSIG: Final = 1
 _TCP_LISTEN: Final = "0A"
@@ -59,7 +61,19 @@ def nonblocking_pipe() -> tuple[int, int]:
 
 
 def sync_file(fd: int, *, data_only: bool = False) -> None:
-    """Sync a file so that it survives a power failure. With `data_only`, its timestamps may be lost. Raises OSError."""
+    """Sync a file so that it survives a power failure. With `data_only`, its timestamps may be lost. Raises OSError.
+
+    `fd` may be a directory. Some network and FUSE file systems have no way to sync one, which is not an error, as in
+    PostgreSQL. All other errors are raised, and so is every error for a regular file.
+    """
+    try:
+        _sync(fd, data_only=data_only)
+    except OSError as error:
+        if error.errno not in _CANNOT_SYNC or not stat.S_ISDIR(os.fstat(fd).st_mode):
+            raise
+
+
+def _sync(fd: int, *, data_only: bool) -> None:
     if hasattr(fcntl, "F_FULLFSYNC"):  # macOS, whose fsync leaves the data in the drive's cache
         try:
             fcntl.fcntl(fd, fcntl.F_FULLFSYNC)

@@ -47,7 +47,12 @@ def write_atomically(
 
 def sync_path(path: Path) -> None:
     """Sync a file, or the entries of a directory, to disk. Raises OSError."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except PermissionError:
+        if path.is_dir():  # a directory that may be written but not listed cannot be synced
+            return
+        raise
     try:
         sync_file(fd)
     finally:
