@@ -13,10 +13,17 @@ spec:
       shareProcessNamespace: true  # so that zkv is not PID 1, which misses a SIGTERM while Python starts
       enableServiceLinks: false
       automountServiceAccountToken: false
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch  # otherwise each start would give the group access to every file
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: backup
           image: zkv
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [zkv-admin, backup, --backup-dir=/backups/zkv, --backup-every=1h, --backup-keep=24]
           envFrom: [{configMapRef: {name: zkv}}]
           resources:

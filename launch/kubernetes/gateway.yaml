@@ -22,10 +22,16 @@ spec:
       shareProcessNamespace: true  # so that zkv is not PID 1, which misses a SIGTERM while Python starts
       enableServiceLinks: false
       automountServiceAccountToken: false
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: gateway
           image: zkv
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           # On an IPv6 network: "--bind=[::]:6379"
           command: [zkv, gateway, "--bind=0.0.0.0:6379", --tls-cert=/tls/tls.crt, --tls-key=/tls/tls.key]
           env:

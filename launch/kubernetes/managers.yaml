@@ -30,7 +30,12 @@ spec:
       shareProcessNamespace: true  # so that zkv is not PID 1, which misses a SIGTERM while Python starts
       enableServiceLinks: false
       automountServiceAccountToken: false
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -39,6 +44,7 @@ spec:
       containers:
         - name: manager
           image: zkv
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [zkv-manager, "--bind=tcp://$(POD_IP):5550"]
           envFrom: [{configMapRef: {name: zkv}}]
           env:

@@ -31,7 +31,13 @@ spec:
       shareProcessNamespace: true  # so that zkv is not PID 1, which misses a SIGTERM while Python starts
       enableServiceLinks: false
       automountServiceAccountToken: false
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch  # otherwise each start would give the group access to every file
+        seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -40,6 +46,7 @@ spec:
       containers:
         - name: node
           image: zkv
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [zkv-node, "--bind=tcp://$(POD_IP):5560", --data-dir=/data/node]
           envFrom: [{configMapRef: {name: zkv}}]
           env:

@@ -21,10 +21,16 @@ spec:
       shareProcessNamespace: true  # so that zkv is not PID 1, which misses a SIGTERM while Python starts
       enableServiceLinks: false
       automountServiceAccountToken: false
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: web
           image: zkv
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [zkv-web, --host=0.0.0.0, --port=8550]  # on an IPv6 network: "--host=::"
           envFrom: [{configMapRef: {name: zkv}}]
           ports: [{name: http, containerPort: 8550}]
