@@ -1,10 +1,12 @@
-# Any variable of docs/reference/settings.md can be set here.
+# The variables of docs/reference/settings.md. "Changing a setting" in docs/operating/kubernetes.md says which of them
+# can be changed later, and how. The variables of gateways belong in gateway.yaml.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: zkv}
 data:
   ZKV_NODES: "4"  # how many nodes a new cluster waits for; `kubectl scale` sets the number of pods
   ZKV_REPLICAS: "3"
+  ZKV_MANAGER_AMEND: "true"  # managers that restart apply the values that you have changed here
   ZKV_NODE_MEMORY_LIMIT: 1GiB  # the container in nodes.yaml also has room for the copies of one missing node
   ZKV_SECRET_FILE: /secret/secret
   ZKV_MANAGER: tcp://zkv-manager-0.zkv-manager:5550,zkv-manager-1.zkv-manager:5550,zkv-manager-2.zkv-manager:5550

@@ -14,14 +14,15 @@ from zkv.cli.common.listener import listen
 from zkv.cli.common.options import CONTEXT, MANAGER_HELP, UserPath, resolve_location
 from zkv.cli.common.output import echo
 from zkv.cli.common.server_command import ServerCommand
-from zkv.core.locations import GATEWAY_NAMESPACE, checked_gateway_namespace
+from zkv.cli.common.unused_settings import log_unused_settings
+from zkv.core.locations import GATEWAY_NAMESPACE, Location, checked_gateway_namespace
 from zkv.errors import SettingError
 from zkv.launcher.services import GATEWAY_PORT, gateway_url
 from zkv.runtime.signals import hangup_means_exit
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from zkv.gateway.holds import HoldMode
     from zkv.gateway.server import Gateway
@@ -157,9 +158,17 @@ def main(
             if ready_fd is not None:
                 os.write(ready_fd, f"{url}\n".encode())
 
+        log_unused_settings(*_describe_unused(location))
         tune_garbage_collector()
         with asyncio.Runner(loop_factory=_new_loop) as runner:
             runner.run(_serve(gateway, announce))
+
+
+def _describe_unused(location: Location) -> Iterator[str]:
+    if location.timeout_s is not None:
+        yield "timeout_s in the manager's URL is ignored, because the gateway has its own deadlines: see --hold"
+    if location.secret:
+        yield "the secret in the manager's URL is ignored, because each Redis client logs in with its own"
 
 
 def _split_address(bind: str) -> tuple[str, int]:

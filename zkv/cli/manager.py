@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from zkv import __version__
 from zkv.cli.common.options import CONTEXT, select_settings, setting_options, was_given
 from zkv.cli.common.server_command import ServerCommand
+from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.settings import ClusterSettings, ManagerConfig
 
 BRIEF = """\
@@ -43,8 +45,9 @@ Examples:
   zkv-manager --in-memory --nodes 1 --replicas 1 --bind tcp://127.0.0.1:0
       Run a temporary manager on a free port, which the log shows.
 
-When restarted with the same --state-dir, the manager resumes the stored cluster with its stored settings. To start
-a complete local cluster with one command, use `zkv-launch start --nodes 5 --rep 3`.
+When restarted with the same --state-dir, the manager resumes the stored cluster with its stored settings, and warns
+about each given setting that differs. To start a complete local cluster with one command, use
+`zkv-launch start --nodes 5 --rep 3`.
 
 Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid, the port is in use, another manager holds the
 state directory, or the cluster is run by managers with another NAME in the same etcd.
@@ -61,11 +64,17 @@ def main(**options: Any) -> None:
     Reads and writes do not pass through the manager. A cluster keeps serving without it until a node fails.
     """
     cluster = ClusterSettings(**select_settings(ClusterSettings, options))
-    given = frozenset(name for name in options if was_given(click.get_current_context(), name))
-    config = ManagerConfig(**select_settings(ManagerConfig, options), cluster=cluster, given=given)
+    ctx = click.get_current_context()
+    config = ManagerConfig(
+        **select_settings(ManagerConfig, options),
+        cluster=cluster,
+        given=frozenset(name for name in options if was_given(ctx, name)),
+        amends_changes_only=options["amend"] and ctx.get_parameter_source("amend") is ParameterSource.ENVIRONMENT,
+    )
 
     from zkv.runtime.manager.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
+    log_unused_settings()
     run(config)
 
 

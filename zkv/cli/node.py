@@ -23,6 +23,7 @@ from zkv.cli.common.options import (
 )
 from zkv.cli.common.output import echo
 from zkv.cli.common.server_command import ServerCommand
+from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.settings import NodeConfig
 
 BRIEF = """\
@@ -81,6 +82,7 @@ def main(**options: Any) -> None:
 
     from zkv.runtime.node.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
+    log_unused_settings()
     run(config)
 
 

@@ -15,6 +15,7 @@ from zkv.cli.common.listener import listen
 from zkv.cli.common.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, resolve_location
 from zkv.cli.common.output import echo
 from zkv.cli.common.server_command import ServerCommand
+from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
 from zkv.launcher.services import WEB_PORT, derive_token, page_url
@@ -67,6 +68,7 @@ def main(
 ) -> None:
     """Serve a live page of a cluster, and /metrics for Prometheus."""
     check_web_installed()
+    log_unused_settings()
     from zkv.launcher.files.rundir import RunDir
 
     host = host.removeprefix("[").removesuffix("]")

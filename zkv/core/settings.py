@@ -466,6 +466,7 @@ MIN_MEMORY_BYTES: Final = 16 * 1024
 """A lower memory limit for existing data is assumed to be a number whose unit was forgotten."""
 
 
+AMEND_ENV: Final = "ZKV_MANAGER_AMEND"
 SECRET_ENV: Final = "ZKV_SECRET_FILE"
 SECRET_TEXT_ENV: Final = "ZKV_SECRET"
 """Holds the content of a secret, for clients and commands. Servers need a file, which they reload in a rotation."""
@@ -600,7 +601,7 @@ class NodeConfig:
 
 @dataclass(frozen=True, slots=True)
 class ManagerConfig:
-    """Settings of the manager, given when it starts. `cluster` is used only if the state holds no cluster yet."""
+    """Settings of the manager, given when it starts. Without `amend`, `cluster` applies only to a new cluster."""
 
     bind: str = _setting("Endpoint to listen on; port 0 selects a free port.", DEFAULT_MANAGER, env="ZKV_MANAGER_BIND")
     advertise: str | None = _setting(
@@ -638,9 +639,10 @@ class ManagerConfig:
     amend: bool = _setting(
         "If the state holds a cluster, apply the settings given here to it. These settings can be changed: "
         + ", ".join(sorted(CHANGEABLE))
-        + ".",
+        + ". The variable can stay set: unlike the flag, it replaces a value of `zkv admin set` only when the given "
+        "value has changed.",
         False,
-        env=None,
+        env=AMEND_ENV,
     )
     keep: str = _setting(
         "Names of settings, separated by commas, whose stored values --amend keeps even if new values are given.",
@@ -671,6 +673,8 @@ class ManagerConfig:
     cluster: ClusterSettings = field(default_factory=ClusterSettings)
     given: frozenset[str] = CHANGEABLE
     """The names of the settings in `cluster` that the operator has given."""
+    amends_changes_only: bool = False
+    """Whether `amend` was turned on by its variable; see `zkv.core.manager.state.given_settings`."""
 
     def __post_init__(self) -> None:
         _refuse_secret_text(self.secret)

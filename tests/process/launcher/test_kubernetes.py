@@ -46,6 +46,7 @@ SETS: Final = {
 SETTINGS: Final = next(manifest["data"] for manifest in OBJECTS if manifest["kind"] == "ConfigMap")
 PODS: Final = {f"{name}-{number}": spec for name, spec in SETS.items() for number in range(spec.get("replicas", 7))}
 ETCD, MANAGERS, _ALL_NODES = ([pod for pod in PODS if kind in pod] for kind in ("etcd", "manager", "node"))
+PAGE: Final = (ROOT / "docs" / "operating" / "kubernetes.md").read_text()
 NODES, MORE_NODES = _ALL_NODES[:4], _ALL_NODES[4:]
 
 
@@ -56,6 +57,24 @@ def test_manifests_match_kubernetes_schemas(version: str) -> None:
         validate(manifest, version, strict=True)
     with pytest.raises(Exception, match="sepc"):
         validate(OBJECTS[-1] | {"sepc": {}}, version, strict=True)
+
+
+def test_pods_meet_the_restricted_standard_and_can_read_their_secrets() -> None:
+    (example,) = re.findall(r"```text\n(spec:.*?)```", PAGE, re.DOTALL)
+    assert {manifest["kind"] for manifest in OBJECTS}.isdisjoint({"Pod", "CronJob"}), "SETS lacks their pods"
+    for template in [yaml.safe_load(example), *(spec["template"] for spec in SETS.values())]:
+        pod = template["spec"]
+        context = pod["securityContext"]
+        assert (context["runAsNonRoot"], context["seccompProfile"]) == (True, {"type": "RuntimeDefault"})
+        assert f"USER {context['runAsUser']}:{context['fsGroup']}\n" in (FOLDER / "Containerfile").read_text()
+        assert not re.search("host(Network|PID|IPC|Port|Path)|sysctls", str(pod))
+        for container in pod["containers"] + pod.get("initContainers", []):
+            assert container["securityContext"] == {
+                "allowPrivilegeEscalation": False,
+                "capabilities": {"drop": ["ALL"]},
+            }
+        # The files of a secret belong to root and the fsGroup.
+        assert all(volume["secret"]["defaultMode"] == 0o440 for volume in pod.get("volumes", ()))
 
 
 def test_node_manifest_leaves_replicas_to_kubectl_scale() -> None:
@@ -72,6 +91,7 @@ class Kubelet:
     def __init__(self, network: Network, children: Children) -> None:
         self.network, self.children, self.home = network, children, children.directory
         self.running: dict[str, subprocess.Popen[bytes]] = {}
+        self.settings = dict(SETTINGS)
         self.secret = str(self.home / "secret")
         succeed("admin", "secret", "new", self.secret)
 
@@ -133,7 +153,7 @@ class Kubelet:
 
     def _inside(self, pod: str, command: list[str]) -> list[str]:
         fields = {"status.podIP": self.network.address_of(pod), "metadata.name": pod, "spec.nodeName": f"vm{pod[-1]}"}
-        variables = dict(SETTINGS) if "envFrom" in _container(pod) else {}
+        variables = dict(self.settings) if "envFrom" in _container(pod) else {}
         for variable in _container(pod).get("env", ()):
             source = variable["valueFrom"]
             if "configMapKeyRef" in source:
@@ -200,6 +220,30 @@ def test_rolling_upgrade_and_crash_of_all_pods_lose_no_data(kubelet: Kubelet) ->
     kubelet.crash()
     kubelet.start(*ETCD, *MANAGERS, *NODES)
     assert contents(kubelet) == before
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_setting_changes_as_the_manual_shows_and_restarts_keep_admin_set(kubelet: Kubelet) -> None:
+    section = PAGE.partition("## Changing a setting")[2].partition("\n## ")[0]
+    kubelet.settings |= yaml.safe_load(re.findall("for example `(.*?)`", section)[0])
+    (restarted,) = re.findall(r"rollout restart statefulset/(\S+)", section)
+
+    def has_spread(link: AdminLink) -> bool:
+        return all(node["has_settings"] for node in link.status()["nodes"])
+
+    for eviction in ("lru", "ttl"):
+        with writing(kubelet):
+            for pod in [pod for pod in reversed(PODS) if pod.startswith(restarted)]:
+                kubelet.delete(pod)
+                kubelet.start(pod)
+        with AdminLink(kubelet.managers(), timeout_s=WAIT_S) as link:
+            assert link.status()["eviction"] == eviction
+            until(partial(has_spread, link), "the nodes have the setting")
+            link.change_settings({"eviction": "ttl"})
+    logs = "".join((kubelet.home / f"{pod}.log").read_text() for pod in MANAGERS + NODES)
+    assert "eviction from none to lru" in logs
+    assert "is ignored" not in logs
 
 
 @pytest.mark.process

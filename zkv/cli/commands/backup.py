@@ -17,6 +17,7 @@ from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
 from zkv.cli.common.server_command import ServerCommand
 from zkv.cli.common.signals import exit_on_signal
+from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.backups import DEFAULT_KEEP, MANUAL, BackupSchedule
 from zkv.runtime.logs.options import LogOptions
 from zkv.runtime.parent_process import parent_is_gone
@@ -131,6 +132,7 @@ def _run_once(process: BackupProcess, schedule: BackupSchedule, json_: bool) -> 
 def _run_until_stopped(process: BackupProcess) -> None:
     from zkv.runtime.signals import hangup_means_exit
 
+    log_unused_settings()
     if not hangup_means_exit():
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     process.watchdog.start()

@@ -20,6 +20,7 @@ from zkv.cli.common.output import echo
 from zkv.cli.common.server_command import ServerCommand, log_output
 from zkv.cli.common.spelling import as_typed
 from zkv.cli.common.times import Time
+from zkv.cli.common.unused_settings import describe_unknown_variables
 from zkv.core.backups import DEFAULT_EVERY_S, DEFAULT_KEEP
 from zkv.core.durations import exact_duration
 from zkv.core.locations import GATEWAY_NAMESPACE, parse_location
@@ -319,6 +320,8 @@ def start(
     """Start a manager and N storage nodes."""
     from zkv.launcher.files.spec_builder import build_spec
 
+    for line in describe_unknown_variables():
+        echo(f"Warning: {line}", err=True)
     given = {
         name: value for name, value in select_settings(ClusterSettings, settings).items() if was_given(context, name)
     }

@@ -82,6 +82,8 @@ class StoredState:
     backups: tuple[StoredBackup, ...] = ()
     policies: PolicyTable = field(default_factory=PolicyTable)
     departures: tuple[Departure, ...] = ()
+    given: Mapping[str, Any] | None = field(default=None, kw_only=True)
+    """The settings that managers were last given, or None if that is unknown; see `state.given_settings`."""
 
 
 class Persist(NamedTuple):
@@ -92,8 +94,8 @@ class Persist(NamedTuple):
 
     delta: Delta | None
     created: StoredState | None = None
-    """Replaces the stored state, except for the events. It holds a new cluster, or what a manager whose state was lost
-    or stale has learned from the members.
+    """Replaces the stored state, except for the events. It holds a new or amended cluster, or what a manager whose
+    state was lost or stale has learned from the members.
     """
     layout: str | None = None
     backfilled: Mapping[int, frozenset[int]] = {}

@@ -46,6 +46,7 @@ from zkv.core.manager.outbox import Message, Outbox
 from zkv.core.manager.shards.placement_source import PlacementSource
 from zkv.core.manager.shards.scheduler import Scheduler
 from zkv.core.manager.state.diverged_nodes import describe_diverged
+from zkv.core.manager.state.given_settings import Amendment
 from zkv.core.manager.state.map_adoption import MapAdoption
 from zkv.core.manager.state.map_recovery import MapRecovery
 from zkv.core.protocol import wire
@@ -74,6 +75,7 @@ class Manager:
         founding: bool = False,
         elected: str = "",
         clock_id: str = "",
+        amend: Amendment = lambda stored: stored,
     ) -> None:
         """Create a manager.
 
@@ -83,6 +85,7 @@ class Manager:
         - `founding`: if nothing is stored, form a new cluster even if nodes of another cluster ask to join.
         - `elected`: this manager's endpoint, if it was elected among several (see `state.leadership`).
         - `clock_id`: identifies the boot clock of `now_ms`; empty if unknown.
+        - `amend`: changes the settings of the state with which the manager starts, or which it recovers from members.
         """
         self.boot = boot
         self.secrets = 0
@@ -95,6 +98,7 @@ class Manager:
         self._layout_file = layout_file
         self._elected = elected
         self._clock_id = clock_id
+        self._amend = amend
         self._has_started = False
         self._replaced_version = 0
         """The highest version of any map that was replaced with a member's."""
@@ -108,8 +112,9 @@ class Manager:
         adoption = MapAdoption(boot, self._foreign, self._features, self._outbox, self._adopt, founding=founding)
         self._frames = FrameHandler(boot, self._outbox, adoption, self._features, self._disks)
 
-        initial = stored or StoredState(cluster, settings, ShardMap.empty(cluster))
-        self._unstored = None if stored else initial
+        self._unamended = stored.settings if stored else settings
+        initial = amend(stored or StoredState(cluster, settings, ShardMap.empty(cluster)))
+        self._unstored = None if initial == stored else initial
         """A whole new state that the next effects must store."""
         self._load(initial, now_ms, is_new=stored is None, adopted=False)
 
@@ -132,11 +137,21 @@ class Manager:
     def _adopt(self, stored: StoredState) -> None:
         """Replace the state with `stored`, whose map came from a member."""
         self._replaced_version = max(self._replaced_version, self.map.version, self.state.diverged.highest_version)
+        recovered = stored.settings
+        if not (self.map.version and self.recovery.is_done):  # later, it could undo what an operator has set since
+            stored = self._amend(stored)
         self._load(stored, self.state.now_ms, is_new=False, adopted=True)
+        self._log_amendment(recovered)
         self._unstored = stored
         self._features.enabled = stored.features
         if stored.layout:
             self.placement.offer(stored.layout)
+
+    def _log_amendment(self, before: ClusterSettings) -> None:
+        old = before.to_wire()
+        if changed := {name: value for name, value in self.settings.to_wire().items() if value != old[name]}:
+            text = ", ".join(f"{name} from {old[name]} to {value}" for name, value in changed.items())
+            self.log.add("settings", f"the manager's options changed {text}", settings=changed)
 
     # --- the step -----------------------------------------------------------------------------------------------------
 
@@ -211,6 +226,7 @@ class Manager:
             self._has_started = True
             action = f"at {self._elected} becomes the leader" if self._elected else "starts"
             self.log.add("manager", f"the manager {action} with map {self.map.version}", boot=f"{self.boot:016x}")
+            self._log_amendment(self._unamended)
         self.state.start_step(now_ms)
 
     @property

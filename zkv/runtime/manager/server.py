@@ -19,8 +19,9 @@ from typing import Any, Final
 import zmq
 
 from zkv.core.limits import HEARTBEAT_BYTES, MANAGER_FRAMES
-from zkv.core.manager.effects import Effect, OperatorEvent, Probe, Publish, Send
+from zkv.core.manager.effects import Effect, OperatorEvent, Probe, Publish, Send, StoredState
 from zkv.core.manager.manager import Manager
+from zkv.core.manager.state.given_settings import GivenSettings
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.settings import RESET_WARNING, WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
 from zkv.core.users import UserTable
@@ -59,13 +60,13 @@ def run(config: ManagerConfig) -> None:
     raise_limit()
     occupy_standard_streams()
     with Termination() as termination:
-        pause_s = WRITE_RETRY_S
+        pause_s, given = WRITE_RETRY_S, GivenSettings(config)
         is_started_by_hand = config.ready_fd is None  # a launcher passes it to every child
         while not termination.requested and not parent_is_gone():
             server: _ManagerServer | None = None
             try:
-                server = _ManagerServer(config, is_started_by_hand=is_started_by_hand)
-                config = replace(config, bind=server.endpoint, ready_fd=None, amend=False)
+                server = _ManagerServer(config, given, is_started_by_hand=is_started_by_hand)
+                config = replace(config, bind=server.endpoint, ready_fd=None)
                 server.serve(termination)
             except StateUnwritable as error:
                 trouble = str(error)
@@ -83,7 +84,11 @@ def run(config: ManagerConfig) -> None:
 class _ManagerServer:
     """The sockets, state store and core of one manager process."""
 
-    def __init__(self, config: ManagerConfig, *, is_started_by_hand: bool) -> None:
+    def __init__(self, config: ManagerConfig, given: GivenSettings, *, is_started_by_hand: bool) -> None:
+        self._given = given
+        self._checked: StoredState | None = None
+        self._explained: list[str] = []
+        """The warnings about settings that applied to `_checked`, which are not repeated."""
         self._is_started_by_hand = is_started_by_hand
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._listeners = Listeners(self._context, config)
@@ -104,6 +109,8 @@ class _ManagerServer:
         # Bind the port first: that gives the clearest error to an operator who starts a second manager by mistake.
         self.endpoint = endpoint = _bind_router(self._listeners, self._router, config.bind, config.listen_fd)
         self._ownership = ownership = _open_ownership(config, endpoint)
+        if isinstance(ownership, SoleOwnership):
+            _check_sole_manager(config, ownership.durable)
         host = endpoint[: endpoint.rindex(":")]
         self._pubsub_endpoints = (
             _bind(partial(self._listeners.bind, self._heartbeats, for_clients=False), host, ownership.ports[0]),
@@ -120,8 +127,8 @@ class _ManagerServer:
         self._placement_file = PlacementFile(config.shard_map) if config.shard_map else None
         if self._placement_file is not None and pages.stored is None:
             settings = self._placement_file.settings(settings)
-        if pages.stored is not None and pages.stored.settings.on_loss == "reset" != settings.on_loss:
-            logger.warning("%s; a manager also needs --amend for that", RESET_WARNING)
+        elif self._placement_file is not None and (trouble := self._placement_file.trouble):
+            logger.warning("--shard-map has no effect until %s can be read: %s", config.shard_map, trouble)
         elected = self._ownership if isinstance(self._ownership, ElectedOwnership) else None
         manager = Manager(
             settings,
@@ -134,7 +141,10 @@ class _ManagerServer:
             founding=config.founding and not (elected and elected.core.has_seen_a_cluster),
             elected=elected.endpoint if elected else "",
             clock_id=clock_id(),
+            amend=self._given.amendment(),
         )
+        if manager.settings.on_loss == "reset" != settings.on_loss:
+            logger.warning("%s; a manager also needs --amend for that", RESET_WARNING)
         manager.is_started_by_hand = self._is_started_by_hand
         return manager
 
@@ -173,7 +183,19 @@ class _ManagerServer:
             for effect in ownership.step(StepInput(frames, now, probes, time.time_ns() // 1_000_000, layout), ready):
                 self._apply_effect(effect, now)
             self._admit_users(ownership.manager)
+            self._check_settings(ownership.durable)
         logger.info("manager stopping")
+
+    def _check_settings(self, durable: StoredState | None) -> None:
+        """Warn about the given settings that the cluster does not have. A launcher checks its own."""
+        if durable is None or durable is self._checked:
+            return
+        self._given.observe(durable)
+        lines = self._given.explain(durable) if self._is_started_by_hand else []
+        for line in lines:
+            if line not in self._explained:
+                logger.warning("%s", line)
+        self._checked, self._explained = durable, lines
 
     def _admit_users(self, manager: Manager | None) -> None:
         """Have the listeners admit the users that the manager knows. A standby knows none."""
@@ -220,14 +242,22 @@ class _ManagerServer:
             self._ownership.close()
 
 
+def _check_sole_manager(config: ManagerConfig, stored: StoredState | None) -> None:
+    """Raise SettingError if the flag --amend cannot be obeyed. Its variable and elected managers only warn."""
+    if stored is not None and not config.amends_changes_only:
+        stored.settings.amended(config.amendments)
+    if config.advertise is not None:
+        logger.warning("--advertise (ZKV_MANAGER_ADVERTISE) has no effect, because --state names no shared store")
+
+
 def _open_ownership(config: ManagerConfig, bound: str) -> SoleOwnership | ElectedOwnership:
     if config.state is None:
-        return SoleOwnership(config.state_dir, config.amendments)
+        return SoleOwnership(config.state_dir)
     if config.state.startswith("sqlite:") and (directory := config.state.removeprefix("sqlite:")):
-        return SoleOwnership(directory, config.amendments)
+        return SoleOwnership(directory)
     host, port = split_endpoint(bound)
     own = join_endpoint(gethostname(), port) if host in WILDCARDS else bound
-    return ElectedOwnership(config.state, config.advertise or own, config.cluster, config.amendments)
+    return ElectedOwnership(config.state, config.advertise or own, config.cluster)
 
 
 def _bind_router(listeners: Listeners, socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None) -> str:

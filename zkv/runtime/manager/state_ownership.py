@@ -7,10 +7,10 @@ durable (SAFETY 1).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Container, Sequence
+from typing import Final, NamedTuple
 
-from zkv.core.manager.effects import Effect
+from zkv.core.manager.effects import Effect, StoredState
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.election import StoreRead
 from zkv.core.manager.state.leadership import Leadership
@@ -55,8 +55,7 @@ class SoleOwnership:
     fd = None
     """The descriptor that the event loop polls for store replies. There is none, because writes are synchronous."""
 
-    def __init__(self, directory: str | None, amendments: Mapping[str, Any]) -> None:
-        self._amendments = amendments
+    def __init__(self, directory: str | None) -> None:
         self._store = Sqlite.sound(directory)
         self._version, pages = self._store.read()
         self._pages = StatePages(pages)
@@ -71,9 +70,11 @@ class SoleOwnership:
     def begin(self, create_manager: ManagerFactory, ports: list[int], now_ms: float) -> None:
         if ports != self.ports:
             self._write({"ports": b"%d %d" % tuple(ports)})
-        if pages := self._pages.amend(self._amendments):
-            self._write(pages)
         self.core = self.manager = create_manager(self._pages, now_ms)
+
+    @property
+    def durable(self) -> StoredState | None:
+        return self._pages.stored
 
     def step(self, inputs: StepInput, ready: Container[int]) -> list[Effect]:
         """Step the core, store its changes, and return its effects. Raises StateUnwritable."""
@@ -105,10 +106,10 @@ class ElectedOwnership:
     ports = (0, 0)
     """The heartbeat and map ports to bind. 0 selects any free port."""
 
-    def __init__(self, url: str, endpoint: str, settings: ClusterSettings, amendments: Mapping[str, Any]) -> None:
+    def __init__(self, url: str, endpoint: str, settings: ClusterSettings) -> None:
         from zkv.runtime.manager.stores.worker_thread import StoreWorker
 
-        self._url, self.endpoint, self._settings, self._amendments = url, endpoint, settings, amendments
+        self._url, self.endpoint, self._settings = url, endpoint, settings
         self._worker = StoreWorker(open_shared_store(url))
         self.fd = self._worker.fd
         self._leader = 0
@@ -117,11 +118,15 @@ class ElectedOwnership:
         self._warned_ms: float | None = None
 
     def begin(self, create_manager: ManagerFactory, ports: list[int], now_ms: float) -> None:
-        self.core = Leadership(random_id(), self.endpoint, self._settings, create_manager, self._amendments)
+        self.core = Leadership(random_id(), self.endpoint, self._settings, create_manager)
 
     @property
     def manager(self) -> Manager | None:
         return self.core.manager
+
+    @property
+    def durable(self) -> StoredState | None:
+        return self.core.durable
 
     def step(self, inputs: StepInput, ready: Container[int]) -> list[Effect]:
         """Step the election and the core, submit the next store request, and return the effects that are safe to apply.

@@ -51,6 +51,7 @@ from zkv.runtime.node.partition_filter import PartitionFilter
 from zkv.runtime.node.replay import replay_wal
 from zkv.runtime.node.resident_memory import CgroupWarning, Reclaimer
 from zkv.runtime.node.stall_log import StallLog, report_blocked
+from zkv.runtime.node.unused_settings import UnusedSettings
 from zkv.runtime.node.users_file import UsersFile, read_users
 from zkv.runtime.parent_process import DRAINED, NOT_SAVED, SAVE_S, new_boot_id, parent_is_gone
 from zkv.runtime.signals import Terminated, Termination
@@ -147,6 +148,7 @@ class NodeServer:
                 raise ZkvError(f"I/O error in the data directory {self.wal.path}: {error}") from error
             self.wal.watchdog.on_blocked = partial(report_blocked, config, self.core.boot)
         self._stall_log = StallLog(config.name)
+        self._unused_settings = UnusedSettings(config)
         self._users_file = None if self.wal is None else UsersFile(self.wal.path)
         if self._users_file is not None:
             self.core.users.merge(self._users_file.load(self.core.map.cluster))
@@ -455,6 +457,8 @@ class NodeServer:
             self._clock_trouble = core.clock_trouble
             level = logging.WARNING if core.clock_trouble else logging.INFO
             logger.log(level, "%s", self._clock_trouble or "this node has learned cluster time")
+        if core.settings is not self._unused_settings.checked:
+            self._unused_settings.check(core.settings)
         if time_ms >= self._socket_retry_ms:
             try:
                 self._listen_to_manager()

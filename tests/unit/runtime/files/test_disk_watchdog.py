@@ -66,7 +66,7 @@ def test_one_slow_sync_and_a_pause_of_the_process_are_no_stall(disk):
 
 def test_hanging_write_of_the_managers_state_is_logged(disk, caplog, monkeypatch, tmp_path):
     monkeypatch.setattr(DiskWatchdog, "start", lambda self: None)
-    ownership = SoleOwnership(str(tmp_path), {})
+    ownership = SoleOwnership(str(tmp_path))
     disk.watchdog = ownership._watchdog
     monkeypatch.setattr(ownership._store, "swap", lambda version, pages: disk.run(3) or version + 1)
     ownership.begin(lambda pages, now_ms: None, [1, 2], 0.0)

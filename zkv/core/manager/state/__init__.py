@@ -1,6 +1,7 @@
 """The manager's durable state, and leader election among managers.
 
 - `pages`: the encoding of the durable state for the state store.
+- `given_settings`: which of the settings that a manager was given apply to an existing cluster.
 - `map_recovery`: when a restarted manager may be sure that it has the newest map.
 - `map_adoption`: what the manager does when a node has a different map.
 - `diverged_nodes`: the nodes that keep data which the manager's map does not account for.

@@ -12,12 +12,12 @@ last known map so that they can find their nodes.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from zkv import __version__
-from zkv.core.manager.effects import Effect, Persist, Publish, Send
+from zkv.core.manager.effects import Effect, Persist, Publish, Send, StoredState
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.election import Election, StoreRead, StoreReply, Swap
 from zkv.core.manager.state.pages import StatePages
@@ -42,21 +42,12 @@ class Leadership:
     """The state machine of one of several managers that share a state store.
 
     `make_manager(pages, now_ms)` creates the `Manager` for a term. `settings` apply until the state store provides
-    some. `amendments` are changes of the stored settings. Each is made by the first leader that has it, and only once,
-    so that a change of leader does not undo what an operator has set since.
+    some.
     """
 
     def __init__(
-        self,
-        boot: int,
-        endpoint: str,
-        settings: ClusterSettings,
-        make_manager: Callable[[StatePages, float], Manager],
-        amendments: Mapping[str, Any] | None = None,
+        self, boot: int, endpoint: str, settings: ClusterSettings, make_manager: Callable[[StatePages, float], Manager]
     ) -> None:
-        self._amendments = dict(amendments or {})
-        self._amended_at = 0
-        """The number of writes after which the amendments of this term are durable."""
         self._boot = boot
         self._make_manager = make_manager
         self._settings = settings
@@ -64,6 +55,8 @@ class Leadership:
         self.manager: Manager | None = None
         self.rejections = Rejections()
         self._pages = StatePages({})
+        self.durable: StoredState | None = None
+        """A recent state that is known to be durable."""
         self._map = ShardMap.empty()
         """The newest map that is known to be durable."""
         self._held: deque[tuple[int, ShardMap, list[Effect]]] = deque()
@@ -122,24 +115,17 @@ class Leadership:
             if (stored := self._pages.stored) is not None:
                 self._map, self._settings = stored.map, stored.settings
                 election.takeover_ms = TAKEOVER_FACTOR * stored.settings.dead_ms
-                self._forget_amendments(stored.settings)
+                self.durable = stored
         if not election.leads:
             self.manager = None
             self._held.clear()
         elif self.manager is None:
-            if amended := self._pages.amend(self._amendments):
-                election.write(amended)
-            self._amended_at = election.writes
             self.manager = self._make_manager(self._pages, now_ms)
             self.manager.rejections = self.rejections
             self.manager.recovery.is_sure = election.is_sure
             self._leader_requests.clear()
-        if election.leads and election.durable >= self._amended_at:
-            self._amendments.clear()
-
-    def _forget_amendments(self, durable: ClusterSettings) -> None:
-        """Drop the amendments that are known to have been made."""
-        self._amendments = {name: value for name, value in self._amendments.items() if getattr(durable, name) != value}
+        elif election.durable == election.writes:
+            self.durable = self._pages.stored
 
     def _hold(self, manager: Manager, effects: list[Effect]) -> None:
         self.election.is_sure = bool(manager.map.version) and (manager.recovery.is_done or manager.recovery.is_sure)

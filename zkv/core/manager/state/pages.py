@@ -144,6 +144,8 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
         pages["cluster"]["backups"] = [[report.to_wire(), since_ms] for report, since_ms in stored.backups]
     if stored.departures:  # likewise
         pages["cluster"]["departures"] = _pack_departures(stored.departures)
+    if stored.given is not None:  # an earlier release drops this field
+        pages["cluster"]["given"] = dict(stored.given)
     if stored.users.digest:
         pages["cluster"]["has_users"] = True
         if persist.created or persist.users is not None:
@@ -207,4 +209,5 @@ def _read(pages: Pages) -> StoredState:
         tuple(StoredBackup(BackupReport.from_wire(report), since_ms) for report, since_ms in about.get("backups", ())),
         PolicyTable.unpacked(body("policies")) if about.get("has_policies") else PolicyTable(),
         _unpack_departures(about["departures"]) if "departures" in about else (),
+        given=dict(about["given"]) if "given" in about else None,
     )

@@ -2,13 +2,9 @@
 
 import pytest
 
-from tests.mutations.test_time_and_recovery import JOIN, StateStore
-from tests.unit.core.manager.harness import CLUSTER, ManagerHarness
+from tests.unit.core.manager.harness import ManagerHarness
 from zkv.core import features
 from zkv.core.manager.effects import Persist, Send
-from zkv.core.manager.manager import Manager
-from zkv.core.manager.state.leadership import Leadership
-from zkv.core.manager.state.pages import StatePages
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings, ManagerConfig
 from zkv.errors import SettingError
@@ -74,50 +70,3 @@ def test_amendments_are_the_given_settings_that_are_not_kept():
     assert ManagerConfig(**options, amend=True, keep="eviction").amendments == {"replicas": 2}
     with pytest.raises(SettingError, match="keep"):
         ManagerConfig(**options, amend=True, keep="evict")
-
-
-class Managers:
-    """Managers that share a state store. `run` steps some of them, and sends its frames to the first."""
-
-    settings = ClusterSettings(nodes=1, replicas=1, shards=2)
-
-    def __init__(self):
-        self.store, self.now_ms, self.boots = StateStore(), 50_000, 0
-        self.requests = {}
-
-    def start(self, **amendments):
-        self.boots += 1
-        boot = self.boots
-
-        def make_manager(pages, now_ms):
-            return Manager(self.settings, boot, "tcp://m:1", "tcp://m:2", pages.stored, CLUSTER, now_ms, founding=True)
-
-        return Leadership(boot, f"tcp://m{boot}:1", self.settings, make_manager, amendments)
-
-    def run(self, *managers, frames=(JOIN,)):
-        for _ in range(100):
-            self.now_ms += 50
-            for manager in managers:
-                request = self.requests.get(manager)
-                reply = None if request is None else self.store.execute(request)
-                _, self.requests[manager] = manager.step(
-                    frames if manager is managers[0] else (), self.now_ms, wall_ms=self.now_ms, reply=reply
-                )
-
-    @property
-    def eviction(self):
-        return StatePages(self.store.pages).stored.settings.eviction
-
-
-def test_change_of_leader_does_not_repeat_an_amendment():
-    managers = Managers()
-    managers.run(managers.start())
-    first, second = managers.start(eviction="lru"), managers.start(eviction="lru")
-    managers.run(first)
-    managers.run(first, second)
-    assert (first.election.leads, managers.eviction) == (True, "lru")
-    command = b"F", wire.encode(wire.ADMIN, 0, 77, 0, 0, ["set", {"eviction": "ttl"}])
-    managers.run(first, second, frames=[command])
-    for leader in (second, first):
-        managers.run(leader)
-        assert (leader.election.leads, leader.manager.settings.eviction, managers.eviction) == (True, "ttl", "ttl")
