@@ -51,11 +51,13 @@ def test_restarted_manager_applies_or_explains_its_variables():
         "admin backup --backup-dir=backups --backup-every=1h",
     ],
 )
-def test_server_warns_about_a_misspelt_variable(server):
+def test_server_warns_about_misspelt_and_overridden_variables(server):
     if server.startswith("web"):
         pytest.importorskip("nicegui")
     variables = f"ZKV_MANAGER=tcp://127.0.0.1:{free_ports(1)[0]}", "ZKV_RUN_DIR=run", "ZKV_EVICTON=lru"
+    arguments = command(*server.split(), "--log-level=warning")
     with Children() as children:
-        process = children.start("server", ["env", *variables, *command(*server.split())])
+        process = children.start("server", ["env", *variables, "ZKV_LOG_LEVEL=debug", *arguments])
         wait_for_log(children, "server", "ZKV_EVICTON")
+        wait_for_log(children, "server", "ZKV_LOG_LEVEL")
         process.kill()

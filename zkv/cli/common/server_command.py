@@ -65,6 +65,12 @@ def log_output(ctx: click.Context, options: LogOptions) -> None:
     ctx.with_resource(rewritten_output(partial(_as_log_line, options, bool(ctx.params.get("json_")))))
 
 
+def option_values(ctx: click.Context) -> dict[str, Any]:
+    """Return the values of a server's options, including the two that its function does not receive."""
+    options = ctx.meta.get(_OPTIONS, DEFAULT_LOGS)
+    return {"log_level": options.level, "log_format": options.format, **ctx.params}
+
+
 def _as_log_line(options: LogOptions, has_json_result: bool, text: str, err: bool) -> str | None:
     from zkv.runtime.logs.lines import json_line
 

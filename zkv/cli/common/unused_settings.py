@@ -17,6 +17,7 @@ import click
 from click.core import ParameterSource
 
 from zkv.cli.common.options import was_given
+from zkv.cli.common.server_command import option_values
 from zkv.core.settings import SECRET_ENV, SECRET_TEXT_ENV, ClusterSettings, ManagerConfig, NodeConfig, settings_of
 
 logger = logging.getLogger("zkv.settings")
@@ -86,7 +87,7 @@ def _is_for_zkv(name: str) -> bool:
 
 
 def _describe_options(ctx: click.Context, variables: set[str]) -> Iterator[str]:
-    options = {option.name: option for option in ctx.command.params if option.name in ctx.params and option.name}
+    options = {option.name: option for option in ctx.command.params if option.expose_value and option.name}
     for name, option in options.items():
         variable, flag = str(option.envvar), option.opts[0]
         if not was_given(ctx, name):
@@ -104,6 +105,6 @@ def _is_overridden(ctx: click.Context, option: click.Parameter) -> bool:
     if ctx.get_parameter_source(name) is not ParameterSource.COMMANDLINE:
         return False
     try:
-        return bool(option.type_cast_value(ctx, option.value_from_envvar(ctx)) != ctx.params[name])
+        return bool(option.type_cast_value(ctx, option.value_from_envvar(ctx)) != option_values(ctx)[name])
     except click.BadParameter:
         return True
