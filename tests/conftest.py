@@ -56,6 +56,7 @@ EXTENDED = (
     "tests/experiments/test_notebooks.py",
     "tests/experiments/test_overload.py",
     "tests/experiments/test_quotas.py::test_small_run",
+    "tests/process/alerts/",
     "tests/process/bench/",
     "tests/process/cli/",
     "tests/process/cli/test_namespace_commands.py",

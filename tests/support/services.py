@@ -29,6 +29,8 @@ from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 PACKAGES: Final = {
     "etcd": "etcd-server",
+    "promtool": "prometheus",
+    "prometheus": "prometheus",
     "sshd": "openssh-server",
     "slurmd": "slurm-wlm munge",
     "redis-server": "redis-server",

@@ -102,6 +102,7 @@ def main(
 
     from zkv.client import Client
     from zkv.monitor.observer import Observer
+    from zkv.monitor.standbys import StandbyMonitor
     from zkv.runtime.client.admin_link import AdminLink
     from zkv.web.faults import FaultActions
     from zkv.web.keys import without_decoding
@@ -116,6 +117,7 @@ def main(
         serve(
             listener,
             observer,
+            StandbyMonitor(observer, lambda: AdminLink(manager, secret=secret)),
             browser,
             injector,
             token=token,

@@ -83,6 +83,8 @@ class View:
     timeline: Sequence[TimelineEntry] = ()
     counts: Mapping[str, int] = field(default_factory=dict)
     """Number of events of each kind since this process started to observe the cluster."""
+    joins: Mapping[str, int] = field(default_factory=dict)
+    """How often each node has joined or come back since then."""
     usage: Mapping[str, Mapping[str, Any] | None] = field(default_factory=dict)
     """The latest of the `usage_reports` of each node."""
     top: Mapping[str, Any] = field(default_factory=dict)
@@ -138,6 +140,7 @@ class Observer:
                 break
         if not view.status:
             self._summarizer.counts.clear()  # otherwise each start of this process would look like a burst of events
+            self._summarizer.joins.clear()
         return replace(
             view,
             summary=self._summarizer.summarize(status, now_ms),
@@ -145,6 +148,7 @@ class Observer:
             status=status,
             map=view.map if view.map.version == status["map_version"] else self._source.map(),
             timeline=tuple(self._summarizer.timeline),
+            joins=dict(self._summarizer.joins),
             counts=dict(self._summarizer.counts),
         )
 

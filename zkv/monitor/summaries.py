@@ -19,6 +19,7 @@ from zkv.text.render import counted
 from zkv.text.start_progress import describe_start
 
 TIMELINE_LENGTH: Final = 200
+COUNTED_NODES: Final = 4096
 _FAILURES: Final = {"death": "crashed", "down": "stopped responding", "isolated": "was partitioned"}
 _MOVE_KINDS: Final = ("move", "fill", "handover")
 """Kinds of events that occur in large numbers. Consecutive ones are merged into one timeline entry."""
@@ -63,6 +64,8 @@ class Summarizer:
     def __init__(self) -> None:
         self.timeline: deque[TimelineEntry] = deque(maxlen=TIMELINE_LENGTH)
         self.counts: Counter[str] = Counter()
+        self.joins: dict[str, int] = {}
+        """By name, how often each of the last `COUNTED_NODES` nodes has joined or come back."""
         self._failures: dict[str, TimelineEntry] = {}
         """By node name, its failure since the cluster was last healthy."""
         self._last_heard_ms: dict[str, int] = {}
@@ -101,6 +104,9 @@ class Summarizer:
             entry = entry._replace(write_impact="writes to these shards fail until they have started")
         elif kind in ("back", "join"):
             self._failures.pop(node, None)
+            self.joins[node] = self.joins.pop(node, 0) + 1
+            if len(self.joins) > COUNTED_NODES:
+                del self.joins[next(iter(self.joins))]
         elif kind == "formed":
             self.timeline.clear()  # it holds only the initial joins
             entry = entry._replace(write_impact="writes are accepted")

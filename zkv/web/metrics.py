@@ -14,6 +14,7 @@ from zkv.core.manager.event_log import KINDS
 from zkv.core.manager.membership.disk_reports import TROUBLES
 from zkv.core.node.latency_stats import BOUNDS_MS, REFUSALS
 from zkv.monitor.observer import View
+from zkv.monitor.problems import problems, unevictable_bytes
 from zkv.web.backup_metrics import backup_metrics
 from zkv.web.quota_metrics import quota_metrics
 from zkv.web.top_metrics import top_metrics
@@ -24,11 +25,14 @@ NODE_METRICS: Final = (
     ("keys", "keys", 1, "Entries on the node, including backup replicas and tombstones."),
     ("memory_bytes", "bytes", 1, "Memory used by entries."),
     ("memory_limit_bytes", "limit_bytes", 1, "Memory limit for entries; 0 means no limit."),
+    ("memory_unevictable_bytes", "unevictable", 1, "Estimated memory that neither eviction nor overflow can free."),
+    ("memory_refusals_total", "refused", 1, "Writes for which the node had no room. Quotas do not count."),
     ("resident_memory_bytes", "rss_bytes", 1, "Resident memory of the process."),
     ("disk_bytes", "log_bytes", 1, "Size of the WAL."),
     ("busy_ratio", "busy_permille", 0.001, "Fraction of the last second in which the node was busy."),
     ("primary_shards", "primaries", 1, "Shards of which the node is the primary."),
     ("backup_shards", "backups", 1, "Shards of which the node is a backup."),
+    ("thin_shards", "thin_shards", 1, "Primary shards that refuse writes, because too few replicas are in sync."),
     ("replication_lag_bytes", "lag_bytes", 1, "Bytes sent to backups and not yet acknowledged."),
     ("replication_lag_seconds", "lag_ms", 0.001, "How long the slowest backup's acknowledgement has been outstanding."),
     ("fill_backlog_keys", "fill_left_keys", 1, "Entries left to send for backfills."),
@@ -79,8 +83,9 @@ def _stall_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
 class Metrics(Collector):
     """A Prometheus collector for one `View`."""
 
-    def __init__(self, view: View, *, with_keys: bool = False) -> None:
-        """`with_keys` allows the names of keys in labels."""
+    def __init__(self, view: View, *, with_keys: bool = False, lacks_standby: bool = False) -> None:
+        """`with_keys` allows the names of keys in labels. `lacks_standby` comes from a `StandbyMonitor`."""
+        self._lacks_standby = lacks_standby
         self._view = view
         self._with_keys = with_keys
 
@@ -99,6 +104,15 @@ class Metrics(Collector):
             yield from quota_metrics(view.status)
             rows = [(name, node["host"], node["zone"], node["state"] == "up") for name, node in nodes.items()]
             yield _family("node_up", "Whether the manager considers the node up.", ["node", "host", "zone"], rows)
+            joins = [(name, view.joins.get(name, 0)) for name in nodes]
+            yield _family("node_joins_total", "How often the node has joined or come back.", ["node"], joins)
+            unreachable = {node["name"] for node in view.status["unreachable"]}
+            for name, text, named in (
+                ("node_diverged", "1 while the node has data that the map lacks.", view.status.get("diverged", ())),
+                ("node_unreachable", "1 if clients or peers have recently failed to reach the node.", unreachable),
+                ("node_replaying", "1 while the node replays its WAL.", view.status["reading"]),
+            ):
+                yield _family(name, text, ["node"], [(node, node in named) for node in nodes])
             troubles = [
                 (name, state, node.get("disk_trouble") == state) for name, node in nodes.items() for state in TROUBLES
             ]
@@ -111,6 +125,8 @@ class Metrics(Collector):
             for name in nodes
             if nodes[name]["state"] == "up"
         }
+        for name, size in unevictable_bytes(view).items():
+            known.get(name, {})["unevictable"] = size
         for name, field, factor, text in NODE_METRICS:
             yield _family(
                 name,
@@ -159,6 +175,10 @@ class Metrics(Collector):
         ]
         yield _family("shards", "Shards by state; a shard can be in several states.", ["state"], shards)
         yield from _stall_metrics(status)
+        found = problems(status) | {"no_standby": self._lacks_standby}
+        yield _family(
+            "problem", "1 while the cluster has this problem, whatever its health.", ["kind"], [*found.items()]
+        )
         yield _family("takeovers_total", "Completed takeovers after node failures.", [], [[counts.get("takeover", 0)]])
         yield _family("fills_total", "Completed backfills of a node.", [], [[counts.get("fill", 0)]])
         yield _family(

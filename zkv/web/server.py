@@ -16,6 +16,7 @@ from prometheus_client import generate_latest
 from zkv.client import Client
 from zkv.monitor.observer import Observer
 from zkv.monitor.queues import QueueMonitor
+from zkv.monitor.standbys import StandbyMonitor
 from zkv.runtime.logs.process import remove_library_handlers
 from zkv.web.access import METRICS_PATH, is_authorized, with_access_control
 from zkv.web.faults import FaultActions
@@ -32,6 +33,7 @@ _ICON: Final = (
 def serve(
     listener: socket.socket,
     observer: Observer,
+    standbys: StandbyMonitor,
     kv: Client,
     injector: FaultActions | None = None,
     *,
@@ -46,7 +48,8 @@ def serve(
     @app.get(METRICS_PATH)
     async def metrics(request: Request) -> Response:
         with_keys = is_authorized(request.headers.get("authorization", ""), token)
-        text = generate_latest(Metrics(observer.view, with_keys=with_keys)) + generate_latest(QueueMetrics(queues.view))
+        cluster = Metrics(observer.view, with_keys=with_keys, lacks_standby=standbys.lacks_standby)
+        text = generate_latest(cluster) + generate_latest(QueueMetrics(queues.view))
         return Response(text, media_type="text/plain; version=0.0.4")
 
     @ui.page("/")
@@ -66,7 +69,7 @@ def serve(
         show_welcome_message=False,
     )
     remove_library_handlers()
-    for poller in (observer, queues):
+    for poller in (observer, queues, standbys):
         threading.Thread(target=_run_observer, args=(poller,), daemon=True).start()
     config = uvicorn.Config(
         with_access_control(app, token, any_name=any_name),
@@ -78,7 +81,7 @@ def serve(
     uvicorn.Server(config).run([listener])
 
 
-def _run_observer(observer: Observer | QueueMonitor) -> None:
+def _run_observer(observer: Observer | QueueMonitor | StandbyMonitor) -> None:
     """Run the observer, and exit the process if it fails. Otherwise the page could show "healthy" forever."""
     try:
         observer.run()

@@ -2,5 +2,6 @@
 
 retention   the names of the files, and which of them may be removed (pure)
 directory   adds a backup to a directory, and lists and removes backups
+naming      keeps the name of a schedule that moves to another host
 process     makes backups when they are due, and reports to the manager
 """

@@ -23,6 +23,7 @@ from zkv.core.backups import TEXT_LIMIT, BackupReport, BackupSchedule, GoodBacku
 from zkv.core.shardmap import ShardMap
 from zkv.core.text import one_line
 from zkv.dump.backups.directory import BackupDirectory
+from zkv.dump.backups.naming import DefaultName
 from zkv.dump.backups.retention import Backup, removable, schedule_id, scheduled
 from zkv.dump.dumping import dump
 from zkv.dump.format import BadDump, Sink
@@ -78,6 +79,7 @@ class BackupProcess:
         self._cluster = 0
         """The id of the cluster that `report` is about; 0 until it is known."""
         self.report = BackupReport(one_line(name), one_line(schedule.directory), schedule.every_s)
+        self._default_name = None if is_named or schedule.every_s is None else DefaultName(self.report, self._files)
         self.removed: list[str] = []
         """The backups that the last attempt removed."""
         self._checked: Backup | None = None
@@ -229,6 +231,8 @@ class BackupProcess:
         trouble = ""
         try:
             with AdminLink(self._find_manager(), min(self._timeout_s, REPORT_S), absent_s=POLL_S) as link:
+                if self._default_name is not None:
+                    self.report = self.report._replace(name=self._default_name.choose(link.status))
                 self._set_cluster(link.ask("report-backup", cluster=self._cluster, **self.report.to_wire())["cluster"])
         except AccessDenied:
             raise
@@ -239,6 +243,13 @@ class BackupProcess:
         if trouble and trouble != self.report_trouble:
             log.warning("`zkv status` does not show the state of these backups, because %s", trouble)
         self.report_trouble = trouble
+
+    def _files(self) -> set[str]:
+        """Return the names of this schedule's backups, or none if the directory cannot be read."""
+        try:
+            return {backup.name for backup in self._directory.backups() if backup.schedule == self._id}
+        except OSError:
+            return set()
 
     def _inspect_directory(self) -> None:
         """Update the report from the files, which an operator may have deleted, and replace a backup that is gone."""

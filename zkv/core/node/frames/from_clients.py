@@ -10,6 +10,7 @@ from zkv.core.node.frames.intake import Handler
 from zkv.core.node.idle_mode import IdleMode
 from zkv.core.node.latency_stats import REPORTED_USERS
 from zkv.core.node.map_sync import MapSync
+from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.deduplication import Deduplicator
 from zkv.core.node.state import NodeState
@@ -35,6 +36,7 @@ class ClientFrames:
     watches: Watches
     resolver: Resolver
     usage: UsageReporter
+    memory: MemoryLimit
     offer_direct: DirectOffer | None
 
     def handlers(self) -> dict[int, Handler]:
@@ -64,6 +66,9 @@ class ClientFrames:
             waiting = {
                 "lag_bytes": sum(stream.bytes for stream in behind),
                 "lag_ms": max((state.now_ms - stream.progress_ms for stream in behind), default=0.0),
+                "thin_shards": self.primary.thin_shards,
+                "lasting_bytes": self.memory.lasting_bytes(),
+                "refused": state.stats.refused,
                 "watches": self.watches.waiting,
                 "watch_events": sum(len(track.events) for track in state.storage.history.tracks.values()),
                 "clock_ms": state.now_ms,

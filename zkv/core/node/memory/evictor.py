@@ -193,6 +193,10 @@ class Evictor:
             state.counters["entries evicted"] += len(victims)
         return len(victims)
 
+    def may_evict(self, shard: int, key: Key) -> bool:
+        """Return whether this evictor may ever choose a key as it is now."""
+        return self.policy != "none" and self._is_evictable(shard, key)
+
     def _is_evictable(self, shard: int, key: Key) -> bool:
         if is_internal(key):
             return False

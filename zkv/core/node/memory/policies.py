@@ -114,6 +114,10 @@ class Policies:
         """Whether the last searches for a waiting write could evict only locked entries."""
         return all(evictor.has_only_pinned for evictor in self._candidates())
 
+    def may_evict(self, shard: int, key: Key) -> bool:
+        """Return whether the policy of an existing key allows its eviction."""
+        return self.evictors.get(owner_of(key), self._general).may_evict(shard, key)
+
     def can_free(self, size: float, kept: Set[Key]) -> bool:
         """Return whether the eviction of keys other than `kept` may free so much memory."""
         for evictor in (self._general, *self._evicting):

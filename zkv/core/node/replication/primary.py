@@ -338,6 +338,11 @@ class Primary:
             else:
                 self._send_reply(reply)
 
+    @property
+    def thin_shards(self) -> int:
+        """The number of active shards that have too few in-sync replicas to accept a write."""
+        return len(self._under_replicated)
+
     def is_under_replicated(self, shards: Iterable[int]) -> bool:
         """Return whether any of `shards` has too few in-sync replicas to accept a write (SAFETY 27)."""
         return bool(self._under_replicated) and not self._under_replicated.isdisjoint(shards)

@@ -12,7 +12,7 @@ A dict cannot be read in portions while it changes, and skipping entries takes t
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from heapq import nlargest
 from itertools import chain, islice
 from math import ceil
@@ -49,8 +49,19 @@ Sized = tuple[int, int, Key]
 class Census:
     """One pass over some shards. Its results are complete when `run` has ended."""
 
-    def __init__(self, store: Store, shards: Collection[int], began_ms: float) -> None:
+    def __init__(
+        self,
+        store: Store,
+        shards: Collection[int],
+        began_ms: float,
+        may_evict: Callable[[int, Key], bool] | None = None,
+    ) -> None:
+        """`may_evict` tells whether a key of a shard counts towards `evictable_bytes`. By default none does."""
         self._store = store
+        self._may_evict = may_evict
+        self._measured_us = MEASURED_US if may_evict is None else 2 * MEASURED_US
+        self.evictable_bytes = 0.0
+        """The memory of the keys that a full node may evict."""
         self.shards = frozenset(shards)
         self.began_ms = began_ms
         self.namespaces: defaultdict[str, list[float]] = defaultdict(lambda: [0, 0, 0])
@@ -71,7 +82,7 @@ class Census:
             for shard, key in large:
                 self._add(shard, key, 1, *store.sizes_of(shard, key))
                 self._counted.add(key)
-            yield 3 * MEASURED_US * len(large)
+            yield 3 * self._measured_us * len(large)
         counts = list(store.counts_in(self.shards))
         keys = sum(counts) - sum(map(registry.members.count_in, self.shards))
         stride = max(1, ceil(keys / SAMPLED_KEYS))
@@ -107,7 +118,7 @@ class Census:
                     self._add(shard, key, weight, size, disk_bytes)
                     found.append((size, shard, key))
             self.values = _largest(self.values, found)
-            yield MEASURED_US * len(portion)
+            yield self._measured_us * len(portion)
 
     def _count_collections(self, shard: int, stride: int) -> Iterator[float]:
         names = self._store.collections.anchors[shard]
@@ -123,7 +134,7 @@ class Census:
                     self._add(shard, key, weight, size, disk_bytes)
                     found.append((size, shard, key))
             self.collections = _largest(self.collections, found)
-            yield 2 * MEASURED_US * len(portion)
+            yield 2 * self._measured_us * len(portion)
 
     def _sample(self, shard: int, table: Mapping[Key, Any], stride: int) -> list[Key]:
         """Return every nth of the keys that are visited in a table."""
@@ -138,6 +149,8 @@ class Census:
         totals[0] += weight
         totals[1] += weight * size
         totals[2] += weight * disk_bytes
+        if self._may_evict is not None and self._may_evict(shard, key):
+            self.evictable_bytes += weight * (size - disk_bytes)
         if not is_tuple(key):
             counts = self.plain_keys[namespace]
             counts[0] += weight

@@ -14,6 +14,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv.core.key_names import abbreviated
+from zkv.core.node.memory.policies import Policies
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.usage.census import Census, Key, Sized
 from zkv.core.protocol.collections import header_of
@@ -33,7 +34,8 @@ ROW_US: Final = 1.2
 class UsageReporter:
     """The reports of one node."""
 
-    def __init__(self, primary: Primary) -> None:
+    def __init__(self, primary: Primary, policies: Policies) -> None:
+        self._policies = policies
         self._state = primary.state
         self._primary = primary
         self._census: Census | None = None
@@ -89,7 +91,8 @@ class UsageReporter:
         if now_ms < self._due_ms:
             return self._due_ms
         if self._running is None:
-            census = Census(self._state.storage.store, self._primary.active, now_ms)
+            may_evict = self._policies.may_evict if self._policies.evicts else None
+            census = Census(self._state.storage.store, self._primary.active, now_ms, may_evict)
             self._running, self._work_us = (census, census.run()), 0.0
         (census, portions), until_us = self._running, self._work_us + PORTION_US
         for work_us in portions:
@@ -165,7 +168,10 @@ class UsageReporter:
 
 def _namespace_sizes(census: Census) -> dict[str, Any]:
     largest = nlargest(REPORTED_NAMESPACES, census.namespaces.items(), key=lambda item: item[1][1])
+    memory_bytes = sum(size - disk_bytes for _, size, disk_bytes in census.namespaces.values())
     return {
+        "memory_bytes": round(memory_bytes),
+        "evictable_bytes": round(census.evictable_bytes),
         "shards": len(census.shards),
         "is_exact": census.is_exact,
         "total": [round(sum(column)) for column in zip((0, 0, 0), *census.namespaces.values(), strict=True)],

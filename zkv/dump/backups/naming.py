@@ -1,0 +1,43 @@
+"""Choose the name under which a schedule without `--name` reports to the manager.
+
+The default name is HOST:DIR, because two hosts may each have a disk at the same path. But a container has a new host
+name at each start, and the name that it leaves behind would be overdue for ever. A process therefore continues a known
+schedule with the same directory and interval, unless the files show that this schedule writes to another disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from zkv.core.backups import BackupReport
+
+
+class DefaultName:
+    """The name of one process. A wrong guess is corrected once both schedules have made a backup."""
+
+    def __init__(self, report: BackupReport, list_files: Callable[[], set[str]]) -> None:
+        """`report` has this host's default name. `list_files` returns the schedule's backups in the directory."""
+        self._own, self._list_files = report, list_files
+        self._name: str | None = None
+        self._last_file: str | None = None
+        """The backup that the continued schedule had at the last call. This process may have removed it since."""
+
+    def choose(self, read_status: Callable[[], Mapping[str, Any]]) -> str:
+        """Return the name for the next report. Raises the errors of `read_status`."""
+        own = self._own
+        if self._name == own.name:
+            return own.name
+        similar = {
+            row["name"]: row["file"]
+            for row in sorted(read_status().get("backups", ()), key=lambda row: row["age_s"] or 0)
+            if row["name"].endswith(f":{own.directory}") and row["every_s"] == own.every_s
+        }
+        if similar and own.name not in similar:
+            files = self._list_files()
+            for name, file in similar.items():
+                if file in files or file in (None, self._last_file) or (self._name is None and not files):
+                    self._name, self._last_file = name, file
+                    return str(name)
+        self._name = own.name
+        return own.name
