@@ -69,6 +69,8 @@ CACHED_READS: Final = "cached-reads"
 """Nodes execute CACHED_GET and CACHED_EXISTS, and a new primary waits for the leases that its predecessor gave."""
 REPLACEMENTS: Final = "replacements"
 """Nodes execute the operations REPLACE and ROOM."""
+STREAM_FLOORS: Final = "stream-floors"
+"""Primaries remember the ids of ended streams by namespace (`zkv.core.node.collections.stream_ends`)."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -96,6 +98,7 @@ SUPPORTED: Final = frozenset(
         RESOLVE_RELAYS,
         SHARED_WAITS,
         STREAMS,
+        STREAM_FLOORS,
         TRANSACTIONS,
         USERS,
         WAL_3,

@@ -18,7 +18,7 @@ from zkv.client.streams import followers, stream
 from zkv.client.streams.followers import FollowerOperations
 from zkv.core import operations
 from zkv.core.keys import ended_streams_key, pack_tuple, split_member
-from zkv.core.node.collections import ended_streams
+from zkv.core.node.collections import ended_streams, stream_ends
 from zkv.core.node.execution import trimmer
 from zkv.core.protocol.streams import pack_id
 from zkv.core.shardmap import shard_of
@@ -58,7 +58,7 @@ class Reader(Runner, CollectionCalls):
 
     def crowd(self):
         """Let so many streams vanish from shard s that it no longer lists any earlier one."""
-        for name in names_in_s(ended_streams.LISTED + 1):
+        for name in names_in_s(stream_ends.LISTED + 1):
             call(self.bench, "stream.add", [(b"", 1)], None, 1, key=name)
         self.bench.advance(50)
 
@@ -144,7 +144,7 @@ def test_note_of_ended_streams_has_a_bounded_size_and_is_no_key(kv):
     for _ in range(2):
         kv.crowd()
     kv.bench.advance(1500)
-    assert (len(store.value(0, ended_streams_key(0))), store.count_keys()) == (16 + 24 * ended_streams.LISTED, keys)
+    assert (len(store.value(0, ended_streams_key(0))), store.count_keys()) == (50 + 32 * stream_ends.LISTED, keys)
     assert kv.bench.op(operations.ABORT, "P", [ended_streams_key(0)], None, shards=[0]).status != "OK"
     check_nodes(kv.bench)
 
@@ -353,7 +353,7 @@ def test_full_node_that_has_evicted_all_streams_refuses_writes_and_keeps_their_n
         bench.advance(50)
     assert statuses[-10:] == ["NO_ROOM"] * 10
     assert [bench.held_by("P", name) for name in names_in_s(3)] == [None] * 3
-    assert all(ended_streams.end_of(bench.node("P").state.storage.store, 0, name)[1] for name in names_in_s(3))
+    assert all(ended_streams.end_of(bench.node("P").state, 0, name)[1] for name in names_in_s(3))
 
 
 def test_stored_formats_do_not_change(kv):
@@ -365,7 +365,8 @@ def test_stored_formats_do_not_change(kv):
     assert stored == {b"": C, b"\0": state, b"\1": summary, b"E" + last: "b"}
     kv.bench.delete("P", C)
     kv.bench.advance(50)
-    assert store.value(0, b"\0zkv:ns::x\0\0ended") == bytes(16) + xxhash.xxh3_64_digest(C.encode(), 1) + last
+    hashes = bytes.fromhex("e4a6a0577479b2b4") + xxhash.xxh3_64_digest(C.encode(), 1)
+    assert store.value(0, b"\0zkv:ns::x\0\0ended") == b"\2\1" + bytes(16) + hashes + last
 
 
 def test_follower_notices_ids_that_go_back(kv):

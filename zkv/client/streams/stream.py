@@ -175,8 +175,8 @@ class StreamOperations(CollectionOperations):
     def last_id(self) -> Generator[Step, Any, StreamId]:
         """Return the id of the entry that was added last, even if that entry has been trimmed.
 
-        The result is "0-0" if the stream has never existed. Pass the result as `after` to `read` or `follow` to get
-        only the entries that are added later.
+        Pass the result as `after` to `read` or `follow` to get only the entries that are added later. If the stream has
+        never existed, the result is "0-0", or an upper bound of the ids of deleted streams in the same namespace.
 
         >>> kv.stream("chat", maxlen=0).add("hello", id="5-0"), kv.stream("chat").last_id()
         ('5-0', '5-0')

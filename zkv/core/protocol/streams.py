@@ -30,6 +30,11 @@ def pack_id(ms: int, sequence: int) -> bytes:
     return _ID.pack(ms, sequence)
 
 
+def id_at(ms: int) -> bytes:
+    """Return the first id of a millisecond, or `MAX_ID` if no id is that late."""
+    return pack_id(ms, 0) if ms < 2**64 else MAX_ID
+
+
 def unpack_id(packed: bytes) -> tuple[int, int]:
     """Return the milliseconds and the sequence number of an id."""
     return _ID.unpack(packed)
@@ -68,7 +73,7 @@ class StreamState(NamedTuple):
     @property
     def end(self) -> bytes:
         """The id after which a later stream of the same name continues. Explicit ids in the future do not count."""
-        return min(self.last, pack_id(self.clock_ms + 1, 0))
+        return min(self.last, id_at(self.clock_ms + 1))
 
 
 class StreamPage(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from zkv.client.collections import series
 from zkv.client.streams.followers import FollowerOperations
 from zkv.client.transactions.view import TransactionView
-from zkv.core.node.collections import deques, ended_streams, queues, streams
+from zkv.core.node.collections import deques, queues, stream_ends, streams
 from zkv.core.node.execution.collection_executor import CollectionExecutor
 from zkv.core.node.execution.drafts import Drafts
 from zkv.core.node.execution.staging import FUNCTIONS, Staging
@@ -187,7 +187,13 @@ def rule_54_ended_stream_not_noted(patch: Patch) -> None:
 @transaction_mutation
 def rule_54_unlisted_streams_forgotten(patch: Patch) -> None:
     """A shard keeps no upper bound for the streams that it no longer lists."""
-    patch.edit(ended_streams, "record_with", "rows[:-LISTED]", "()")
+    patch.set(stream_ends.StreamEnds, "_raise_floor", lambda self, owner, end, now_ms: None)
+
+
+@transaction_mutation
+def rule_54_namespaces_share_a_floor(patch: Patch) -> None:
+    """A shard keeps one upper bound for the streams of all namespaces."""
+    patch.set(stream_ends, "owner_of", lambda name: "")
 
 
 @transaction_mutation

@@ -12,6 +12,7 @@ These modules say what each verb does to a collection. `execution` calls them, a
 - `groups`, `consumers`: the verbs of a group for Python workers, and those for Redis's commands.
 - `group_losses`: keeps the groups exact while entries leave their stream.
 - `ended_streams`: remembers where the streams that no longer exist have ended.
+- `stream_ends`: the entry in which it does so.
 - `pubsub_room`: keeps the messages and subscribers of gateways from displacing keys.
 - `slices`: spaces out the work of `memory.garbage` and `execution.trimmer`.
 - `dumped_members`: selects the members that a dump needs.

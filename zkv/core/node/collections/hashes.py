@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from zkv.core import operations
+from zkv.core.protocol import wire
+from zkv.core.protocol.streams import STATE
 from zkv.core.keys import END
 from zkv.core.node.collections import sets
 from zkv.core.node.collections.collection import FIRST, CallFailed, Collection
@@ -41,6 +43,8 @@ def update(hash_: Collection, items: Sequence[tuple[bytes, Any]]) -> int:
     """Set fields, and return how many were new."""
     before = hash_.length
     for field, value in items:
+        if field == STATE:  # no packed field has this form, and it would be taken for the end of a stream
+            raise CallFailed(wire.WRONG_TYPE)
         hash_.check_size(field, value)
         hash_.length += field not in hash_
         hash_.put(field, value)

@@ -43,7 +43,7 @@ def state_of(stream: Collection) -> StreamState:
     """Return the state of a stream, which may be missing."""
     if (packed := stream.get(STATE)) is not None:
         return StreamState.unpacked(packed)
-    end, is_exact = ended_streams.end_of(stream.state.storage.store, stream.shard, stream.name)
+    end, is_exact = ended_streams.end_of(stream.state, stream.shard, stream.name)
     if stream.earlier is not None and (packed := stream.earlier.get(STATE)) is not None:
         end, is_exact = max(end, StreamState.unpacked(packed).end), True
     return StreamState(end, end, ZERO_ID, is_exact, unpack_id(end)[0], 0)

@@ -141,7 +141,7 @@ class Replacement(Staging):
 
     def _last_rows_of(self, stream: Collection) -> list[Row]:
         """Return the members of a stream that depend on what has happened to its predecessor meanwhile."""
-        state, (end, is_exact) = streams.state_of(stream), ended_streams.end_of(self._store, self._shard, self._key)
+        state, (end, is_exact) = streams.state_of(stream), ended_streams.end_of(self.state, self._shard, self._key)
         if is_exact and unpack_id(end)[0] >= self.state.cluster_ms:  # the clock would assign these ids again
             state = state._replace(last=max(state.last, end), clock_ms=max(state.clock_ms, unpack_id(end)[0]))
         rows: list[Row] = [(stream.prefix + STATE, state.packed(), 0)]

@@ -77,7 +77,7 @@ class GarbageCollector:
             if key == anchor_of(key) + STATE:
                 anchors.setdefault(shard, []).append(anchor_of(key))
         if shards := list(anchors):
-            values = [ended_streams.record_with(self.state.storage.store, shard, anchors[shard]) for shard in shards]
+            values = [ended_streams.record_with(self.state, shard, anchors[shard]) for shard in shards]
             keys, versions = list(map(ended_streams_key, shards)), self.primary.next_versions(shards)
             self.primary.write({}, WritesPart(SYSTEM, wire.DELETE_EVENT, 0, None, shards, versions, keys, values))
 

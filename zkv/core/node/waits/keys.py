@@ -107,7 +107,7 @@ class KeyInterests:
         if version or call is None:
             return False
         verb, *arguments = read_call(call)
-        return bool(verb == "stream.read" and ended_streams.end_of(store, shard, key)[0] > arguments[0])
+        return bool(verb == "stream.read" and ended_streams.end_of(self.state, shard, key)[0] > arguments[0])
 
     def _has_nothing_to_read(self, shard: int, key: Key, version: int, call: bytes) -> bool:
         """Return whether a call is that of a reader, finds no entry, and only workers have written since `version`."""
