@@ -17,6 +17,8 @@ from zkv.core.text import one_line
 NAMESPACE_CHARS: Final = 64
 WHOLE_KEY_BYTES: Final = 1024
 """A longer key is abbreviated in reports."""
+LINE_PREFIX: Final = "zkv:line:"
+"""The beginning of the keys at which processes queue for a `Lock` (`zkv.client.recipes.lock_line`)."""
 _KEPT_CHARS: Final = 200
 _QUEUE: Final = re.compile(r"zkv:queue:([^:]+):\d+")
 _LOCK: Final = re.compile(r"zkv:(lock|held):(.+)", re.DOTALL)
@@ -52,6 +54,12 @@ class KeyName(NamedTuple):
 
 def _is_ambiguous(key: str) -> bool:
     return not key or key.startswith(("(", "[", "'", '"', "b'", 'b"', "queue '", "lock '"))
+
+
+def is_line(stored: str | bytes) -> bool:
+    """Return whether a stored key is one at which processes queue for a `Lock`."""
+    key = namespaces.split(stored)[1]
+    return isinstance(key, str) and key.startswith(LINE_PREFIX)
 
 
 def name_of(stored: str | bytes) -> KeyName:

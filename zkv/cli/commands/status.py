@@ -187,7 +187,8 @@ def _replies(link: AdminLink, node: dict[str, Any]) -> bool:
     cls=Command,
     epilog="""\
 "waited ms" is the time that the request spent queued, or waiting for a takeover or for the disk. The rest of
-"took ms" is execution and, for a write, the commit.
+"took ms" is execution and, for a write, the commit. A wait that the caller has asked for, as for a lock, a job or a
+change, does not count. A wait for a key that a transaction has locked does.
 
 Examples:
 

@@ -22,12 +22,12 @@ from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.coordinator import ID_BYTES
 from zkv.client.transactions.footprint import Share
 from zkv.core import features, operations
+from zkv.core.key_names import LINE_PREFIX
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import ZkvError
 from zkv.runtime.clock import now_ms, now_s
 
-LINE_PREFIX: Final = "zkv:line:"
 MIN_STEP_S: Final = 0.2
 """The shortest timeout of a request, so that one that is sent just before the deadline gets its reply."""
 

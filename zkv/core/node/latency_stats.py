@@ -4,6 +4,9 @@ This module reads no clock. A request is timed from the step in which it arrived
 reply was sent; the runtime reports that time once, after it has sent the frames. A request is one sample, however many
 operations it holds. The time that a frame spent in the socket, waiting for the previous step to finish, is not
 measured.
+
+A wait that the caller has asked for is no latency. A long poll is therefore no sample, and the time that a request
+spends in the line for a `Lock` is subtracted from its sample.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.key_names import abbreviated, name_of, shortened
+from zkv.core.node.requests.replies import PendingReply
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address, UserRoute
 
@@ -89,6 +93,17 @@ class LatencyStats:
         if len(self.arrivals) >= MAX_ARRIVALS:
             self.arrivals.clear()  # most of these requests never got a reply
         self.arrivals.setdefault(frame[:REQUEST_ID_BYTES], now_ms)
+
+    def exclude_wait(self, frame: bytes, since_ms: float, now_ms: float) -> None:
+        """Leave an intended wait out of the time of a request. The time before and after that wait still counts."""
+        if (request_id := frame[:REQUEST_ID_BYTES]) in self.arrivals:
+            self.arrivals[request_id] = min(now_ms, self.arrivals[request_id] + now_ms - since_ms)
+
+    def exclude(self, reply: PendingReply) -> None:
+        """Leave a request out of the statistics. Its arrival is dropped, so that it displaces none that is needed."""
+        if reply.timing is not None:
+            self.arrivals.pop(reply.timing[-1], None)
+            reply.timing = None
 
     def record_sent(self, now_ms: float) -> None:
         """Add the replies of the last step to the statistics. The runtime sent them at `now_ms`."""

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from zkv.core import operations
-from zkv.core.protocol import wire
-from zkv.core.protocol.streams import STATE
 from zkv.core.keys import END
 from zkv.core.node.collections import sets
 from zkv.core.node.collections.collection import FIRST, CallFailed, Collection
+from zkv.core.protocol import wire
+from zkv.core.protocol.streams import STATE
 from zkv.core.protocol.wire import new_tuple
 
 

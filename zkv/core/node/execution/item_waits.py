@@ -115,7 +115,7 @@ class ItemWaits:
             self._send(reply, wire.BUSY, False)
             return
         until_ms = min(self.state.now_ms + wire.IDLE_POLL_MS, reply.deadline_ms - wire.AWAIT_MARGIN_MS)
-        reply.timing = None  # the wait is not a latency
+        self.state.stats.latency.exclude(reply)  # the wait is not a latency
         topic, waiter = Topic(key), partial(self._send, reply)
         self._polls[reply] = topic, waiter
         self._shares.add(user_of(reply.route))

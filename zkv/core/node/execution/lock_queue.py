@@ -25,6 +25,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from zkv.core import operations
+from zkv.core.key_names import is_line
 from zkv.core.node.execution.blockers import Blocker, has_outdated_version
 from zkv.core.node.execution.order import RequestOrder, named_keys
 from zkv.core.node.replication.primary import Primary
@@ -60,6 +61,7 @@ class Waiter(NamedTuple):
     blocker: Blocker
     writes: bool
     arrival: QueuedFrame
+    since_ms: float
 
 
 @dataclass(slots=True, eq=False)
@@ -195,7 +197,7 @@ class LockQueue:
             self._place_shares.add(place.user)
         self._bytes += size - place.size
         self._byte_shares.add(place.user, size - place.size)
-        place.size, place.waiter = size, Waiter(blocker, request.writes, request.arrival)
+        place.size, place.waiter = size, Waiter(blocker, request.writes, request.arrival, state.now_ms)
         if request.writes:
             self._order.hold(request.arrival, request).end_wait = partial(self._release, place)
         self._set_claims(place, blocker.claims)
@@ -294,6 +296,8 @@ class LockQueue:
         if waiter is None:
             return
         place.until_ms = -inf
+        if place.takes_locks and _waits_in_line(waiter.blocker):
+            self.state.stats.latency.exclude_wait(waiter.arrival.frame, waiter.since_ms, self.state.now_ms)
         if waiter.writes:
             self._order.hold(waiter.arrival).end_wait = None
         self._execute(waiter.arrival, BUSY_MS if waiter.blocker.is_strict and waiter.blocker.is_blocking() else 0)
@@ -318,6 +322,11 @@ class LockQueue:
         place.claims = claims
         for shard, _ in claims:
             self._by_shard.setdefault(shard, {})[place] = None
+
+
+def _waits_in_line(blocker: Blocker) -> bool:
+    """Return whether a LOCK step waits for its turn at a `Lock`. Unlike contention, that wait is intended."""
+    return all(claim.writes and all(map(is_line, claim.writes)) for _, claim in blocker.claims)
 
 
 def _name_of(request: ClientRequest, reply: PendingReply) -> Hashable:

@@ -61,7 +61,8 @@ class Subscriptions:
 
     def handle(self, client: int, poll: Poll, reply: PendingReply) -> None:
         """Apply the changes of a poll, and hold it."""
-        reply.timing, reply.versions = None, [0]  # the wait is not a latency
+        self.state.stats.latency.exclude(reply)  # the wait is not a latency
+        reply.versions = [0]
         if (subscription := self._subscription_for(client, poll, reply)) is None:
             self.state.outbox.send_reply(reply)
             return

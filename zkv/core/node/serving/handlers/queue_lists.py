@@ -81,7 +81,7 @@ class QueueListHandler(RequestHandler):
                 values[at], room = self._page(kind, shard, owners, cursor, room)
             else:
                 reply.set_status(at, wire.NOT_READY)
-        reply.timing = None  # monitoring is not a part of the load that it shows
+        self.state.stats.latency.exclude(reply)  # monitoring is not a part of the load that it shows
         state.outbox.send_reply(reply)
 
     def _scope(self, shard: int, key: Key) -> tuple[int, frozenset[str] | None]:

@@ -56,7 +56,7 @@ class UsageHandler(RequestHandler):
             else:
                 assert request.values is not None
                 values[at] = self._usage(census, key, request.values[at])
-        reply.timing = None  # monitoring is not a part of the load that it shows
+        self.state.stats.latency.exclude(reply)  # monitoring is not a part of the load that it shows
         state.outbox.send_reply(reply)
 
     def _size_of(self, shard: int, key: Key) -> int | None:
