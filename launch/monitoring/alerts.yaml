@@ -17,8 +17,11 @@ groups:
       - record: zkv:unevictable:ratio
         expr: zkv_memory_unevictable_bytes / (zkv_memory_limit_bytes > 0)
 
+      # A target counts if its job is named zkv, or if it has exported zkv's metrics in the last week.
       - alert: ZkvNotWatched
-        expr: (up == 0 and on (job, instance) last_over_time(zkv_manager_up[1w])) or on () absent(zkv_manager_up)
+        expr: |
+          (up == 0 and on (job, instance) (up{job="zkv"} or last_over_time(zkv_manager_up[1w])))
+          or on () absent(zkv_manager_up)
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "zkv-web is not being scraped."}
@@ -91,7 +94,8 @@ groups:
           unless on (job, instance, node) (zkv_node_unreachable == 1 or zkv_node_diverged == 1)
           unless on (job, instance, node) (zkv_node_replaying == 1
             and on (job, instance) zkv_shards{state="starting"} > 0)
-          unless on (job, instance, node) (zkv_node_replaying == 1 unless min_over_time(zkv_node_replaying[15m]) == 1
+          unless on (job, instance, node) (zkv_node_replaying == 1
+            and on (job, instance, node) max_over_time(zkv_node_up[15m]) == 1
             unless on (job, instance, node) zkv:firing{alertname="ZkvNodeDown"})
           or ignoring (alertname) zkv:held{alertname="ZkvNodeDown"}
         for: 30s
@@ -108,11 +112,13 @@ groups:
       # In a rolling upgrade, each node comes back only once.
       - alert: ZkvFlapping
         expr: |
-          increase(zkv_takeovers_total[15m]) > 5 and on (job, instance) increase(zkv_node_joins_total[15m]) > 1.5
+          (increase(zkv_takeovers_total[15m]) > 5 and on (job, instance) increase(zkv_node_joins_total[15m]) > 1.5
+            or max without (node) (changes(zkv_node_joins_total[15m])) > 5)
           unless on (job, instance) max_over_time(zkv_node_unreachable[15m]) == 1
+          or max without (kind) (changes(zkv_events_total{kind="manager"}[15m])) > 5
         for: 0s
         labels: {severity: warning}
-        annotations: {summary: "Nodes are failing repeatedly. See zkv admin events."}
+        annotations: {summary: "Nodes or managers are failing repeatedly. See zkv admin events."}
       - alert: ZkvCopiesMissing
         expr: |
           zkv_shards{state="short"} > ignoring (state) group_left ()

@@ -31,7 +31,8 @@ def firing_minutes(scrapes, *windows):
     for name in set().union(*scrapes):
         metric, _, labels = re.sub(r'\w+="",?', "", name).partition("{")
         values = " ".join(f"{scrape[name]:f}" if name in scrape else "stale" for scrape in scrapes)
-        series.append({"series": metric + '{job="zkv",instance="web",' + (labels or "}"), "values": values})
+        target = '{job="zkv",' if "instance=" in labels else '{job="zkv",instance="web",'
+        series.append({"series": metric + target + (labels or "}"), "values": values})
     count = 'max by (alertname) (count_over_time(ALERTS{{alertstate="firing"}}[{}s]))'
     query = " or ".join(f'label_replace({count.format(60 * size - 1)}, "window", "{size}", "", "")' for size in windows)
     check = {"expr": query, "eval_time": f"{len(scrapes) - 1}m", "exp_samples": []}
