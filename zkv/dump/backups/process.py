@@ -232,7 +232,9 @@ class BackupProcess:
         try:
             with AdminLink(self._find_manager(), min(self._timeout_s, REPORT_S), absent_s=POLL_S) as link:
                 if self._default_name is not None:
-                    self.report = self.report._replace(name=self._default_name.choose(link.status))
+                    is_working = self.report.good is not None and not self.report.error
+                    name = self._default_name.choose(link.status, is_working=is_working)
+                    self.report = self.report._replace(name=name)
                 self._set_cluster(link.ask("report-backup", cluster=self._cluster, **self.report.to_wire())["cluster"])
         except AccessDenied:
             raise
