@@ -11,10 +11,9 @@ from collections.abc import Iterable, Iterator
 from heapq import nlargest
 from itertools import compress, islice
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from zkv.core.key_names import abbreviated
-from zkv.core.node.memory.policies import Policies
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.usage.census import Census, Key, Sized
 from zkv.core.protocol.collections import header_of
@@ -31,10 +30,18 @@ ROW_US: Final = 1.2
 """The approximate time that a sample, a large key or a namespace adds to a report."""
 
 
+class EvictionRules(Protocol):
+    """The members of `zkv.core.node.memory.policies.Policies` that a census uses."""
+
+    @property
+    def evicts(self) -> bool: ...
+    def may_evict(self, shard: int, key: Key) -> bool: ...
+
+
 class UsageReporter:
     """The reports of one node."""
 
-    def __init__(self, primary: Primary, policies: Policies) -> None:
+    def __init__(self, primary: Primary, policies: EvictionRules) -> None:
         self._policies = policies
         self._state = primary.state
         self._primary = primary
