@@ -21,8 +21,10 @@ LOWEST := --no-print-directory VENV=$(LOWEST_VENV) CONSTRAINTS=.ci/constraints-l
 LOWEST_TESTS = $(sort $(shell grep -o '"tests/[^"]*"' .ci/lowest-tests.toml | tr -d '"'))
 ADAPTER_TESTS := tests/process/integrations/%
 FULL ?=
-# The first 32 bits of the commit's hash choose the tenth. An sdist has no commit, and gets tenth 0.
-TENTH ?= $(shell commit=$$(git rev-parse --verify HEAD 2> /dev/null || echo 0); echo $$((16#$${commit:0:8} % 10)))
+# Ten commits in a row get all ten tenths. A shallow clone cannot count them, and uses the hash. An sdist gets tenth 0.
+TENTH ?= $(shell case $$(git rev-parse --is-shallow-repository 2> /dev/null) in \
+    (false) number=$$(git rev-list --count HEAD);; (true) number=0x$$(git rev-parse --short=8 HEAD);; (*) number=0;; \
+    esac; echo $$((number % 10)))
 SEEDS ?=
 MUTATIONS ?=
 MINUTES ?= 10
@@ -36,7 +38,7 @@ PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-extended test-slow test-tenth pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
+.PHONY: help demo test test-extended test-slow test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -45,20 +47,26 @@ demo: $(VENV)/.runtime ## Start 5 nodes, write, kill a primary under load, read 
 	@$(PY) -m zkv.demo
 
 # mypy uses one core, so it runs beside the tests. Its report is printed after theirs.
-test: ruff ## Run ruff, mypy and the default tests (about six minutes on two cores; FULL=1 runs all tests)
+test: ruff ## Run ruff, mypy and the default tests (four minutes on two cores; FULL=1 runs all tests)
 	@$(PY) -m mypy > $(VENV)/mypy.log 2>&1 & mypy=$$!; status=0; \
 	ZKVTEST_TIERS=default $(MAKE) --no-print-directory pytest || status=1; \
 	wait $$mypy || status=1; cat $(VENV)/mypy.log; exit $$status
 
-test-extended: ## Run the longer tests that `make test` leaves out (about 25 minutes)
+test-extended: ## Run the longer tests that `make test` leaves out (about 50 minutes)
 	@ZKVTEST_TIERS=extended $(MAKE) --no-print-directory pytest
 
 test-slow: ## Run all slow tests (about an hour)
 	@ZKVTEST_TIERS=slow $(MAKE) --no-print-directory pytest
 
-test-tenth: ## Run the tenth of the slow tests that CI runs for this commit (TENTH=0 to 9 chooses another)
-	@echo "running tenth $(TENTH) of the slow tests; to repeat: make test-tenth TENTH=$(TENTH)"
-	@$(MAKE) --no-print-directory test-slow PYTEST_TENTH="--tenth $(TENTH)"
+test-tenth: ## Run the tenth of the extended and slow tests that CI runs for this commit (TENTH=0 to 9 chooses another)
+	@echo "running tenth $(TENTH) of the tests; to repeat: make $@ TENTH=$(TENTH)"
+	@ZKVTEST_TIERS="extended slow" $(MAKE) --no-print-directory pytest PYTEST_TENTH="--tenth $(TENTH)"
+
+test-lowest-tenth: ## Run that tenth of test-lowest
+	@$(MAKE) --no-print-directory test-lowest PYTEST_TENTH="--tenth $(TENTH)"
+
+costs: ## Run all tests, or the files in TESTS, on an idle machine, and record their costs in .ci/costs.csv
+	@ZKVTEST_TIERS="default extended slow" $(MAKE) --no-print-directory pytest PYTEST=--record-costs
 
 pytest: $(STAMP) ## Run the default and extended tests, or those in TESTS
 	@$(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(WORKERS) --dist loadfile $(PYTEST_TENTH) $(PYTEST) $(TESTS)

@@ -81,8 +81,9 @@ def pytest_calls(directory):
 
 
 def test_tenth_is_chosen_by_the_commit_and_printed(make, tmp_path, capfd):
-    for commit, tenth in [("00000009", 9), ("0000000a", 0), ("ffffffff", 5)]:
-        (tmp_path / "git").write_text(f"#!/bin/sh\necho {commit}{'f' * 32}\n")
+    for is_shallow, count_or_hash, tenth in [("false", "1239", 9), ("false", "1240", 0), ("true", "ffffffff", 5)]:
+        script = f"case $2 in --is-shallow*) echo {is_shallow};; *) echo {count_or_hash};; esac"
+        (tmp_path / "git").write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / "git").chmod(0o755)
         make("test-tenth")
         assert [f" --tenth {tenth} " in call for call in pytest_calls(tmp_path)] == [True]
