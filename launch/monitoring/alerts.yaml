@@ -12,7 +12,7 @@ groups:
           zkv:firing and on (job, instance) (
             min_over_time(up[90s]) == 0
             or min_over_time(zkv_manager_up[90s]) == 0
-            or changes(zkv_events_total{kind="manager"}[2m]) > 0)
+            or changes(zkv_manager_starts_total[2m]) > 0)
           or zkv:firing{alertname=~"ZkvJobsWaiting|Zkv.*DeadLetters"} and on (job, instance) zkv_queues_up == 0
       - record: zkv:unevictable:ratio
         expr: zkv_memory_unevictable_bytes / (zkv_memory_limit_bytes > 0)
@@ -115,7 +115,7 @@ groups:
           (increase(zkv_takeovers_total[15m]) > 5 and on (job, instance) increase(zkv_node_joins_total[15m]) > 1.5
             or max without (node) (changes(zkv_node_joins_total[15m])) > 5)
           unless on (job, instance) max_over_time(zkv_node_unreachable[15m]) == 1
-          or max without (kind) (changes(zkv_events_total{kind="manager"}[15m])) > 5
+          or changes(zkv_manager_starts_total[15m]) > 5
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "Nodes or managers are failing repeatedly. See zkv admin events."}

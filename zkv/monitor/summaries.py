@@ -82,6 +82,8 @@ class Summarizer:
         text = re.sub(r"\b(\d+(?:\.\d)?) ms\b", lambda took: format_duration(float(took[1])), event["text"])
         entry = TimelineEntry(time_ms, kind, re.sub(r" \([0-9a-f]{16}\)", "", text), node=node)
         self.counts[kind] += 1
+        if event.get("is_start"):
+            self.counts["manager_start"] += 1
         if kind in ("flush", "load"):
             entry = entry._replace(text=event["text"])  # it quotes keys and files, which must not be reformatted
         elif kind == "suspect":

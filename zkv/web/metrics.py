@@ -180,6 +180,8 @@ class Metrics(Collector):
             "problem", "1 while the cluster has this problem, whatever its health.", ["kind"], [*found.items()]
         )
         yield _family("takeovers_total", "Completed takeovers after node failures.", [], [[counts.get("takeover", 0)]])
+        starts = counts.get("manager_start", 0)
+        yield _family("manager_starts_total", "Starts of the manager, and changes of the leader.", [], [[starts]])
         yield _family("fills_total", "Completed backfills of a node.", [], [[counts.get("fill", 0)]])
         yield _family(
             "events_total",

@@ -16,7 +16,7 @@ def test_node_that_keeps_crashing_in_its_replay_is_down():
     assert firing_minutes(history, 10) == [{"ZkvNodeDown": 10}]
 
 
-@pytest.mark.parametrize("starts", ['zkv_events_total{kind="manager"}', 'zkv_node_joins_total{node="a"}'])
+@pytest.mark.parametrize("starts", ["zkv_manager_starts_total", 'zkv_node_joins_total{node="a"}'])
 def test_process_that_keeps_restarting_without_a_failover_is_flapping(starts):
     history = [WATCHED | {"zkv_takeovers_total": 0, starts: minute} for minute in range(20)]
     assert firing_minutes(history[:4] + [history[3]] * 16, 20) == [{}]

@@ -225,7 +225,8 @@ class Manager:
         if not self._has_started:
             self._has_started = True
             action = f"at {self._elected} becomes the leader" if self._elected else "starts"
-            self.log.add("manager", f"the manager {action} with map {self.map.version}", boot=f"{self.boot:016x}")
+            text = f"the manager {action} with map {self.map.version}"
+            self.log.add("manager", text, boot=f"{self.boot:016x}", is_start=True)
             self._log_amendment(self._unamended)
         self.state.start_step(now_ms)
 
