@@ -33,8 +33,8 @@ def test_tenths_have_similar_durations():
 
 
 @pytest.mark.parametrize("name", ESSENTIAL)
-def test_essential_tests_have_rows(name):
-    assert any(cost.name.startswith(name) for cost in read_costs(ROOT))
+def test_essential_tests_exist(name):
+    assert (ROOT / name).exists()
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ publishes a new immutable `View`, which any thread may read.
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -123,6 +124,8 @@ class Observer:
         try:
             view = self.view = self._poll_manager(self.view, now_ms)
         except ZkvError as error:
+            if self.view.is_fresh:
+                logging.getLogger(__name__).warning("the status is no longer current: %s", error)
             view = self.view = replace(self.view, summary=str(error).partition(": start ")[0], is_fresh=False)
         if view.status and (not view.samples or abs(now_ms - view.samples[-1].time_ms) >= 900 * POLL_S):
             self.view = self._poll_nodes(view, now_ms)

@@ -227,7 +227,8 @@ def _memory(status: Mapping[str, Any]) -> list[str]:
         if memory["fits_after_loss"] is None:
             lines.append(used)
         elif memory["fits_after_loss"]:
-            lines.append(f"{used}; all replicas would fit after the loss of the largest node, {memory['largest']}")
+            what = "all replicas" if len(held) > status["replicas"] else "the remaining replicas"
+            lines.append(f"{used}; {what} would fit after the loss of the largest node, {memory['largest']}")
         else:
             lines.append(f"{used}; the replicas would NOT fit after the loss of the largest node, {memory['largest']}")
     return lines

@@ -155,7 +155,7 @@ class Sender:
             self.state.out.append((boot, link.direct_request.frame))
             link.direct_request = None
             if (attempt := link.in_flight.get(link.last_request)) is not None:
-                self.state.record_setback(boot, attempt, "has returned no result on the direct connection")
+                self.state.record_setback(boot, attempt, "has not replied in time on the direct connection")
 
     def _send_to(self, boot: int, link: Link) -> None:
         """Send small calls and give queued attempts a turn, or send only a HELLO if the link is broken."""

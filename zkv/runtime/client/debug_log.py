@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from zkv.core import operations
 from zkv.core.client.setbacks import Setback
 from zkv.core.protocol import wire
-from zkv.core.shardmap import ShardMap
+from zkv.core.shardmap import UP, ShardMap
 from zkv.core.text import one_line
 
 if TYPE_CHECKING:
@@ -69,4 +69,5 @@ def log_failovers(old: ShardMap, new: ShardMap) -> None:
                 successors.setdefault(before.primary, Counter())[new.name_of(after.primary)] += 1
         for node, counts in successors.items():
             moves = ", ".join(f"{count} to {name}" for name, count in sorted(counts.items()))
-            debug("shards of %s fail over in map version %s: %s", old.name_of(node), new.version, moves)
+            verb = "move" if node in new.members and new.members[node].state == UP else "fail over"
+            debug("shards of %s %s in map version %s: %s", old.name_of(node), verb, new.version, moves)

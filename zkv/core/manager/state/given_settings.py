@@ -86,7 +86,7 @@ class GivenSettings:
             return "it is fixed when a cluster is created; to change it, load a dump into a new cluster"
         if self._config.amends_changes_only and name in LIVE:
             if stored.given is None or stored.given.get(name) == value:
-                return f"{AMEND_ENV} keeps a value that may come from `zkv admin set`; change it with that command"
+                return f"{AMEND_ENV} does not undo `zkv admin set`; use that command if you want the given value"
             if name == "memory_limit_bytes" and 0 < int(value) < MIN_MEMORY_BYTES:
                 return f"the limit is too small; did you mean {value}MiB?"
         try:
