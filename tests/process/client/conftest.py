@@ -19,7 +19,7 @@ import pytest
 from tests.process.client.front_ends import FRONT_ENDS, FrontEnd
 from tests.process.support import STEADY, WAIT_S, gone, marked_processes, own_listeners
 from zkv import Client, LocalCluster
-from zkv.client.recipes import ephemeral, lock_line, locks
+from zkv.client.recipes import ephemeral, lock_lease, lock_line
 from zkv.client.transactions import commit
 from zkv.runtime.client import cleanups
 
@@ -96,10 +96,10 @@ def port() -> Iterator[int]:
 @pytest.fixture(autouse=True)
 def patient_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lengthen the client's fixed timeouts, so that a slow reply neither fails a short `acquire` nor ends a cleanup."""
-    for module in (locks, lock_line):
+    for module in (lock_lease, lock_line):
         monkeypatch.setattr(module, "MIN_STEP_S", WAIT_S)
     monkeypatch.setattr(cleanups, "GRACE_S", WAIT_S)
-    for module in (commit, ephemeral, locks):
+    for module in (commit, ephemeral, lock_lease):
         monkeypatch.setattr(module, "CLEANUP_S", WAIT_S)
 
 

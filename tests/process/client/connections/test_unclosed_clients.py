@@ -68,9 +68,9 @@ WITH_CLUSTER = {
         asyncio.run(main())
     """,
     "a loop that ends as a task takes and returns a lock": """
-        from zkv.client.recipes import locks
+        from zkv.client.recipes import lock_lease
         from zkv.runtime.client import cleanups
-        locks.CLEANUP_S = cleanups.GRACE_S = 30.0
+        lock_lease.CLEANUP_S = cleanups.GRACE_S = 30.0
         async def work(kv):
             while True:
                 async with kv.lock("task", ttl_s=1000):

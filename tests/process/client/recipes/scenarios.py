@@ -23,11 +23,11 @@ import time  # noqa: E402
 from datetime import UTC, datetime, timedelta  # noqa: E402
 
 from zkv import AsyncClient, Client, TimedOut, UsageError  # noqa: E402
-from zkv.client.recipes import locks  # noqa: E402
+from zkv.client.recipes import lock_lease  # noqa: E402
 
 LONG, SHORT = timedelta(minutes=10), timedelta(milliseconds=50)
 kv = Client(MANAGER, timeout_s=30)
-locks.MIN_STEP_S = 30.0  # a forked child has to connect within the first request of `acquire(0)`
+lock_lease.MIN_STEP_S = 30.0  # a forked child has to connect within the first request of `acquire(0)`
 
 
 def raises(kind, function, *arguments):

@@ -1,0 +1,269 @@
+"""Take, renew and release a lock in the cluster.
+
+A lock is a key without an expiry, which its holder rewrites at each renewal. The holder counts `ttl_s` from just before
+it sends that write.
+
+Invariant: a client replaces another holder only by a compare-and-swap on a version that was written at least the
+holder's `ttl_s` ago. By then the holder's own count has run out, so `held` is never true for two holders at once (the
+leases of Gray & Cheriton, SOSP 1989). A client learns the age of a version in one of two ways:
+
+- It has observed the version for that long by its own clock. This assumes that the clients' clocks run at the same
+  rate. If the client's clock is faster by some fraction, the takeover is early by that fraction of `ttl_s`.
+- It reads the age from the lock's stamp (`zkv.client.recipes.lock_stamp`). This assumes that cluster time runs at most
+  1% faster than the holder's clock, and jumps ahead by at most 0.1 s. Such a takeover is delayed by these margins.
+
+The holder writes the stamp after each write of the lock. If it does not, because it crashed in between or runs an older
+release, the first client that times out waiting writes it. Waiting clients never change the lock's own key, so they do
+not interfere with renewals. Fencing tokens are versions of that key and do not depend on the clients' clocks. They are
+derived from the shard's epoch and its primary's counter, so they keep increasing even after the key and its tombstone
+have been removed.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Generator
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from zkv.client.plans import FullClient, Pause, Step
+from zkv.client.recipes.forks import PerProcess
+from zkv.client.recipes.lock_line import LockLine
+from zkv.client.recipes.lock_record import LockRecord
+from zkv.client.recipes.lock_stamp import LockStamp
+from zkv.client.recipes.lock_state import LockState
+from zkv.client.recipes.waits import name_whole_wait
+from zkv.client.results import Entry
+from zkv.core.durations import Duration, seconds
+from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
+from zkv.runtime.clock import now_s
+
+MAX_POLL_S: Final = 0.1
+"""The longest delay between two attempts to acquire a lock."""
+MIN_POLL_S: Final = 0.001
+POLL_SHARE: Final = 0.2
+"""The delay is this share of the time for which the lock has not changed, so a lock is idle for little of its time."""
+MIN_STEP_S: Final = 0.2
+"""The shortest timeout of a request in `acquire`, so that it makes one attempt however little time is left."""
+CLEANUP_S: Final = 1.0
+"""The timeout of each request that releases a lock after an interrupt. It is long enough for a shard takeover."""
+
+
+class LockLease:
+    """The requests of a lock object. `LockOperations` adds its public methods, and the order of its callers."""
+
+    def __init__(self, client: FullClient, name: str, ttl_s: Duration) -> None:
+        ttl_s = seconds(ttl_s)
+        if not isinstance(name, str):
+            raise UsageError(f"the name of a lock must be a str, not {name!r}")
+        if not isinstance(ttl_s, int | float) or not ttl_s > 0:
+            raise UsageError(f"ttl_s of a lock must be a positive number of seconds, not {ttl_s!r}")
+        self._client = client
+        self.name = name
+        self.ttl_s = ttl_s
+        self._stamp = LockStamp(client, name)
+        self._states = PerProcess(partial(LockState, name, ttl_s))
+
+    @property
+    def _state(self) -> LockState:
+        return self._states.get()
+
+    def _caller(self) -> Any:
+        """Return the calling thread or task."""
+        raise NotImplementedError
+
+    def _take_steps(self, line: LockLine, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
+        """Acquire the lock in the cluster. Wait in its line, and then poll until it is free or has expired."""
+        last_version, changed_s = 0, now_s()
+        timeout_error: TimedOut | None = None
+        failure, has_read = f"could not acquire the lock {self.name!r}", False
+        read_first = self._state.in_doubt or changed_s >= deadline  # otherwise write first: most locks are free
+        if not read_first and line.expects_others():
+            yield from line.wait()
+        while True:
+            began_s = now_s()
+            step_s = min(max(deadline - began_s, MIN_STEP_S), self._client.timeout_s)
+            try:
+                version, is_free = 0, True
+                if read_first:
+                    entry = yield self._state.key.read(step_s)
+                    version = 0 if entry is None else entry.version
+                    has_read = True
+                    if version != last_version:
+                        last_version, changed_s = version, now_s()
+                    is_free = (
+                        entry is None or self._state.key.is_ours(entry) or (yield from self._has_expired(entry, step_s))
+                    )
+                if is_free:
+                    self._state.in_doubt = True
+                    taken: int | None = yield self._state.key.write(version, step_s)
+                    if taken is not None:
+                        self._state.version = self._state.token = taken
+                        self._state.until_s = began_s + self.ttl_s
+                    self._state.in_doubt = False
+                    if taken is not None:
+                        yield from self._write_stamp()
+                        return taken
+                timeout_error = None
+            except TimedOut as error:
+                timeout_error = error  # if the write took effect anyway, the next read finds this owner
+            except Unavailable as error:
+                if now_s() >= deadline:
+                    name_whole_wait(error, failure, limit_s)
+                raise
+            left_s = deadline - now_s()
+            if left_s <= 0 and timeout_error is not None:
+                name_whole_wait(timeout_error, failure, limit_s)
+                raise timeout_error  # it is unknown whether another client holds the lock
+            if left_s <= 0 and has_read:
+                yield from self._stamp_for_holder()
+                raise TimedOut(f"{failure} within {limit_s:g} s", outcome_unknown=False)
+            if timeout_error is None and left_s > 0:
+                line.has_waited = True
+                if (yield from line.wait()):
+                    read_first = False
+                    continue
+            if read_first and left_s > 0:
+                pause_s = min(max(MIN_POLL_S, POLL_SHARE * (now_s() - changed_s)), MAX_POLL_S)
+                yield Pause(max(0.0, min(pause_s * random.uniform(0.5, 1.0), deadline - now_s())))
+            # Alternate, because a client that always reads first loses the race against clients that write at once.
+            read_first = not read_first or self._state.in_doubt
+
+    def _has_expired(self, entry: Entry, step_s: float) -> Generator[Step, Any, bool]:
+        """Return whether another holder wrote this version of the lock at least its `ttl_s` ago."""
+        state, seen = self._state, self._state.key.state(entry.version, entry.value)
+        if seen != state.seen:
+            # Use the time of the reply, not of the request: the holder may have renewed the lock in between.
+            state.seen, state.seen_s, state.stamp_reading = seen, now_s(), None
+        lifetime_s = self._state.key.lifetime_s(entry.value)
+        if state.stamp_reading is None and now_s() - state.seen_s < lifetime_s:
+            state.stamp_reading = reading = yield from self._stamp.read(seen, min(step_s, self._stamp_timeout_s))
+            if reading is not None and reading.age_s is not None:
+                state.seen_s = min(state.seen_s, now_s() - reading.age_s)
+        return now_s() - state.seen_s >= lifetime_s
+
+    @property
+    def _stamp_timeout_s(self) -> float:
+        """The timeout of a stamp operation. It is short, so that an unavailable stamp shard does not use up `ttl_s`."""
+        return float(min(max(self.ttl_s / 10, MIN_STEP_S), CLEANUP_S, self._client.timeout_s))
+
+    def _write_stamp(self) -> Generator[Step, Any, None]:
+        """Stamp the version of the lock that this holder has just written."""
+        written = yield from self._stamp.write(self._state.key.state(self._state.version), self._stamp_timeout_s)
+        self._state.stamp_version = written or self._state.stamp_version
+
+    def _stamp_for_holder(self) -> Generator[Step, Any, None]:
+        """Before timing out, stamp a lock that has no stamp, so that later attempts count the time observed."""
+        state = self._state
+        if state.stamp_reading is None or state.stamp_reading.age_s is not None:
+            return
+        version, state.stamp_reading = state.stamp_reading.version, None
+        timeout_s, age_s = min(MIN_STEP_S, self._client.timeout_s), now_s() - state.seen_s
+        written = yield from self._stamp.write(state.seen, timeout_s, age_s=age_s, if_version=version)
+        with suppress(ZkvError):
+            if written and (yield self._state.key.read(timeout_s)) is None:  # it was released meanwhile
+                yield from self._stamp.delete(written, timeout_s)
+
+    def _renew_steps(self) -> Generator[Step, Any, None]:
+        self._check_taken()
+        while True:
+            began_s = now_s()
+            renewed = yield self._state.key.write(self._state.version)
+            if renewed is not None:
+                self._state.version, self._state.until_s = renewed, began_s + self.ttl_s
+                yield from self._write_stamp()
+                return
+            yield from self._refresh_version()
+
+    def _release_steps(self) -> Generator[Step, Any, None]:
+        self._check_taken()
+        in_doubt, stamp_version = False, self._state.stamp_version
+        try:
+            while True:
+                try:
+                    if (yield self._state.key.delete(self._state.version)) is not None:
+                        break
+                except Unavailable as error:
+                    # An interrupt in another thread may have closed the shared connection.
+                    if in_doubt or type(error) is not Unavailable:
+                        raise
+                    in_doubt = True
+                    continue
+                if not in_doubt:
+                    yield from self._refresh_version()
+                elif self._state.key.is_ours(entry := (yield self._state.key.read())):
+                    self._state.version = entry.version
+                else:
+                    break
+            self._state.token = None
+            yield from self._stamp.delete(stamp_version, self._stamp_timeout_s)
+            self._state.release_locally()
+        except ZkvError as error:
+            if in_doubt or error.outcome_unknown:
+                self._state.until_s = 0.0  # another client may have the lock by now
+            raise
+        except BaseException:
+            self._abandon()
+            self._state.release_locally()
+            raise
+
+    # --- recovery from interrupts and lost replies --------------------------------------------------------------------
+
+    def _abandon(self) -> None:
+        """Release the lock after an interrupt, if it is held or may be held."""
+        if self._state.in_doubt or self._state.token is not None:
+            # Switch to a new owner id, so that the cleanup cannot delete a lock that is acquired later.
+            left, self._state.key = self._state.key, LockRecord(self.name, self.ttl_s)
+            self._state.token, self._state.in_doubt = None, False
+            self._run_cleanup(_cleanup_steps(left, self._stamp))
+
+    def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
+        """Run the cleanup steps, either immediately or in a separate task."""
+        raise NotImplementedError
+
+    def _refresh_version(self) -> Generator[Step, Any, None]:
+        """Read the lock after a version mismatch, and adopt its version. Raise LockLost if this owner no longer has it.
+
+        The lock is still held if the mismatch comes from an earlier write of this owner whose reply was lost.
+        """
+        entry = yield self._state.key.read()
+        if not self._state.key.is_ours(entry):
+            self._mark_lost()
+            reason = "it was released, or the cluster was restarted without its data or from a backup"
+            if entry is not None:
+                reason = f"another client acquired it after its ttl_s of {self.ttl_s:g} s, or its key was deleted"
+            raise LockLost(f"the lock {self.name!r} is no longer held: {reason}")
+        self._state.version = entry.version
+
+    def _mark_lost(self) -> None:
+        """Record that the lock is no longer held.
+
+        The thread or task that acquired it remains the local owner until it notices the loss itself. Otherwise another
+        one could acquire the lock through this object, and the first would believe that it still held it.
+        """
+        self._state.token = None
+        if self._state.local_owner is self._caller():
+            self._state.release_locally()
+
+    def _check_taken(self) -> None:
+        if self._state.token is None:
+            self._mark_lost()
+            raise UsageError(f"the lock {self.name!r} is not held: acquire() it first")
+
+
+def _cleanup_steps(key: LockRecord, stamp: LockStamp) -> Generator[Step, Any, None]:
+    """Delete the lock and its stamp if this owner holds it.
+
+    A write of this owner that is still in flight takes effect before the read or never, because the client has
+    cancelled it (SAFETY 24).
+    """
+    try:
+        entry = yield key.read(CLEANUP_S)
+        if key.is_ours(entry):
+            yield key.delete(entry.version, CLEANUP_S)
+            reading = yield from stamp.read(key.state(entry.version), MIN_STEP_S)
+            if reading is not None and reading.age_s is not None:
+                yield from stamp.delete(reading.version, MIN_STEP_S)
+    except ZkvError:
+        pass  # the lock becomes free when its time to live has passed
