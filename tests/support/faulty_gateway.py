@@ -4,7 +4,7 @@ import sys
 
 from zkv.cli.gateway import main
 from zkv.gateway.database import Database
-from zkv.gateway.plans import Call
+from zkv.gateway.plans import KeyCommand
 
 
 def ignore_watch():
@@ -20,7 +20,7 @@ def cache_reads():
     execute, cache = Database.execute, {}
 
     async def cached(self, plan):
-        if type(plan) is not Call or not plan.is_get:
+        if type(plan) is not KeyCommand or not plan.is_get:
             return await execute(self, plan)
         if not isinstance(cache.get(plan.key), bytes):
             cache[plan.key] = await execute(self, plan)

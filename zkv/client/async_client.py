@@ -362,7 +362,7 @@ class AsyncClient(
         try:
             await self._cleanups.finish()
             if self._connection is not None:
-                await self._connection.release_results(self._user)
+                await self._connection.release_results(self._handle)
         finally:
             self._disconnect()
 
@@ -387,7 +387,7 @@ class AsyncClient(
         cores = [other.core for other in others if other and other.manager == self.manager and not other.is_unusable]
         seed = max(cores, key=lambda core: core.map.version, default=None)
         options = self._connection_options()
-        return acquire_connection(self._user, AsyncConnection, self.manager, seed, loop=loop, **options)
+        return acquire_connection(self._handle, AsyncConnection, self.manager, seed, loop=loop, **options)
 
     def _inherit_map(self, clients: Iterable[AsyncClient]) -> None:
         """Start the first connection with the newest shard map of these clients, so that it needs no manager."""
@@ -398,7 +398,7 @@ class AsyncClient(
 
         Reconnect after a fork, an error during a step, or the loss of the cluster or loop.
         """
-        if self._user.closed:
+        if self._handle.closed:
             raise ClosedError("this client is closed")
         connection = self._connection
         if connection is None or not self._is_usable(connection):
@@ -410,7 +410,7 @@ class AsyncClient(
     def _usable_cache(self) -> ReadCache | None:
         """Return the cache of the connection, unless a call would raise an error or use another connection."""
         connection = self._connection
-        if connection is None or connection.failed or self._user.closed:
+        if connection is None or connection.failed or self._handle.closed:
             return None
         return connection.cache if connection.is_in_its_loop() else None
 
@@ -420,7 +420,7 @@ class AsyncClient(
         if self._waiting is None or self._waiting[0] is not main or self._waiting[1].is_unusable:
             options = {"loop": asyncio.get_running_loop(), **self._connection_options(), "for_waits": True}
             seed = self._seed_for_waits(main)
-            new = acquire_connection(self._user, AsyncConnection, self.manager, seed, main.map.cluster, **options)
+            new = acquire_connection(self._handle, AsyncConnection, self.manager, seed, main.map.cluster, **options)
             if self._waiting is not None:
                 self._waiting[1].close_if_orphaned()
             self._waiting = main, new
@@ -431,7 +431,7 @@ class AsyncClient(
     async def _wait_shared(self, plan: Many[Any]) -> Any:
         connection, (sent, call) = self._get_wait_connection(), self._waiting_call(plan)
         try:
-            await connection.perform(call, self._user)
+            await connection.perform(call, self._handle)
         except ConnectionRetired:
             store_doubt(call)
         return outcome_of(sent, call, connection.map, self.manager)
@@ -449,12 +449,12 @@ class AsyncClient(
             while True:
                 connection = self._connection
                 # A connection that is gathering operations has been checked in this turn of the loop.
-                if connection is None or not connection.gathering or connection.failed or self._user.closed:
+                if connection is None or not connection.gathering or connection.failed or self._handle.closed:
                     connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
                 try:
                     if kind is One and (connection.gathering or connection.expects_more):
-                        done = await connection.perform_in_turn(sent, self._user, start_ms, start_ms + timeout_ms)
+                        done = await connection.perform_gathered(sent, self._handle, start_ms, start_ms + timeout_ms)
                         if type(done) is OpResult and self._on_call is None:
                             return sent.finish(done, connection.core.state.map)
                         call = done if isinstance(done, Call) else call_of(sent, start_ms, timeout_ms)
@@ -462,7 +462,7 @@ class AsyncClient(
                             call.results[0], call.pending = done, 0
                     else:
                         call = call_of(sent, start_ms, timeout_ms)
-                        await connection.perform(call, self._user)
+                        await connection.perform(call, self._handle)
                     if self._on_call is not None:
                         with self._reporting(call):
                             return outcome_of(sent, call, connection.map, self.manager)
@@ -483,7 +483,7 @@ class AsyncClient(
         if kind is WaitAny:
             return await self._wait_any(plan)
         if kind is Begin:
-            return self._get_wait_connection().begin(self._waiting_call(plan.plan)[1], self._user)
+            return self._get_wait_connection().begin(self._waiting_call(plan.plan)[1], self._handle)
         if kind is Cancel:
             for pending in plan.pending:
                 pending.connection.give_up((pending,))
@@ -514,14 +514,14 @@ class AsyncClient(
             await woken
         finally:
             timer.cancel()
-        if self._user.closed:
+        if self._handle.closed:
             raise ClosedError("the client was closed during this call")
 
     async def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_wait_connection()
         if any(pending.connection is not connection for pending in plan.pending):
             raise Unavailable("connection closed with calls pending")
-        await connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)
+        await connection.wait_any(plan.pending, 1000 * plan.seconds, self._handle)
         return connection.map
 
     async def _run_procedure(self, steps: Generator[Any, Any, Any]) -> Any:

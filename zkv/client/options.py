@@ -31,7 +31,7 @@ from zkv.core.shardmap import STATE_NAMES
 from zkv.core.units import as_bytes
 from zkv.errors import SettingError, UsageError, ZkvError, holds_secret
 from zkv.runtime.client.discovery import find_manager, find_secret
-from zkv.runtime.client.shared_connections import BaseConnection, ConnectionUser
+from zkv.runtime.client.shared_connections import BaseConnection, ClientHandle
 from zkv.runtime.clock import now_ms
 from zkv.runtime.transport.secret import CLIENT, READER, SecretSource, SecretText, checked_secret, read_secrets
 from zkv.values import RAW, TYPED, Encoding, Typed, encoding_of
@@ -144,7 +144,7 @@ class ClientBase:
         self._hedge, self._sticky, self._subscribe = bool(hedge), bool(sticky), bool(subscribe)
         self._codec, self._given_codec = _encoding(raw, codec), codec
         self._numbers: Encoding = TYPED
-        self._user = ConnectionUser()
+        self._handle = ClientHandle()
         self._waiting: tuple[Any, Any] | None = None
         """(the connection for calls, the connection for waits that belongs to it), once this client has waited."""
         self._local_cluster: Any = None
@@ -201,11 +201,11 @@ class ClientBase:
 
     def _may_have_old_nodes(self) -> bool:
         """Return whether a node may run zkv 0.1: the cluster has not confirmed a feature that all later nodes have."""
-        return any(INCR_WITH_TTL in host.core.state.gate.closed_ops for host in self._user.connections[-1:])
+        return any(INCR_WITH_TTL in host.core.state.gate.closed_ops for host in self._handle.connections[-1:])
 
     def _knows_feature(self, name: str) -> bool:
         """Return whether the cluster is known to have enabled a feature. This does not open a connection."""
-        return _has_feature(self._user, name)
+        return _has_feature(self._handle, name)
 
     def _shares_waits(self) -> bool:
         """Return whether the cluster is known to serve all waits through one long poll to each node."""
@@ -222,7 +222,7 @@ class ClientBase:
         return None if self._waiting is not None and self._waiting[1].core.gone else main.core
 
     def _disconnect(self) -> None:
-        self._user.leave()
+        self._handle.leave()
         self._local_cluster = None
 
     def _start_stats(self, core: ClientCore) -> None:
@@ -280,7 +280,7 @@ class ClientBase:
 
     def _manager_for_copy(self) -> str | None:
         """Return the manager that the next call would use, or None if a copy must search for the cluster itself."""
-        is_connected = any(not host.is_unusable and host.map.version for host in self._user.connections[-1:])
+        is_connected = any(not host.is_unusable and host.map.version for host in self._handle.connections[-1:])
         if self._has_explicit_manager or is_connected:
             return self.manager
         try:
@@ -291,10 +291,10 @@ class ClientBase:
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """Release the connection of a client that was not closed, and emit a ResourceWarning."""
-        user = vars(self).get("_user")  # not set if the constructor raised
-        if user is not None and user.connections and not is_finalizing():
+        handle = vars(self).get("_handle")  # not set if the constructor raised
+        if handle is not None and handle.connections and not is_finalizing():
             name = repr(self)
-            user.leave_soon()
+            handle.leave_soon()
             warnings.warn(f"unclosed {name}", ResourceWarning, source=self, stacklevel=2)
 
     def _timeout_ms(self, timeout_s: Duration | None) -> float:
@@ -306,7 +306,7 @@ class ClientBase:
 
         rows = [
             (member.name, STATE_NAMES[member.state], member.endpoint, len(host.map.by_primary.get(member.boot, ())))
-            for host in self._user.connections[-1:]
+            for host in self._handle.connections[-1:]
             for member in host.map.members.values()
         ]
         link = getattr(self._local_cluster, "dashboard", None)
@@ -314,12 +314,12 @@ class ClientBase:
 
     def __repr__(self) -> str:
         namespace = "" if self.namespace is None else f", namespace={self.namespace!r}"
-        return f"{type(self).__name__}({self.manager!r}{namespace}{', closed' if self._user.closed else ''})"
+        return f"{type(self).__name__}({self.manager!r}{namespace}{', closed' if self._handle.closed else ''})"
 
 
-def _has_feature(user: ConnectionUser, feature: str) -> bool:
+def _has_feature(handle: ClientHandle, feature: str) -> bool:
     """Return whether the connection of a client has learned that the cluster has enabled a feature."""
-    return any(host.core.state.gate.has(feature) for host in user.connections[-1:])
+    return any(host.core.state.gate.has(feature) for host in handle.connections[-1:])
 
 
 def _checked_cache_bytes(cache_bytes: int | str) -> int:

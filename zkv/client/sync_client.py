@@ -374,7 +374,7 @@ class Client(
 
         A nonzero `aside` selects an additional one.
         """
-        return acquire_connection(self._user, Connection, self.manager, **self._connection_options(), aside=aside)
+        return acquire_connection(self._handle, Connection, self.manager, **self._connection_options(), aside=aside)
 
     def _get_connection(self) -> Connection:
         """Return a usable connection.
@@ -384,12 +384,12 @@ class Client(
         connection = self._connection
         if (
             connection is not None
-            and not (connection.leader or connection.failed or self._user.closed or sys.is_finalizing())
+            and not (connection.leader or connection.failed or self._handle.closed or sys.is_finalizing())
             and connection.map.version
             and connection.links.poller.pid == os.getpid()
         ):
             return connection  # the common case, without a further function call
-        if self._user.closed:
+        if self._handle.closed:
             raise ClosedError("this client is closed")
         if sys.is_finalizing():
             raise ClosedError("cannot use a client during interpreter shutdown: call it from `atexit`, not a finalizer")
@@ -414,7 +414,7 @@ class Client(
         A fork that runs no Python hook goes unnoticed. That is safe, because the parent never returns a lease early.
         """
         connection = self._connection
-        if connection is None or connection.failed or self._user.closed:
+        if connection is None or connection.failed or self._handle.closed:
             return None
         return None if connection.leader and connection.is_reentered() else connection.cache
 
@@ -425,7 +425,7 @@ class Client(
         def connect(aside: int) -> Connection:
             seed = self._seed_for_waits(main)
             return acquire_connection(
-                self._user, Connection, self.manager, seed, main.map.cluster, **options(), aside=aside, for_waits=True
+                self._handle, Connection, self.manager, seed, main.map.cluster, **options(), aside=aside, for_waits=True
             )
 
         if self._waiting is None or self._waiting[0] is not self._connection or self._waiting[1].is_unusable:
@@ -440,7 +440,7 @@ class Client(
     def _wait_shared(self, plan: Many[Any]) -> Any:
         connection, (sent, call) = self._get_wait_connection(), self._waiting_call(plan)
         try:
-            connection.perform(call, self._user)
+            connection.perform(call, self._handle)
         except ConnectionRetired:
             store_doubt(call)
         return outcome_of(sent, call, connection.map, self.manager)
@@ -460,7 +460,7 @@ class Client(
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
                 try:
                     done = (
-                        connection.perform_fast(sent, self._user, start_ms, start_ms + timeout_ms)
+                        connection.perform_fast(sent, self._handle, start_ms, start_ms + timeout_ms)
                         if kind is One
                         else None
                     )
@@ -468,7 +468,7 @@ class Client(
                         return sent.finish(done, connection.map)
                     call = done if isinstance(done, Call) else call_of(sent, start_ms, timeout_ms)
                     if done is None:
-                        connection.perform(call, self._user)
+                        connection.perform(call, self._handle)
                     elif isinstance(done, OpResult):
                         call.results[0], call.pending = done, 0
                     if self._on_call is not None:
@@ -487,7 +487,7 @@ class Client(
         if kind is WaitAny:
             return self._wait_any(plan)
         if kind is Begin:
-            return self._get_wait_connection().begin(self._waiting_call(plan.plan)[1], self._user)
+            return self._get_wait_connection().begin(self._waiting_call(plan.plan)[1], self._handle)
         if kind is Cancel:
             for pending in plan.pending:
                 pending.connection.give_up((pending,))
@@ -515,7 +515,7 @@ class Client(
         plan.ticket.wake = wake
         if not plan.ticket.has_turn:
             signal.acquire(timeout=plan.seconds)
-        if self._user.closed:
+        if self._handle.closed:
             raise ClosedError("the client was closed during this call")
 
     def _undo(self, plan: Any, result: Any) -> None:
@@ -526,7 +526,7 @@ class Client(
         connection = self._get_wait_connection()
         if any(pending.connection is not connection for pending in plan.pending):
             raise Unavailable("connection closed with calls pending")
-        connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)
+        connection.wait_any(plan.pending, 1000 * plan.seconds, self._handle)
         return connection.map
 
     def _run_procedure(self, steps: Generator[Any, Any, Any]) -> Any:

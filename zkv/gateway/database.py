@@ -27,7 +27,7 @@ from zkv.gateway.data import Name
 from zkv.gateway.failures import WRONG_TYPE, reply_to
 from zkv.gateway.holds import IS_HELD
 from zkv.gateway.pacing import in_portions
-from zkv.gateway.plans import Call, Calls, Plan, Procedure, Steps
+from zkv.gateway.plans import Body, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.watch_retries import WatchRetries
 from zkv.runtime.clock import now_s
@@ -65,8 +65,8 @@ async def _until(until_s: float, extra_ms: Callable[[], float], reason: str) -> 
         raise TimedOut(str(error) or reason, outcome_unknown=False) from None
 
 
-def _calls_of(plan: Plan) -> Sequence[Call]:
-    return (plan,) if type(plan) is Call else plan.calls if type(plan) is Calls else ()
+def _calls_of(plan: Plan) -> Sequence[KeyCommand]:
+    return (plan,) if type(plan) is KeyCommand else plan.calls if type(plan) is KeyCommands else ()
 
 
 def valid_keys(keys: Iterable[Name]) -> Iterator[StoredKey]:
@@ -78,10 +78,10 @@ def valid_keys(keys: Iterable[Name]) -> Iterator[StoredKey]:
 
 def keys_of(plan: Plan) -> Sequence[Name]:
     """Return the keys that a plan declares."""
-    return plan.keys if type(plan) is Steps else [call.key for call in _calls_of(plan)]
+    return plan.keys if type(plan) is TransactionCommand else [call.key for call in _calls_of(plan)]
 
 
-def _converted(call: Call, result: Any) -> Reply:
+def _converted(call: KeyCommand, result: Any) -> Reply:
     """Return the reply for the result of a call, which may be its error."""
     try:
         return reply_to(result) if isinstance(result, ZkvError) else call.convert(result)
@@ -92,7 +92,7 @@ def _converted(call: Call, result: Any) -> Reply:
 async def _wrong_type(plan: Plan, kv: AsyncClient | AsyncTransaction) -> CommandError:
     """Return the reply to a plan that has failed with WrongType."""
     try:
-        if type(plan) is Call and plan.explain is not None:
+        if type(plan) is KeyCommand and plan.explain is not None:
             with suppress(ZkvError):
                 await plan.explain(kv)
     except CommandError as error:
@@ -100,7 +100,7 @@ async def _wrong_type(plan: Plan, kv: AsyncClient | AsyncTransaction) -> Command
     return CommandError(WRONG_TYPE)
 
 
-async def _replies(calls: Sequence[Call], results: Sequence[Any], pipeline: AsyncPipeline | None) -> list[Reply]:
+async def _replies(calls: Sequence[KeyCommand], results: Sequence[Any], pipeline: AsyncPipeline | None) -> list[Reply]:
     """Return the replies to executed calls. If they are too large to be sent, undo the pops of `pipeline`."""
     try:
         replies = map(ReplyBudget().charge, map(_converted, calls, results))
@@ -114,12 +114,12 @@ async def _replies(calls: Sequence[Call], results: Sequence[Any], pipeline: Asyn
 async def execute_inside(plan: Plan, tx: AsyncTransaction) -> Reply:
     """Execute a plan as part of a transaction. An error of the command is its reply, and any other is raised."""
     try:
-        if type(plan) is Calls:
+        if type(plan) is KeyCommands:
             return plan.combine(await _execute_all(plan.calls, tx))
-        if type(plan) not in (Call, Steps):
+        if type(plan) not in (KeyCommand, TransactionCommand):
             return plan
-        if plan.procedure is not None:
-            return await plan.procedure(tx)
+        if plan.body is not None:
+            return await plan.body(tx)
         return plan.convert(await plan.send(tx))
     except CommandError as error:
         return error
@@ -160,7 +160,7 @@ def _rounds(plans: Sequence[Plan], places: Iterable[int]) -> list[list[int]]:
     for at in places:
         plan, keys = plans[at], keys_of(plans[at])
         number = max([earliest, *(next_round.get(key, 0) for key in keys)])
-        if type(plan) in (Calls, Steps) and (not keys or getattr(plan, "uses_other_keys", False)):
+        if type(plan) in (KeyCommands, TransactionCommand) and (not keys or getattr(plan, "uses_other_keys", False)):
             number, earliest = len(rounds), len(rounds) + 1
         if number == len(rounds):
             rounds.append([])
@@ -177,10 +177,10 @@ class Database:
         self.watch_retries = WatchRetries()
 
     async def execute(self, plan: Plan) -> Reply:
-        """Execute a `Call`, `Calls` or `Steps`, and return its reply, also if that is an error."""
+        """Execute a command by itself, and return its reply, also if that is an error."""
         until_s = now_s() + limits.DEADLINE_S
         try:
-            if type(plan) is not Call:
+            if type(plan) is not KeyCommand:
                 return await plan.alone(self) if plan.alone else (await self.execute_atomically([plan]))[0]
             fits_one_request = False
             try:
@@ -194,7 +194,7 @@ class Database:
             except ZkvError as error:
                 if not _is_rejection(error):
                     raise
-                if plan.procedure is None and isinstance(error, WrongType):
+                if plan.body is None and isinstance(error, WrongType):
                     return await _wrong_type(plan, self.client)
                 too_large = error if fits_one_request and isinstance(error, TooLarge) else None
             if plan.alone is not None:
@@ -220,7 +220,7 @@ class Database:
         if len(keys) > TRANSACTION_KEYS:  # the client would find that out only after much work
             raise TooLarge(f"a transaction may use at most {TRANSACTION_KEYS:,} keys, but this one has {len(keys):,}")
         calls = [call for plan in plans for call in _calls_of(plan)]
-        is_batch = not any(type(plan) is Steps for plan in plans)
+        is_batch = not any(type(plan) is TransactionCommand for plan in plans)
         is_batch &= bool(calls) or not watched  # an empty batch is not sent
         replies = None
         if is_batch and len(calls) == 1 and calls[0].is_direct and not watched:
@@ -237,11 +237,11 @@ class Database:
 
         return list(await self.transact(keys, run, until_s, watched))
 
-    async def execute_as_batch(self, calls: Sequence[Call]) -> list[Reply] | None:
+    async def execute_as_batch(self, calls: Sequence[KeyCommand]) -> list[Reply] | None:
         """Execute calls at one moment, without a transaction function. Return None if that was refused as a whole."""
         return await self._try_batch(calls, UNWATCHED, is_pipeline=False)
 
-    async def execute_in_order(self, calls: Sequence[Call]) -> list[Reply]:
+    async def execute_in_order(self, calls: Sequence[KeyCommand]) -> list[Reply]:
         """Try to execute the calls of a pipeline at one moment, which is the cheapest way to keep their order.
 
         Return the replies to the first calls. The others have changed nothing, and must be executed one by one. That is
@@ -256,7 +256,7 @@ class Database:
             # The client must get a reply before it sends the pipeline again, so the first call has had its time.
             return [reply_to(error)] if now_s() - started_s > limits.DEADLINE_S / 2 else []
 
-    async def execute_by_key(self, calls: Sequence[Call]) -> list[Reply]:
+    async def execute_by_key(self, calls: Sequence[KeyCommand]) -> list[Reply]:
         """Execute calls in their order for each key. Only the last on a key may be one that is ever run again."""
         pipeline = self.client.pipeline(return_exceptions=True)
         are_gets = all(call.is_get for call in calls)
@@ -279,7 +279,7 @@ class Database:
         return replies
 
     async def transact(
-        self, keys: Iterable[Name], procedure: Procedure, until_s: float | None = None, watched: WatchedKeys = UNWATCHED
+        self, keys: Iterable[Name], body: Body, until_s: float | None = None, watched: WatchedKeys = UNWATCHED
     ) -> Reply:
         """Run a transaction when it is its turn on all of `keys`, and return its result."""
         until_s = until_s or now_s() + limits.DEADLINE_S
@@ -291,12 +291,12 @@ class Database:
             # A script waits for more than `tx`. A held command may wait long for its turn and its commit, but not here.
             run_until_s = now_s() + limits.DEADLINE_S if IS_HELD.get() else until_s
             async with _until(run_until_s, tx._coordinator.extra_ms, "its transaction did not finish in time"):
-                return await procedure(tx)
+                return await body(tx)
 
         timeout_s = limits.HELD_CALL_S if IS_HELD.get() else max(until_s - now_s(), _SHORTEST_S)
         return await self.client._transact_on(valid, BoundFunction(run, (), {}), timeout_s, watched)
 
-    async def _try_single(self, call: Call) -> list[Reply] | None:
+    async def _try_single(self, call: KeyCommand) -> list[Reply] | None:
         """Do what `_try_batch` does for one direct call, which is atomic by itself.
 
         Unlike a batch, the call is not replicated if it changes nothing.
@@ -309,7 +309,9 @@ class Database:
             raise
         return await _replies([call], [result], None)
 
-    async def _try_batch(self, calls: Sequence[Call], watched: WatchedKeys, *, is_pipeline: bool) -> list[Reply] | None:
+    async def _try_batch(
+        self, calls: Sequence[KeyCommand], watched: WatchedKeys, *, is_pipeline: bool
+    ) -> list[Reply] | None:
         """Execute calls at one moment, and return their replies. Return None if they were rejected as a whole."""
         pipeline = self.client.pipeline(atomic=True, return_exceptions=True)
         pipeline._waits, pipeline._watched = not is_pipeline, watched
@@ -321,14 +323,14 @@ class Database:
             raise
         return await _replies(calls, results, pipeline if is_pipeline else None)  # an EXEC stays applied as a whole
 
-    async def _get_all(self, calls: Sequence[Call], **options: Any) -> list[Any]:
+    async def _get_all(self, calls: Sequence[KeyCommand], **options: Any) -> list[Any]:
         """Return the value of each call's key. A key that is named many times is fetched and decoded once."""
         keys = [call.key for call in calls]
         distinct = list(dict.fromkeys(keys))
         values = await self.client.mget(distinct, **options)
         return values if len(distinct) == len(keys) else list(map(dict(zip(distinct, values, strict=True)).get, keys))
 
-    async def _send_batch(self, pipeline: AsyncPipeline, calls: Sequence[Call]) -> list[Any]:
+    async def _send_batch(self, pipeline: AsyncPipeline, calls: Sequence[KeyCommand]) -> list[Any]:
         if not pipeline._watched and all(call.is_get for call in calls):
             timeout_s = None if pipeline._waits else BRIEF_PREPARE_S
             return await self._get_all(calls, atomic=True, timeout_s=timeout_s) if calls else []
@@ -346,10 +348,10 @@ class Database:
         return results
 
 
-def is_final(call: Call) -> bool:
+def is_final(call: KeyCommand) -> bool:
     """Return whether the outcome of a call always stands, so that it is not run again as a transaction."""
-    return call.is_direct and (call.procedure is None or call.is_get)
+    return call.is_direct and (call.body is None or call.is_get)
 
 
 def _combined(plan: Plan, replies: list[Reply]) -> Reply:
-    return replies[0] if type(plan) is Call else plan.combine(replies) if type(plan) is Calls else plan
+    return replies[0] if type(plan) is KeyCommand else plan.combine(replies) if type(plan) is KeyCommands else plan

@@ -14,7 +14,7 @@ from zkv.gateway.data import Name
 from zkv.gateway.resp.replies import Reply
 
 Plan: TypeAlias = Any
-Procedure = Callable[[AsyncTransaction], Awaitable[Reply]]
+Body = Callable[[AsyncTransaction], Awaitable[Reply]]
 """A part of a transaction, which may be run several times. It must not fail after it has written something."""
 Alone = Callable[[Any], Awaitable[Reply]]
 """Given the `Database`, executes a command that is not in an EXEC or a script. It runs in place of the plan's
@@ -22,7 +22,7 @@ transaction, and may take several steps (`commands.splitting`)."""
 
 
 @dataclass(slots=True)
-class Call:
+class KeyCommand:
     """One method call on one key. It is one request by itself, and can be part of a batch or a transaction."""
 
     key: Name
@@ -35,7 +35,7 @@ class Call:
 
     Otherwise it is sent through a pipeline, which refuses to split it. It then becomes a transaction.
     """
-    procedure: Procedure | None = None
+    body: Body | None = None
     """What to run instead in a transaction, and after the call has failed without effect."""
     writes: bool = True
     is_get: bool = False
@@ -46,20 +46,20 @@ class Call:
 
 
 @dataclass(slots=True)
-class Calls:
+class KeyCommands:
     """Calls that take effect together. `combine` turns their replies, which may be errors, into that of the command."""
 
-    calls: Sequence[Call]
+    calls: Sequence[KeyCommand]
     combine: Callable[[list[Reply]], Reply]
     alone: Alone | None = None
 
 
 @dataclass(slots=True)
-class Steps:
+class TransactionCommand:
     """A command that needs a transaction. Those of one gateway take turns on the keys that they declare."""
 
     keys: Sequence[Name]
-    procedure: Procedure
+    body: Body
     alone: Alone | None = None
     uses_other_keys: bool = field(default=False, kw_only=True)
     """Whether it may use keys that it does not declare. If not, an EXEC may run it beside commands on other keys."""
@@ -70,7 +70,7 @@ class Action:
     """A command that waits, concerns the connection, or is not atomic."""
 
     run: Callable[[], Awaitable[Reply]]
-    inside: Call | Calls | Steps | None = None
+    inside: KeyCommand | KeyCommands | TransactionCommand | None = None
     """What it does in EXEC or a script. Without that, EXEC runs it after the commit, and a script refuses it."""
     outlives_client: bool = False
     """Whether it must not be cancelled when its client leaves, because it has to put back what it has taken."""

@@ -21,7 +21,7 @@ from zkv.gateway.failures import NO_AUTH, outage_of, reply_to
 from zkv.gateway.holds import Dropped, Holds, is_silent, run_held
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
-from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
+from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resends import RESENT, fingerprint
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several, Status
 from zkv.gateway.resp.requests import Request
@@ -150,7 +150,7 @@ class Session:
         try:
             while plan is not _NOTHING:
                 self.is_held = self._is_next_held
-                run, following = self._gather_run(plan) if type(plan) is Call else ([plan], _NOTHING)
+                run, following = self._gather_run(plan) if type(plan) is KeyCommand else ([plan], _NOTHING)
                 if self.is_held:
                     await self._serve_held(run, self._take_writes(following))
                 else:
@@ -168,9 +168,9 @@ class Session:
     async def execute(self, plan: Plan) -> Reply:
         """Execute one plan outside a transaction, and return its reply."""
         kind = type(plan)
-        if kind is Call or kind is Calls or (kind is Steps and plan.alone):
+        if kind is KeyCommand or kind is KeyCommands or (kind is TransactionCommand and plan.alone):
             return await self.database.execute(plan)
-        if kind is not Action and kind is not Steps:
+        if kind is not Action and kind is not TransactionCommand:
             return plan
         try:
             if kind is Action:
@@ -217,7 +217,7 @@ class Session:
             self._open_writes.append((plan, requests))
         if type(plan) is Action and "blocking" in command.flags:
             self._blocking, self._is_next_held = plan, self.host.holds.mode != "never"
-        if type(plan) is Call and not is_small(request, self.peer.request_bytes):
+        if type(plan) is KeyCommand and not is_small(request, self.peer.request_bytes):
             plan.is_direct = False
         return plan
 
@@ -246,7 +246,7 @@ class Session:
         queued.requests.append((command, request))
         return _QUEUED
 
-    def _gather_run(self, first: Call) -> tuple[list[Call], Plan]:
+    def _gather_run(self, first: KeyCommand) -> tuple[list[KeyCommand], Plan]:
         """Return the calls that can be executed together with `first`, and the plan after them or `_NOTHING`."""
         run, by_key = [first], self.host.orders_by_key
         plan: Plan = first
@@ -255,14 +255,14 @@ class Session:
             if by_key and not is_final(plan):
                 closed.add(plan.key)
             plan = self._next_plan()
-            if type(plan) is not Call or self._is_next_held != self.is_held:
+            if type(plan) is not KeyCommand or self._is_next_held != self.is_held:
                 return run, plan
             if plan.key in closed if by_key else plan.writes != first.writes:
                 return run, plan
             run.append(plan)
         return run, _NOTHING
 
-    async def _execute_together(self, run: list[Call]) -> list[Reply]:
+    async def _execute_together(self, run: list[KeyCommand]) -> list[Reply]:
         """Return the replies to the first calls of a run. The others must be executed one by one."""
         if self.host.orders_by_key:
             return await self.database.execute_by_key(run)
@@ -375,7 +375,7 @@ def is_small(request: Request, size: int) -> bool:
     return len(request) <= limits.DIRECT_ARGUMENTS and size <= limits.DIRECT_BYTES
 
 
-def _can_repeat(run: list[Call], replies: list[Reply], at: int) -> bool:
+def _can_repeat(run: list[KeyCommand], replies: list[Reply], at: int) -> bool:
     """Return whether neither a call nor a later one on its key may have had an effect."""
     outages = (outage_of(reply) for call, reply in zip(run[at:], replies[at:], strict=False) if call.key == run[at].key)
     return all(outage is not None and not outage.outcome_unknown for outage in outages)

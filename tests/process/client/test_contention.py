@@ -89,7 +89,7 @@ WORKLOADS = [counter, order, batch, update, locked]
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_many_callers_all_succeed_with_few_more_requests_than_one(front_end, kv, setup_client, workload):
     def sent():
-        return sum(connection.core.counts["operations"] for connection in getattr(kv, "inner", kv)._user.connections)
+        return sum(connection.core.counts["operations"] for connection in getattr(kv, "inner", kv)._handle.connections)
 
     def operations_of(scripts, at_once):
         before = sent()

@@ -1,4 +1,4 @@
-"""Operations that coroutines start in the same turn of the event loop keep their own results and cancellations."""
+"""Operations that coroutines start in the same iteration of the event loop keep their own results and cancellations."""
 
 import asyncio
 import importlib
@@ -8,7 +8,7 @@ import pytest
 
 from tests.process.support import STEADY, WAIT_S
 from zkv import AsyncClient, ClosedError, LocalCluster, TimedOut, TooLarge, UsageError, WrongType
-from zkv.core.client.turns import Turns
+from zkv.core.client.gathering import Gatherer
 from zkv.runtime.client import async_connection
 
 pytestmark = pytest.mark.process
@@ -153,7 +153,7 @@ def test_lone_operation_does_not_join_a_turn(run, monkeypatch):
         await kv.get(KEYS[0])  # it may still expect the company of the others
         while kv._connection._scheduled:
             await asyncio.sleep(0)
-        monkeypatch.setattr(Turns, "add", None)
+        monkeypatch.setattr(Gatherer, "add", None)
         assert await kv.get(KEYS[0]) == 0
 
     run(test)

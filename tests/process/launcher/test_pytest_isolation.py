@@ -183,7 +183,7 @@ def test_visit(loop, zkv_client, number):
         return await application.async_kv.incr("visits")
 
     assert asyncio.run_coroutine_threadsafe(visit(), loop).result() == zkv_client.get("visits") == 1
-    assert len(application.async_kv._user.connections) == len(application.kv._user.connections) == 1
+    assert len(application.async_kv._handle.connections) == len(application.kv._handle.connections) == 1
 """
     passes(isolated, text, 2)
 

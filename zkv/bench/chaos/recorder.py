@@ -38,7 +38,7 @@ from zkv.core.namespaces import Key
 from zkv.core.protocol import wire
 from zkv.errors import ZkvError
 from zkv.runtime.client.async_connection import AsyncConnection
-from zkv.runtime.client.shared_connections import ConnectionRetired, ConnectionUser, open_connection
+from zkv.runtime.client.shared_connections import ClientHandle, ConnectionRetired, open_connection
 from zkv.runtime.client.sync_connection import Connection
 from zkv.values import TYPED
 
@@ -406,11 +406,11 @@ class RecordingConnection(Connection):
 
     recorder: Recorder
 
-    def perform(self, call: Call, user: ConnectionUser) -> None:
+    def perform(self, call: Call, handle: ClientHandle) -> None:
         """Run one call to completion, and record it."""
         start_ms = self.recorder.now_ms()
         try:
-            super().perform(call, user)
+            super().perform(call, handle)
         except ConnectionRetired:
             raise  # the call had no effect, and the client repeats it
         except BaseException:
@@ -419,12 +419,12 @@ class RecordingConnection(Connection):
         self.recorder.record_call(call, start_ms)
 
     def perform_fast(
-        self, single: SingleOp, user: ConnectionUser, time_ms: float, deadline_ms: float
+        self, single: SingleOp, handle: ClientHandle, time_ms: float, deadline_ms: float
     ) -> OpResult | Call | None:
         """Run one operation on the fast path, and record it if it qualified."""
         start_ms, call = self.recorder.now_ms(), single_call(single, time_ms, deadline_ms)
         try:
-            done = super().perform_fast(single, user, time_ms, deadline_ms)
+            done = super().perform_fast(single, handle, time_ms, deadline_ms)
         except ConnectionRetired:
             raise  # the call had no effect, and the client repeats it
         except BaseException:
@@ -453,11 +453,11 @@ class RecordingAsyncConnection(AsyncConnection):
 
     recorder: Recorder
 
-    async def perform(self, call: Call, user: ConnectionUser) -> None:
+    async def perform(self, call: Call, handle: ClientHandle) -> None:
         """Run one call to completion, and record it."""
         start_ms = self.recorder.now_ms()
         try:
-            await super().perform(call, user)
+            await super().perform(call, handle)
         except ConnectionRetired:
             raise  # the call had no effect, and the client repeats it
         except BaseException:
@@ -465,13 +465,13 @@ class RecordingAsyncConnection(AsyncConnection):
             raise
         self.recorder.record_call(call, start_ms)
 
-    async def perform_in_turn(
-        self, single: SingleOp, user: ConnectionUser, started_ms: float, deadline_ms: float
+    async def perform_gathered(
+        self, single: SingleOp, handle: ClientHandle, started_ms: float, deadline_ms: float
     ) -> OpResult | Call:
         """Run one operation together with those of other coroutines, and record it."""
         start_ms, call = self.recorder.now_ms(), single_call(single, started_ms, deadline_ms)
         try:
-            done = await super().perform_in_turn(single, user, started_ms, deadline_ms)
+            done = await super().perform_gathered(single, handle, started_ms, deadline_ms)
         except ConnectionRetired:
             raise  # the call had no effect, and the client repeats it
         except BaseException:
@@ -499,6 +499,6 @@ def _recording_connection(kind: type[C], client: RecordingClient | RecordingAsyn
     connection: Any = open_connection(kind, client.manager, **client._connection_options(), **options)
     connection.recorder = client.recorder
     client.recorder.record_hits_of(connection.core.cache)
-    connection.add_user(client._user)
+    connection.attach(client._handle)
     recording: C = connection
     return recording

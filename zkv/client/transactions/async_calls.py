@@ -32,7 +32,7 @@ class AsyncCalls:
         self._other_tasks: set[asyncio.Task[Any]] = set()
         """The tasks that have created calls, except the function's own."""
         self._is_idle = asyncio.Event()
-        self._turns: dict[StoredKey, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._reservations: dict[StoredKey, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def create(self, plan: Procedure[Any]) -> Coroutine[Any, Any, Any]:
         """Return the coroutine of a call."""
@@ -53,12 +53,12 @@ class AsyncCalls:
             if not self._running:
                 self._is_idle.set()
 
-    def take_turn(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
+    def reserve_key(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
         """Wait until no other task is in a call on this collection. The turn ends with the returned context."""
-        yield Invoke(self._turns[stored].acquire)
-        turn = ExitStack()
-        turn.callback(self._turns[stored].release)
-        return turn
+        yield Invoke(self._reservations[stored].acquire)
+        reservation = ExitStack()
+        reservation.callback(self._reservations[stored].release)
+        return reservation
 
     async def settle(self) -> None:
         """Wait for the calls in flight, and run those that were never awaited. Each ends by the deadline."""

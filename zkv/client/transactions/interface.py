@@ -335,8 +335,8 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         """Return whether any of the keys exists. They are read in parallel, without their values."""
         return any(version != 0 for version in await self._run(self._read_versions(checked_keys(keys))))
 
-    def _take_turn(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
-        return self._async_calls.take_turn(stored)
+    def _reserve_key(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
+        return self._async_calls.reserve_key(stored)
 
     def _run(self, plan: Any) -> Any:
         return self._async_calls.create(plan)

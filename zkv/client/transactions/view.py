@@ -176,7 +176,7 @@ class TransactionView:
             self._check_writable(op.key)
         if not (writes or op.key in self._written):
             return (yield from self._evaluate(key, op))
-        with (yield from self._take_turn(op.key)):
+        with (yield from self._reserve_key(op.key)):
             while True:
                 before = self._write_counts[op.key]
                 result = None if is_blind else (yield from self._evaluate(key, op))
@@ -186,7 +186,7 @@ class TransactionView:
                 self._write(write, self._writes_to(key))
         return result
 
-    def _take_turn(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
+    def _reserve_key(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
         """Wait until no other task is in a call on this collection. The turn ends with the returned context."""
         yield from ()
         return nullcontext()
@@ -209,7 +209,7 @@ class TransactionView:
         """Find the values of those keys that buffered calls have changed, again if another task changes them."""
         while unknown := [name for name in dict.fromkeys(stored) if name in self._calls and name not in self._seen]:
             for name in unknown:
-                with (yield from self._take_turn(name)):
+                with (yield from self._reserve_key(name)):
                     header = yield from self._evaluate(self._calls[name].key, Op(operations.GET, name))
                     self._seen.setdefault(name, header)
 
@@ -306,7 +306,7 @@ class TransactionView:
         if last.op in (operations.PUT, operations.TOUCH):
             return last.ttl_ms or operations.NO_EXPIRY
         if stored in self._calls and self._calls[stored].has_calls:
-            with (yield from self._take_turn(stored)):
+            with (yield from self._reserve_key(stored)):
                 left_ms: int | None = yield from self._evaluate(key, Op(operations.TTL, stored))
             return left_ms
         left_ms = yield from self._read_metadata(operations.TTL, key)  # every write has kept the stored expiry

@@ -13,7 +13,7 @@ sending             sends attempts, times them out and retries them
 setbacks            records of the attempts that are repeated, for the log
 links               the state of the link to one node
 fast_path           sends a single operation when nothing else is in flight
-turns               runs the single operations of many coroutines as one call
+gathering           runs the single operations of many coroutines as one call
 waits/              the waits that share one long poll to each node
 read_cache          the results of cached reads, and their leases
 feature_gate        holds back operations until their feature is enabled

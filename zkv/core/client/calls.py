@@ -79,6 +79,7 @@ class Call:
         "count",
         "deadline_ms",
         "failures",
+        "handle",
         "keys",
         "op",
         "operands",
@@ -87,7 +88,6 @@ class Call:
         "shards",
         "started_ms",
         "ttls",
-        "user",
         "values",
         "waiter",
     )
@@ -135,7 +135,7 @@ class Call:
         """Failures by position."""
         self.waiter: Any = None
         """For the runtime: the object that waits for this call."""
-        self.user: Any = None
+        self.handle: Any = None
         """For the runtime: the client that made the call, if several clients share a core."""
 
     @property

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from zkv.core import operations
 from zkv.core.client.calls import ABSENT, DENIED, GONE, TIMED_OUT, Call, Failure
 from zkv.core.client.fast_path import FastPath
+from zkv.core.client.gathering import Gatherer
 from zkv.core.client.intake import Intake
 from zkv.core.client.liveness import PULL_MS, Liveness
 from zkv.core.client.open_calls import OpenCalls
@@ -24,7 +25,6 @@ from zkv.core.client.replies import ReplyHandler
 from zkv.core.client.routing import Releases, Router
 from zkv.core.client.sending import Sender
 from zkv.core.client.state import ClientState
-from zkv.core.client.turns import Turns
 from zkv.core.client.unanswered import Unanswered
 from zkv.core.client.waits.waits import Waits
 from zkv.core.protocol import wire
@@ -37,7 +37,7 @@ class ClientCore:
     """The client's side of the protocol.
 
     `submit` starts a call. `send_fast` is a shortcut that can be used if nothing else is in flight (see `fast_path`).
-    `turns` starts the single operations of many coroutines as one call. The runtime calls `step` until the call is
+    `gatherer` starts the single operations of many coroutines as one call. The runtime calls `step` until the call is
     done, or reads `finished` after each step.
 
     Two options affect reads that any replica may serve: `hedging` sends a slow read to a second replica, and `sticky`
@@ -70,7 +70,7 @@ class ClientCore:
         self.calls = self._open.calls
         self.fast_path = FastPath(self.state, self.router, self.sender, self.calls)
         self.send_fast, self.receive_fast = self.fast_path.send_call, self.fast_path.receive_call
-        self.turns = Turns(self.state, self.router, self.calls, self._admit, self.submit)
+        self.gatherer = Gatherer(self.state, self.router, self.calls, self._admit, self.submit)
         self.waits = Waits(self.state, self.submit, self.abandon)
         replies = ReplyHandler(self.state, self.router, self.sender, self.liveness, self.unanswered, self.releases)
         self._intake = Intake(replies, self.waits, self._fragments, self.fail_all)
@@ -104,7 +104,7 @@ class ClientCore:
         return self.state.finished
 
     @property
-    def calls_of_users(self) -> list[Call]:
+    def calls_of_clients(self) -> list[Call]:
         """The unfinished calls that the runtime has submitted, which the polls of `waits` are not."""
         return [*(call for call in self.calls if call.op != operations.POLL), *self.waits.calls]
 
@@ -184,7 +184,7 @@ class ClientCore:
         """Fail all calls, because no reply can be expected."""
         if self.fast_path.in_flight is not None:
             self._leave_fast_path()
-        self.turns.split_expiring(float("inf"))
+        self.gatherer.split_expiring(float("inf"))
         for call in [call for call in self.calls if not call.done]:
             self._open.fail(call, lambda shard, _, unknown: Failure(kind, reason, unknown, shard))
             self.calls.pop(call, None)
@@ -216,7 +216,7 @@ class ClientCore:
         state.finished = []
         # A client that resumes after a pause must check its deadlines before anything else (SAFETY 24).
         if now_ms >= self._open.deadline_ms:
-            self._open.expire(self.turns)
+            self._open.expire(self.gatherer)
         for source, frame in frames:
             self._intake.receive(source, frame)
         if self._intake.has_received_map:  # only now, because a client that was idle reads outdated maps first
@@ -234,11 +234,11 @@ class ClientCore:
             self._open.route()
         if self.releases.due:
             self.releases.send_due()
-        has_more = self.sender.send(len(self.calls) + self.turns.count)
+        has_more = self.sender.send(len(self.calls) + self.gatherer.count)
         if should_tick or state.tick_due or not self.map.version:
             state.due_ms = self._tick()
-        if self.turns.running:
-            self.turns.settle()
+        if self.gatherer.running:
+            self.gatherer.settle()
         for call in state.finished:
             self.calls.pop(call, None)
         out, state.out = state.out, []

@@ -1,12 +1,12 @@
-"""Run the single operations that many coroutines start in one turn of an event loop as one call.
+"""Run the single operations that many coroutines start in one iteration of an event loop as one call.
 
-A `Turn` is routed as columns into the queues of small calls. Its results are delivered as the replies arrive, so no
-operation waits for another node.
+A `GatheredCall` is routed as columns into the queues of small calls. Its results are delivered as the replies arrive,
+so no operation waits for another node.
 
-A turn handles only the common case. It is *split* into one ordinary `Call` for each undelivered operation as soon as
-one of them is cancelled, reaches its deadline, fails or was retried. These calls take the turn's places in the queues
-and batches, so each operation keeps its identity, its place in the order, and the record of whether it may have been
-executed (SAFETY 24, 25).
+A gathered call handles only the common case. It is *split* into one ordinary `Call` for each undelivered operation as
+soon as one of them is cancelled, reaches its deadline, fails or was retried. These calls take the gathered call's
+places in the queues and batches, so each operation keeps its identity, its place in the order, and the record of
+whether it may have been executed (SAFETY 24, 25).
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from zkv.core.client.routing import BATCH_OPS, Router
 from zkv.core.client.state import ClientState
 from zkv.core.shardmap import shards_of
 
-MIN_TURN_OPS: Final = 4
+MIN_GATHERED_OPS: Final = 4
 """Fewer operations than this are cheaper as separate calls."""
 
 Row = tuple[SingleOp, float, float, Any, Any]
-"""An operation with the `started_ms`, `deadline_ms`, `waiter` and `user` that its own call would have."""
+"""An operation with the `started_ms`, `deadline_ms`, `waiter` and `handle` that its own call would have."""
 WAITER: Final = 3
-USER: Final = 4
+HANDLE: Final = 4
 _SINGLE, _DEADLINE_MS, _WAITER = itemgetter(0), itemgetter(2), itemgetter(WAITER)
 _KEY, _VALUE, _OPERAND, _TTL_MS = map(attrgetter, ("key", "value", "operand", "ttl_ms"))
 
 
-class Turn(Call):
+class GatheredCall(Call):
     """Single operations of one `BatchKind`."""
 
     __slots__ = ("delivered", "parts", "rows")
@@ -45,7 +45,7 @@ class Turn(Call):
         super().__init__(op, (), None, 0.0, 0.0, ack)
         self.rows: list[Row] = []
         self.parts: dict[int, Call] = {}
-        """The operations that have left the turn for calls of their own, by position."""
+        """The operations that have left this call for calls of their own, by position."""
         self.delivered = 0
         """How many of the `results` have been delivered. That dict keeps them in the order of their arrival."""
 
@@ -58,11 +58,11 @@ class Turn(Call):
         self.ttls = list(map(_TTL_MS, singles))
         _, self.started_ms, self.deadline_ms, _, _ = min(self.rows, key=_DEADLINE_MS)
 
-    def detach(self, position: int) -> Call:
+    def split_off(self, position: int) -> Call:
         """Give an operation a call of its own, which takes over its result or failure."""
-        single, started_ms, deadline_ms, waiter, user = self.rows[position]
+        single, started_ms, deadline_ms, waiter, handle = self.rows[position]
         call = self.parts[position] = single_call(single, started_ms, deadline_ms)
-        call.waiter, call.user = waiter, user
+        call.waiter, call.handle = waiter, handle
         if position in self.results:
             call.results[0], call.pending = self.results[position], 0
         elif position in self.failures:
@@ -70,7 +70,7 @@ class Turn(Call):
         return call
 
     def hand_over(self, holder: Batch | OpQueue) -> list[Call]:
-        """Put the detached calls in the places that the turn has in a batch or a queue, and return those calls."""
+        """Put the `parts` in the places that this call has in a batch or a queue, and return those calls."""
         calls, positions = cast(list[Call], holder.calls), cast(list[int], holder.positions)
         parts, index = [], -1
         for _ in range(calls.count(self)):
@@ -81,8 +81,8 @@ class Turn(Call):
         return parts
 
 
-class Turns:
-    """The turns of one client. The runtime calls `add` for each operation, and `submit_gathered` before a step."""
+class Gatherer:
+    """Makes gathered calls. The runtime calls `add` for each operation, and `submit_gathered` before a step."""
 
     def __init__(
         self,
@@ -98,115 +98,117 @@ class Turns:
         self.calls = calls
         self._admit = admit
         self._submit = submit
-        self.gathering: dict[tuple[int, int, int, bool, bool], Turn] = {}
-        """The turns that still accept operations, by kind."""
-        self.running: dict[Turn, None] = {}
-        """The turns that have been routed, and are neither finished nor split."""
+        self.gathering: dict[tuple[int, int, int, bool, bool], GatheredCall] = {}
+        """The gathered calls that still accept operations, by kind."""
+        self.running: dict[GatheredCall, None] = {}
+        """The gathered calls that have been routed, and are neither finished nor split."""
         self.answered: list[tuple[Any, OpResult]] = []
-        """The waiter and the result of each operation that has finished within its turn. The runtime empties it."""
+        """The waiter and the result of each operation that has finished in a gathered call. The runtime empties it."""
         self.count = 0
-        """The number of undelivered operations in gathering and running turns."""
+        """The number of undelivered operations in `gathering` and `running`."""
 
-    def add(self, single: SingleOp, started_ms: float, deadline_ms: float, waiter: Any, user: Any) -> Turn:
-        """Append an operation to the rows of the turn of its kind, and return that turn."""
+    def add(self, single: SingleOp, started_ms: float, deadline_ms: float, waiter: Any, handle: Any) -> GatheredCall:
+        """Append an operation to the rows of the gathered call of its kind, and return that call."""
         timeout_class = int(deadline_ms - started_ms).bit_length()
         kind = single.op, single.ack, timeout_class, single.value is None, single.operand is None
-        turn = self.gathering.get(kind)
-        if turn is None or len(turn.rows) == BATCH_OPS:
-            if turn is not None:
+        gathered = self.gathering.get(kind)
+        if gathered is None or len(gathered.rows) == BATCH_OPS:
+            if gathered is not None:
                 self.submit_gathered()
-            turn = self.gathering[kind] = Turn(single.op, single.ack)
-        turn.rows.append((single, started_ms, deadline_ms, waiter, user))
+            gathered = self.gathering[kind] = GatheredCall(single.op, single.ack)
+        gathered.rows.append((single, started_ms, deadline_ms, waiter, handle))
         self.count += 1
-        return turn
+        return gathered
 
     def submit_gathered(self) -> None:
         """Queue the gathered operations for their nodes. The next step sends them."""
-        for kind, turn in list(self.gathering.items()):
-            if self._qualifies(turn):
-                self._route(turn)
+        for kind, gathered in list(self.gathering.items()):
+            if self._qualifies(gathered):
+                self._route(gathered)
             else:
-                self._submit_each(turn, range(len(turn.rows)))
-                self.count -= len(turn.rows)
+                self._submit_each(gathered, range(len(gathered.rows)))
+                self.count -= len(gathered.rows)
             del self.gathering[kind]
 
-    def _qualifies(self, turn: Turn) -> bool:
+    def _qualifies(self, gathered: GatheredCall) -> bool:
         """Return whether the operations can be routed at once as one call, and if so fill its columns.
 
         Reads that any replica may serve are meant to avoid slow nodes, so they do not wait for each other.
         """
         gate = self.state.gate
         if (
-            len(turn.rows) < MIN_TURN_OPS
+            len(gathered.rows) < MIN_GATHERED_OPS
             or not self.router.primaries
-            or turn.op in operations.REPLICA_READS
-            or turn.op in gate.closed_ops
+            or gathered.op in operations.REPLICA_READS
+            or gathered.op in gate.closed_ops
         ):
             return False
-        turn.fill_columns()
-        return not (gate.holds_keys and gate.missing_for_keys(turn.keys))
+        gathered.fill_columns()
+        return not (gate.holds_keys and gate.missing_for_keys(gathered.keys))
 
-    def _submit_each(self, turn: Turn, positions: Sequence[int]) -> None:
+    def _submit_each(self, gathered: GatheredCall, positions: Sequence[int]) -> None:
         for position in positions:
-            self._submit(turn.detach(position))
+            self._submit(gathered.split_off(position))
 
-    def _route(self, turn: Turn) -> None:
+    def _route(self, gathered: GatheredCall) -> None:
         primaries = self.router.primaries
-        shards = shards_of(turn.keys, len(primaries))
+        shards = shards_of(gathered.keys, len(primaries))
         by_primary: dict[int, list[int]] = defaultdict(list)
         for position, shard in enumerate(shards):
             by_primary[primaries[shard]].append(position)
-        assert isinstance(turn.op, int)
-        kind = self.router.kind_of(turn, turn.op, any_replica=False)
-        turn.pending = 0
+        assert isinstance(gathered.op, int)
+        kind = self.router.kind_of(gathered, gathered.op, any_replica=False)
+        gathered.pending = 0
         for boot, positions in by_primary.items():
             link = self.state.links.get(boot)
-            if link is None or link.broken:  # the turn would keep running, and every step visits it
-                self._submit_each(turn, positions)
+            if link is None or link.broken:  # the call would keep running, and every step visits it
+                self._submit_each(gathered, positions)
             else:
-                link.small_ops.setdefault(kind, OpQueue()).extend(turn, positions, shards)
-                turn.pending += len(positions)
-        self.count -= len(turn.parts)
-        if turn.pending:
-            self.running[turn] = None
-            self._admit(turn)
+                link.small_ops.setdefault(kind, OpQueue()).extend(gathered, positions, shards)
+                gathered.pending += len(positions)
+        self.count -= len(gathered.parts)
+        if gathered.pending:
+            self.running[gathered] = None
+            self._admit(gathered)
 
     def settle(self) -> None:
-        """Move the results that a step has brought to `answered`, or split their turn if they need calls."""
-        for turn in [turn for turn in self.running if len(turn.results) > turn.delivered or turn.failures]:
-            if turn.failures or any(batch.attempts > 1 for batch in turn.batches):
-                self.split(turn)
+        """Move the results that a step has brought to `answered`, or split a call that cannot deliver them."""
+        for gathered in [
+            gathered for gathered in self.running if len(gathered.results) > gathered.delivered or gathered.failures
+        ]:
+            if gathered.failures or any(batch.attempts > 1 for batch in gathered.batches):
+                self.split(gathered)
                 continue
-            results, start = turn.results, turn.delivered
-            waiters = map(_WAITER, map(turn.rows.__getitem__, islice(results, start, None)))
+            results, start = gathered.results, gathered.delivered
+            waiters = map(_WAITER, map(gathered.rows.__getitem__, islice(results, start, None)))
             self.answered += zip(waiters, islice(results.values(), start, None), strict=True)
-            turn.delivered = len(results)
+            gathered.delivered = len(results)
             self.count -= len(results) - start
-            if turn.done:
-                self._retire(turn)
+            if gathered.done:
+                self._retire(gathered)
 
     def split_expiring(self, before_ms: float) -> None:
-        """Split the running turns whose earliest deadline is `before_ms` or earlier, so that it can fail alone."""
-        for turn in [turn for turn in self.running if turn.deadline_ms <= before_ms]:
-            self.split(turn)
+        """Split the running calls whose earliest deadline is `before_ms` or earlier, so that it can fail alone."""
+        for gathered in [gathered for gathered in self.running if gathered.deadline_ms <= before_ms]:
+            self.split(gathered)
 
-    def call_of(self, turn: Turn, position: int) -> Call | None:
+    def call_of(self, gathered: GatheredCall, position: int) -> Call | None:
         """Return the call of one operation, so that it can be abandoned, or None if its result has been delivered."""
-        if position not in turn.parts and position not in turn.results:
-            self.split(turn)
-        return turn.parts.get(position)
+        if position not in gathered.parts and position not in gathered.results:
+            self.split(gathered)
+        return gathered.parts.get(position)
 
-    def split(self, turn: Turn) -> None:
-        """Give each undelivered operation of a turn its own call in `turn.parts`."""
-        if turn in self.gathering.values():
+    def split(self, gathered: GatheredCall) -> None:
+        """Give each undelivered operation of a gathered call its own call in its `parts`."""
+        if gathered in self.gathering.values():
             self.submit_gathered()
-        if turn not in self.running:
+        if gathered not in self.running:
             return
-        gone = {*turn.parts, *islice(turn.results, turn.delivered)}
-        parts = [turn.detach(position) for position in range(turn.count) if position not in gone]
-        for batch in turn.batches:
+        gone = {*gathered.parts, *islice(gathered.results, gathered.delivered)}
+        parts = [gathered.split_off(position) for position in range(gathered.count) if position not in gone]
+        for batch in gathered.batches:
             if not batch.done:
-                owners = turn.hand_over(batch)
+                owners = gathered.hand_over(batch)
             else:  # it has forgotten its calls, which need it only to report their retries
                 keys = set(batch.keys) if batch.attempts > 1 else ()
                 owners = [part for part in parts if part.done and part.keys[0] in keys]
@@ -214,13 +216,13 @@ class Turns:
                 part.batches.append(batch)
         for link in self.state.links.values():
             for queued in link.small_ops.values():
-                turn.hand_over(queued)
+                gathered.hand_over(queued)
         self.calls.update((part, None) for part in parts if part.pending)
         self.state.finished += [part for part in parts if part.done]
         self.count -= len(parts)
-        self._retire(turn)
+        self._retire(gathered)
 
-    def _retire(self, turn: Turn) -> None:
-        del self.running[turn], self.calls[turn]
-        if turn.done:
-            self.state.finished.remove(turn)
+    def _retire(self, gathered: GatheredCall) -> None:
+        del self.running[gathered], self.calls[gathered]
+        if gathered.done:
+            self.state.finished.remove(gathered)

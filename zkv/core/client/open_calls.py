@@ -9,10 +9,10 @@ from typing import Final
 from zkv.core import operations
 from zkv.core.client import failure_outcome
 from zkv.core.client.calls import UNAVAILABLE, UNREACHABLE, Batch, Call, Failure
+from zkv.core.client.gathering import Gatherer
 from zkv.core.client.liveness import REPORT_AFTER_MS, Liveness
 from zkv.core.client.routing import Router
 from zkv.core.client.sending import Sender
-from zkv.core.client.turns import Turns
 from zkv.core.client.unanswered import Unanswered
 from zkv.core.transport.fragments import Fragments
 
@@ -95,10 +95,10 @@ class OpenCalls:
             if self.fragments.is_sending:
                 self.sender.withdraw_large_writes(call)
 
-    def expire(self, turns: Turns) -> None:
-        """Fail the calls whose deadline has passed, including those that wait in `turns`."""
+    def expire(self, gatherer: Gatherer) -> None:
+        """Fail the calls whose deadline has passed, including those that wait in `gatherer`."""
         self.deadline_ms = float("inf")
-        turns.split_expiring(self.state.now_ms)
+        gatherer.split_expiring(self.state.now_ms)
         for call in list(self.calls):
             if self.state.now_ms >= call.deadline_ms:
                 self.fail(call, partial(self._expiry_failure, call))

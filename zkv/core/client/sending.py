@@ -92,7 +92,7 @@ class Sender:
         self._retries: list[tuple[float, Batch, Sequence[int], bool]] = []
         """Scheduled retries: (due time, batch, indices, whether the operations were never sent)."""
         self._budget = RetryBudget()
-        self._turns: dict[int, None] = {}
+        self._rotation: dict[int, None] = {}
         """The nodes with queued attempts that their windows allow, in the order in which they are served."""
         self._is_alone = False
         """Whether the client has a single call. With more, some would have to wait for a direct request's reply."""
@@ -113,24 +113,24 @@ class Sender:
                 self.repeat_direct(boot, link)
             if link.small_ops or link.queue or link.pinged_ms is not None:
                 self._send_to(boot, link)
-        if self._turns:
+        if self._rotation:
             self._send_queued()
-        return bool(self._turns)
+        return bool(self._rotation)
 
     def _send_queued(self) -> None:
         """Send queued attempts to the nodes in turn, until they amount to `STEP_OPS` operations."""
         sent = 0
-        while self._turns and sent < STEP_OPS:
-            boot = next(iter(self._turns))
-            del self._turns[boot]
+        while self._rotation and sent < STEP_OPS:
+            boot = next(iter(self._rotation))
+            del self._rotation[boot]
             link = self.state.links.get(boot)
             if link is None or link.broken or state_of(self.state.map, boot) == DEAD or not self._may_send_queued(link):
-                continue  # the link has changed since an earlier step gave it a turn
+                continue  # the link has changed since an earlier step put it in the rotation
             attempt = link.queue.pop(0)
             sent += 0 if attempt.batch.done else len(attempt.indices)  # that of an expired call is only dropped
             self._send_attempt(boot, link, attempt)
             if self._may_send_queued(link):
-                self._turns[boot] = None
+                self._rotation[boot] = None
 
     def _may_send_queued(self, link: Link) -> bool:
         """Return whether the link has a queued attempt that its window allows."""
@@ -158,7 +158,7 @@ class Sender:
                 self.state.record_setback(boot, attempt, "has not replied in time on the direct connection")
 
     def _send_to(self, boot: int, link: Link) -> None:
-        """Send small calls and give queued attempts a turn, or send only a HELLO if the link is broken."""
+        """Send small calls and schedule queued attempts, or send only a HELLO if the link is broken."""
         state = self.state
         if state_of(state.map, boot) == DEAD:
             state.tick_due = True
@@ -176,7 +176,7 @@ class Sender:
             if self._may_send_shared(link, kind) and (attempt := self.router.gather(link, kind)) is not None:
                 self._send_attempt(boot, link, attempt)
         if self._may_send_queued(link):
-            self._turns[boot] = None
+            self._rotation[boot] = None
         if link.small_ops:
             state.tick_due = True  # they wait for the attempts in flight, for up to `HOLD_MS`
 

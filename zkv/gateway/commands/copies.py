@@ -22,7 +22,7 @@ from zkv.errors import TooLarge, Unsupported
 from zkv.gateway import limits
 from zkv.gateway.data import Name
 from zkv.gateway.failures import CommandTooLarge
-from zkv.gateway.plans import Steps
+from zkv.gateway.plans import TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply
 
 _KINDS: Final = "value", "hash", "deque", "set", "sorted set", "stream"
@@ -36,7 +36,7 @@ def opened(kv: Any, kind: str, key: Name) -> Any:
 
 def stored_in(
     target: Name, kind: str, sources: Sequence[Name], compute: Callable[[AsyncTransaction], Awaitable[list[Any]]]
-) -> Steps:
+) -> TransactionCommand:
     """Return the plan that replaces `target` by a collection of the computed items, and replies with their number."""
 
     async def run(tx: AsyncTransaction) -> Reply:
@@ -46,7 +46,7 @@ def stored_in(
         await _replace(tx, kind, target, items)
         return len(items)
 
-    return Steps([target, *sources], run)
+    return TransactionCommand([target, *sources], run)
 
 
 async def copy_key(tx: AsyncTransaction, kind: str, source: Name, target: Name, command: str) -> None:

@@ -10,7 +10,7 @@ from zkv import AsyncTransaction
 from zkv.gateway.commands.members import Choice, text_of
 from zkv.gateway.commands.splitting import with_items
 from zkv.gateway.data import all_stored, bulk, bulks, incremented, integer, pairs, real, stored
-from zkv.gateway.plans import Call, Plan, Steps
+from zkv.gateway.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command
@@ -19,19 +19,19 @@ _SAFE_INCREMENT: Final = 1e290
 """Adding less than this to a finite float cannot overflow."""
 
 
-def _put(name: str, key: bytes, arguments: Sequence[bytes], convert: Callable[[Any], Reply]) -> Call:
+def _put(name: str, key: bytes, arguments: Sequence[bytes], convert: Callable[[Any], Reply]) -> KeyCommand:
     hash_key, items = stored(key), pairs(arguments, name)
     return with_items(hash_key, items, lambda kv, part: kv.hash(hash_key).update(part), convert)
 
 
-def _get(key: bytes, field: bytes, convert: Callable[[Any], Reply]) -> Call:
+def _get(key: bytes, field: bytes, convert: Callable[[Any], Reply]) -> KeyCommand:
     name = stored(key)
-    return Call(name, lambda kv: kv.hash(name).get(stored(field)), convert, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.hash(name).get(stored(field)), convert, is_direct=True, writes=False)
 
 
-def _copy(key: bytes, convert: Callable[[dict[Any, Any]], Reply]) -> Call:
+def _copy(key: bytes, convert: Callable[[dict[Any, Any]], Reply]) -> KeyCommand:
     name = stored(key)
-    return Call(name, lambda kv: kv.hash(name).copy(), convert, writes=False)
+    return KeyCommand(name, lambda kv: kv.hash(name).copy(), convert, writes=False)
 
 
 @command("hset", "write")
@@ -47,7 +47,9 @@ def hmset(session: Session, key: bytes, field: bytes, value: bytes, *more: bytes
 @command("hsetnx", "write")
 def hsetnx(session: Session, key: bytes, field: bytes, value: bytes) -> Plan:
     name = stored(key)
-    return Call(name, lambda kv: kv.hash(name).put(stored(field), stored(value), if_absent=True), int, is_direct=True)
+    return KeyCommand(
+        name, lambda kv: kv.hash(name).put(stored(field), stored(value), if_absent=True), int, is_direct=True
+    )
 
 
 @command("hdel", "write")
@@ -69,19 +71,19 @@ def hstrlen(session: Session, key: bytes, field: bytes) -> Plan:
 @command("hmget")
 def hmget(session: Session, key: bytes, field: bytes, *more: bytes) -> Plan:
     name, *fields = all_stored((key, field, *more))
-    return Call(name, lambda kv: kv.hash(name).mget(fields), bulks, writes=False)
+    return KeyCommand(name, lambda kv: kv.hash(name).mget(fields), bulks, writes=False)
 
 
 @command("hexists")
 def hexists(session: Session, key: bytes, field: bytes) -> Plan:
     name = stored(key)
-    return Call(name, lambda kv: kv.hash(name).contains(stored(field)), int, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.hash(name).contains(stored(field)), int, is_direct=True, writes=False)
 
 
 @command("hlen")
 def hlen(session: Session, key: bytes) -> Plan:
     name = stored(key)
-    return Call(name, lambda kv: kv.hash(name).length(), int, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.hash(name).length(), int, is_direct=True, writes=False)
 
 
 @command("hgetall")
@@ -114,17 +116,13 @@ def hrandfield(session: Session, key: bytes, *arguments: bytes) -> Plan:
 def hincrby(session: Session, key: bytes, field: bytes, increment: bytes) -> Plan:
     name, by = stored(key), integer(increment)
 
-    async def procedure(tx: AsyncTransaction) -> Reply:
+    async def body(tx: AsyncTransaction) -> Reply:
         total = incremented(await tx.hash(name).get(stored(field), 0), by, "ERR hash value is not an integer")
         await tx.hash(name).put(stored(field), total)
         return total
 
-    return Call(
-        name,
-        lambda kv: kv.hash(name).incr(stored(field), by, as_integer=True),
-        int,
-        is_direct=True,
-        procedure=procedure,
+    return KeyCommand(
+        name, lambda kv: kv.hash(name).incr(stored(field), by, as_integer=True), int, is_direct=True, body=body
     )
 
 
@@ -134,7 +132,7 @@ def hincrbyfloat(session: Session, key: bytes, field: bytes, increment: bytes) -
     if not isfinite(by):
         raise CommandError("ERR value is NaN or Infinity")
 
-    async def procedure(tx: AsyncTransaction) -> Reply:
+    async def body(tx: AsyncTransaction) -> Reply:
         text = bulk(await tx.hash(name).get(stored(field), 0)) or b""
         if not isfinite(total := real(text, "ERR hash value is not a float") + by):
             raise CommandError("ERR increment would produce NaN or Infinity")
@@ -142,5 +140,5 @@ def hincrbyfloat(session: Session, key: bytes, field: bytes, increment: bytes) -
         return bulk(total)
 
     if abs(by) >= _SAFE_INCREMENT:
-        return Steps([name], procedure)
-    return Call(name, lambda kv: kv.hash(name).incr(stored(field), by), bulk, is_direct=True, procedure=procedure)
+        return TransactionCommand([name], body)
+    return KeyCommand(name, lambda kv: kv.hash(name).incr(stored(field), by), bulk, is_direct=True, body=body)

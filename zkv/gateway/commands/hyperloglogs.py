@@ -9,7 +9,7 @@ from typing import Any, Final
 from zkv import AsyncTransaction
 from zkv.gateway.data import all_stored, bulk, stored
 from zkv.gateway.hyperloglog import Sketch, count_of, ranks_of
-from zkv.gateway.plans import Action, Call, Plan, Steps
+from zkv.gateway.plans import Action, KeyCommand, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, command
@@ -46,7 +46,7 @@ def pfadd(session: Session, key: bytes, *elements: bytes) -> Plan:
             await tx.put(name, stored(sketch.encode()), keep_ttl=True)
         return int(changes)
 
-    return Steps([name], run)
+    return TransactionCommand([name], run)
 
 
 @command("pfcount", keys=ALL_KEYS)
@@ -54,7 +54,7 @@ def pfcount(session: Session, key: bytes, *keys: bytes) -> Plan:
     """Unlike Redis, the gateway does not store the count in the string, so the command needs no right to write."""
     names = list(dict.fromkeys(all_stored((key, *keys))))
     if not keys:
-        return Call(
+        return KeyCommand(
             names[0],
             lambda kv: kv.get(names[0]),
             lambda value: count_of(bulk(value)),
@@ -69,7 +69,7 @@ def pfcount(session: Session, key: bytes, *keys: bytes) -> Plan:
     async def run_inside(tx: AsyncTransaction) -> Reply:
         return (await _union(await tx.mget(names))).count()
 
-    return Action(run, Steps(names, run_inside))
+    return Action(run, TransactionCommand(names, run_inside))
 
 
 @command("pfmerge", "write", keys=ALL_KEYS)
@@ -81,4 +81,4 @@ def pfmerge(session: Session, destination: bytes, *sources: bytes) -> Plan:
         await tx.put(names[0], stored(union.encode()), keep_ttl=True)
         return OK
 
-    return Steps(names, run)
+    return TransactionCommand(names, run)

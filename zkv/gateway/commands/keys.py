@@ -14,7 +14,7 @@ from zkv.gateway.data import Name, all_stored, integer, stored
 from zkv.gateway.database import Database
 from zkv.gateway.expiry import EX, EXAT, PX, PXAT, Unit, any_ttl_s_of
 from zkv.gateway.failures import SYNTAX, quoted
-from zkv.gateway.plans import Call, Calls, Plan, Steps
+from zkv.gateway.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, CommandError, Reply, Status
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, TWO_KEYS, command
@@ -35,21 +35,21 @@ def _total(replies: list[Reply]) -> Reply:
     return _first_error(replies) or sum(replies)
 
 
-def _counted(calls: Sequence[Call]) -> Call | Calls:
-    return calls[0] if len(calls) == 1 else Calls(calls, _total)
+def _counted(calls: Sequence[KeyCommand]) -> KeyCommand | KeyCommands:
+    return calls[0] if len(calls) == 1 else KeyCommands(calls, _total)
 
 
-def _delete(key: Name) -> Call:
+def _delete(key: Name) -> KeyCommand:
     async def run(tx: AsyncTransaction) -> Reply:
         if existed := await tx.exists(key):
             await tx.delete(key)
         return int(existed)
 
-    return Call(key, lambda kv: kv.delete(key), _flag, is_direct=True, procedure=run)
+    return KeyCommand(key, lambda kv: kv.delete(key), _flag, is_direct=True, body=run)
 
 
-def _exists(key: Name) -> Call:
-    return Call(key, lambda kv: kv.exists(key), _flag, is_direct=True, writes=False)
+def _exists(key: Name) -> KeyCommand:
+    return KeyCommand(key, lambda kv: kv.exists(key), _flag, is_direct=True, writes=False)
 
 
 @command("unlink", "write", keys=ALL_KEYS)
@@ -69,7 +69,7 @@ def delete(session: Session, key: bytes, *keys: bytes) -> Plan:
                 total += sum(map(bool, await database.client.mdelete(names[start : start + limits.DELETED_KEYS])))
         return total
 
-    return Calls(calls, _total, alone)
+    return KeyCommands(calls, _total, alone)
 
 
 @command("touch", keys=ALL_KEYS)
@@ -81,7 +81,7 @@ def exists(session: Session, key: bytes, *keys: bytes) -> Plan:
 @command("type")
 def type_of(session: Session, key: bytes) -> Plan:
     name = stored(key)
-    return Call(
+    return KeyCommand(
         name, lambda kv: kv.kind(name), lambda kind: Status(TYPE_NAMES.get(kind, kind)), is_direct=True, writes=False
     )
 
@@ -104,7 +104,7 @@ def _conditions(options: Sequence[bytes]) -> set[bytes]:
 def _expire(name: str, unit: Unit, key: Name, when: bytes, options: Sequence[bytes]) -> Plan:
     conditions, ttl_s = _conditions(options), any_ttl_s_of(when, unit, name)
     if not conditions:
-        return Call(key, lambda kv: kv.touch(key, ttl_s), _flag, is_direct=True) if ttl_s > 0 else _delete(key)
+        return KeyCommand(key, lambda kv: kv.touch(key, ttl_s), _flag, is_direct=True) if ttl_s > 0 else _delete(key)
 
     async def run(tx: AsyncTransaction) -> Reply:
         if (left_s := await tx.ttl(key)) is None:
@@ -115,7 +115,7 @@ def _expire(name: str, unit: Unit, key: Name, when: bytes, options: Sequence[byt
         await (tx.touch(key, ttl_s) if ttl_s > 0 else tx.delete(key))
         return 1
 
-    return Steps([key], run)
+    return TransactionCommand([key], run)
 
 
 @command("expire", "write")
@@ -138,13 +138,13 @@ def pexpireat(session: Session, key: bytes, milliseconds: bytes, *options: bytes
     return _expire("pexpireat", PXAT, stored(key), milliseconds, options)
 
 
-def _expiry(key: Name, unit: Unit) -> Call:
+def _expiry(key: Name, unit: Unit) -> KeyCommand:
     def convert(left_s: float | None) -> Reply:
         if left_s is None or left_s == inf:
             return -2 if left_s is None else -1
         return (unit.start_ms() + round(1000 * left_s) + unit.ms // 2) // unit.ms
 
-    return Call(key, lambda kv: kv.ttl(key), convert, is_direct=True, writes=False)
+    return KeyCommand(key, lambda kv: kv.ttl(key), convert, is_direct=True, writes=False)
 
 
 @command("ttl")
@@ -170,14 +170,14 @@ def pexpiretime(session: Session, key: bytes) -> Plan:
 @command("persist", "write")
 def persist(session: Session, key: bytes) -> Plan:
     name = stored(key)
-    calls = _expiry(name, PX), Call(name, lambda kv: kv.persist(name), _flag, is_direct=True)
-    return Calls(calls, lambda replies: _first_error(replies) or int(replies[0] >= 0))
+    calls = _expiry(name, PX), KeyCommand(name, lambda kv: kv.persist(name), _flag, is_direct=True)
+    return KeyCommands(calls, lambda replies: _first_error(replies) or int(replies[0] >= 0))
 
 
 # --- copies -----------------------------------------------------------------------------------------------------------
 
 
-def _rename(source: Name, target: Name, *, replaces: bool) -> Steps:
+def _rename(source: Name, target: Name, *, replaces: bool) -> TransactionCommand:
     async def run(tx: AsyncTransaction) -> Reply:
         if (kind := await tx.kind(source)) is None:
             raise CommandError("ERR no such key")
@@ -186,7 +186,7 @@ def _rename(source: Name, target: Name, *, replaces: bool) -> Steps:
             await tx.delete(source)
         return OK if replaces else int(moves)
 
-    return Steps([source, target], run)
+    return TransactionCommand([source, target], run)
 
 
 @command("rename", "write", keys=TWO_KEYS)
@@ -220,4 +220,4 @@ def copy(session: Session, key: bytes, new_key: bytes, *options: bytes) -> Plan:
         await copy_key(tx, kind, source, target, "COPY")
         return 1
 
-    return Steps([source, target], run)
+    return TransactionCommand([source, target], run)

@@ -14,7 +14,7 @@ from zkv.gateway.commands.splitting import removal, splittable, with_items
 from zkv.gateway.data import Name, all_stored, integer, stored
 from zkv.gateway.database import Database
 from zkv.gateway.failures import SYNTAX, wrong_arity
-from zkv.gateway.plans import Call, Plan, Steps
+from zkv.gateway.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, TWO_KEYS, command
@@ -37,28 +37,28 @@ def _slice(first: int, last: int) -> slice:
     return slice(first, last + 1 or None)
 
 
-def _length(key: Name, convert: Callable[[int], Reply] = int) -> Call:
-    return Call(key, lambda kv: kv.deque(key).length(), convert, is_direct=True, writes=False)
+def _length(key: Name, convert: Callable[[int], Reply] = int) -> KeyCommand:
+    return KeyCommand(key, lambda kv: kv.deque(key).length(), convert, is_direct=True, writes=False)
 
 
 # --- adding -----------------------------------------------------------------------------------------------------------
 
 
-def _push(key: Name, arguments: Iterable[bytes], *, left: bool) -> Call:
+def _push(key: Name, arguments: Iterable[bytes], *, left: bool) -> KeyCommand:
     values = all_stored(arguments)
     if left:
         return with_items(key, values, lambda kv, part: kv.deque(key).extendleft(part))
     return with_items(key, values, lambda kv, part: kv.deque(key).extend(part))
 
 
-def _if_present(push: Call) -> Steps:
+def _if_present(push: KeyCommand) -> TransactionCommand:
     async def run(tx: AsyncTransaction) -> Reply:
         return await tx.deque(push.key).length() and await push.send(tx)
 
     async def in_steps(database: Database) -> Reply:
         return await database.client.deque(push.key).length() and await database.execute(replace(push, is_direct=False))
 
-    return splittable(Steps([push.key], run), in_steps)
+    return splittable(TransactionCommand([push.key], run), in_steps)
 
 
 @command("lpush", "write")
@@ -95,7 +95,7 @@ def linsert(session: Session, key: bytes, where: bytes, pivot: bytes, value: byt
             return -1 if await deque.length() else 0
         return await deque.insert(index + is_after, stored(value))
 
-    return Steps([name], run)
+    return TransactionCommand([name], run)
 
 
 @command("lset", "write")
@@ -110,7 +110,7 @@ def lset(session: Session, key: bytes, index: bytes, value: bytes) -> Plan:
         await tx.deque(name).put(at, stored(value))
         return OK
 
-    return Steps([name], run)
+    return TransactionCommand([name], run)
 
 
 # --- reading ----------------------------------------------------------------------------------------------------------
@@ -124,7 +124,7 @@ def llen(session: Session, key: bytes) -> Plan:
 @command("lrange")
 def lrange(session: Session, key: bytes, first: bytes, last: bytes) -> Plan:
     name, wanted = stored(key), _slice(integer(first), integer(last))
-    return Call(name, lambda kv: kv.deque(name).get(wanted), items, writes=False)
+    return KeyCommand(name, lambda kv: kv.deque(name).get(wanted), items, writes=False)
 
 
 @command("lindex")
@@ -134,7 +134,7 @@ def lindex(session: Session, key: bytes, index: bytes) -> Plan:
         at = integer(index)
     except CommandError:  # Redis looks at the key first
         return _length(name, lambda length: integer(index) if length else None)
-    return Call(name, lambda kv: kv.deque(name).get(_slice(at, at)), _only, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.deque(name).get(_slice(at, at)), _only, is_direct=True, writes=False)
 
 
 def _only(values: Sequence[Any]) -> Reply:
@@ -173,7 +173,7 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
             )
         return next(iter(found[skipped:]), None) if count is None else found[skipped:needed]
 
-    return Steps([name], run)
+    return TransactionCommand([name], run)
 
 
 # --- removing ---------------------------------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
 @command("lrem", "write")
 def lrem(session: Session, key: bytes, count: bytes, value: bytes) -> Plan:
     name, most = stored(key), integer(count)
-    call = Call(name, lambda kv: kv.deque(name).discard(stored(value), abs(most) or None, reverse=most < 0), int)
+    call = KeyCommand(name, lambda kv: kv.deque(name).discard(stored(value), abs(most) or None, reverse=most < 0), int)
     if 0 < abs(most) <= limits.ATOMIC_ENTRIES:
         return removal(call)
     return removal(call, lambda client: client.deque(name).count(stored(value)))
@@ -196,7 +196,7 @@ def ltrim(session: Session, key: bytes, first: bytes, last: bytes) -> Plan:
         indices = range(await client.deque(name).length())
         return len(indices) - len(indices[kept])
 
-    return removal(Call(name, lambda kv: kv.deque(name).trim(kept.start, kept.stop), lambda _: OK), entries)
+    return removal(KeyCommand(name, lambda kv: kv.deque(name).trim(kept.start, kept.stop), lambda _: OK), entries)
 
 
 def _pop(session: Session, name: str, key: Name, rest: Sequence[bytes], *, left: bool) -> Plan:
@@ -225,7 +225,7 @@ def lmpop(session: Session, number: bytes, key: bytes, end: bytes, *rest: bytes)
     return first_of(keys, ListPop(session.database, left, count, lambda name, values: [name, values]))
 
 
-def move(source: Name, target: Name, from_left: bool, to_left: bool) -> Steps:
+def move(source: Name, target: Name, from_left: bool, to_left: bool) -> TransactionCommand:
     """Return the plan that moves one item. It pushes first, so that a target of the wrong type changes nothing."""
 
     async def run(tx: AsyncTransaction) -> Reply:
@@ -236,7 +236,7 @@ def move(source: Name, target: Name, from_left: bool, to_left: bool) -> Steps:
             await (origin.popleft_many if from_left else origin.pop_many)(1)
         return reply
 
-    return Steps([source, target], run)
+    return TransactionCommand([source, target], run)
 
 
 @command("lmove", "write", keys=TWO_KEYS)

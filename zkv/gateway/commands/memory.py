@@ -11,7 +11,7 @@ from zkv.errors import Unsupported
 from zkv.gateway.commands.copies import opened
 from zkv.gateway.data import Name, integer, stored
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import Action, Plan, Steps
+from zkv.gateway.plans import Action, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command
@@ -77,4 +77,4 @@ def memory_usage(session: Session, key: bytes, *words: bytes) -> Plan:
                 return await client._run(read_size(client, name))
         return await _estimate(tx, name)
 
-    return Action(run, Steps([name], run_inside))
+    return Action(run, TransactionCommand([name], run_inside))

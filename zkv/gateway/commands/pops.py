@@ -22,7 +22,7 @@ from zkv.gateway.commands.splitting import splittable
 from zkv.gateway.data import Name, all_stored, bulk, integer
 from zkv.gateway.database import Database, execute_inside
 from zkv.gateway.failures import SYNTAX, unreadable
-from zkv.gateway.plans import Call, Steps
+from zkv.gateway.plans import KeyCommand, TransactionCommand
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
 
 
@@ -89,13 +89,15 @@ class Pop(ABC):
     def shown(self, taken: list[Any]) -> list[Any]:
         """Return items as Redis shows them, or raise WRONGTYPE."""
 
-    def plan(self, key: Name) -> Call | Steps:
+    def plan(self, key: Name) -> KeyCommand | TransactionCommand:
         """Return the plan for one key. Only a single item is certain to fit into one request."""
         if self.count == 1 and (send := self._take_one(key)) is not None:
-            return Call(key, send, partial(self._convert, key), is_direct=True, explain=partial(self._check_next, key))
-        return self.splittable(Steps([key], partial(self._take_all, key)))
+            return KeyCommand(
+                key, send, partial(self._convert, key), is_direct=True, explain=partial(self._check_next, key)
+            )
+        return self.splittable(TransactionCommand([key], partial(self._take_all, key)))
 
-    def splittable(self, plan: Steps) -> Steps:
+    def splittable(self, plan: TransactionCommand) -> TransactionCommand:
         """Let a plan that pops from the first of its keys that has an item take several steps."""
 
         async def entries(client: AsyncClient) -> int:
@@ -207,7 +209,7 @@ class SortedPop(Pop):
         return [[item(member), float(score)] for member, score in taken]
 
 
-def first_of(keys: Sequence[Name], pop: Pop) -> Call | Steps:
+def first_of(keys: Sequence[Name], pop: Pop) -> KeyCommand | TransactionCommand:
     """Return the plan that pops from the first of `keys` that has an item."""
     if len(keys) == 1:
         return pop.plan(keys[0])
@@ -225,7 +227,7 @@ def first_of(keys: Sequence[Name], pop: Pop) -> Call | Steps:
                 return await execute_inside(pop.plan(key), tx)
         return NULL_ARRAY
 
-    return pop.splittable(Steps(keys, run))
+    return pop.splittable(TransactionCommand(keys, run))
 
 
 def _positive(text: bytes, name: str) -> int:

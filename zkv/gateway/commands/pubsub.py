@@ -11,7 +11,7 @@ from zkv.errors import AccessDenied
 from zkv.gateway import limits
 from zkv.gateway.failures import reply_to
 from zkv.gateway.patterns import Pattern
-from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
+from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply, Several
 from zkv.gateway.session import Session
 from zkv.gateway.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL, Kind, message_stream
@@ -63,12 +63,12 @@ def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Pl
             raise reply_to(error) from None
         return postpone(None)
 
-    call = Call(cast("Any", MESSAGES), add, count, is_direct=True)
+    call = KeyCommand(cast("Any", MESSAGES), add, count, is_direct=True)
     if not session.database_number:
         # Sent alone, a large message is still one request, and is not subject to the limits of a transaction.
         return call if len(message) < limits.DIRECT_BYTES // 2 else Action(lambda: database.execute(call), call)
     # A transaction stays within one namespace, so the message follows its commit.
-    inside = Calls([], postpone) if session.postponed.are_allowed else Steps((), check_and_postpone)
+    inside = KeyCommands([], postpone) if session.postponed.are_allowed else TransactionCommand((), check_and_postpone)
     return Action(lambda: database.execute(call), inside)
 
 

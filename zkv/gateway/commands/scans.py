@@ -23,7 +23,7 @@ from zkv.gateway.cursors import LAST_STORED_CURSOR, PageReader, Position, Rows, 
 from zkv.gateway.data import Name, bulk, integer, stored
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.patterns import Pattern
-from zkv.gateway.plans import Action, Plan, Steps
+from zkv.gateway.plans import Action, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
@@ -158,7 +158,7 @@ def keys(session: Session, text: bytes) -> Plan:
                 raise CommandError("ERR too many keys match the pattern: use SCAN")
         return list(found)
 
-    return Action(run, Steps([], lambda tx: run()))  # scripts that delete by pattern are common
+    return Action(run, TransactionCommand([], lambda tx: run()))  # scripts that delete by pattern are common
 
 
 @command("dbsize", "noscript", "no_multi", keys=NO_KEYS)
@@ -269,7 +269,7 @@ def _scan_elements(session: Session, read: _Reader, key: Name, cursor: int, word
         found = [bulk(part) for name, row in zip(names, rows, strict=True) if name in chosen for part in row]
         return [b"%d" % following, found]
 
-    return Action(lambda: run(client), Steps([key], run))
+    return Action(lambda: run(client), TransactionCommand([key], run))
 
 
 @command("hscan")

@@ -17,7 +17,7 @@ from zkv.gateway.failures import quoted
 from zkv.gateway.lua.pool import Interpreter
 from zkv.gateway.lua.store import digest_of
 from zkv.gateway.lua.values import to_lua
-from zkv.gateway.plans import Action, Plan, Steps
+from zkv.gateway.plans import Action, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
@@ -79,7 +79,7 @@ def flush(session: Session, *options: bytes) -> Plan:
 
 def _repeatable(run: Callable[[], Awaitable[Reply]]) -> Action:
     """Return an action that keeps its place among the commands of an EXEC, without being part of the transaction."""
-    return Action(run, Steps((), lambda _: run()))
+    return Action(run, TransactionCommand((), lambda _: run()))
 
 
 def _account(session: Session) -> Account:
@@ -137,7 +137,7 @@ def _plan(
     if count < 0:
         raise CommandError("ERR Number of keys can't be negative")
 
-    async def procedure(tx: AsyncTransaction) -> Reply:
+    async def body(tx: AsyncTransaction) -> Reply:
         if given is not None and not session.host.scripts.is_recent(_account(session), digest):
             await _load(session, given, is_eval=True)
         if (source := await _find(session, digest, trusts_cache=True) if given is None else given) is None:
@@ -149,7 +149,7 @@ def _plan(
         async with _lend(session, digest, code) as interpreter:
             return await interpreter.run(digest, rest[:count], rest[count:], run.serve)
 
-    return Steps(all_stored(rest[:count]), procedure, uses_other_keys=True)
+    return TransactionCommand(all_stored(rest[:count]), body, uses_other_keys=True)
 
 
 class _Run:

@@ -15,7 +15,7 @@ from zkv import __version__
 from zkv.gateway import limits
 from zkv.gateway.capacity import most_connections
 from zkv.gateway.patterns import Pattern
-from zkv.gateway.plans import Action, Plan, Steps
+from zkv.gateway.plans import Action, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply, Text
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
@@ -141,7 +141,7 @@ def info(session: Session, *sections: bytes) -> Plan:
         await _refresh_usage(session, limits.KEYSPACE_AGE_S if is_monitor else limits.UNNAMED_KEYSPACE_AGE_S)
         return describe()
 
-    return describe() if _OF_CLUSTER.isdisjoint(titles) else Action(run, Steps((), lambda _: run()))
+    return describe() if _OF_CLUSTER.isdisjoint(titles) else Action(run, TransactionCommand((), lambda _: run()))
 
 
 @command("time", keys=NO_KEYS)

@@ -17,7 +17,7 @@ from zkv.gateway.commands.splitting import splittable, with_items
 from zkv.gateway.data import Name, all_stored, bulks, stored
 from zkv.gateway.database import Database
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import Call, Plan, Steps
+from zkv.gateway.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Members, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, NO_KEYS, TWO_KEYS, command
@@ -44,13 +44,13 @@ def srem(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
 @command("scard")
 def scard(session: Session, key: bytes) -> Plan:
     name = stored(key)
-    return Call(name, lambda kv: kv.set(name).length(), int, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.set(name).length(), int, is_direct=True, writes=False)
 
 
 @command("sismember")
 def sismember(session: Session, key: bytes, member: bytes) -> Plan:
     name = stored(key)
-    return Call(name, lambda kv: kv.set(name).contains(stored(member)), int, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.set(name).contains(stored(member)), int, is_direct=True, writes=False)
 
 
 @command("smismember")
@@ -60,13 +60,13 @@ def smismember(session: Session, key: bytes, member: bytes, *more: bytes) -> Pla
     def convert(found: list[bool]) -> Reply:
         return list(map(int, found))
 
-    return Call(name, lambda kv: kv.set(name).contains_many(members), convert, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.set(name).contains_many(members), convert, is_direct=True, writes=False)
 
 
 @command("smembers")
 def smembers(session: Session, key: bytes) -> Plan:
     name = stored(key)
-    return Call(name, lambda kv: kv.set(name).copy(), _as_set, writes=False)
+    return KeyCommand(name, lambda kv: kv.set(name).copy(), _as_set, writes=False)
 
 
 @command("srandmember")
@@ -76,14 +76,14 @@ def srandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
     def convert(members: set[Any]) -> Reply:
         return choice.reply(choice.among([[text_of(member)] for member in members]))
 
-    return Call(name, lambda kv: kv.set(name).copy(), convert, writes=False)
+    return KeyCommand(name, lambda kv: kv.set(name).copy(), convert, writes=False)
 
 
 @command("spop", "write")
 def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
     name, count = stored(key), pop_count(arguments)
 
-    async def procedure(tx: AsyncTransaction) -> Reply:
+    async def body(tx: AsyncTransaction) -> Reply:
         members, popped = tx.set(name), []
         length = await members.length()
         wanted = min(1 if count is None else count, length)
@@ -105,7 +105,7 @@ def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
         members = database.client.set(name)
         return Members(bulks(await pop_in_steps(count or 1, members.pop_many, members._undo_pop)))
 
-    plan = Steps([name], procedure)
+    plan = TransactionCommand([name], body)
     return splittable(plan, in_steps, entries if count > limits.ATOMIC_ENTRIES else None) if count else plan
 
 
@@ -113,7 +113,7 @@ def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
 def smove(session: Session, source: bytes, destination: bytes, member: bytes) -> Plan:
     old, new, name = all_stored((source, destination, member))
 
-    async def procedure(tx: AsyncTransaction) -> Reply:
+    async def body(tx: AsyncTransaction) -> Reply:
         if not await tx.set(old).length():
             return 0
         await tx.set(new).length()  # checks its type before anything is written
@@ -123,7 +123,7 @@ def smove(session: Session, source: bytes, destination: bytes, member: bytes) ->
             await tx.set(new).add(name)
         return moved
 
-    return Steps([old, new], procedure)
+    return TransactionCommand([old, new], body)
 
 
 async def _union(tx: AsyncTransaction, keys: Sequence[Name]) -> set[Any]:
@@ -159,16 +159,18 @@ async def _difference(tx: AsyncTransaction, keys: Sequence[Name]) -> set[Any]:
     return members
 
 
-def _computed(algebra: _Algebra, keys: Sequence[bytes], convert: Callable[[set[Any]], Reply] = _as_set) -> Steps:
+def _computed(
+    algebra: _Algebra, keys: Sequence[bytes], convert: Callable[[set[Any]], Reply] = _as_set
+) -> TransactionCommand:
     names = all_stored(keys)
 
-    async def procedure(tx: AsyncTransaction) -> Reply:
+    async def body(tx: AsyncTransaction) -> Reply:
         return convert(await algebra(tx, names))
 
-    return Steps(names, procedure)
+    return TransactionCommand(names, body)
 
 
-def _stored_in(destination: bytes, algebra: _Algebra, keys: Sequence[bytes]) -> Steps:
+def _stored_in(destination: bytes, algebra: _Algebra, keys: Sequence[bytes]) -> TransactionCommand:
     target, *names = all_stored((destination, *keys))
 
     async def compute(tx: AsyncTransaction) -> list[Any]:

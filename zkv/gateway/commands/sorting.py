@@ -20,7 +20,7 @@ from zkv.gateway.commands.copies import opened, stored_in
 from zkv.gateway.data import Name, bulk, integer, stored
 from zkv.gateway.database import Database
 from zkv.gateway.failures import SYNTAX, WRONG_TYPE, unreadable
-from zkv.gateway.plans import Plan, Steps
+from zkv.gateway.plans import Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command
@@ -211,7 +211,7 @@ async def _select(tx: AsyncTransaction, key: Name, options: _Options) -> list[by
     return await _read(tx, key, kind, start, stop)
 
 
-def _plan(key: Name, options: _Options) -> Steps:
+def _plan(key: Name, options: _Options) -> TransactionCommand:
     async def run(tx: AsyncTransaction) -> list[Any]:
         items = await _select(tx, key, options)
         if not (options.gets and items):
@@ -230,7 +230,7 @@ def _plan(key: Name, options: _Options) -> Steps:
         return await _converted(lambda value: stored(value or b""), await run(tx))
 
     if options.destination is None:
-        return Steps([key], run, alone=run_alone, uses_other_keys=True)
+        return TransactionCommand([key], run, alone=run_alone, uses_other_keys=True)
     return replace(stored_in(options.destination, "deque", [key], run_for_store), uses_other_keys=True)
 
 

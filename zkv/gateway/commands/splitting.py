@@ -19,10 +19,10 @@ from zkv.gateway import limits
 from zkv.gateway.commands.members import text_of
 from zkv.gateway.data import Name
 from zkv.gateway.database import Database, execute_inside
-from zkv.gateway.plans import Alone, Call, Calls, Steps
+from zkv.gateway.plans import Alone, KeyCommand, KeyCommands, TransactionCommand
 from zkv.gateway.resp.replies import Reply
 
-P = TypeVar("P", bound=Call | Calls | Steps)
+P = TypeVar("P", bound=KeyCommand | KeyCommands | TransactionCommand)
 Count = Callable[[AsyncClient], Awaitable[int]]
 """Estimates the entries that a command would write. An item of a sorted set is two entries, and any other is one."""
 
@@ -60,7 +60,7 @@ def splittable(plan: P, in_steps: Callable[[Database], Awaitable[Reply]], count:
     async def alone(database: Database) -> Reply:
         if count is None or await count(database.client) <= limits.ATOMIC_ENTRIES:
             with unless_too_large():
-                if isinstance(plan, Call):  # its single request has already been refused
+                if isinstance(plan, KeyCommand):  # its single request has already been refused
                     return await database.transact([plan.key], lambda tx: execute_inside(plan, tx))
                 return (await database.execute_atomically([plan]))[0]
         return await in_steps(database)
@@ -68,7 +68,7 @@ def splittable(plan: P, in_steps: Callable[[Database], Awaitable[Reply]], count:
     return replace(plan, alone=alone)
 
 
-def page_by_page(call: Call) -> Alone:
+def page_by_page(call: KeyCommand) -> Alone:
     """Return the function that sends a call through the client's method, which takes one step for each page."""
 
     async def in_steps(database: Database) -> Reply:
@@ -77,7 +77,7 @@ def page_by_page(call: Call) -> Alone:
     return in_steps
 
 
-def removal(call: Call, count: Count | None = None) -> Call:
+def removal(call: KeyCommand, count: Count | None = None) -> KeyCommand:
     """Let a call that removes a range of items fall back to the client's method, which removes a page at a time."""
     return splittable(call, page_by_page(call), count)
 
@@ -89,9 +89,9 @@ def with_items(
     convert: Callable[[Any], Reply] = int,
     *,
     entries_each: int = 1,
-) -> Call:
+) -> KeyCommand:
     """Return the call that adds or removes the given items with `send(kv, items)`. An item may be a pair."""
-    call = Call(key, lambda kv: send(kv, items), convert, is_direct=True)
+    call = KeyCommand(key, lambda kv: send(kv, items), convert, is_direct=True)
     if len(items) == 1:
         return call
 

@@ -13,7 +13,7 @@ from zkv.gateway.data import INT_MIN, Name, all_stored, bulk, decimal_text, incr
 from zkv.gateway.expiry import EX, PX, UNITS, ttl_s_of
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.pacing import in_portions
-from zkv.gateway.plans import Call, Calls, Plan, Steps
+from zkv.gateway.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, command
@@ -26,20 +26,20 @@ _GETEX_OPTIONS: Final = {b"persist": "expiry"}
 """Each word with its group. Different words of one group exclude each other."""
 
 
-def _get(key: Name, convert: Callable[[Any], Reply] = bulk) -> Call:
-    return Call(key, lambda kv: kv.get(key), convert, is_direct=True, writes=False, is_get=True)
+def _get(key: Name, convert: Callable[[Any], Reply] = bulk) -> KeyCommand:
+    return KeyCommand(key, lambda kv: kv.get(key), convert, is_direct=True, writes=False, is_get=True)
 
 
-def _examine(key: bytes, reply_for: Callable[[bytes], Reply]) -> Call:
+def _examine(key: bytes, reply_for: Callable[[bytes], Reply]) -> KeyCommand:
     """Return a read whose reply is a function of the string, which is empty if the key is missing."""
     return _get(stored(key), lambda value: reply_for(bulk(value) or b""))
 
 
-def _put(key: Name, value: Name, ttl_s: float | None = None) -> Call:
-    return Call(key, lambda kv: kv.put(key, value, ttl_s=ttl_s), lambda _: OK, is_direct=True)
+def _put(key: Name, value: Name, ttl_s: float | None = None) -> KeyCommand:
+    return KeyCommand(key, lambda kv: kv.put(key, value, ttl_s=ttl_s), lambda _: OK, is_direct=True)
 
 
-def _rewrite(key: bytes, change: Callable[[bytes | None], tuple[bytes | None, Reply]]) -> Steps:
+def _rewrite(key: bytes, change: Callable[[bytes | None], tuple[bytes | None, Reply]]) -> TransactionCommand:
     """Return a plan that keeps the expiry. `change` returns the new string, or None to write nothing, and the reply."""
     name = stored(key)
 
@@ -49,7 +49,7 @@ def _rewrite(key: bytes, change: Callable[[bytes | None], tuple[bytes | None, Re
             await tx.put(name, stored(new), keep_ttl=True)
         return reply
 
-    return Steps([name], run)
+    return TransactionCommand([name], run)
 
 
 def _padded(text: bytes | None, length: int) -> bytes:
@@ -91,7 +91,7 @@ def mget(session: Session, key: bytes, *keys: bytes) -> Plan:
         found = {name: reply for name, reply in zip(distinct, replies, strict=True) if type(reply) is not CommandError}
         return list(map(found.get, names))
 
-    return Calls(list(map(_get, distinct)), combine)
+    return KeyCommands(list(map(_get, distinct)), combine)
 
 
 @command("set", "write")
@@ -106,7 +106,9 @@ def put(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
     how: dict[str, Any] = {"ttl_s": ttl_s, "keep_ttl": expiry == b"keepttl"}
     if "get" not in chosen and not has_passed:
         how |= {"if_absent": condition == b"nx", "if_present": condition == b"xx"}
-        return Call(name, lambda kv: kv.put(name, new, **how), lambda done: OK if done or not condition else None, True)
+        return KeyCommand(
+            name, lambda kv: kv.put(name, new, **how), lambda done: OK if done or not condition else None, True
+        )
 
     async def run(tx: AsyncTransaction) -> Reply:
         old = bulk(await tx.get(name)) if "get" in chosen else None
@@ -114,7 +116,7 @@ def put(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
             await (tx.delete(name) if has_passed else tx.put(name, new, **how))
         return OK if is_met and "get" not in chosen else old
 
-    return Steps([name], run)
+    return TransactionCommand([name], run)
 
 
 @command("getset", "write")
@@ -125,7 +127,7 @@ def getset(session: Session, key: bytes, value: bytes) -> Plan:
 @command("setnx", "write")
 def setnx(session: Session, key: bytes, value: bytes) -> Plan:
     name, new = stored(key), stored(value)
-    return Call(name, lambda kv: kv.put(name, new, if_absent=True), lambda done: int(bool(done)), is_direct=True)
+    return KeyCommand(name, lambda kv: kv.put(name, new, if_absent=True), lambda done: int(bool(done)), is_direct=True)
 
 
 @command("setex", "write")
@@ -140,7 +142,7 @@ def psetex(session: Session, key: bytes, milliseconds: bytes, value: bytes) -> P
 
 @command("mset", "write", keys=(1, -1, 2))
 def mset(session: Session, key: bytes, value: bytes, *more: bytes) -> Plan:
-    return Calls([_put(*pair) for pair in pairs((key, value, *more), "mset")], lambda _: OK)
+    return KeyCommands([_put(*pair) for pair in pairs((key, value, *more), "mset")], lambda _: OK)
 
 
 @command("msetnx", "write", keys=(1, -1, 2))
@@ -156,7 +158,7 @@ def msetnx(session: Session, key: bytes, value: bytes, *more: bytes) -> Plan:
                 await tx.put(name, new)
         return 1
 
-    return Steps(list(items), run)
+    return TransactionCommand(list(items), run)
 
 
 @command("getdel", "write")
@@ -168,7 +170,7 @@ def getdel(session: Session, key: bytes) -> Plan:
             await tx.delete(name)
         return old
 
-    return Steps([name], run)
+    return TransactionCommand([name], run)
 
 
 @command("getex", "write")
@@ -185,13 +187,13 @@ def getex(session: Session, key: bytes, *options: bytes) -> Plan:
             await tx.persist(name)
         return value
 
-    return Steps([name], run) if chosen else _get(name)
+    return TransactionCommand([name], run) if chosen else _get(name)
 
 
 # --- numbers ----------------------------------------------------------------------------------------------------------
 
 
-def _increment(key: bytes, by: int) -> Call:
+def _increment(key: bytes, by: int) -> KeyCommand:
     name = stored(key)
 
     async def run(tx: AsyncTransaction) -> Reply:
@@ -199,7 +201,7 @@ def _increment(key: bytes, by: int) -> Call:
         await tx.put(name, total, keep_ttl=True)
         return total
 
-    return Call(name, lambda kv: kv.incr(name, by, as_integer=True), int, is_direct=True, procedure=run)
+    return KeyCommand(name, lambda kv: kv.incr(name, by, as_integer=True), int, is_direct=True, body=run)
 
 
 @command("incr", "write")
@@ -236,8 +238,8 @@ def incrbyfloat(session: Session, key: bytes, increment: bytes) -> Plan:
 
     with suppress(CommandError):  # Redis reports a wrong type before a wrong increment
         if isfinite(by := real(increment)):
-            return Call(name, lambda kv: kv.incr(name, by), decimal_text, is_direct=True, procedure=run)
-    return Steps([name], run)
+            return KeyCommand(name, lambda kv: kv.incr(name, by), decimal_text, is_direct=True, body=run)
+    return TransactionCommand([name], run)
 
 
 # --- parts of strings -------------------------------------------------------------------------------------------------

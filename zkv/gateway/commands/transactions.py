@@ -16,7 +16,7 @@ from zkv.gateway.data import Name, all_stored
 from zkv.gateway.database import keys_of, valid_keys
 from zkv.gateway.failures import reply_to, reply_to_exec
 from zkv.gateway.pacing import in_portions
-from zkv.gateway.plans import Action, Call, Plan
+from zkv.gateway.plans import Action, KeyCommand, Plan
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Queued, Session, is_small
 from zkv.gateway.table import ALL_KEYS, NO_KEYS, Command, command
@@ -96,7 +96,7 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     ]
     plans = [plan.inside or plan if type(plan) is Action else plan for plan in plans]
     for plan, (_, request) in zip(plans, queued.requests, strict=True):
-        if type(plan) is Call and not is_small(request, queued.size):
+        if type(plan) is KeyCommand and not is_small(request, queued.size):
             plan.is_direct = False
     observed = {key: read for key, read in watched.items() if read is not None}
     if len(observed) < len(watched):  # a client that has pipelined its WATCH has not seen the error

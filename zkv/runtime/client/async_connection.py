@@ -1,7 +1,7 @@
 """The runtime of asynchronous clients: it runs the client core in one event loop, either asyncio's or uvloop.
 
 One step serves all coroutines: the operations that they start in one iteration of the loop are sent together at its
-end, and single operations of one kind as one call (`zkv.core.client.turns`).
+end, and single operations of one kind as one call (`zkv.core.client.gathering`).
 
 ZeroMQ's file descriptors are edge-triggered: they report that something has changed, not that a frame is waiting. After
 each wakeup, all sockets are therefore polled until none has a frame left. `zmq.asyncio` is not used because it does
@@ -18,7 +18,7 @@ import zmq
 
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.fast_path import SingleOp
-from zkv.core.client.turns import USER, WAITER, Turn
+from zkv.core.client.gathering import HANDLE, WAITER, GatheredCall
 from zkv.core.protocol.addresses import Address, DirectPeer
 from zkv.errors import ClosedError, Unavailable, UsageError, ZkvError
 from zkv.runtime import timers
@@ -26,8 +26,8 @@ from zkv.runtime.client.shared_connections import (
     MANY_CALLS,
     RELEASE_WAIT_MS,
     BaseConnection,
+    ClientHandle,
     ConnectionRetired,
-    ConnectionUser,
 )
 from zkv.runtime.client.sync_connection import CALLS_LIMIT, TOO_MANY_CALLS
 from zkv.runtime.clock import now_ms
@@ -68,8 +68,8 @@ class AsyncConnection(BaseConnection):
         self._scheduled = False
         self._cached_reads = 0
         """The number of cached reads, modulo `MAX_CACHED_READS`."""
-        self.gathering = self.core.turns.gathering
-        """The turns that the next step will submit."""
+        self.gathering = self.core.gatherer.gathering
+        """The gathered calls that the next step will submit."""
         self._timer: timers.Timer | None = None
         self._timer_is_thread = False
         """Whether the timer was set while time was frozen, and therefore runs in a thread."""
@@ -80,12 +80,12 @@ class AsyncConnection(BaseConnection):
         self._closed = False
         """Whether the connection was closed, or left to the parent process after a fork."""
 
-    async def perform(self, call: Call, user: ConnectionUser) -> None:
+    async def perform(self, call: Call, handle: ClientHandle) -> None:
         """Run a call until each of its operations has a result or a failure.
 
         Raises ConnectionRetired if the connection's loop or cluster no longer exists and the call had no effect.
         """
-        self._start(call, user)
+        self._start(call, handle)
         try:
             await call.waiter
         except asyncio.CancelledError:
@@ -95,41 +95,41 @@ class AsyncConnection(BaseConnection):
 
     @property
     def expects_more(self) -> bool:
-        """Whether a new operation probably has company in this turn of the loop, and should use `perform_in_turn`."""
+        """Whether this iteration of the loop probably starts several operations, which should then be gathered."""
         return self._scheduled or self.is_batching
 
-    async def perform_in_turn(
-        self, single: SingleOp, user: ConnectionUser, started_ms: float, deadline_ms: float
+    async def perform_gathered(
+        self, single: SingleOp, handle: ClientHandle, started_ms: float, deadline_ms: float
     ) -> OpResult | Call:
-        """Run an operation together with the others of this turn of the loop. Raises the same errors as `perform`.
+        """Run an operation together with the others of this iteration of the loop. Raises the same errors as `perform`.
 
-        Return its result, or its finished call if it has left the turn.
+        Return its result, or its finished call if it has left the gathered call.
         """
         loop, core = asyncio.get_running_loop(), self.core
         if self._loop is not loop:
             self._check_loop()
-        if len(core.calls) - len(core.turns.running) + core.turns.count >= CALLS_LIMIT:
+        if len(core.calls) - len(core.gatherer.running) + core.gatherer.count >= CALLS_LIMIT:
             raise UsageError(TOO_MANY_CALLS)
         if not self._scheduled:
             self._schedule()
         waiter: asyncio.Future[OpResult | None] = asyncio.Future(loop=loop)
-        turn = core.turns.add(single, started_ms, deadline_ms, waiter, user)
-        position = len(turn.rows) - 1
+        gathered = core.gatherer.add(single, started_ms, deadline_ms, waiter, handle)
+        position = len(gathered.rows) - 1
         try:
             result = await waiter
         except asyncio.CancelledError:
-            if (cancelled := core.turns.call_of(turn, position)) is not None:
+            if (cancelled := core.gatherer.call_of(gathered, position)) is not None:
                 self._abandon(cancelled)
             raise
         if result is not None:
             return result
-        call = turn.parts[position]
+        call = gathered.parts[position]
         self.check_retired(call)
         return call
 
-    def begin(self, call: Call, user: ConnectionUser) -> AsyncPendingCall:
+    def begin(self, call: Call, handle: ClientHandle) -> AsyncPendingCall:
         """Start a call without waiting for it. The event loop completes it."""
-        self._start(call, user)
+        self._start(call, handle)
 
         def over(future: asyncio.Future[None]) -> None:
             if not future.cancelled():
@@ -138,14 +138,14 @@ class AsyncConnection(BaseConnection):
         call.waiter.add_done_callback(over)
         return AsyncPendingCall(self, call)
 
-    def _start(self, call: Call, user: ConnectionUser) -> None:
+    def _start(self, call: Call, handle: ClientHandle) -> None:
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
             self._check_loop()
         core = self.core
-        if len(core.calls) - len(core.turns.running) + core.turns.count >= CALLS_LIMIT:
+        if len(core.calls) - len(core.gatherer.running) + core.gatherer.count >= CALLS_LIMIT:
             raise UsageError(TOO_MANY_CALLS)
-        call.user = user
+        call.handle = handle
         call.waiter = loop.create_future()  # before `submit`, so an interrupt leaves no call without a waiter
         if not (self._scheduled or self.is_batching) and (request := core.send_fast(call, now_ms())) is not None:
             links, connections = self.links, len(self.links.direct.by_fd)
@@ -168,7 +168,7 @@ class AsyncConnection(BaseConnection):
             if self.for_waits and not (self._closed or self._loop.is_closed()):
                 self._schedule()  # tell the node, so that the wait leaves its line
 
-    async def wait_any(self, pending: Sequence[AsyncPendingCall], timeout_ms: float, user: ConnectionUser) -> None:
+    async def wait_any(self, pending: Sequence[AsyncPendingCall], timeout_ms: float, handle: ClientHandle) -> None:
         """Wait until one of the calls is done or abandoned, or the timeout expires. Cancelling the wait does not cancel
         the calls.
 
@@ -198,9 +198,9 @@ class AsyncConnection(BaseConnection):
         if not (pending_call.done or self.notice_fork() or self._loop.is_closed()):
             self._loop.call_soon_threadsafe(self.give_up, (pending_call,))
 
-    async def release_results(self, user: ConnectionUser) -> None:
-        """If `user` is the last user, release the results of finished writes and wait briefly for the confirmations."""
-        is_last = list(self.users) == [user]
+    async def release_results(self, handle: ClientHandle) -> None:
+        """If `handle` is the last one, release the results of finished writes and wait briefly for confirmation."""
+        is_last = list(self.handles) == [handle]
         if not is_last or self._closed or self.is_unusable or self._loop is not asyncio.get_running_loop():
             return
         try:
@@ -275,16 +275,16 @@ class AsyncConnection(BaseConnection):
 
     def _fail_calls(self, text: str, cause: BaseException | None = None) -> None:
         self._wake_answered()
-        for call in (*self.core.calls_of_users, *self.core.finished, *self.gathering.values()):
-            for waiter in [row[WAITER] for row in call.rows] if type(call) is Turn else [call.waiter]:
+        for call in (*self.core.calls_of_clients, *self.core.finished, *self.gathering.values()):
+            for waiter in [row[WAITER] for row in call.rows] if type(call) is GatheredCall else [call.waiter]:
                 if not waiter.done():
                     failure = Unavailable(text, outcome_unknown=True)
                     failure.__cause__ = cause
                     waiter.set_exception(failure)
 
     def _wake_answered(self) -> None:
-        """Pass the results of turns to the coroutines that wait for them."""
-        answered = self.core.turns.answered
+        """Pass the results of gathered calls to the coroutines that wait for them."""
+        answered = self.core.gatherer.answered
         self.is_batching |= len(answered) >= MANY_CALLS
         for waiter, result in answered:
             if not waiter.done():
@@ -294,7 +294,7 @@ class AsyncConnection(BaseConnection):
     def _run_steps(self, frames: list[tuple[Address, bytes]]) -> None:
         poll, drain, core = self.links.poller.poll, self.links.drain, self.core
         if self.gathering:
-            core.turns.submit_gathered()
+            core.gatherer.submit_gathered()
         first = True
         for _ in range(MAX_STEPS):
             events = poll(0)
@@ -308,7 +308,7 @@ class AsyncConnection(BaseConnection):
                 self.step(frames)
                 finished = core.finished
             frames = []
-            if core.turns.answered:
+            if core.gatherer.answered:
                 self._wake_answered()
             for call in finished:
                 if not call.waiter.done():
@@ -361,27 +361,27 @@ class AsyncConnection(BaseConnection):
         if self.core.calls or self.core.waits.is_active:
             self._schedule()
 
-    def remove_user(self, user: ConnectionUser) -> None:
-        """Remove a user, and fail its calls in flight with ClosedError. The calls of other users continue."""
+    def detach(self, handle: ClientHandle) -> None:
+        """Detach a client, and fail its calls in flight with ClosedError. The calls of other clients continue."""
         if not self._loop.is_closed():
-            turns = self.core.turns
-            for turn in (*self.gathering.values(), *turns.running):
-                if any(row[USER] is user for row in turn.rows):
-                    turns.split(turn)
-            for call in [call for call in self.core.calls_of_users if call.user is user]:
+            gatherer = self.core.gatherer
+            for gathered in (*self.gathering.values(), *gatherer.running):
+                if any(row[HANDLE] is handle for row in gathered.rows):
+                    gatherer.split(gathered)
+            for call in [call for call in self.core.calls_of_clients if call.handle is handle]:
                 self._abandon(call)
                 if not call.waiter.done():
                     call.waiter.set_exception(
                         ClosedError("the client was closed during this call", outcome_unknown=True)
                     )
-        super().remove_user(user)
+        super().detach(handle)
 
-    def remove_user_soon(self, user: ConnectionUser) -> None:
-        """Like `remove_user`, but defer the work to the event loop if it is running."""
+    def detach_soon(self, handle: ClientHandle) -> None:
+        """Like `detach`, but defer the work to the event loop if it is running."""
         if not self.notice_fork() and self._loop.is_running():
-            self._loop.call_soon_threadsafe(self.remove_user, user)
+            self._loop.call_soon_threadsafe(self.detach, handle)
         else:
-            self.remove_user(user)
+            self.detach(handle)
 
     def leave_to_parent(self) -> None:
         super().leave_to_parent()

@@ -1,12 +1,12 @@
 """The base class of client connections, and the registry through which the clients of a process share them.
 
-Clients with the same manager and the same read options are *users* of one connection, and share its threads,
-descriptors and client id. An additional client is therefore almost free, and operations that users start at the same
-time are batched. A connection is closed when its last user leaves.
+Clients with the same manager and the same read options are attached to one connection, and share its threads,
+descriptors and client id. An additional client is therefore almost free, and operations that clients start at the same
+time are batched. A connection is closed when its last client leaves.
 
-Finalizers and signal handlers may add and remove users at any line of any thread, even within this module, so no lock
-can be used. Instead, a new user first registers and then checks `retiring`, while the last user to leave first sets
-`retiring` and then checks for a new user. At least one of the two sees the other.
+Finalizers and signal handlers may attach and detach clients at any line of any thread, even in this module, so no lock
+can be used. Instead, a new client first registers and then checks `retiring`, while the last client to leave first sets
+`retiring` and then checks for a new client. At least one of the two sees the other.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class ConnectionRetired(Unavailable):
     """
 
 
-class ConnectionUser:
+class ClientHandle:
     """One client's handle on the shared connections that it uses."""
 
     __slots__ = ("closed", "connections")
@@ -67,23 +67,23 @@ class ConnectionUser:
     def __init__(self) -> None:
         self.closed = False
         self.connections: list[BaseConnection] = []
-        """The connections on which this user is registered. Those for waits come first."""
+        """The connections to which this client is attached. Those for waits come first."""
 
     def leave(self) -> None:
         """Leave all connections permanently. Calls in flight fail with ClosedError."""
         self.closed = True
         while self.connections:
-            self.connections.pop().remove_user(self)
+            self.connections.pop().detach(self)
 
     def leave_soon(self) -> None:
         """Like `leave`, but safe in a finalizer, which may run at any line of any thread."""
         self.closed = True
         while self.connections:
-            self.connections.pop().remove_user_soon(self)
+            self.connections.pop().detach_soon(self)
 
 
 class BaseConnection:
-    """A client core and its sockets. The connection lasts while it has users and the core's cluster exists.
+    """A client core and its sockets. The connection lasts while it has clients and the core's cluster exists.
 
     `hedging`, `sticky` and `cache_bytes` are passed to `ClientCore`. `role` is the role in which to authenticate with
     `secret` (see `Keyring`). `scope` only keeps the connections of a user's namespaces apart: a node refuses a request
@@ -124,13 +124,13 @@ class BaseConnection:
         if is_uwsgi_master():
             self.core.pending_peers.probe_after_ms = BLOCKING_PROBE_AFTER_MS
             self.core.pending_peers.probes_per_step = 1
-        self.users: dict[ConnectionUser, None] = {}
+        self.handles: dict[ClientHandle, None] = {}
         self.failed = False
         """Whether the connection is known to be unusable, because an exception interrupted a step, its cluster no
         longer exists, or the process has forked.
         """
         self.retiring = False
-        """Whether the connection accepts no new users."""
+        """Whether the connection accepts no new clients."""
         self._subscribe = subscribe
         """Whether to subscribe to the manager's map broadcasts. Otherwise the core only pulls the map."""
         self._listening_to = ""
@@ -164,32 +164,32 @@ class BaseConnection:
             _inherited.add(self)
         return True
 
-    def add_user(self, user: ConnectionUser) -> bool:
-        """Add a user unless the connection is unusable or retiring. Return whether the user was added."""
-        user.connections.insert(0 if self.for_waits else len(user.connections), self)
-        self.users[user] = None
+    def attach(self, handle: ClientHandle) -> bool:
+        """Attach a client unless the connection is unusable or retiring. Return whether it was attached."""
+        handle.connections.insert(0 if self.for_waits else len(handle.connections), self)
+        self.handles[handle] = None
         if not self.is_unusable and not self.retiring:
             return True
-        user.connections.remove(self)
-        self.remove_user(user)
+        handle.connections.remove(self)
+        self.detach(handle)
         return False
 
-    def remove_user(self, user: ConnectionUser) -> None:
-        """Remove a user, and close the connection if it was the last one."""
+    def detach(self, handle: ClientHandle) -> None:
+        """Detach a client, and close the connection if it was the last one."""
         self.notice_fork()
-        self.users.pop(user, None)
-        if not self.users and not self.retiring:
+        self.handles.pop(handle, None)
+        if not self.handles and not self.retiring:
             self.retiring = True
-            if self.users:
+            if self.handles:
                 self.retiring = False
                 return
             for name in [name for name, connection in list(_shared.items()) if connection is self]:
                 _shared.pop(name, None)
             self.close()
 
-    def remove_user_soon(self, user: ConnectionUser) -> None:
-        """Like `remove_user`, but safe to call from a finalizer or a signal handler."""
-        self.remove_user(user)
+    def detach_soon(self, handle: ClientHandle) -> None:
+        """Like `detach`, but safe to call from a finalizer or a signal handler."""
+        self.detach(handle)
 
     @property
     def map(self) -> ShardMap:
@@ -384,9 +384,9 @@ def open_connection(kind: type[H], manager: str, **options: Any) -> H:
 
 
 def acquire_connection(
-    user: ConnectionUser, kind: type[H], manager: str, seed: ClientCore | None = None, cluster: int = 0, **options: Any
+    handle: ClientHandle, kind: type[H], manager: str, seed: ClientCore | None = None, cluster: int = 0, **options: Any
 ) -> H:
-    """Add a user to the shared connection with these options, opening it if necessary, and return the connection.
+    """Attach a client to the shared connection with these options, opening it if necessary, and return the connection.
 
     A connection for waits is shared only for the same `cluster`, because an idle one does not notice that its cluster
     was replaced. Raises the same errors as `open_connection`.
@@ -399,7 +399,7 @@ def acquire_connection(
             connection = _shared.setdefault(name, new)  # atomic, so only one of several threads wins
             if connection is not new:
                 new.close()
-        if connection.add_user(user):
+        if connection.attach(handle):
             assert isinstance(connection, kind)
             return connection
         if _shared.get(name) is connection:
@@ -414,10 +414,10 @@ def disconnect_from(manager: str) -> None:
     for connection in list(_shared.values()):
         if parse_location(connection.manager).managers == parse_location(manager).managers:
             connection.failed = True
-            for user in list(connection.users):
+            for handle in list(connection.handles):
                 with suppress(ValueError):  # another thread is closing the client
-                    user.connections.remove(connection)
-                connection.remove_user_soon(user)
+                    handle.connections.remove(connection)
+                connection.detach_soon(handle)
 
 
 _shared: Final[dict[tuple[Any, ...], BaseConnection]] = {}
@@ -438,7 +438,7 @@ os.register_at_fork(after_in_child=_leave_to_parent)
 __all__ = [
     "BaseConnection",
     "ConnectionRetired",
-    "ConnectionUser",
+    "ClientHandle",
     "open_connection",
     "acquire_connection",
     "disconnect_from",

@@ -39,8 +39,8 @@ from zkv.runtime.client.shared_connections import (
     MANY_CALLS,
     RELEASE_WAIT_MS,
     BaseConnection,
+    ClientHandle,
     ConnectionRetired,
-    ConnectionUser,
 )
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams
@@ -66,13 +66,13 @@ STALE_MS: Final = 20.0
 
 
 class PendingCall:
-    """The handle of a call that is queued, in flight or done."""
+    """A call that is queued, in flight or done."""
 
-    __slots__ = ("abandoned", "call", "connection", "submitted", "user", "watcher")
+    __slots__ = ("abandoned", "call", "connection", "handle", "submitted", "watcher")
 
-    def __init__(self, connection: Connection, user: ConnectionUser, call: Call | None) -> None:
+    def __init__(self, connection: Connection, handle: ClientHandle, call: Call | None) -> None:
         self.connection = connection
-        self.user = user
+        self.handle = handle
         self.call = call
         """None for a waiting thread that has no call of its own."""
         self.submitted = False
@@ -95,9 +95,9 @@ class _Waiter(PendingCall):
     is_complete: bool
     """Whether `Connection._complete` has initialized it. Only the fast path uses this."""
 
-    def __init__(self, connection: Connection, user: ConnectionUser, call: Call | None, deadline_ms: float) -> None:
+    def __init__(self, connection: Connection, handle: ClientHandle, call: Call | None, deadline_ms: float) -> None:
         # `super().__init__` is inlined for speed, because every call creates a waiter.
-        self.connection, self.user, self.call, self.submitted, self.abandoned = connection, user, call, False, False
+        self.connection, self.handle, self.call, self.submitted, self.abandoned = connection, handle, call, False, False
         self.deadline_ms = deadline_ms
         self.thread = threading.get_ident()
         self.has_left = False
@@ -125,9 +125,9 @@ class _Watcher(_Waiter):
     __slots__ = ("pending",)
 
     def __init__(
-        self, connection: Connection, user: ConnectionUser, pending: Sequence[PendingCall], until_ms: float
+        self, connection: Connection, handle: ClientHandle, pending: Sequence[PendingCall], until_ms: float
     ) -> None:
-        super().__init__(connection, user, None, until_ms)
+        super().__init__(connection, handle, None, until_ms)
         self.pending = pending
 
     @property
@@ -190,14 +190,14 @@ class Connection(BaseConnection):
         """The shard map, or None if there is none yet or the sockets have not been read recently."""
         return super().fresh_map if now_ms() - self._polled_ms <= STALE_MS else None
 
-    def perform(self, call: Call, user: ConnectionUser) -> None:
+    def perform(self, call: Call, handle: ClientHandle) -> None:
         """Run a call until each of its operations has a result or a failure. Thread-safe.
 
         Raises ClosedError if the client is closed during the call, ConnectionRetired if the connection is unusable and
         the call had no effect, and Unavailable if the connection became unusable while the call was in flight.
         """
         self._check_admission()
-        waiter = _Waiter(self, user, call, call.deadline_ms)
+        waiter = _Waiter(self, handle, call, call.deadline_ms)
         try:
             try:
                 self._inbox.append(waiter)
@@ -216,7 +216,7 @@ class Connection(BaseConnection):
             self.check_retired(call)
 
     def perform_fast(
-        self, single: SingleOp, user: ConnectionUser, time_ms: float, deadline_ms: float
+        self, single: SingleOp, handle: ClientHandle, time_ms: float, deadline_ms: float
     ) -> OpResult | Call | None:
         """Run one operation on the fast path, if nothing else is in flight. Thread-safe. Raises like `perform`.
 
@@ -231,7 +231,7 @@ class Connection(BaseConnection):
         waiter.thread, waiter.has_left, waiter.is_complete = threading.get_ident(), False, False
         try:
             try:
-                if self.leader.setdefault(0, waiter) is not waiter or user.closed or self._closing or self.failed:
+                if self.leader.setdefault(0, waiter) is not waiter or handle.closed or self._closing or self.failed:
                     return None
                 if time_ms - self._polled_ms > STALE_MS:
                     self._poll_and_step(0.0)
@@ -247,26 +247,26 @@ class Connection(BaseConnection):
                     if not (self._waiters or self._closing or self.failed):
                         self._hand_over(waiter)
                     return result
-                call = self._complete(waiter, user).call
+                call = self._complete(waiter, handle).call
                 if frame is not None:
                     self._poll_and_step(None, [(int(request[0]), frame)])
                 if not waiter.done:
                     self._lead(waiter)
             finally:
                 if not waiter.has_left:
-                    self._leave(self._complete(waiter, user))
+                    self._leave(self._complete(waiter, handle))
         finally:
             if not waiter.has_left:
-                self._leave(self._complete(waiter, user))  # a signal interrupted the first attempt
+                self._leave(self._complete(waiter, handle))  # a signal interrupted the first attempt
         assert call is not None
         self.check_retired(call)
         return call
 
-    def _complete(self, waiter: _Waiter, user: ConnectionUser) -> _Waiter:
+    def _complete(self, waiter: _Waiter, handle: ClientHandle) -> _Waiter:
         """Finish initializing the waiter of `perform_fast`, with the call of its operation if that is in flight."""
         if not waiter.is_complete:
             call = self.core.fast_path.attach_call() if self.leader.get(0) is waiter else None
-            _Waiter.__init__(waiter, self, user, call, 0.0 if call is None else call.deadline_ms)
+            _Waiter.__init__(waiter, self, handle, call, 0.0 if call is None else call.deadline_ms)
             waiter.submitted, waiter.abandoned = call is not None, call is None
             if call is not None:
                 self._waiters[call] = waiter
@@ -275,21 +275,21 @@ class Connection(BaseConnection):
 
     # --- pending calls ------------------------------------------------------------------------------------------------
 
-    def begin(self, call: Call, user: ConnectionUser) -> PendingCall:
+    def begin(self, call: Call, handle: ClientHandle) -> PendingCall:
         """Queue a call without waiting for it. It is sent when a thread next waits for any call."""
         self._check_admission()
-        pending_call = PendingCall(self, user, call)
+        pending_call = PendingCall(self, handle, call)
         self._inbox.append(pending_call)
         return pending_call
 
-    def wait_any(self, pending: Sequence[PendingCall], timeout_ms: float, user: ConnectionUser) -> None:
+    def wait_any(self, pending: Sequence[PendingCall], timeout_ms: float, handle: ClientHandle) -> None:
         """Wait until one of the calls is done or abandoned, or the timeout expires. Thread-safe.
 
         Interrupting the wait does not cancel the calls. Raises ClosedError if the client is closed during the wait, and
         Unavailable if the connection becomes unusable. The calls are lost in both cases.
         """
         self._check_admission()
-        watcher = _Watcher(self, user, pending, now_ms() + timeout_ms)
+        watcher = _Watcher(self, handle, pending, now_ms() + timeout_ms)
         for pending_call in pending:
             pending_call.watcher = watcher
         if any(pending_call.done or pending_call.abandoned for pending_call in pending):
@@ -406,7 +406,7 @@ class Connection(BaseConnection):
 
     def _check_usable(self, waiter: _Waiter) -> None:
         """Raise an error if the client was closed or the connection is unusable."""
-        if waiter.user.closed or (self._closing and not self.is_unusable):
+        if waiter.handle.closed or (self._closing and not self.is_unusable):
             raise ClosedError("the client was closed during this call", outcome_unknown=waiter.submitted)
         if self.is_unusable:
             if not waiter.submitted or not _has_writes(waiter.call):
@@ -509,22 +509,22 @@ class Connection(BaseConnection):
         self._waker.close()
         super().after_fork()
 
-    def remove_user(self, user: ConnectionUser) -> None:
-        """Remove a user, and fail its calls in other threads with ClosedError. The calls of other users continue."""
-        super().remove_user(user)
+    def detach(self, handle: ClientHandle) -> None:
+        """Detach a client, and fail its calls in other threads with ClosedError. Those of other clients continue."""
+        super().detach(handle)
         if not self.retiring:
-            self.give_up([pending_call for pending_call in list(self._pending.values()) if pending_call.user is user])
+            self.give_up([pending for pending in list(self._pending.values()) if pending.handle is handle])
             for other in (*list(self._waiters.values()), *_waiters_in(self._inbox), *list(self._watchers)):
-                if other.user is user:
+                if other.handle is handle:
                     other.wake()
-            self._wake_leader()  # one of the user's threads may be the leader
+            self._wake_leader()  # one of the client's threads may be the leader
 
     def close(self) -> None:
         """Close every socket. Calls in flight in other threads fail with ClosedError."""
         self._closing = True
         if self.is_reentered():
             return  # the interrupted call closes the sockets when it returns
-        closer = _Waiter(self, ConnectionUser(), None, now_ms())
+        closer = _Waiter(self, ClientHandle(), None, now_ms())
         closer.abandoned = True
         while self.leader.setdefault(0, closer) is not closer:
             self._wake_leader()

@@ -20,7 +20,7 @@ def test_call_in_flight_is_retried_only_if_it_is_a_read(cluster, op, is_retried)
     with cluster.client(sticky=True) as kv:
         kv.get("key")
         connection = kv._get_connection()
-        waiter = _Waiter(connection, kv._user, call_of(One(op, "key", None), now_ms(), 1000), now_ms() + 1000)
+        waiter = _Waiter(connection, kv._handle, call_of(One(op, "key", None), now_ms(), 1000), now_ms() + 1000)
         waiter.submitted = connection.failed = True
         with pytest.raises(Unavailable) as raised:
             connection._check_usable(waiter)

@@ -195,7 +195,7 @@ def test_procedure_keeps_its_promise_after_a_cancellation_at_any_await(cluster, 
                     with naming_point(run):
                         assert bool(was_cancelled) == bool(run.where), "the cancellation did not reach the caller"
                         run.check_at_once()
-                        assert await (neighbour if kv._user.closed else kv).get("warm", "missing") == "missing"
+                        assert await (neighbour if kv._handle.closed else kv).get("warm", "missing") == "missing"
                         if tasks := asyncio.all_tasks() - {asyncio.current_task()}:
                             assert not (await asyncio.wait(tasks, timeout=WAIT_S))[1], "a task keeps running"
                 if not run.where:

@@ -8,7 +8,7 @@ import pytest
 from tests.unit.core.client.harness import A, B, C, ClientHarness, keys_of, map_of
 from zkv.client.plans import One
 from zkv.core import operations
-from zkv.core.client import calls, turns
+from zkv.core.client import calls, gathering
 from zkv.core.client.fast_path import single_call
 from zkv.core.client.routing import BATCH_OPS
 from zkv.core.keys import pack_tuple
@@ -19,10 +19,10 @@ ON_A, ON_B = keys_of(0, 6), keys_of(1, 6)
 
 
 class Loop(ClientHarness):
-    """Plays an event loop. Without `in_turns`, each operation gets a call of its own, as a reference."""
+    """Plays an event loop. Without `gathers`, each operation gets a call of its own, as a reference."""
 
-    def __init__(self, *, in_turns=True, welcome=True):
-        self.in_turns, self.places, self.results = in_turns, [], {}
+    def __init__(self, *, gathers=True, welcome=True):
+        self.gathers, self.places, self.results = gathers, [], {}
         super().__init__(welcome=welcome)
         if welcome:
             self.call(operations.GET, [ON_A[0], ON_B[0]])
@@ -31,9 +31,9 @@ class Loop(ClientHarness):
     def start(self, op, key, timeout_ms=5000.0, **columns):
         """Start an operation, and return its number."""
         single, number = One(op, key, None, **columns), len(self.places)
-        if self.in_turns:
-            turn = self.core.turns.add(single, self.now_ms, self.now_ms + timeout_ms, number, None)
-            self.places.append((turn, len(turn.rows) - 1))
+        if self.gathers:
+            gathered = self.core.gatherer.add(single, self.now_ms, self.now_ms + timeout_ms, number, None)
+            self.places.append((gathered, len(gathered.rows) - 1))
         else:
             self.places.append(self.core.submit(single_call(single, self.now_ms, self.now_ms + timeout_ms)))
         return number
@@ -42,28 +42,28 @@ class Loop(ClientHarness):
         return [self.start(operations.PUT, key, timeout_ms, value=key) for key in keys]
 
     def step(self, *arguments):
-        self.core.turns.submit_gathered()
+        self.core.gatherer.submit_gathered()
         super().step(*arguments)
-        for number, result in self.core.turns.answered:
+        for number, result in self.core.gatherer.answered:
             assert number not in self.results
             self.results[number] = result
-        self.core.turns.answered.clear()
-        assert turns.Turn not in map(type, self.core.finished)
+        self.core.gatherer.answered.clear()
+        assert gathering.GatheredCall not in map(type, self.core.finished)
 
     def answer(self, *requests):
         for request in requests:
             self.reply(request, [7] * len(request.keys), values=list(request.keys))
 
     def cancel(self, number):
-        call = self.core.turns.call_of(*self.places[number]) if self.in_turns else self.places[number]
+        call = self.core.gatherer.call_of(*self.places[number]) if self.gathers else self.places[number]
         if call is not None:
             self.core.abandon(call)
 
     def own_call(self, number):
-        if not self.in_turns:
+        if not self.gathers:
             return self.places[number]
-        turn, position = self.places[number]
-        return turn.parts.get(position)
+        gathered, position = self.places[number]
+        return gathered.parts.get(position)
 
     def outcome(self, number):
         """Return the result or the failure of an operation, or None while it has neither."""
@@ -74,7 +74,7 @@ class Loop(ClientHarness):
         return (call.failure or call.single_result()) if call.done else None
 
 
-def test_operations_of_one_turn_are_one_call_and_each_reply_is_delivered_at_once():
+def test_gathered_operations_are_one_call_and_each_reply_is_delivered_at_once():
     loop = Loop()
     numbers = loop.puts(ON_A + ON_B)
     loop.step()
@@ -82,10 +82,10 @@ def test_operations_of_one_turn_are_one_call_and_each_reply_is_delivered_at_once
     assert (len(loop.core.calls), to_a.keys, to_b.keys) == (1, ON_A, ON_B)
     loop.answer(to_b)
     assert {number: result.value for number, result in loop.results.items()} == dict(enumerate(ON_B, 6))
-    assert loop.core.turns.count == 6
+    assert loop.core.gatherer.count == 6
     loop.answer(to_a)
     assert [loop.results[number].value for number in numbers] == ON_A + ON_B
-    assert (loop.core.calls, loop.core.turns.running, loop.core.turns.count) == ({}, {}, 0)
+    assert (loop.core.calls, loop.core.gatherer.running, loop.core.gatherer.count) == ({}, {}, 0)
 
 
 @pytest.mark.parametrize(
@@ -139,11 +139,11 @@ def test_retried_operation_gets_a_call_that_reports_its_attempts():
     assert [batch.attempts for batch in loop.own_call(5).batches] == [2]
 
 
-def test_turn_is_no_longer_than_a_batch():
+def test_gathered_call_is_no_longer_than_a_batch():
     loop = Loop()
     loop.puts(ON_A[:1] * (BATCH_OPS + 10))
     loop.step()
-    assert [turn.count for turn in loop.core.turns.running] == [BATCH_OPS, 10]
+    assert [gathered.count for gathered in loop.core.gatherer.running] == [BATCH_OPS, 10]
 
 
 @pytest.mark.parametrize("case", ["few", "no map", "any replica", "feature", "tuple", "new link", "broken link"])
@@ -156,15 +156,15 @@ def test_operations_that_cannot_be_queued_together_get_their_own_calls(case):
     elif case == "broken link":
         loop.core.disconnected(A)
     numbers = [loop.start(op, key) for key in keys]
-    loop.core.turns.submit_gathered()
+    loop.core.gatherer.submit_gathered()
     assert list(loop.core.calls) == [loop.own_call(number) for number in numbers]
-    assert not loop.core.turns.count
+    assert not loop.core.gatherer.count
 
 
-def history(seed, *, in_turns):
+def history(seed, *, gathers):
     """Return the requests and the outcomes after each event of a random schedule, and the requests' deadlines."""
     deadlines_ms = []
-    rng, loop, unanswered, seen = random.Random(seed), Loop(in_turns=in_turns), [], []
+    rng, loop, unanswered, seen = random.Random(seed), Loop(gathers=gathers), [], []
     events = ["start", "cancel", "answer", "mixed", "wait", "refuse", "break", "map", "fail all"]
     for version, event in enumerate(rng.choices(events, [6, 3, 6, 3, 4, 1, 0.5, 0.5, 0.2], k=40), 2):
         if event == "start":
@@ -201,13 +201,13 @@ def history(seed, *, in_turns):
         seen += [request._replace(deadline_ms=0) for request in requests]
         seen.append(list(map(loop.outcome, range(len(loop.places)))))
     loop.wait(2000.0)
-    assert (loop.core.calls, loop.core.turns.running, loop.core.turns.count) == ({}, {}, 0)
+    assert (loop.core.calls, loop.core.gatherer.running, loop.core.gatherer.count) == ({}, {}, 0)
     return [*seen, *map(loop.outcome, range(len(loop.places)))], deadlines_ms
 
 
 @pytest.mark.parametrize("first_seed", range(0, 100, 25))
-def test_turns_send_and_report_exactly_what_separate_calls_do(first_seed):
+def test_gathered_calls_send_and_report_exactly_what_separate_calls_do(first_seed):
     for seed in range(first_seed, first_seed + 25):
-        (seen, deadlines_ms), (expected, limits_ms) = history(seed, in_turns=True), history(seed, in_turns=False)
+        (seen, deadlines_ms), (expected, limits_ms) = history(seed, gathers=True), history(seed, gathers=False)
         assert seen == expected, f"seed {seed}"
         assert all(map(le, deadlines_ms, limits_ms)), f"seed {seed}"

@@ -14,7 +14,7 @@ from zkv.gateway import limits
 from zkv.gateway.commands.blocking.lines import Items, Waiter
 from zkv.gateway.commands.pops import Pop, first_of
 from zkv.gateway.data import INT_MAX, Name
-from zkv.gateway.plans import Action, Call, Steps
+from zkv.gateway.plans import Action, KeyCommand, TransactionCommand
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several
 from zkv.gateway.session import Session
 from zkv.runtime.clock import now_s
@@ -89,13 +89,13 @@ def blocking_pop(session: Session, keys: Sequence[Name], pop: Pop, wait_s: float
     return Action(run, whole, outlives_client=True)
 
 
-def blocking_move(session: Session, move: Steps, wait_s: float) -> Action:
+def blocking_move(session: Session, move: TransactionCommand, wait_s: float) -> Action:
     """Return the plan that moves an item as soon as there is one. A move loses nothing, and so is never undone."""
     until_s = deadline_after(wait_s)
     return Action(lambda: _serve(session, "deque", move.keys[:1], [move], until_s()), move)
 
 
-async def _attempt(session: Session, attempts: Sequence[Call | Steps]) -> Reply:
+async def _attempt(session: Session, attempts: Sequence[KeyCommand | TransactionCommand]) -> Reply:
     for plan in attempts:
         if _is_final(reply := await session.database.execute(plan)):
             break
@@ -115,7 +115,7 @@ async def _serve(
     session: Session,
     kind: str,
     keys: Sequence[Name],
-    attempts: Sequence[Call | Steps],
+    attempts: Sequence[KeyCommand | TransactionCommand],
     until_s: float,
     *,
     takes_several: bool = False,

@@ -21,7 +21,7 @@ from zkv.gateway.commands.copies import stored_in
 from zkv.gateway.commands.members import at_least, scored, text_of
 from zkv.gateway.data import Name, all_stored, integer, real, stored
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import Plan, Steps
+from zkv.gateway.plans import Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
@@ -172,7 +172,7 @@ def _plan(
     arguments: Sequence[bytes],
     allowed: Sequence[bytes],
     destination: bytes | None = None,
-) -> Steps:
+) -> TransactionCommand:
     """Return the plan for `numkeys key … option …`. The command that allows LIMIT only counts."""
     if (count := integer(arguments[0])) < 1:
         raise CommandError(f"ERR at least 1 input key is needed for '{name}' command")
@@ -189,7 +189,7 @@ def _plan(
     async def compute(tx: AsyncTransaction) -> list[Any]:
         return list((await combine(tx))[0].items())
 
-    async def procedure(tx: AsyncTransaction) -> Reply:
+    async def body(tx: AsyncTransaction) -> Reply:
         result, options = await combine(tx)
         if b"limit" in allowed:
             return min(len(result), options.limit or len(result))
@@ -197,7 +197,9 @@ def _plan(
         return scored(items) if options.with_scores else [text_of(member) for member, _ in items]
 
     return (
-        Steps(keys, procedure) if destination is None else stored_in(stored(destination), "sorted set", keys, compute)
+        TransactionCommand(keys, body)
+        if destination is None
+        else stored_in(stored(destination), "sorted set", keys, compute)
     )
 
 

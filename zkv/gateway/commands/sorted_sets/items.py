@@ -13,7 +13,7 @@ from zkv.gateway.commands.pops import SortedPop, first_of, keys_and_count
 from zkv.gateway.commands.splitting import with_items
 from zkv.gateway.data import Name, all_stored, real, stored
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import Call, Calls, Plan, Steps
+from zkv.gateway.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Pairs, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
@@ -60,7 +60,7 @@ def zincrby(session: Session, key: bytes, increment: bytes, member: bytes) -> Pl
 
 
 def _increment(key: Name, member: Name, by: float, conditions: set[bytes]) -> Plan:
-    async def procedure(tx: AsyncTransaction) -> Reply:
+    async def body(tx: AsyncTransaction) -> Reply:
         before = _score(await tx.sorted_set(key).score(member))
         if (b"xx" if before is None else b"nx") in conditions:
             return None
@@ -74,8 +74,8 @@ def _increment(key: Name, member: Name, by: float, conditions: set[bytes]) -> Pl
         return total
 
     if conditions or not isfinite(by):
-        return Steps([key], procedure)
-    return Call(key, lambda kv: kv.sorted_set(key).incr(member, by), float, is_direct=True, procedure=procedure)
+        return TransactionCommand([key], body)
+    return KeyCommand(key, lambda kv: kv.sorted_set(key).incr(member, by), float, is_direct=True, body=body)
 
 
 @command("zrem", "write")
@@ -87,22 +87,22 @@ def zrem(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
 @command("zcard")
 def zcard(session: Session, key: bytes) -> Plan:
     name = stored(key)
-    return Call(name, lambda kv: kv.sorted_set(name).length(), int, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.sorted_set(name).length(), int, is_direct=True, writes=False)
 
 
 @command("zscore")
 def zscore(session: Session, key: bytes, member: bytes) -> Plan:
     name = stored(key)
-    return Call(name, lambda kv: kv.sorted_set(name).score(stored(member)), _score, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.sorted_set(name).score(stored(member)), _score, is_direct=True, writes=False)
 
 
 @command("zmscore")
 def zmscore(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
-    return Calls([zscore(session, key, name) for name in (member, *more)], unless_failed(list))
+    return KeyCommands([zscore(session, key, name) for name in (member, *more)], unless_failed(list))
 
 
-def _rank(key: Name, member: Name, reverse: bool) -> Call:
-    return Call(
+def _rank(key: Name, member: Name, reverse: bool) -> KeyCommand:
+    return KeyCommand(
         key,
         lambda kv: kv.sorted_set(key).rank(member, reverse=reverse),
         lambda rank: rank,
@@ -125,19 +125,19 @@ def zrevrank(session: Session, key: bytes, member: bytes) -> Plan:
 def zrandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
     name, choice = stored(key), Choice.parse(arguments, b"withscores")
 
-    async def procedure(tx: AsyncTransaction) -> Reply:
+    async def body(tx: AsyncTransaction) -> Reply:
         scores = tx.sorted_set(name)
         if abs(choice.wanted or 0) > _RANDOM_RANKS:
             return choice.reply(choice.among(scored(await scores.range_by_rank())))
         ranks = choice.among(range(await scores.length()))
         return choice.reply(scored([item for rank in ranks for item in await scores.range_by_rank(rank, rank + 1)]))
 
-    return Steps([name], procedure)
+    return TransactionCommand([name], body)
 
 
 def _pop(key: Name, count: int | None, lowest: bool) -> Plan:
     if count == 0:
-        return Call(key, lambda kv: kv.sorted_set(key).length(), lambda _: [], is_direct=True, writes=False)
+        return KeyCommand(key, lambda kv: kv.sorted_set(key).length(), lambda _: [], is_direct=True, writes=False)
     return SortedPop(lowest, count or 1, lambda _, pairs: pairs[0] if count is None else Pairs(pairs), []).plan(key)
 
 

@@ -17,7 +17,7 @@ from zkv.gateway.commands.splitting import after_first_step, removal, splittable
 from zkv.gateway.data import INT_MAX, Name, integer, stored
 from zkv.gateway.database import Database
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import Call, Calls, Plan
+from zkv.gateway.plans import KeyCommand, KeyCommands, Plan
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import TWO_KEYS, command
@@ -100,8 +100,8 @@ def _range(query: _Query, key: bytes, start: bytes, stop: bytes, options: Sequen
         return scored(items) if query.with_scores else [text_of(member) for member, _ in items]
 
     if len(reads) == 1:
-        return Call(name, reads[0], lambda items: reply([items]), writes=False)
-    return Calls([Call(name, read, list, writes=False) for read in reads], unless_failed(reply))
+        return KeyCommand(name, reads[0], lambda items: reply([items]), writes=False)
+    return KeyCommands([KeyCommand(name, read, list, writes=False) for read in reads], unless_failed(reply))
 
 
 @command("zrange")
@@ -148,17 +148,17 @@ def zrangestore(session: Session, destination: bytes, key: bytes, start: bytes, 
 @command("zcount")
 def zcount(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
     name, interval = stored(key), by_score(low, high)
-    return Call(name, lambda kv: kv.sorted_set(name).count(**interval), int, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.sorted_set(name).count(**interval), int, is_direct=True, writes=False)
 
 
 @command("zlexcount")
 def zlexcount(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
     name = stored(key)
 
-    def count(interval: Interval) -> Call:
-        return Call(name, lambda kv: kv.sorted_set(name).count_by_member(**interval), int, writes=False)
+    def count(interval: Interval) -> KeyCommand:
+        return KeyCommand(name, lambda kv: kv.sorted_set(name).count_by_member(**interval), int, writes=False)
 
-    return Calls(list(map(count, by_name(low, high))), unless_failed(sum))
+    return KeyCommands(list(map(count, by_name(low, high))), unless_failed(sum))
 
 
 @command("zremrangebyrank", "write")
@@ -168,7 +168,7 @@ def zremrangebyrank(session: Session, key: bytes, start: bytes, stop: bytes) -> 
     async def entries(client: AsyncClient) -> int:
         return 2 * len(range(await client.sorted_set(name).length())[slice(*ranks)])
 
-    return removal(Call(name, lambda kv: kv.sorted_set(name).remove_by_rank(*ranks), int), entries)
+    return removal(KeyCommand(name, lambda kv: kv.sorted_set(name).remove_by_rank(*ranks), int), entries)
 
 
 @command("zremrangebyscore", "write")
@@ -178,15 +178,15 @@ def zremrangebyscore(session: Session, key: bytes, low: bytes, high: bytes) -> P
     async def entries(client: AsyncClient) -> int:
         return 2 * await client.sorted_set(name).count(**interval)
 
-    return removal(Call(name, lambda kv: kv.sorted_set(name).remove_by_score(**interval), int), entries)
+    return removal(KeyCommand(name, lambda kv: kv.sorted_set(name).remove_by_score(**interval), int), entries)
 
 
 @command("zremrangebylex", "write")
 def zremrangebylex(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
     name, intervals = stored(key), by_name(low, high)
 
-    def remove(interval: Interval) -> Call:
-        return Call(name, lambda kv: kv.sorted_set(name).remove_by_member(**interval), int)
+    def remove(interval: Interval) -> KeyCommand:
+        return KeyCommand(name, lambda kv: kv.sorted_set(name).remove_by_member(**interval), int)
 
     async def entries(client: AsyncClient) -> int:
         return 2 * sum([await client.sorted_set(name).count_by_member(**interval) for interval in intervals])
@@ -197,4 +197,4 @@ def zremrangebylex(session: Session, key: bytes, low: bytes, high: bytes) -> Pla
         with after_first_step():
             return removed + await text.send(database.client)
 
-    return splittable(Calls(list(map(remove, intervals)), unless_failed(sum)), in_steps, entries)
+    return splittable(KeyCommands(list(map(remove, intervals)), unless_failed(sum)), in_steps, entries)

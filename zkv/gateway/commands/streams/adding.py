@@ -18,7 +18,7 @@ from zkv.gateway.commands.streams.verbs import NO_KEY, Verbs, one_verb, own_last
 from zkv.gateway.data import Name, integer, pairs, stored
 from zkv.gateway.database import Database
 from zkv.gateway.failures import SYNTAX, wrong_arity
-from zkv.gateway.plans import Call, Plan, Steps
+from zkv.gateway.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command
@@ -175,8 +175,8 @@ def xadd(session: Session, key: bytes, first: bytes, second: bytes, third: bytes
     is_simple = not options.trims or (options.is_approximate and options.minid is None and options.limit is None)
     if allowed is None and options.creates and is_simple and all(dollar.next_command for dollar in dollars):
         maxlen = options.maxlen
-        return Call(name, lambda kv: kv.stream(name, maxlen).add(value), announce, is_direct=True, procedure=run)
-    plan = Steps([name], run)
+        return KeyCommand(name, lambda kv: kv.stream(name, maxlen).add(value), announce, is_direct=True, body=run)
+    plan = TransactionCommand([name], run)
     return splittable(plan, in_steps, partial(options.backlog, name)) if options.may_be_long else plan
 
 
@@ -195,8 +195,8 @@ def xtrim(session: Session, key: bytes, first: bytes, second: bytes, *more: byte
 
     backlog = partial(options.backlog, name) if options.may_be_long else None
     if options.limit:
-        return splittable(Steps([name], run), in_steps, backlog)
-    call = Call(name, lambda kv: kv.stream(name).trim(options.maxlen, before=options.minid), int, procedure=run)
+        return splittable(TransactionCommand([name], run), in_steps, backlog)
+    call = KeyCommand(name, lambda kv: kv.stream(name).trim(options.maxlen, before=options.minid), int, body=run)
     return splittable(call, in_steps, backlog)
 
 

@@ -37,7 +37,7 @@ from zkv.gateway.commands.streams.verbs import (
 from zkv.gateway.data import Name, all_stored
 from zkv.gateway.database import Database, execute_inside
 from zkv.gateway.failures import is_wrong_type
-from zkv.gateway.plans import Action, Call, Plan, Steps
+from zkv.gateway.plans import Action, KeyCommand, Plan, TransactionCommand
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
@@ -81,11 +81,11 @@ class _GroupRead:
         self._group, self._consumer = checked_name(arguments.names[0]), checked_consumer(arguments.names[1])
         self._count = arguments.count or UNLIMITED
 
-    def plan(self) -> Call | Steps:
+    def plan(self) -> KeyCommand | TransactionCommand:
         """Return the plan that reads all streams without waiting."""
         if len(self._keys) == 1:
             return self._call(0)
-        return Steps(self._keys, self._read_all, self._read_in_steps)
+        return TransactionCommand(self._keys, self._read_all, self._read_in_steps)
 
     def _missing(self, at: int) -> CommandError:
         return no_key_or_group(self._arguments.keys[at], self._group, " in XREADGROUP with GROUP option")
@@ -95,7 +95,7 @@ class _GroupRead:
             raise CommandError(_DOLLAR)
         return _NEW if position == b">" else packed_id(position)
 
-    def _check(self, at: int) -> Call:
+    def _check(self, at: int) -> KeyCommand:
         """Return the call whose reply is the error that a stream or its id causes, or else whether it has a result."""
 
         def convert(counts: Sequence[Any] | None) -> Reply:
@@ -108,7 +108,7 @@ class _GroupRead:
     async def _check_all(self, database: Database) -> list[Reply]:
         return await database.execute_by_key([self._check(at) for at in range(len(self._keys))])
 
-    def _call(self, at: int) -> Call:
+    def _call(self, at: int) -> KeyCommand:
         """Return the call that reads one stream. Its reply is that of a command with only this stream."""
         try:
             after = self._after(at)

@@ -19,7 +19,7 @@ from zkv.gateway.commands.streams.verbs import (
     refusal_after,
 )
 from zkv.gateway.data import integer, stored
-from zkv.gateway.plans import Call, Plan
+from zkv.gateway.plans import KeyCommand, Plan
 from zkv.gateway.resp.replies import OK, CommandError, Reply, Status
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, SUBCOMMAND_KEY, command
@@ -60,7 +60,7 @@ def _options(subcommand: str, words: Sequence[bytes]) -> tuple[int, bool]:
     return entries_read, makes_stream
 
 
-def _on_stream(call: Call) -> Plan:
+def _on_stream(call: KeyCommand) -> Plan:
     return if_stream_exists(call, CommandError(_NO_STREAM))
 
 

@@ -24,7 +24,7 @@ from zkv.gateway.commands.streams.verbs import (
     run_verbs,
 )
 from zkv.gateway.data import Name, integer, stored
-from zkv.gateway.plans import Call, Calls, Plan, Steps
+from zkv.gateway.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply, Status
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, SUBCOMMAND_KEY, command
@@ -98,7 +98,7 @@ def _totals(info: StreamInfo, entries: Sequence[Reply]) -> dict[bytes, Reply]:
     }
 
 
-def _outermost(key: Name, *, is_last: bool) -> Call:
+def _outermost(key: Name, *, is_last: bool) -> KeyCommand:
     """Return the call that lists the first or the last entry."""
 
     def read(verbs: Verbs) -> Procedure[Reply]:
@@ -167,7 +167,7 @@ def xinfo_stream(session: Session, key: bytes, *options: bytes) -> Plan:
     name = stored(key)
     if not options:
         ends = _outermost(name, is_last=False), _outermost(name, is_last=True)
-        return Calls([one_verb(name, ("stream.info",)), *ends], _brief)
+        return KeyCommands([one_verb(name, ("stream.info",)), *ends], _brief)
     try:
         count = _full_count(options)
     except CommandError as error:
@@ -177,7 +177,7 @@ def xinfo_stream(session: Session, key: bytes, *options: bytes) -> Plan:
         return await run_verbs(kv, name, lambda verbs: _full(verbs, count))
 
     # It makes a call for each consumer. A transaction would hold them all up, and could still run out of time.
-    return Steps([name], describe, lambda database: describe(database.client))
+    return TransactionCommand([name], describe, lambda database: describe(database.client))
 
 
 @command("xinfo|help", keys=NO_KEYS)

@@ -9,7 +9,7 @@ from zkv.gateway.commands.streams.entries import shown_entries
 from zkv.gateway.commands.streams.ids import LAST_ID, id_text, interval_bound
 from zkv.gateway.data import Name, integer, stored
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import Call, Plan, Steps
+from zkv.gateway.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command
@@ -18,7 +18,7 @@ from zkv.gateway.table import command
 @command("xlen")
 def xlen(session: Session, key: bytes) -> Plan:
     name = stored(key)
-    return Call(name, lambda kv: kv.stream(name).length(), int, is_direct=True, writes=False)
+    return KeyCommand(name, lambda kv: kv.stream(name).length(), int, is_direct=True, writes=False)
 
 
 def _range(key: Name, start: bytes, end: bytes, options: Sequence[bytes], *, reverse: bool) -> Plan:
@@ -33,9 +33,9 @@ def _range(key: Name, start: bytes, end: bytes, options: Sequence[bytes], *, rev
         return NULL_ARRAY if await tx.kind(key) else []
 
     if count == 0:
-        return Steps([key], read_nothing)
+        return TransactionCommand([key], read_nothing)
     after, before = id_text(max(0, first - 1)), None if last == LAST_ID else id_text(last + 1)
-    return Call(
+    return KeyCommand(
         key, lambda kv: kv.stream(key).read(after, count, before=before, reverse=reverse), shown_entries, writes=False
     )
 

@@ -19,7 +19,7 @@ from zkv.gateway.commands.streams.verbs import Verbs, own_last, run_verbs
 from zkv.gateway.data import Name, all_stored, integer
 from zkv.gateway.dollars import Place
 from zkv.gateway.failures import SYNTAX, is_wrong_type
-from zkv.gateway.plans import Action, Call, Calls, Plan
+from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan
 from zkv.gateway.resp.replies import NULL_ARRAY, ByProtocol, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
@@ -83,26 +83,28 @@ class _Read:
         self._is_blocked = False
         """Whether a read has found nothing. From then on, a key of another type only has no entries, as in Redis."""
 
-    def plan(self) -> Call | Calls:
+    def plan(self) -> KeyCommand | KeyCommands:
         calls = [self._call(at, key) for at, key in enumerate(self._keys)]
         if len(calls) > 1:
-            return Calls(calls, self._combine)
+            return KeyCommands(calls, self._combine)
         convert, calls[0].convert = calls[0].convert, lambda result: self._combine([convert(result)])
         return calls[0]
 
-    def _call(self, at: int, key: Name) -> Call:
+    def _call(self, at: int, key: Name) -> KeyCommand:
         def note_end(end: StreamPage) -> Reply:
             self._ends[at] = int.from_bytes(own_last(end))
             return []
 
         if self._positions[at] == b"$":
-            return Call(key, lambda kv: run_verbs(kv, key, Verbs.end), note_end, is_direct=True, writes=False)
+            return KeyCommand(key, lambda kv: run_verbs(kv, key, Verbs.end), note_end, is_direct=True, writes=False)
         try:
             after = self._after(at)
         except CommandError as error:  # Redis checks the type first
             refusal = error
-            return Call(key, lambda kv: kv.stream(key).length(), lambda _: refusal, writes=False)
-        return Call(key, lambda kv: kv.stream(key).read(after, self._arguments.count), shown_entries, writes=False)
+            return KeyCommand(key, lambda kv: kv.stream(key).length(), lambda _: refusal, writes=False)
+        return KeyCommand(
+            key, lambda kv: kv.stream(key).read(after, self._arguments.count), shown_entries, writes=False
+        )
 
     def _after(self, at: int) -> str:
         if self._positions[at] == b">":

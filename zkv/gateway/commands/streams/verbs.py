@@ -22,7 +22,7 @@ from zkv.gateway.commands.streams.entries import delivered_fields
 from zkv.gateway.commands.streams.ids import shown_id
 from zkv.gateway.data import INT_MAX, Name
 from zkv.gateway.database import Database
-from zkv.gateway.plans import Call, Calls
+from zkv.gateway.plans import KeyCommand, KeyCommands
 from zkv.gateway.resp.replies import CommandError, Reply
 
 NO_KEY: Final = "ERR no such key"
@@ -82,19 +82,21 @@ def paged(
     *,
     writes: bool = True,
     is_direct: bool = False,
-) -> Call:
+) -> KeyCommand:
     """Return the plan of a procedure that returns its reply, or None for which the reply is `if_missing`."""
-    call = Call(key, lambda kv: run_verbs(kv, key, procedure), lambda reply: if_missing if reply is None else reply)
+    call = KeyCommand(
+        key, lambda kv: run_verbs(kv, key, procedure), lambda reply: if_missing if reply is None else reply
+    )
     return replace(call, is_direct=is_direct, writes=writes, alone=page_by_page(call))
 
 
-def one_verb(key: Name, call: Sequence[Any], convert: Callable[[Any], Reply] = lambda result: result) -> Call:
+def one_verb(key: Name, call: Sequence[Any], convert: Callable[[Any], Reply] = lambda result: result) -> KeyCommand:
     """Return the plan of `(verb, argument, …)`, which must never need a second page."""
     writes = VERBS[call[0]].effect != READS
-    return Call(key, lambda kv: run_verbs(kv, key, lambda verbs: verbs.call(*call)), convert, True, writes=writes)
+    return KeyCommand(key, lambda kv: run_verbs(kv, key, lambda verbs: verbs.call(*call)), convert, True, writes=writes)
 
 
-def refusal_after(key: Name, lookup: Sequence[Any], error: CommandError, *, if_missing: Reply) -> Call:
+def refusal_after(key: Name, lookup: Sequence[Any], error: CommandError, *, if_missing: Reply) -> KeyCommand:
     """Return the plan of a command with an invalid argument that Redis parses after it has found the key or group."""
     return one_verb(key, lookup, lambda found: if_missing if found is None else error)
 
@@ -113,7 +115,7 @@ def checked_consumer(name: bytes) -> bytes:
     return checked_name(name)
 
 
-def if_stream_exists(call: Call, otherwise: CommandError) -> Calls:
+def if_stream_exists(call: KeyCommand, otherwise: CommandError) -> KeyCommands:
     """Return the plan of a call on a group whose reply is `otherwise` if the whole stream is missing."""
     calls = one_verb(call.key, ("stream.info",)), call
 
@@ -124,4 +126,4 @@ def if_stream_exists(call: Call, otherwise: CommandError) -> Calls:
         replies = await database.execute_as_batch(calls)
         return combine(replies or [await page_by_page(part)(database) for part in calls])
 
-    return Calls(calls, combine, alone)
+    return KeyCommands(calls, combine, alone)
