@@ -216,7 +216,7 @@ class Database:
         `on_run` is called before each run of a transaction.
         """
         until_s = now_s() + limits.DEADLINE_S
-        keys = {key for plan in plans for key in keys_of(plan)}
+        keys = {key: None for plan in plans for key in keys_of(plan)}
         if len(keys) > TRANSACTION_KEYS:  # the client would find that out only after much work
             raise TooLarge(f"a transaction may use at most {TRANSACTION_KEYS:,} keys, but this one has {len(keys):,}")
         calls = [call for plan in plans for call in _calls_of(plan)]

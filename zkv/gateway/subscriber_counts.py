@@ -116,7 +116,7 @@ class SubscriberCounts:
 
     async def _write(self, kv: AsyncClient, changed: Iterable[bytes]) -> None:
         """Write the changed fields, or all of them if the hash may be missing or incomplete."""
-        if self._is_stored and await self._write_fields(kv, list(changed)):
+        if self._is_stored and await self._write_fields(kv, sorted(changed)):
             return
         self._is_stored = False
         await kv.delete(self._key)

@@ -38,7 +38,7 @@ class Cleanups:
     """The cleanups of one client that are in progress."""
 
     def __init__(self) -> None:
-        self._running: set[asyncio.Future[Any]] = set()
+        self._running: dict[asyncio.Future[Any], None] = {}
         """This also keeps the tasks alive, because the event loop has only weak references."""
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -84,13 +84,17 @@ class Cleanups:
             cancellation = error
         while now_s() < until_s and (running := [work for work in self._running if work.get_loop() is loop]):
             cancellation = await _wait(running[0], until_s, cancellation)
-            self._running.difference_update(work for work in running if work.done())
+            if running[0].done():
+                self._discard(running[0])
         if cancellation is not None:
             raise cancellation
 
     def _add(self, work: asyncio.Future[Any]) -> None:
-        self._running.add(work)
-        work.add_done_callback(self._running.discard)
+        self._running[work] = None
+        work.add_done_callback(self._discard)
+
+    def _discard(self, work: asyncio.Future[Any]) -> None:
+        self._running.pop(work, None)
 
 
 async def wait_after_cancellation(cleanup: asyncio.Future[None], cancellation: asyncio.CancelledError) -> BaseException:

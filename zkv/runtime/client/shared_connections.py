@@ -91,7 +91,11 @@ class BaseConnection:
 
     A client waits on a second connection, which is `for_waits`. A long poll on the first would keep its other calls off
     the fast path, and would make their threads hand over to one that waits. `seed` is the core of the first.
+
+    The simulator passes its own `links`, and replaces `core_class` and `_start_probe`.
     """
+
+    core_class = ClientCore
 
     def __init__(
         self,
@@ -106,12 +110,13 @@ class BaseConnection:
         scope: str | None = None,
         for_waits: bool = False,
         seed: ClientCore | None = None,
+        links: Links | None = None,
     ) -> None:
-        self.links = Links(
+        self.links = links or Links(
             sockets.process_context(), manager, Keyring(secret, role) if secret else None, detect_breaks=True
         )
         random_source = random.SystemRandom()
-        self.core = ClientCore(
+        self.core = self.core_class(
             random_source.randrange(2**32, 2**63),
             random.Random(random_source.randrange(2**63)),
             hedging=hedging,
@@ -251,11 +256,7 @@ class BaseConnection:
             for peer in core.pending_peers.to_probe:
                 member = core.map.members.get(peer)
                 if member is not None or peer == MANAGER:
-                    start_probe(
-                        self.links.managers if member is None else member.endpoint,
-                        self.links.keyring,
-                        partial(self._on_probe_result, peer),
-                    )
+                    self._start_probe(peer, self.links.managers if member is None else member.endpoint)
             core.pending_peers.to_probe.clear()
         if core.gone:
             self.failed = True
@@ -268,6 +269,9 @@ class BaseConnection:
         reason = core.pending_peers.absent.get(MANAGER)
         if isinstance(reason, Denial) and any(map(core.state.gate.missing, core.calls)):
             core.fail_all(DENIED, reason)
+
+    def _start_probe(self, peer: int, endpoint: str) -> None:
+        start_probe(endpoint, self.links.keyring, partial(self._on_probe_result, peer))
 
     def _on_probe_result(self, peer: int, diagnosis: Diagnosis) -> None:
         """Queue a probe result for the next step. This runs in the probe's thread."""
