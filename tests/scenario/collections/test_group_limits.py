@@ -6,7 +6,7 @@ from tests.scenario.collection_calls import C, call
 from tests.scenario.shared_waits import await_entry, outcome, waiting_cluster
 from tests.scenario.transaction_calls import cluster
 from zkv.core.node.collections.collection import Collection
-from zkv.core.node.collections.group_runs import Group
+from zkv.core.node.collections.group_runs import ConsumerGroup
 from zkv.core.protocol.collections import BRIEF_ITEMS, MAX_ITEMS
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, MAX_GROUPS, GroupCounts, StreamInfo
 from zkv.core.protocol.streams import ZERO_ID
@@ -58,13 +58,13 @@ def test_add_reads_few_ids_of_a_backlog_that_is_kept(monkeypatch):
 def test_removal_that_splits_a_run_in_every_group_writes_at_most_a_page(monkeypatch):
     bench, ids = stream_with_group(5)
     call(bench, "group.take", b"g", 5, HOUR_MS, 5)
-    save, written = Group.save, []
+    save, written = ConsumerGroup.save, []
 
     def recorded_save(group):
         save(group)
         written.append(len(group.stream.changed_rows()))
 
-    monkeypatch.setattr(Group, "save", recorded_save)
+    monkeypatch.setattr(ConsumerGroup, "save", recorded_save)
     assert call(bench, "stream.delete", [ids[2]]) == [1, False]
     assert 0 < written[0] * MAX_GROUPS <= MAX_ITEMS
 

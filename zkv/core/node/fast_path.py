@@ -29,7 +29,7 @@ from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD
 from zkv.core.node.replication.backup import Backup
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply, single_get_body
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.dispatcher import Dispatcher
@@ -312,7 +312,7 @@ class FastPath:
         part = new_tuple(
             WritesPart, (client, batch, watermark, None, shards, versions, keys, [value], results, expiries)
         )
-        waits: dict[Group, int] = {}
+        waits: dict[ReplicaGroup, int] = {}
         primary.write(waits, part)
         session.records[batch].attempt = 1
         if waits or op in operations.LONG_RESULTS:

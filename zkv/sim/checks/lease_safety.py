@@ -16,7 +16,7 @@ from copy import deepcopy
 from typing import Final
 
 from zkv.checkers.violations import Violation
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.takeover import Takeover
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import ReadGrant, read
@@ -30,7 +30,7 @@ NEVER: Final = float("-inf")
 class Activation:
     """The latest activation of a shard."""
 
-    def __init__(self, primary: NodeProcess, entry: Shard, group: Group) -> None:
+    def __init__(self, primary: NodeProcess, entry: Shard, group: ReplicaGroup) -> None:
         self.primary = primary
         self.entry = entry
         self.group = group

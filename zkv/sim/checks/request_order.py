@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from zkv.checkers.violations import Violation
 from zkv.core import operations
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission, Execute
@@ -43,7 +43,7 @@ class ExecutionOrder:
 
     def _execute(
         self, run: Execute, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]
-    ) -> dict[Group, int]:
+    ) -> dict[ReplicaGroup, int]:
         waits, client, arrival = run(request, reply, chosen), request.client, request.arrival.number
         for at in chosen:
             if reply.statuses and reply.statuses[at] not in (wire.OK, wire.UNMET):

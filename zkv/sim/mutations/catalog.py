@@ -48,7 +48,7 @@ from zkv.core.node.peers.leases import LeaseGrants, Leases
 from zkv.core.node.peers.streams import InStream, OutStream
 from zkv.core.node.replication.backfill import Backfill, Backfills
 from zkv.core.node.replication.backup import Backup
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.replication.takeover import Takeover, Takeovers
@@ -391,7 +391,7 @@ def rule_22_stale_reports_accepted(patch: Patch) -> None:
 @mutation
 def rule_22_commit_ignores_backfilled_learners(patch: Patch) -> None:
     """A primary commits writes without a learner whose backfill it has reported complete."""
-    patch.set(Group, "join", lambda self, learner: None)
+    patch.set(ReplicaGroup, "join", lambda self, learner: None)
 
 
 @mutation

@@ -7,7 +7,7 @@ from typing import Any
 
 from zkv.core.node.collections import claims, consumers, group_losses, groups, streams
 from zkv.core.node.collections.collection import Collection
-from zkv.core.node.collections.group_runs import Group, Selection, Transition, due, summary_of
+from zkv.core.node.collections.group_runs import ConsumerGroup, Selection, Transition, due, summary_of
 from zkv.core.node.execution.staging import FUNCTIONS
 from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.storage.locks import Key
@@ -27,18 +27,18 @@ def rule_61_delivery_not_recorded(patch: Patch) -> None:
 @group_mutation
 def rule_61_runs_not_split(patch: Patch) -> None:
     """A call that names some entries of a run changes all of them."""
-    former = Group.change
+    former = ConsumerGroup.change
 
-    def change(self: Group, selection: Selection, transition: Transition, *, singly: bool = False) -> None:
+    def change(self: ConsumerGroup, selection: Selection, transition: Transition, *, singly: bool = False) -> None:
         former(self, selection._replace(chosen=selection.ids), transition, singly=singly)
 
-    patch.set(Group, "change", change)
+    patch.set(ConsumerGroup, "change", change)
 
 
 @group_mutation
 def rule_61_rewound_runs_overlap(patch: Patch) -> None:
     """A rewound group gives a second run to an entry that is still pending."""
-    patch.set(Group, "overlaps", lambda self, first, last: False)
+    patch.set(ConsumerGroup, "overlaps", lambda self, first, last: False)
 
 
 @group_mutation
@@ -50,8 +50,8 @@ def rule_61_held_entries_delivered(patch: Patch) -> None:
 @group_mutation
 def rule_61_claim_kept_by_take(patch: Patch) -> None:
     """Every delivery of a group has the same claim."""
-    former = Group.new_claim
-    patch.set(Group, "new_claim", lambda self: self.record.last_claim or former(self))
+    former = ConsumerGroup.new_claim
+    patch.set(ConsumerGroup, "new_claim", lambda self: self.record.last_claim or former(self))
 
 
 @group_mutation
@@ -59,7 +59,7 @@ def rule_61_claim_kept_by_consumer(patch: Patch) -> None:
     """An entry keeps its claim when a Redis consumer takes it from a worker."""
     former = consumers._delivered
 
-    def delivered(group: Group, consumer: bytes, run: Run | None = None, *, counts: bool = True) -> Run:
+    def delivered(group: ConsumerGroup, consumer: bytes, run: Run | None = None, *, counts: bool = True) -> Run:
         changed = former(group, consumer, run, counts=counts)
         return changed._replace(claim=(run or changed).claim)
 
@@ -75,8 +75,8 @@ def rule_61_claims_restart(patch: Patch) -> None:
 @group_mutation
 def rule_61_claims_not_compared(patch: Patch) -> None:
     """A worker's call changes an entry that has another claim by now."""
-    former = Group.selections
-    patch.set(Group, "selections", lambda self, wanted: former(self, dict.fromkeys(wanted)))
+    former = ConsumerGroup.selections
+    patch.set(ConsumerGroup, "selections", lambda self, wanted: former(self, dict.fromkeys(wanted)))
 
 
 @group_mutation
@@ -97,11 +97,11 @@ def rule_61_numbers_reused(patch: Patch) -> None:
     patch.set_item(FUNCTIONS, "group.create", create)
 
 
-def _change_count_of_loss(patch: Patch, counted: Callable[[Group, Sequence[bytes]], int]) -> None:
+def _change_count_of_loss(patch: Patch, counted: Callable[[ConsumerGroup, Sequence[bytes]], int]) -> None:
     """Let each removal add `counted(group, ids)` to the trimmed entries of a group."""
     former = group_losses._record_loss
 
-    def record_loss(group: Group, ids: Sequence[bytes]) -> None:
+    def record_loss(group: ConsumerGroup, ids: Sequence[bytes]) -> None:
         trimmed = group.record.trimmed + counted(group, ids)
         former(group, ids)
         group.record = group.record._replace(trimmed=trimmed)
@@ -131,24 +131,24 @@ def rule_62_pending_entries_not_marked(patch: Patch) -> None:
 @group_mutation
 def rule_62_dropped_entries_not_counted(patch: Patch) -> None:
     """A group forgets a removed entry that no worker has completed, and does not count it."""
-    former = Group.forget
+    former = ConsumerGroup.forget
 
-    def forget(self: Group, run: Run) -> None:
+    def forget(self: ConsumerGroup, run: Run) -> None:
         trimmed = self.record.trimmed
         former(self, run)
         self.record = self.record._replace(trimmed=trimmed)
 
-    patch.set(Group, "forget", forget)
+    patch.set(ConsumerGroup, "forget", forget)
 
 
 @group_mutation
 def rule_62_lag_derived_from_totals(patch: Patch) -> None:
     """The lag is the number of entries that were added minus those that were read, which is wrong after a removal."""
 
-    def lag(self: Group) -> int:
+    def lag(self: ConsumerGroup) -> int:
         return summary_of(self.stream).removed + self.stream.length - max(0, self.record.entries_read)
 
-    patch.set(Group, "lag", property(lag))
+    patch.set(ConsumerGroup, "lag", property(lag))
 
 
 @group_mutation

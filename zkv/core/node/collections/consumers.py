@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, Final
 
 from zkv.core.node.collections.collection import FIRST, CallFailed
-from zkv.core.node.collections.group_runs import ABOVE_NAMES, GONE, Group, Selection
+from zkv.core.node.collections.group_runs import ABOVE_NAMES, GONE, ConsumerGroup, Selection
 from zkv.core.node.collections.groups import deliver_new, values_of, verb
 from zkv.core.node.collections.job_lines import READY, TAKEN
 from zkv.core.protocol import wire
@@ -26,14 +26,14 @@ SEEN_MS: Final = 1000
 _MAX_TRIES: Final = 2**63 - 1
 
 
-def _delivered(group: Group, consumer: bytes, run: Run | None = None, *, counts: bool = True) -> Run:
+def _delivered(group: ConsumerGroup, consumer: bytes, run: Run | None = None, *, counts: bool = True) -> Run:
     """Return a run that a consumer gets now. By default, it is one without entries that had no attempt."""
     run = run or Run(ZERO_ID, ZERO_ID, 0, TAKEN, 0, 0, 0, NO_CAUSE, 0, consumer)
     tries, claim, now_ms = min(run.tries + counts, _MAX_TRIES), group.new_claim(), group.stream.now_ms
     return run._replace(line=TAKEN, due_ms=NEVER_MS, tries=tries, claim=claim, delivered_ms=now_ms, consumer=consumer)
 
 
-def _see(group: Group, consumer: bytes, *, is_active: bool = False) -> None:
+def _see(group: ConsumerGroup, consumer: bytes, *, is_active: bool = False) -> None:
     known, now_ms = group.consumer(consumer), group.stream.now_ms
     if is_active:
         group.update_consumer(consumer, seen_ms=now_ms, active_ms=now_ms)
@@ -41,19 +41,19 @@ def _see(group: Group, consumer: bytes, *, is_active: bool = False) -> None:
         group.update_consumer(consumer, seen_ms=now_ms)
 
 
-def _idle_ms(group: Group, run: Run) -> int:
+def _idle_ms(group: ConsumerGroup, run: Run) -> int:
     """Return the idle time of a run. A Python worker's entry is not idle before its claim or its delay has ended."""
     now_ms = group.stream.now_ms
     return 0 if run.line != READY and now_ms < run.due_ms < NEVER_MS else max(0, now_ms - run.delivered_ms)
 
 
-def _entries(group: Group, low: bytes, consumer: bytes | None) -> Iterator[tuple[bytes, Run]]:
+def _entries(group: ConsumerGroup, low: bytes, consumer: bytes | None) -> Iterator[tuple[bytes, Run]]:
     """Yield each pending id from `low` on with its run, or only those of one consumer."""
     for run in group.runs(low, consumer):
         yield from ((entry_id, run) for entry_id in group.ids_of(run) if entry_id >= low)
 
 
-def _selections(group: Group, ids: Sequence[bytes]) -> list[Selection]:
+def _selections(group: ConsumerGroup, ids: Sequence[bytes]) -> list[Selection]:
     return list(group.selections(dict.fromkeys(ids)))
 
 
@@ -61,7 +61,7 @@ def _selections(group: Group, ids: Sequence[bytes]) -> list[Selection]:
 
 
 @verb
-def page(group: Group, low: bytes) -> ConsumerPage:
+def page(group: ConsumerGroup, low: bytes) -> ConsumerPage:
     """Return the first consumers whose names are at least `low`."""
     stream, start, rows = group.stream, group.scope + CONSUMER, []
     suffixes = stream.select(start + low, start + ABOVE_NAMES, BRIEF_ITEMS + 1)
@@ -76,7 +76,7 @@ def page(group: Group, low: bytes) -> ConsumerPage:
 
 @verb
 def pending(
-    group: Group, consumer: bytes | None, low: bytes, last: bytes, most: int, min_idle_ms: int
+    group: ConsumerGroup, consumer: bytes | None, low: bytes, last: bytes, most: int, min_idle_ms: int
 ) -> tuple[list[tuple[bytes, bytes, int, int]], bytes | None]:
     """Return (id, consumer, idle time, tries) for up to `most` pending entries from `low` to `last` that are idle.
 
@@ -98,7 +98,7 @@ def pending(
 
 
 @verb
-def create(group: Group, names: Sequence[bytes]) -> int:
+def create(group: ConsumerGroup, names: Sequence[bytes]) -> int:
     """Create the consumers that are missing, and return their number."""
     before = group.record.consumers
     for name in names:
@@ -108,7 +108,7 @@ def create(group: Group, names: Sequence[bytes]) -> int:
 
 
 @verb
-def delete(group: Group, consumer: bytes) -> tuple[int, bool]:
+def delete(group: ConsumerGroup, consumer: bytes) -> tuple[int, bool]:
     """Drop a page of a consumer's entries, and with the last the consumer. Return how many, and if more remain."""
     runs = list(islice(group.runs(ZERO_ID, consumer), CLAIMS_AT_ONCE + 1))
     for run in runs[:CLAIMS_AT_ONCE]:
@@ -123,7 +123,7 @@ def delete(group: Group, consumer: bytes) -> tuple[int, bool]:
 
 
 @verb
-def read(group: Group, consumer: bytes, most: int, needs_no_ack: bool) -> tuple[list[bytes], list[Any], bool]:
+def read(group: ConsumerGroup, consumer: bytes, most: int, needs_no_ack: bool) -> tuple[list[bytes], list[Any], bool]:
     """Deliver a page of up to `most` new entries. Return their ids and values, and whether the page was too small."""
     ids, values = deliver_new(group, most, None if needs_no_ack else lambda: _delivered(group, consumer))
     if ids:  # as in Redis 7.0, a read that gets nothing writes nothing
@@ -133,7 +133,7 @@ def read(group: Group, consumer: bytes, most: int, needs_no_ack: bool) -> tuple[
 
 
 @verb
-def history(group: Group, consumer: bytes, after: bytes, most: int) -> tuple[list[bytes], list[Any], bool]:
+def history(group: ConsumerGroup, consumer: bytes, after: bytes, most: int) -> tuple[list[bytes], list[Any], bool]:
     """Deliver a consumer's pending entries again. The result is as for `read`, with None for a removed value."""
     stream = group.stream
     found = list(islice(_entries(group, after + FIRST, consumer), min(most, CLAIMS_AT_ONCE) + 1))
@@ -150,7 +150,7 @@ def history(group: Group, consumer: bytes, after: bytes, most: int) -> tuple[lis
 
 
 @verb
-def ack(group: Group, ids: Sequence[bytes]) -> int:
+def ack(group: ConsumerGroup, ids: Sequence[bytes]) -> int:
     """Complete pending entries of any consumer, and return their number."""
     selections = _selections(group, ids)
     for selection in selections:
@@ -160,7 +160,7 @@ def ack(group: Group, ids: Sequence[bytes]) -> int:
 
 @verb
 def claim(
-    group: Group, consumer: bytes, ids: Sequence[bytes], min_idle_ms: int, options: Sequence[Any]
+    group: ConsumerGroup, consumer: bytes, ids: Sequence[bytes], min_idle_ms: int, options: Sequence[Any]
 ) -> tuple[list[bytes], list[Any], int]:
     """Give a consumer those of some pending entries that are idle, as XCLAIM does. Removed entries are dropped.
 
@@ -201,7 +201,7 @@ def claim(
 
 @verb
 def sweep(
-    group: Group, consumer: bytes, low: bytes, most: int, attempts: int, min_idle_ms: int, wants_ids: bool
+    group: ConsumerGroup, consumer: bytes, low: bytes, most: int, attempts: int, min_idle_ms: int, wants_ids: bool
 ) -> tuple[list[bytes], list[Any], list[bytes], bytes, int]:
     """Examine up to `attempts` pending entries from `low` on, and claim or drop up to `most`, as XAUTOCLAIM does.
 

@@ -13,7 +13,7 @@ from typing import Final
 from zkv.core.keys import END
 from zkv.core.node.collections import claims
 from zkv.core.node.collections.collection import Collection
-from zkv.core.node.collections.group_runs import GONE, Group, Selection, entry_ids, groups_of, summary_of
+from zkv.core.node.collections.group_runs import GONE, ConsumerGroup, Selection, entry_ids, groups_of, summary_of
 from zkv.core.protocol.groups import DELETED, MAX_GROUPS, NO_CAUSE, SCOPE, SUMMARY, Run
 from zkv.core.protocol.streams import ENTRY
 
@@ -60,19 +60,19 @@ def remove_entries(stream: Collection, ids: Sequence[bytes], *, is_trim: bool) -
     return len(ids), is_kept
 
 
-def _pending(group: Group, ids: Sequence[bytes]) -> filter[Selection]:
+def _pending(group: ConsumerGroup, ids: Sequence[bytes]) -> filter[Selection]:
     found = group.selections(dict.fromkeys(ids) if group.record.pending else {})
     return filter(lambda selection: selection.run.line != GONE, found)
 
 
-def _handled(group: Group, ids: Sequence[bytes]) -> Sequence[bytes]:
+def _handled(group: ConsumerGroup, ids: Sequence[bytes]) -> Sequence[bytes]:
     """Return the ids before the first that a group has not handled."""
     ids = ids[: bisect_right(ids, group.record.position)]
     first = next(_pending(group, ids), None)
     return ids if first is None else ids[: bisect_left(ids, first.chosen_ids[0])]
 
 
-def _affordable(group: Group, ids: Sequence[bytes], most: int) -> Sequence[bytes]:
+def _affordable(group: ConsumerGroup, ids: Sequence[bytes], most: int) -> Sequence[bytes]:
     """Return the first ids, of which at most `most` are pending in a group."""
     for selection in _pending(group, ids) if len(ids) > most else ():
         if len(chosen := selection.chosen_ids) > most:
@@ -81,7 +81,7 @@ def _affordable(group: Group, ids: Sequence[bytes], most: int) -> Sequence[bytes
     return ids
 
 
-def _record_loss(group: Group, ids: Sequence[bytes]) -> None:
+def _record_loss(group: ConsumerGroup, ids: Sequence[bytes]) -> None:
     def gone(run: Run) -> Run:
         is_held = claims.state_of(run, group.stream.now_ms) == "taken"
         return run._replace(line=GONE, due_ms=run.due_ms if is_held else 0, cause=NO_CAUSE)

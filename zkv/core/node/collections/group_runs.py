@@ -82,13 +82,15 @@ def entry_ids(stream: Collection, low: bytes, last: bytes | None, limit: int) ->
     return [suffix[1:] for suffix in stream.select(ENTRY + low, high, limit)]
 
 
-def groups_of(stream: Collection, low: bytes, limit: int) -> list[Group]:
+def groups_of(stream: Collection, low: bytes, limit: int) -> list[ConsumerGroup]:
     """Return the first `limit` groups of a stream whose names are at least `low`."""
     suffixes = stream.select(GROUP + low, GROUP + ABOVE_NAMES, limit)
-    return [Group(stream, suffix[len(GROUP) :], GroupRecord.unpacked(stream.get(suffix))) for suffix in suffixes]
+    return [
+        ConsumerGroup(stream, suffix[len(GROUP) :], GroupRecord.unpacked(stream.get(suffix))) for suffix in suffixes
+    ]
 
 
-class Group:
+class ConsumerGroup:
     """A group of a stream. Changes to its record and its consumers are staged by `save`."""
 
     def __init__(self, stream: Collection, name: bytes, record: GroupRecord) -> None:

@@ -19,7 +19,7 @@ from zkv.core.node.collections.collection import FIRST, CallFailed, Collection
 from zkv.core.node.collections.group_runs import (
     GONE,
     TIME_BYTES,
-    Group,
+    ConsumerGroup,
     Selection,
     Transition,
     due,
@@ -62,12 +62,12 @@ Delivery = tuple[bytes, int, int, Any, bytes]
 """(id, claim, tries, value, cause of the last failure)"""
 
 
-def verb(function: Callable[Concatenate[Group, P], R]) -> Callable[Concatenate[Collection, bytes, P], R | None]:
-    """Turn a function on a `Group` into a verb that finds the group by its name, and stages its changes."""
+def verb(function: Callable[Concatenate[ConsumerGroup, P], R]) -> Callable[Concatenate[Collection, bytes, P], R | None]:
+    """Turn a function on a `ConsumerGroup` into a verb that finds the group by its name, and stages its changes."""
 
     @wraps(function)
     def evaluate(stream: Collection, name: bytes, /, *arguments: P.args, **keywords: P.kwargs) -> R | None:
-        if (group := Group.find(stream, name)) is None:
+        if (group := ConsumerGroup.find(stream, name)) is None:
             return None
         result = function(group, *arguments, **keywords)
         group.save()
@@ -86,7 +86,7 @@ def values_of(stream: Collection, ids: Sequence[bytes]) -> list[Any]:
 # --- reads ------------------------------------------------------------------------------------------------------------
 
 
-def _counts_of(group: Group) -> GroupCounts:
+def _counts_of(group: ConsumerGroup) -> GroupCounts:
     record, now_ms, lag = group.record, group.stream.now_ms, group.lag
     delayed, taken, dead_letters, gone = 0, 0, 0, 0
     if record.pending:
@@ -111,7 +111,7 @@ def page(stream: Collection, low: bytes) -> tuple[list[GroupCounts], bool] | Non
     return (list(map(_counts_of, groups[:COUNTED_AT_ONCE])), stream.is_partial) if stream.exists else None
 
 
-def readiness(group: Group) -> tuple[int, float]:
+def readiness(group: ConsumerGroup) -> tuple[int, float]:
     """Return how many calls of `take` would at least have work, and the cluster time at which that grows by itself.
 
     Lost entries are work for one call, because only `take` frees their memory. They could otherwise keep a node full,
@@ -127,7 +127,7 @@ def readiness(group: Group) -> tuple[int, float]:
 
 
 @verb
-def dead(group: Group, after: bytes, most: int) -> tuple[list[Delivery], bytes | None]:
+def dead(group: ConsumerGroup, after: bytes, most: int) -> tuple[list[Delivery], bytes | None]:
     """Return up to `most` dead letters after a position, and the position of the last if more may follow."""
     most = min(most, CLAIMS_AT_ONCE)
     letters: list[tuple[bytes, Run]] = []
@@ -146,7 +146,7 @@ def dead(group: Group, after: bytes, most: int) -> tuple[list[Delivery], bytes |
 
 
 @verb
-def pending(group: Group, low: bytes) -> tuple[list[PendingRun], bool]:
+def pending(group: ConsumerGroup, low: bytes) -> tuple[list[PendingRun], bool]:
     """Return a page of the runs whose last id is at least `low`, and whether more follow."""
     now_ms, runs = group.stream.now_ms, list(islice(group.runs(low), CLAIMS_AT_ONCE + 1))
     group.stream.is_partial = len(runs) > CLAIMS_AT_ONCE
@@ -165,7 +165,7 @@ def create(
     Return whether it is new, its position, and the stream's generation. Return None if the stream does not exist and
     must not be made.
     """
-    if (group := Group.find(stream, name)) is not None:
+    if (group := ConsumerGroup.find(stream, name)) is not None:
         return False, group.record.position, streams.first_version(stream)
     if not (makes_stream or stream.exists):
         return None
@@ -180,7 +180,7 @@ def create(
 
 
 @verb
-def seek(group: Group, position: bytes | None, entries_read: int) -> bool:
+def seek(group: ConsumerGroup, position: bytes | None, entries_read: int) -> bool:
     """Continue after `position`, or by default after the last entry. Pending entries stay so."""
     position = streams.state_of(group.stream).own_last if position is None else position
     group.record = group.record._replace(position=position, entries_read=entries_read)
@@ -188,7 +188,7 @@ def seek(group: Group, position: bytes | None, entries_read: int) -> bool:
 
 
 @verb
-def delete(group: Group) -> bool:
+def delete(group: ConsumerGroup) -> bool:
     """Delete a group. If it is large, the trimmer removes the rest of its members."""
     stream, summary = group.stream, summary_of(group.stream)
     stream.delete(GROUP + group.name)
@@ -200,7 +200,7 @@ def delete(group: Group) -> bool:
 
 
 @verb
-def put(group: Group, rows: Sequence[Sequence[Any]], trimmed: int) -> bool:
+def put(group: ConsumerGroup, rows: Sequence[Sequence[Any]], trimmed: int) -> bool:
     """Give a copy the `PendingRun`s of its original, and add `trimmed` to its count of lost entries.
 
     A row that overlaps a run is skipped. A row of one id whose entry is missing enters the line GONE.
@@ -218,7 +218,7 @@ def put(group: Group, rows: Sequence[Sequence[Any]], trimmed: int) -> bool:
     return True
 
 
-def _run_of(group: Group, row: PendingRun, ids: Sequence[bytes], claim: int) -> Run:
+def _run_of(group: ConsumerGroup, row: PendingRun, ids: Sequence[bytes], claim: int) -> Run:
     now_ms, cause = group.stream.now_ms, CLAIM_EXPIRED if row.cause == EXPIRED_CAUSE else NO_CAUSE
     line = GONE if not ids else LAST if row.is_last else TAKEN if row.is_taken else DELAYED
     due_ms = NEVER_MS if row.due_in_ms is None else now_ms + row.due_in_ms if row.due_in_ms or row.is_taken else 0
@@ -232,7 +232,7 @@ def _run_of(group: Group, row: PendingRun, ids: Sequence[bytes], claim: int) -> 
 # --- taking -----------------------------------------------------------------------------------------------------------
 
 
-def deliver_new(group: Group, most: int, state: Callable[[], Run] | None) -> tuple[list[bytes], list[Any]]:
+def deliver_new(group: ConsumerGroup, most: int, state: Callable[[], Run] | None) -> tuple[list[bytes], list[Any]]:
     """Advance a group over a page of up to `most` entries, and return their ids and values.
 
     Unless `state` is None, they become pending in the state that it returns.
@@ -260,7 +260,7 @@ def deliver_new(group: Group, most: int, state: Callable[[], Run] | None) -> tup
     return ids, values
 
 
-def _due_batch(group: Group, most: int, max_tries: int | None) -> tuple[list[tuple[Run, list[bytes]]], bool]:
+def _due_batch(group: ConsumerGroup, most: int, max_tries: int | None) -> tuple[list[tuple[Run, list[bytes]]], bool]:
     """Return the due runs that hold the next `most` entries, with their ids, and whether new entries may follow them.
 
     An entry that must be alone ends the batch before it, or is the whole batch.
@@ -276,7 +276,7 @@ def _due_batch(group: Group, most: int, max_tries: int | None) -> tuple[list[tup
     return batch, most > 0 and len(batch) < CLAIMS_AT_ONCE
 
 
-def _take_again(group: Group, most: int, due_ms: int, max_tries: int | None) -> tuple[list[Delivery], bool]:
+def _take_again(group: ConsumerGroup, most: int, due_ms: int, max_tries: int | None) -> tuple[list[Delivery], bool]:
     """Claim up to `most` pending entries that are due. Return them, and whether new entries may follow them."""
     stream, taken = group.stream, list[Delivery]()
     batch, has_room = _due_batch(group, most, max_tries)
@@ -302,7 +302,7 @@ def _take_again(group: Group, most: int, due_ms: int, max_tries: int | None) -> 
 
 
 @verb
-def take(group: Group, most: int, hide_ms: int, max_tries: int | None) -> list[Delivery]:
+def take(group: ConsumerGroup, most: int, hide_ms: int, max_tries: int | None) -> list[Delivery]:
     """Claim a page of up to `most` entries, and hide them for `hide_ms`. Those that are due again come first."""
     now_ms, most, taken, has_room = group.stream.now_ms, min(most, BRIEF_ITEMS), list[Delivery](), True
     if group.record.pending and most:
@@ -328,7 +328,7 @@ def take(group: Group, most: int, hide_ms: int, max_tries: int | None) -> list[D
 # --- changing claimed entries -----------------------------------------------------------------------------------------
 
 
-def _change(group: Group, named: Claims, transition: Transition, *, singly: bool = False) -> list[bool]:
+def _change(group: ConsumerGroup, named: Claims, transition: Transition, *, singly: bool = False) -> list[bool]:
     """Apply a transition to the entries that still have the named claims, and return which had."""
     wanted, held = dict(named), set[bytes]()
     for selection in list(group.selections(wanted)):
@@ -338,7 +338,7 @@ def _change(group: Group, named: Claims, transition: Transition, *, singly: bool
 
 
 @verb
-def extend(group: Group, named: Claims, hide_ms: int, at_least: bool) -> list[bool]:
+def extend(group: ConsumerGroup, named: Claims, hide_ms: int, at_least: bool) -> list[bool]:
     """Hide claimed entries for `hide_ms` from now, or with `at_least` not for less than before. Return which were."""
     now_ms = group.stream.now_ms
 
@@ -351,7 +351,7 @@ def extend(group: Group, named: Claims, hide_ms: int, at_least: bool) -> list[bo
 
 
 @verb
-def release(group: Group, named: Claims, delay_ms: int, is_unused: bool, cause: bytes) -> list[bool]:
+def release(group: ConsumerGroup, named: Claims, delay_ms: int, is_unused: bool, cause: bytes) -> list[bool]:
     """Put claimed entries back after a delay, and return which were. An unused attempt keeps the earlier cause.
 
     If the node or the quota has no room for the cause, the entries are released without one.
@@ -370,7 +370,7 @@ def release(group: Group, named: Claims, delay_ms: int, is_unused: bool, cause: 
 
 
 @verb
-def revive(group: Group, named: Claims) -> list[bool]:
+def revive(group: ConsumerGroup, named: Claims) -> list[bool]:
     """Make claimed entries ready with a fresh set of attempts, and return which were. Removed ones stay lost."""
 
     def revive_run(run: Run) -> Run:
@@ -384,7 +384,7 @@ def revive(group: Group, named: Claims) -> list[bool]:
 
 
 @verb
-def _done(group: Group, named: Claims) -> list[bool]:
+def _done(group: ConsumerGroup, named: Claims) -> list[bool]:
     return _change(group, named, lambda _: None)
 
 

@@ -19,7 +19,7 @@ from zkv.core.node.execution.replacement import Replacement
 from zkv.core.node.execution.room import admit_put_back, admit_writes
 from zkv.core.node.execution.staging import Failed, Staging
 from zkv.core.node.execution.step_executor import StepExecutor, Writer
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.storage.locks import Key
@@ -49,7 +49,7 @@ class CollectionExecutor:
         self._handled_bytes = 0
         """The work of the current request. Beyond a limit, its further calls are refused."""
 
-    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> dict[Group, int]:
+    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> dict[ReplicaGroup, int]:
         """Execute the operations at the positions `chosen`, and return the commits that the reply must wait for."""
         versions, values = reply.columns()
         busy: set[Any] = set()
@@ -69,7 +69,7 @@ class CollectionExecutor:
                 reply.set_status(at, status)
                 if status not in wire.FAILED:
                     busy.add(key)
-        waits: dict[Group, int] = {}
+        waits: dict[ReplicaGroup, int] = {}
         for shard in reply.result_shards():
             self.steps.primary.depend_on_shard(waits, shard)
         return waits

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from zkv.core.node.collections import groups, queues, streams
 from zkv.core.node.collections.collection import Collection
-from zkv.core.node.collections.group_runs import Group
+from zkv.core.node.collections.group_runs import ConsumerGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.storage.registry import Key
@@ -251,14 +251,16 @@ class ItemWaits:
         header = header_of(state.storage.store.value(line.shard, topic.key))
         if topic.group is not None:
             is_stream = header is not None and header.kind == STREAM
-            group = Group.find(Collection(state, line.shard, header), topic.group) if header and is_stream else None
+            group = (
+                ConsumerGroup.find(Collection(state, line.shard, header), topic.group) if header and is_stream else None
+            )
             return (_FOR_ALL, inf) if group is None else self._entries(topic, line, group)
         if header is None or header.kind != QUEUE:
             return 0 if header is None else header.length, inf
         queue = Collection(state, line.shard, header)
         return queues.counts(queue)[0], state.now_ms + queues.next_due_ms(queue) - state.cluster_ms
 
-    def _entries(self, topic: Topic, line: _Line, group: Group) -> tuple[int, float]:
+    def _entries(self, topic: Topic, line: _Line, group: ConsumerGroup) -> tuple[int, float]:
         """Do what `_items` does for a group, and make its line depend on its record."""
         if (record_key := group.stream.prefix + GROUP + group.name) != line.record_key:
             self._stop_listening(line.record_key, topic)

@@ -28,7 +28,7 @@ from zkv.core.node.execution.parts import Parts, Result, owner_of_parts, result_
 from zkv.core.node.execution.staging import MAX_ROWS, Failed, Row, Staging
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.memory_limit import MemoryLimit
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
 from zkv.core.node.requests.request import ClientRequest
@@ -97,7 +97,7 @@ class StepExecutor:
         self._applied_ms, self._applied_rows = 0.0, 0
         """The time of the last step of this node that has applied entries here, and their number."""
 
-    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> dict[Group, int]:
+    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> dict[ReplicaGroup, int]:
         """Execute the steps at the positions `chosen`, and return the commits that the reply must wait for."""
         (versions, values), positions = reply.columns(), self.state.storage.store.positions
         self._handled_bytes, self._largest = 0, None
@@ -119,7 +119,7 @@ class StepExecutor:
                 if failure.status == wire.BUSY and failure.busy_cause in room.CAUSES_OF_WAITING:
                     home = request.values[at].home if request.values and request.op != operations.ATOMIC else shard
                     self.on_wait_for_room(shard, request.keys[at], home)
-        waits: dict[Group, int] = {}
+        waits: dict[ReplicaGroup, int] = {}
         for shard in reply.result_shards():
             self.primary.depend_on_shard(waits, shard)
         return waits

@@ -17,7 +17,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv.core.node.entries import pack_tombstone
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.state import NodeState
@@ -47,7 +47,7 @@ class TombstoneCollector:
         self._dropped_ms = -inf
         self._budget = CHECKED_PER_STEP
         """How many more tombstones may be checked at the time `_dropped_ms`."""
-        self._notices: dict[Group, list[tuple[int, int, Any]]] = defaultdict(list)
+        self._notices: dict[ReplicaGroup, list[tuple[int, int, Any]]] = defaultdict(list)
         """The (shard, version, key) that the current `drop` must announce to each group."""
         self._lowest_counters: dict[int, int] = {}
         """The cache of `ReadLeases.is_committed` for the current `drop`."""

@@ -30,7 +30,7 @@ from itertools import islice
 from typing import Any, Final
 
 from zkv.core.node.entries import columns_of, size_of_stored, spilled_length
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.sizes import size_of
 from zkv.core.node.state import NodeState
@@ -102,7 +102,7 @@ class Backfill:
         "shards",
     )
 
-    def __init__(self, group: Group, learner: int) -> None:
+    def __init__(self, group: ReplicaGroup, learner: int) -> None:
         self.group = group
         self.learner = learner
         self.sent: set[int] = set()
@@ -150,7 +150,7 @@ class Backfills:
     def __init__(self, state: NodeState, primary: Primary) -> None:
         self.state = state
         self.primary = primary
-        self.running: dict[tuple[Group, int], Backfill] = {}
+        self.running: dict[tuple[ReplicaGroup, int], Backfill] = {}
         self._budget_bytes = 0.0
         self._refilled_ms = 0.0
         self._has_skipped = False

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from zkv.core.protocol.messages import Part, SuffixesPart
 
 
-class Group:
+class ReplicaGroup:
     """The shards of this primary that have the same backups and the same learners."""
 
     __slots__ = (

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from zkv.core.columns import picker
 from zkv.core.epochs import COUNTER_LIMIT, first_counter
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
@@ -59,10 +59,10 @@ class Primary:
         """Is told of each write while a dump runs (SAFETY 49)."""
         self.deactivated: set[int] = set()
         """The shards that this node has stopped serving since the last `Watches.tick`."""
-        self.groups: dict[Group, None] = {}
-        self._open: dict[tuple[tuple[int, ...], tuple[int, ...]], Group] = {}
+        self.groups: dict[ReplicaGroup, None] = {}
+        self._open: dict[tuple[tuple[int, ...], tuple[int, ...]], ReplicaGroup] = {}
         """(backups, learners) -> the group to which further shards with these are added."""
-        self.group_of: list[Group | None] = [None] * shards
+        self.group_of: list[ReplicaGroup | None] = [None] * shards
         self.bases: list[int] = [0] * shards
         """For each active shard, `epoch << COUNTER_BITS`. A version is this base combined with a counter."""
         self.counter = 0
@@ -87,12 +87,12 @@ class Primary:
         """The size of the requests, and of the values that they have read, since `flush_if_large` last flushed."""
         self._uncommitted_groups = 0
         """Number of groups with uncommitted batches."""
-        self._dirty: dict[Group, None] = {}
+        self._dirty: dict[ReplicaGroup, None] = {}
         """The groups that have parts for the next `flush`."""
         self._deferred: list[tuple[int, int]] = []
         """(peer, sequence number) of the batches that streams may count as committed once the new map is installed."""
         self._sources = 0
-        """The `Group.source` of the newest group. It counts down from 0."""
+        """The `ReplicaGroup.source` of the newest group. It counts down from 0."""
 
     # --- replies ---------------------------------------------------------------------------------------------------
 
@@ -101,7 +101,7 @@ class Primary:
         """Whether any group has uncommitted changes."""
         return bool(self._uncommitted_groups or self._dirty)
 
-    def reply_after_commit(self, reply: PendingReply, waits: dict[Group, int]) -> None:
+    def reply_after_commit(self, reply: PendingReply, waits: dict[ReplicaGroup, int]) -> None:
         """Send `reply` once each group in `waits` has committed up to its counter, or at once if `waits` is empty."""
         if not waits:
             self._send_reply(reply)
@@ -127,14 +127,14 @@ class Primary:
 
     # --- replication -----------------------------------------------------------------------------------------------
 
-    def depend_on_shard(self, waits: dict[Group, int], shard: int) -> None:
+    def depend_on_shard(self, waits: dict[ReplicaGroup, int], shard: int) -> None:
         """Add to `waits` the commit of everything written to `shard` so far."""
         group, version = self.group_of[shard], self.state.storage.store.positions[shard]
         base = self.bases[shard]
         if group is not None and version > base + group.committed:
             waits[group] = max(version - base, waits.get(group, 0))
 
-    def depend_on_groups(self, waits: dict[Group, int], shards: Iterable[int]) -> None:
+    def depend_on_groups(self, waits: dict[ReplicaGroup, int], shards: Iterable[int]) -> None:
         """Do what `depend_on_shard` does for many shards, with one check per group instead of one per shard."""
         if not self.has_uncommitted:
             return
@@ -157,7 +157,7 @@ class Primary:
             return list(range(bases[0] + first, bases[0] + first + len(bases)))
         return list(map(or_, bases, range(first, first + len(shards))))
 
-    def write(self, waits: dict[Group, int], part: WritesPart, short: SuffixesPart | None = None) -> None:
+    def write(self, waits: dict[ReplicaGroup, int], part: WritesPart, short: SuffixesPart | None = None) -> None:
         """Apply new writes to this node and queue them for replication. Add the commits that they need to `waits`.
 
         Every write of a primary passes through here (SAFETY 9). `short` is `part` with appends as their suffixes.
@@ -174,7 +174,7 @@ class Primary:
             self._replicate(waits, part)
             self._send_as_suffixes(short)
 
-    def _replicate(self, waits: dict[Group, int], part: WritesPart) -> None:
+    def _replicate(self, waits: dict[ReplicaGroup, int], part: WritesPart) -> None:
         """Queue each group's share of `part` for the next flush, and add the commits that it needs to `waits`."""
         for group, positions in self._split_by_group(part.shards).items():
             assert group is not None, "writes must go to active shards"
@@ -192,7 +192,7 @@ class Primary:
             if group.members:
                 waits[group] = last
 
-    def _split_by_group(self, shards: Sequence[int]) -> Mapping[Group | None, Sequence[int]]:
+    def _split_by_group(self, shards: Sequence[int]) -> Mapping[ReplicaGroup | None, Sequence[int]]:
         """Return the positions in `shards` that belong to each group."""
         group_of = self.group_of
         if len(shards) == 1:
@@ -202,7 +202,7 @@ class Primary:
         groups = picker(shards)(group_of)
         if groups and groups.count(groups[0]) == len(groups):
             return {groups[0]: range(len(groups))}
-        split: dict[Group | None, list[int]] = defaultdict(list)
+        split: dict[ReplicaGroup | None, list[int]] = defaultdict(list)
         for position, group in enumerate(groups):
             split[group].append(position)
         return split
@@ -226,7 +226,7 @@ class Primary:
         versions, mark = self.next_versions(shards), wire.FOR_QUOTA if is_for_quota else 0
         self.write({}, WritesPart(SYSTEM, kind, mark, None, shards, versions, keys, [None] * len(rows)))
 
-    def notify(self, group: Group, notice: ActivePart | DropPart | NoOpResultsPart) -> None:
+    def notify(self, group: ReplicaGroup, notice: ActivePart | DropPart | NoOpResultsPart) -> None:
         """Queue a part that creates no version for the group's next batch."""
         if group.receivers:
             group.parts.append(notice)
@@ -261,7 +261,7 @@ class Primary:
                 self._advance_commit(group)  # a sole replica commits immediately
         self._dirty.clear()
 
-    def _record_omitted(self, group: Group) -> None:
+    def _record_omitted(self, group: ReplicaGroup) -> None:
         """Count the values that the group's last batch has shortened against the windows of its streams."""
         size = 0
         for at, short in group.suffixes.items():
@@ -278,7 +278,7 @@ class Primary:
             if group.pending and peer in group.members:
                 self._advance_commit(group)
 
-    def _advance_commit(self, group: Group) -> None:
+    def _advance_commit(self, group: ReplicaGroup) -> None:
         """Commit, in order, the batches that every required member has acknowledged, and reply (SAFETY 5, 8)."""
         outgoing = self.state.peers.outgoing
         pending = group.pending
@@ -357,12 +357,12 @@ class Primary:
         """Whether some backup's stream is full or the version counter is exhausted."""
         return self.counter >= COUNTER_LIMIT or any(map(_FULL, self.state.peers.outgoing.values()))
 
-    def has_full_stream(self, group: Group) -> bool:
+    def has_full_stream(self, group: ReplicaGroup) -> bool:
         """Return whether the stream to one of the group's own backups or learners is full."""
         outgoing = self.state.peers.outgoing
         return any(outgoing[peer].full for peer in group.receivers if peer in outgoing)
 
-    def is_covered(self, shard: int, group: Group) -> bool:
+    def is_covered(self, shard: int, group: ReplicaGroup) -> bool:
         """Return whether leases cover `shard` now (SAFETY 11, 12)."""
         now_ms = self.state.now_ms
         if now_ms < group.until_ms:
@@ -466,7 +466,7 @@ class Primary:
         """
         self._deferred.extend(settled)
 
-    def _dissolve(self, group: Group) -> None:
+    def _dissolve(self, group: ReplicaGroup) -> None:
         self.groups.pop(group, None)
         key = group.backups, group.learners
         if self._open.get(key) is group:
@@ -499,7 +499,7 @@ class Primary:
         group = self._open.get(key)
         if group is None or group.joined:
             self._sources -= 1
-            group = self._open[key] = Group(*key, self._sources)
+            group = self._open[key] = ReplicaGroup(*key, self._sources)
             self.groups[group] = None
         group.shards.add(shard)
         group.changed = max(group.changed, entry.changed)
@@ -513,7 +513,7 @@ class Primary:
         self.term_start[shard] = term_start
         self.newest_term_start = max(self.newest_term_start, term_start)
 
-    def join(self, group: Group, learner: int) -> None:
+    def join(self, group: ReplicaGroup, learner: int) -> None:
         """Require the acknowledgements and grants of `learner` from now on (SAFETY 5, 11)."""
         group.join(learner)
         self.refresh_leases()
@@ -525,7 +525,7 @@ class Primary:
             if not reply.blocked and not reply.pending:
                 self._send_reply(reply)
 
-    def group_of_committed(self, shard: int, version: int) -> Group | None:
+    def group_of_committed(self, shard: int, version: int) -> ReplicaGroup | None:
         """Return the group of `shard` if the shard is active and `version` is committed, and otherwise None."""
         group = self.group_of[shard] if shard in self.active else None
         return group if group is not None and version <= self.bases[shard] + group.committed else None

@@ -17,7 +17,7 @@ from zkv.core.node.execution.lock_queue import MARGIN_MS, FindBlocker, LockQueue
 from zkv.core.node.execution.order import RequestOrder
 from zkv.core.node.execution.validation import limit_details
 from zkv.core.node.memory.memory_limit import MemoryLimit
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import REPLIES_LIMIT, Primary
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
@@ -33,7 +33,7 @@ WAITS_FOR_CACHES: Final = "other clients may still serve the key from their cach
 """The cause that a reply names when a write could not wait for a recall."""
 
 
-Execute = Callable[[ClientRequest, PendingReply, Sequence[int]], dict[Group, int]]
+Execute = Callable[[ClientRequest, PendingReply, Sequence[int]], dict[ReplicaGroup, int]]
 """Executes the operations at some positions of a request, and returns the commits that the reply must wait for."""
 
 

@@ -16,7 +16,7 @@ from zkv.core import operations
 from zkv.core.limits import NEW_SESSIONS
 from zkv.core.node.execution.validation import limit_details
 from zkv.core.node.memory.memory_limit import MemoryLimit
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
@@ -192,7 +192,7 @@ class Deduplicator:
             results,
         )
         self.state.storage.record_results(part)
-        by_group: dict[Group | None, list[int]] = defaultdict(list)
+        by_group: dict[ReplicaGroup | None, list[int]] = defaultdict(list)
         for index, shard in enumerate(part.shards):
             by_group[self.primary.group_of[shard]].append(index)
         for group, places in by_group.items():

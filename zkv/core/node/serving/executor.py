@@ -30,7 +30,7 @@ from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
 from zkv.core.node.memory.quota import WAITS_FOR_QUOTA, Quota
 from zkv.core.node.memory.worker_keys import is_worker_key
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
 from zkv.core.node.requests.request import ClientRequest
@@ -92,13 +92,13 @@ class Executor:
         self.memory = memory
         self.deduplicator = deduplicator
 
-    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Sequence[int]) -> dict[Group, int]:
+    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Execute the operations at the positions `chosen`, and put their results into `reply`.
 
         Return the counter that each group must commit before the reply may be sent.
         """
         state, shards = self.state, reply.shards
-        waits: dict[Group, int] = {}
+        waits: dict[ReplicaGroup, int] = {}
         whole = len(chosen) == len(shards) and not state.storage.store.locks.any_in(shards)
         if self.expiration.is_behind and not self.expiration.expire_on_access(shards, request.keys):
             whole = False
@@ -124,7 +124,7 @@ class Executor:
     # --- in bulk ------------------------------------------------------------------------------------------------------
 
     def _try_bulk(
-        self, waits: dict[Group, int], reply: PendingReply, request: ClientRequest, *, has_room: bool
+        self, waits: dict[ReplicaGroup, int], reply: PendingReply, request: ClientRequest, *, has_room: bool
     ) -> bool:
         """Execute a whole request in bulk if its operations allow it. Otherwise do nothing and return False."""
         op, shards = request.op, reply.shards
@@ -153,7 +153,9 @@ class Executor:
         reply.versions, reply.values = versions_of(reply.entries), None
         return reply.entries
 
-    def _execute_gets_and_puts(self, waits: dict[Group, int], reply: PendingReply, request: ClientRequest) -> None:
+    def _execute_gets_and_puts(
+        self, waits: dict[ReplicaGroup, int], reply: PendingReply, request: ClientRequest
+    ) -> None:
         """Execute a pipeline of gets and puts on distinct keys in bulk: first all gets, then all puts."""
         state, ops, shards, keys, values = self.state, request.op, reply.shards, request.keys, request.values
         assert isinstance(ops, bytes)
@@ -184,7 +186,7 @@ class Executor:
             None if expiries is None else [expiries[at] for at in puts],
         )
 
-    def _try_bulk_delete(self, waits: dict[Group, int], reply: PendingReply, request: ClientRequest) -> bool:
+    def _try_bulk_delete(self, waits: dict[ReplicaGroup, int], reply: PendingReply, request: ClientRequest) -> bool:
         """Delete the keys in bulk if they are distinct and all exist. Otherwise do nothing and return False."""
         shards, keys = reply.shards, request.keys
         entries = self.state.storage.store.entries(shards, keys)
@@ -200,7 +202,7 @@ class Executor:
     # --- one at a time ------------------------------------------------------------------------------------------------
 
     def _execute_each(
-        self, waits: dict[Group, int], reply: PendingReply, request: ClientRequest, chosen: Iterable[int]
+        self, waits: dict[ReplicaGroup, int], reply: PendingReply, request: ClientRequest, chosen: Iterable[int]
     ) -> None:
         """Execute the chosen operations one at a time. Each sees the effects of those before it."""
         (versions, values), shards, keys = reply.columns(), reply.shards, request.keys
@@ -326,7 +328,7 @@ class Executor:
 
     def _write(
         self,
-        waits: dict[Group, int],
+        waits: dict[ReplicaGroup, int],
         request: ClientRequest,
         indices: Sequence[int] | None,
         shards: Sequence[int],
@@ -343,7 +345,7 @@ class Executor:
         self.primary.write(waits, part, shorten(part, suffixes) if suffixes else None)
 
     def _depend_on_versions(
-        self, waits: dict[Group, int], shards: Sequence[int], shown: Iterable[tuple[int, int]]
+        self, waits: dict[ReplicaGroup, int], shards: Sequence[int], shown: Iterable[tuple[int, int]]
     ) -> None:
         """Add to `waits` the commit of each (position, version) in `shown`. This costs one comparison for each."""
         bases, group_of = self.primary.bases, self.primary.group_of

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
 from zkv.core.node.execution.blockers import Blocker
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
@@ -47,7 +47,7 @@ class PrimaryHandler(RequestHandler):
         return None
 
     @abstractmethod
-    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Execute the operations at the positions `chosen`, and put their results into `reply`.
 
         Return the counter that each group must commit before the reply may be sent (SAFETY 8).

@@ -7,7 +7,7 @@ from typing import Final
 
 from zkv.core import operations
 from zkv.core.node.entries import unpack_entry
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
@@ -34,7 +34,7 @@ class CachedReadHandler(KeyHandler):
             raise Malformed("missing operands: a cached read needs the client's position in the recall log, or 0")
         return super().validate(request)
 
-    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Execute the chosen reads, and add the leases."""
         waits = super().execute(request._replace(op=operations.CACHED_READS[request.op_at(0)]), reply, chosen)
         if self._grants.begin():

@@ -11,7 +11,7 @@ from zkv.core import operations
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker, blocker_of_keys
 from zkv.core.node.execution.collection_executor import CollectionExecutor
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
@@ -81,6 +81,6 @@ class CollectionHandler(PrimaryHandler):
         """Return the locks on the collections."""
         return blocker_of_keys(self.primary, request)
 
-    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Execute the chosen calls."""
         return self._executor.execute(reply, request, chosen)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.dump_barrier import DumpBarrier
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
@@ -34,10 +34,10 @@ class DumpControlHandler(PrimaryHandler):
         if not self.admission.waits_for_takeover(request):
             self.admission.execute(request, reply, self.execute, throttles_scans=False)
 
-    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Execute the chosen operations. The reply waits for everything that was written to their shards."""
         self._dumps.execute(reply, request, chosen)
         self.primary.before_dumped_write = self._dumps.before_write if self._dumps.has_dumps else None
-        waits: dict[Group, int] = {}
+        waits: dict[ReplicaGroup, int] = {}
         self.primary.depend_on_groups(waits, request.shards)
         return waits

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from zkv.core import operations
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker, blocker_of_keys
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
@@ -75,6 +75,6 @@ class KeyHandler(PrimaryHandler):
         """Return the locks on the request's keys."""
         return blocker_of_keys(self.primary, request)
 
-    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Execute the chosen operations."""
         return self._executor.execute(reply, request, chosen)

@@ -22,7 +22,7 @@ from zkv.core.node.entries import StoredEntry, is_live, location_of, size_of_all
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker, blocker_of_prefixes
 from zkv.core.node.memory.expiration import Expiration
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import REPLIES_LIMIT
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
@@ -143,7 +143,7 @@ class MultiScanHandler(RequestHandler):
             reply.values.append(result)
         if omitted:
             reply.shards = [shard for shard in reply.shards if shard not in omitted]
-        waits: dict[Group, int] = {}
+        waits: dict[ReplicaGroup, int] = {}
         self.primary.depend_on_groups(waits, reply.shards)
         self.state.stats.operations += len(reply.shard_lists)
         self.state.stats.traffic.add(request.op, request.keys, None)

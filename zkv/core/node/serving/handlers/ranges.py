@@ -17,7 +17,7 @@ from zkv.core.node.entries import is_tombstone, size_of_stored, spilled_length
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker
 from zkv.core.node.memory.expiration import Expiration
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
@@ -91,10 +91,10 @@ class RangeHandler(PrimaryHandler):
             if shard in store.locks.by_shard
         )
 
-    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Read a page for each of the chosen ranges, while the reply has room."""
         _, values = reply.columns()
-        waits: dict[Group, int] = {}
+        waits: dict[ReplicaGroup, int] = {}
         room = REPLY_BYTES
         for position in chosen:
             shard, page = request.shards[position], None

@@ -8,7 +8,7 @@ from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker, blocker_of_prefixes
 from zkv.core.node.execution.dump_barrier import OLD_DUMP
 from zkv.core.node.memory.expiration import Expiration
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
@@ -57,12 +57,12 @@ class ScanHandler(PrimaryHandler):
             return None  # a dump does not read the state after a prepared transaction (SAFETY 49)
         return blocker_of_prefixes(self.primary, request.keys, request.shards)
 
-    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Read a page for each of the chosen scans."""
         budget, exclusive = Budget(), not self.admission.deferred.has_other_clients(request.client)
         prefixes, scan_ids, cursors = request.keys, request.values or (), request.operands or ()
         versions, values = reply.columns()
-        waits: dict[Group, int] = {}
+        waits: dict[ReplicaGroup, int] = {}
         user = user_of(reply.route)
         for at in chosen:
             shard = request.shards[at]

@@ -11,7 +11,7 @@ from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import MAX_WAIT_MS, Blocker, wait_ms_of
 from zkv.core.node.execution.order import named_keys
 from zkv.core.node.execution.step_executor import StepExecutor
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
@@ -90,7 +90,7 @@ class StepHandler(PrimaryHandler):
             and lock_queue.blocks_step(op, shard, key, claim)
         )
 
-    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Execute the chosen steps."""
         return self._steps.execute(reply, request, chosen)
 

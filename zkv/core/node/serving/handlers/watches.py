@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker, blocker_of_prefixes
 from zkv.core.node.execution.step_executor import StepExecutor
-from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
@@ -83,10 +83,10 @@ class WatchHandler(PrimaryHandler):
         self.state.timer.request()
         self._watches.handle(reply, request.keys, request.operands or (), wait)
 
-    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Reply with the tokens of the chosen shards, and with no events."""
         (versions, _), tokens = reply.columns(), request.operands or ()
-        waits: dict[Group, int] = {}
+        waits: dict[ReplicaGroup, int] = {}
         for at in chosen:
             versions[at] = self._watches.begin(waits, request.shards[at], tokens[at])
         reply.values = None
