@@ -1,11 +1,11 @@
-"""Compute throughput and latency from two cumulative reports of a node (see `zkv.core.node.latency_stats`)."""
+"""Compute throughput and latency from two cumulative reports of a node (see `measurements.latency_stats`)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from zkv.core.node.latency_stats import BOUNDS_MS, histogram
+from zkv.core.node.measurements.latency_stats import BOUNDS_MS, histogram
 
 
 class Rate(NamedTuple):

@@ -12,7 +12,7 @@ from prometheus_client.registry import Collector
 from zkv.core.manager.admin.health import shown_nodes, stalls_in, starting_shards
 from zkv.core.manager.event_log import KINDS
 from zkv.core.manager.membership.disk_reports import TROUBLES
-from zkv.core.node.latency_stats import BOUNDS_MS, REFUSALS
+from zkv.core.node.measurements.latency_stats import BOUNDS_MS, REFUSALS
 from zkv.monitor.observer import View
 from zkv.monitor.problems import problems, unevictable_bytes
 from zkv.web.backup_metrics import backup_metrics

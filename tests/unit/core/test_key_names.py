@@ -10,7 +10,7 @@ from zkv.client.translate import rejection_of
 from zkv.core.key_names import WHOLE_KEY_BYTES, abbreviated, name_of, namespace_of
 from zkv.core.keys import TUPLE_PREFIX, internal_key, is_tuple, member_prefix, pack_tuple, unpack_tuple
 from zkv.core.namespaces import MARKER
-from zkv.core.node.latency_stats import LatencyStats
+from zkv.core.node.measurements.latency_stats import LatencyStats
 from zkv.core.operations import PUT
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap

@@ -11,7 +11,7 @@ import pytest
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.support.wording import check_wording
 from zkv.core.keys import pack_tuple
-from zkv.core.node.latency_stats import SLOWEST, LatencyStats
+from zkv.core.node.measurements.latency_stats import SLOWEST, LatencyStats
 from zkv.core.operations import GET, PUT, WATCH
 from zkv.core.protocol import wire
 from zkv.monitor.rates import combine_rates, rates_between

@@ -16,17 +16,13 @@ The data, and the state that all components share:
 - `requests/`: a request and its reply, and the queue of those that did not fit into a step.
 - `storage/`: the tables, their indexes, and the WAL records of their changes.
 - `access/`: what each client may do.
-- `latency_stats`: latency histograms and the slowest recent requests.
-- `traffic`: a random sample of the operations of the last ten seconds.
-- `stats`: the statistics that heartbeats report.
+- `measurements/`: counters, latencies, a sample of the traffic, and the largest and busiest shards.
 - `outbox`: the frames that the current step sends.
 - `peers/`: the streams and leases between this node and each other node.
 - `state`: `NodeState`, through which the components reach all of the above.
 
 The components:
 
-- `memory_survey`: the largest shards and the largest key of a node that is nearly full.
-- `outlier_survey`: the shards that are much larger or busier than the node's others.
 - `manager_link`: joining the cluster, heartbeats, idle mode and reports of silent peers.
 - `map_sync`: fetches newer shard maps.
 - `wal/`: recovery, compaction, and the interface to the runtime that writes the files.

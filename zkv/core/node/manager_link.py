@@ -15,8 +15,8 @@ from typing import Final
 
 from zkv import __version__
 from zkv.core import features
-from zkv.core.node.memory_survey import MemorySurvey
-from zkv.core.node.outlier_survey import OutlierSurvey
+from zkv.core.node.measurements.memory_survey import MemorySurvey
+from zkv.core.node.measurements.outlier_survey import OutlierSurvey
 from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
@@ -152,7 +152,7 @@ class ManagerLink:
         if self._joined and (self.is_idle or now_ms >= self._heartbeat_ms):
             self._load = state.load()
             self._survey.advance(state.storage, state.stats.refused, now_ms)
-            self._outliers.advance(state)
+            self._outliers.advance(state, state.storage.store, state.stats.traffic)
             if not self.is_idle:
                 self._heartbeat_ms = now_ms + state.settings.heartbeat_ms
                 self._send_heartbeat(state)

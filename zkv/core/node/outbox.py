@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from zkv.core.node.context import NodeContext
 from zkv.core.node.entries import size_of_all_stored
+from zkv.core.node.measurements.stats import NodeStats
 from zkv.core.node.requests.replies import MAX_STEP_REPLY_BYTES, PendingReply
-from zkv.core.node.stats import NodeStats
 from zkv.core.node.storage.wal_buffer import WalBuffer
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import PUBLISH, Address, DirectRoute

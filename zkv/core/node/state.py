@@ -13,10 +13,10 @@ from zkv.core.node.access.node_users import NodeUsers
 from zkv.core.node.cache_leases import CacheLeases
 from zkv.core.node.cluster_clock import ClusterClock
 from zkv.core.node.context import NodeContext
+from zkv.core.node.measurements.stats import NodeStats
 from zkv.core.node.node_quotas import NodeQuotas
 from zkv.core.node.outbox import Outbox
 from zkv.core.node.peers.peers import Peers
-from zkv.core.node.stats import NodeStats
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.wal_buffer import WalBuffer
 from zkv.core.node.tick_timer import TickTimer

@@ -455,7 +455,7 @@ _Outliers = Annotated[Sequence[int], FieldCodec(wire.pack_u64, _read_reported_co
 
 
 class OutlierReport(NamedTuple):
-    """The shards of a node that are much larger or much busier than its others (`zkv.core.node.outlier_survey`)."""
+    """The shards of a node that are much larger or much busier than its others (see `outlier_survey`)."""
 
     large: _Outliers = ()
     sizes: _Outliers = ()

@@ -15,9 +15,10 @@ from zkv.core.limits import DRAFTS
 from zkv.core.manager import idle_mode
 from zkv.core.manager.shards import outliers, scheduler
 from zkv.core.mapsync import relay_tree
-from zkv.core.node import cache_leases, manager_link, map_sync, outlier_survey
+from zkv.core.node import cache_leases, manager_link, map_sync
 from zkv.core.node.collections import group_losses, groups
 from zkv.core.node.execution import collection_executor, drafts, parts, resolver, trimmer
+from zkv.core.node.measurements import outlier_survey
 from zkv.core.node.memory import expiration, garbage, memory_limit, tombstone_gc
 from zkv.core.node.peers import cache_notices, streams
 from zkv.core.node.replication import backfill, primary, read_leases

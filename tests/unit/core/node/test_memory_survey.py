@@ -8,8 +8,8 @@ import pytest
 
 from zkv.core import features, namespaces
 from zkv.core.keys import member_prefix, pack_tuple
-from zkv.core.node import memory_survey
-from zkv.core.node.memory_survey import MemorySurvey, measure_shard
+from zkv.core.node.measurements import memory_survey
+from zkv.core.node.measurements.memory_survey import MemorySurvey, measure_shard
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.store import Store

@@ -9,8 +9,8 @@ import pytest
 from zkv.core import operations
 from zkv.core.keys import PREFIX, TUPLE_PREFIX
 from zkv.core.namespaces import prefix_of
-from zkv.core.node import outlier_survey
-from zkv.core.node.outlier_survey import OutlierSurvey
+from zkv.core.node.measurements import outlier_survey
+from zkv.core.node.measurements.outlier_survey import OutlierSurvey
 from zkv.core.node.state import NodeState
 from zkv.core.protocol.messages import OutlierReport
 from zkv.core.settings import ClusterSettings
@@ -35,7 +35,7 @@ class Surveyed:
                 self.state.stats.traffic.add(operations.GET, [key], None)
             for _ in range(10):
                 self.state.now_ms += 100
-                self.survey.advance(self.state)
+                self.survey.advance(self.state, self.state.storage.store, self.state.stats.traffic)
             self.state.stats.traffic.rotate(self.state.now_ms)
         return self.survey.report()
 

@@ -6,10 +6,10 @@ import pytest
 
 from zkv.core.keys import member_prefix
 from zkv.core.namespaces import prefix_of
-from zkv.core.node import traffic
+from zkv.core.node.measurements import traffic
+from zkv.core.node.measurements.traffic import Traffic
 from zkv.core.node.storage import large_keys
 from zkv.core.node.storage.store import Store
-from zkv.core.node.traffic import Traffic
 from zkv.core.node.usage import census
 from zkv.core.node.usage.census import Census
 from zkv.core.operations import GET, PUT

@@ -1,7 +1,7 @@
 """Spread the shards that are much larger or much busier than the others over the nodes.
 
 Placement balances the numbers of copies and of primaries, which is not enough if a few shards hold most of the data or
-serve most of the requests. Nodes report such *outliers* (`zkv.core.node.outlier_survey`). If several are on one node,
+serve most of the requests. Nodes report such *outliers* (`measurements.outlier_survey`). If several are on one node,
 this module moves one of them at a time:
 
 - A busy shard is handed over to another of its replicas, which copies nothing. If no replica suits and the shard is not

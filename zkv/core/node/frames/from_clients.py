@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from zkv.core.node.execution.resolver import Resolver
 from zkv.core.node.frames.intake import Handler
 from zkv.core.node.idle_mode import IdleMode
-from zkv.core.node.latency_stats import REPORTED_USERS
 from zkv.core.node.map_sync import MapSync
+from zkv.core.node.measurements.latency_stats import REPORTED_USERS
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.deduplication import Deduplicator

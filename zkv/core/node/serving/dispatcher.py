@@ -19,7 +19,7 @@ from zkv.core.node.execution.lock_queue import LockQueue
 from zkv.core.node.execution.order import RequestOrder, written_keys
 from zkv.core.node.execution.step_executor import StepExecutor
 from zkv.core.node.execution.validation import kind_of
-from zkv.core.node.latency_stats import REQUEST_ID_BYTES
+from zkv.core.node.measurements.latency_stats import REQUEST_ID_BYTES
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.primary import Primary

@@ -19,8 +19,10 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from zkv.core import operations
-from zkv.core.node.memory_survey import measure_shard
-from zkv.core.node.state import NodeState
+from zkv.core.node.context import NodeContext
+from zkv.core.node.measurements.memory_survey import measure_shard
+from zkv.core.node.measurements.traffic import Traffic
+from zkv.core.node.storage.store import Store
 from zkv.core.protocol.messages import REPORTED_SHARDS, OutlierReport
 from zkv.core.shardmap import shard_of
 
@@ -51,27 +53,25 @@ class OutlierSurvey:
         """The version of the map and the bytes of the store when the sizes were last surveyed."""
         self._due_ms = -inf
 
-    def advance(self, state: NodeState) -> None:
+    def advance(self, context: NodeContext, store: Store, traffic: Traffic) -> None:
         """Measure one more shard, and begin a survey if one is due. Call this with each heartbeat."""
-        store = state.storage.store
         if self._unmeasured:
             shard = self._unmeasured.pop()
             self._measured[shard] = min(max(self._measured[shard], measure_shard(store, shard).bytes), store.bytes)
             if not self._unmeasured:
                 self._sizes = _outliers(self._measured, self._measured[shard], store.bytes, MIN_BYTES)
-        if state.now_ms >= self._due_ms:
-            self._due_ms, self._rates = state.now_ms + PAUSE_MS, _busy_shards(state)
+        if context.now_ms >= self._due_ms:
+            self._due_ms, self._rates = context.now_ms + PAUSE_MS, _busy_shards(context, traffic)
             if store.bytes < MIN_BYTES:
                 self._sizes, self._unmeasured, self._surveyed = {}, [], (0, 0)
-            elif not self._unmeasured and self._surveyed != (state.map.version, store.bytes):
-                self._surveyed = (state.map.version, store.bytes)
-                self._choose_shards(state)
+            elif not self._unmeasured and self._surveyed != (context.map.version, store.bytes):
+                self._surveyed = (context.map.version, store.bytes)
+                self._choose_shards(context, store)
 
-    def _choose_shards(self, state: NodeState) -> None:
+    def _choose_shards(self, context: NodeContext, store: Store) -> None:
         """Choose the shards to measure: those with the most entries or with large values, and the median one."""
-        store = state.storage.store
         held = sorted(
-            (n for n, shard in enumerate(state.map.shards) if state.boot in shard.replicas), key=store.count_in
+            (n for n, shard in enumerate(context.map.shards) if context.boot in shard.replicas), key=store.count_in
         )
         self._measured = Counter()
         for size, shard, _ in store.large_values.ranked():  # a sample of a shard may miss these
@@ -88,10 +88,10 @@ class OutlierSurvey:
         return OutlierReport(list(sizes), list(sizes.values()), list(rates), list(rates.values()))
 
 
-def _busy_shards(state: NodeState) -> dict[int, int]:
+def _busy_shards(context: NodeContext, traffic: Traffic) -> dict[int, int]:
     """Return the operations per second of the outliers among the shards of which this node is the primary."""
-    duration_ms, samples = state.stats.traffic.recent(state.now_ms)
-    stride, shards = max(1, ceil(len(samples) / EXAMINED_SAMPLES)), state.map.shards
+    duration_ms, samples = traffic.recent(context.now_ms)
+    stride, shards = max(1, ceil(len(samples) / EXAMINED_SAMPLES)), context.map.shards
     counts: Counter[int] = Counter()
     for first in range(0, len(samples) - stride + 1, stride) if shards else ():
         key, op, weight = samples[first + xxh3_64_intdigest(b"", first) % stride]  # a workload may have this period
@@ -100,7 +100,7 @@ def _busy_shards(state: NodeState) -> dict[int, int]:
     rates = {shard: int(1000 * count / duration_ms) for shard, count in counts.items()}
     if max(rates.values(), default=0) < MIN_OPERATIONS_PER_S:
         return {}
-    led = {number: rates.get(number, 0) for number, shard in enumerate(shards) if shard.primary == state.boot}
+    led = {number: rates.get(number, 0) for number, shard in enumerate(shards) if shard.primary == context.boot}
     return _outliers(led, median_low(led.values()), sum(led.values()), MIN_OPERATIONS_PER_S) if led else {}
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from zkv.core.node.access.refusals import Refusals
 from zkv.core.node.context import NodeContext
-from zkv.core.node.latency_stats import LatencyStats
+from zkv.core.node.measurements.latency_stats import LatencyStats
+from zkv.core.node.measurements.traffic import Traffic
 from zkv.core.node.storage.storage import Storage
-from zkv.core.node.traffic import Traffic
 from zkv.core.protocol.access import Rejections
 from zkv.core.protocol.messages import Load
 
