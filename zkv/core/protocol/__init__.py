@@ -1,7 +1,7 @@
 """The wire protocol, which docs/internals/protocol.md specifies for clients.
 
 wire        the frame header, message kinds, statuses, and packed columns
-messages    a typed record for each message
+messages/   a typed record for each message
 steps       the steps of a transaction, and its stored records and intents
 collections the header of a collection, and the calls on it
 streams     the ids of a stream's entries, its stored state, and the result of a read

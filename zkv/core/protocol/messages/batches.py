@@ -1,0 +1,293 @@
+"""The parts of a BATCH, in which a primary replicates its writes, and the ACK that answers it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+from operator import itemgetter
+from typing import Annotated, Any, Final, NamedTuple
+
+from zkv.core.protocol import wire
+from zkv.core.protocol.codegen import (
+    FieldCodec,
+    Flag,
+    Items,
+    Keys,
+    Number,
+    U8s,
+    U16s,
+    U64s,
+    array_of,
+    as_array,
+    number_up_to,
+)
+from zkv.core.protocol.messages.encoding import CODECS, body_of
+from zkv.core.protocol.wire import Malformed
+
+
+class NoOpResult(NamedTuple):
+    """The recorded result of an operation that changed nothing."""
+
+    index: Number  # type: ignore[assignment]
+    status: Number
+    version: Number
+    shard: Number
+    result: Any = None
+
+
+class Row(NamedTuple):
+    """One entry of an uncommitted tail, with the identity of the write that made it (SAFETY 16, 24)."""
+
+    version: Number
+    key: Annotated[str | bytes, FieldCodec(test="isinstance({0}, str | bytes)")]
+    value: Any
+    client: Number
+    batch: Number
+    place: Number
+    """Index of the operation in its batch."""
+    result: Any = None
+    """The result of the write, in addition to its version."""
+    expires_ms: Number = 0
+    no_op_results: Annotated[Sequence[NoOpResult], array_of(NoOpResult)] = ()
+    """In the first row of a batch, the results of its operations on this shard that changed nothing."""
+
+
+Rows = Annotated[Sequence[Row], array_of(Row)]
+
+
+class WritesPart(NamedTuple):
+    """Outcomes of one client batch for one replica group, as columns of equal length.
+
+    For expiry and eviction, `client` is 0 and `batch` is the kind of the watch event.
+    """
+
+    client: Number
+    batch: Number
+    watermark: Number
+    indices: U16s | None
+    """Index of each operation in the client's batch; None means 0…n-1."""
+    shards: U16s
+    versions: U64s
+    keys: Keys
+    values: Items
+    """The new values; an item that is None is a delete."""
+    results: Items | None = None
+    """The result of each write in addition to its version, or None if no write has one."""
+    expiries: U64s | None = None
+    """The expiry of each entry in cluster time (0 for none), or None if no entry expires."""
+
+    def pick(self, chosen: Sequence[int]) -> WritesPart:
+        """Return the rows at the indices `chosen`, which must not be empty."""
+        columns = (None if column is None else _picked(column, chosen) for column in self[4:])
+        return WritesPart(*self[:3], chosen if self.indices is None else _picked(self.indices, chosen), *columns)  # type: ignore[arg-type]
+
+
+class SuffixesPart(NamedTuple):
+    """A `WritesPart` in which some values are only the suffix that an append has added (SAFETY 41).
+
+    It needs the feature `append-suffix`.
+    """
+
+    client: Number
+    batch: Number
+    watermark: Number
+    indices: U16s | None
+    shards: U16s
+    versions: U64s
+    keys: Keys
+    values: Items
+    results: Items | None
+    expiries: U64s | None
+    bases: U64s
+    """For each row, the version of the entry that its value extends, or 0 if the value is whole."""
+
+    def pick(self, chosen: Sequence[int]) -> SuffixesPart:
+        """Return the rows at the indices `chosen`, which must not be empty."""
+        return SuffixesPart(*WritesPart(*self[:-1]).pick(chosen), _picked(self.bases, chosen))
+
+
+def _picked(column: Sequence[Any], chosen: Sequence[int]) -> Sequence[Any]:
+    return itemgetter(*chosen)(column) if len(chosen) > 1 else (column[chosen[0]],)
+
+
+class MissingRows(NamedTuple):
+    """The tail entries of a shard that one of its new in-sync replicas lacks."""
+
+    shard: Number
+    epoch: Number
+    rows: Rows
+
+
+class AdoptPart(NamedTuple):
+    """The entries that the receiver lacks, sent during a takeover."""
+
+    missing: Annotated[Sequence[MissingRows], array_of(MissingRows)]
+
+
+class ActivePart(NamedTuple):
+    """Activated shards. Everything up to these positions is committed (SAFETY 17)."""
+
+    shards: U64s
+    epochs: U64s
+    positions: U64s
+
+
+class DropPart(NamedTuple):
+    """Tombstones that the receiver must drop."""
+
+    shards: U16s
+    versions: U64s
+    keys: Keys
+
+
+class BackfillPart(NamedTuple):
+    """A chunk of a shard's entries, sent to a learner. A chunk without entries says that the shard is complete."""
+
+    shard: Number
+    epoch: Number
+    keys: Keys
+    versions: U64s
+    values: Items
+    expiries: U64s
+
+
+class BatchRecord(NamedTuple):
+    """The recorded outcome of a client's batch, for deduplicating retries."""
+
+    batch: Number
+    indices: U64s
+    shards: U64s
+    versions: U64s
+    results: Any
+    """The results of the writes; None if there are none, and False if they were discarded."""
+    no_op_results: Annotated[Sequence[NoOpResult], array_of(NoOpResult)]
+
+
+class Session(NamedTuple):
+    """The session of one client."""
+
+    client: Number
+    watermark: Number
+    records: Annotated[Sequence[BatchRecord], array_of(BatchRecord)]
+
+
+class SessionsPart(NamedTuple):
+    """The sessions of the primary's clients, for shards that are being backfilled."""
+
+    shards: U64s
+    epochs: U64s
+    clients: Annotated[Sequence[Session], array_of(Session)]
+
+
+class HistoryPart(NamedTuple):
+    """The watch history of shards that are being backfilled, above each shard's floor."""
+
+    shards: U64s
+    epochs: U64s
+    floors: U64s
+    event_shards: U64s
+    """The shard of each event."""
+    versions: U64s
+    kinds: U8s
+    keys: Keys
+    values: Items
+    expiries: U64s
+
+
+class NoOpResultsPart(NamedTuple):
+    """Results of operations that changed nothing and were followed by a write to the same key in the same batch.
+
+    They are replicated so that a retry gets the same results. If executed again, the operations would see the later
+    write. A part without rows passes on a client's release (SAFETY 24).
+    """
+
+    client: Number
+    batch: Number
+    watermark: Number
+    indices: U16s
+    shards: U16s
+    statuses: U8s
+    versions: U64s
+    results: Items
+
+    def pick(self, chosen: Sequence[int]) -> NoOpResultsPart:
+        """Return the rows at the indices `chosen`, which must not be empty."""
+        return NoOpResultsPart(*self[:3], *(_picked(column, chosen) for column in self[3:]))  # type: ignore[arg-type]
+
+
+Part = (
+    WritesPart
+    | SuffixesPart
+    | AdoptPart
+    | ActivePart
+    | DropPart
+    | BackfillPart
+    | SessionsPart
+    | HistoryPart
+    | NoOpResultsPart
+)
+PARTS: Final = (WritesPart, AdoptPart, ActivePart, DropPart, BackfillPart, SessionsPart, HistoryPart, NoOpResultsPart)
+"""The part types of the first release, indexed by their number."""
+PART_TYPES: Final[dict[int, type[Part]]] = {**dict(enumerate(PARTS)), 15: SuffixesPart}
+"""The number that precedes a part on the wire and in the WAL -> its type. Other WAL records use 8 to 14."""
+_EVENT_COLUMNS: Final = ("event_shards", "versions", "kinds", "keys", "values", "expiries")
+_NUMBER_OF: Final = {part: number for number, part in PART_TYPES.items()}
+CODECS.factories.update(dict.fromkeys(PART_TYPES.values(), as_array))
+CODECS.factories[HistoryPart] = partial(as_array, own_length=_EVENT_COLUMNS)
+
+
+def packed_parts(parts: Iterable[Part]) -> bytes:
+    """Return the body of a BATCH: an array of parts, each an array of its number and its fields.
+
+    A primary sends it to a backup, after the frame's header and `wire.STREAM`. Sequence numbers start at 1.
+    """
+    return wire.pack([[_NUMBER_OF[type(part)], *CODECS[type(part)].encode(part)] for part in parts])
+
+
+def read_parts(frame: bytes) -> list[Part]:
+    """Return the parts of a BATCH. Raises one of `wire.UNPARSABLE`."""
+    parts = []
+    for number, *fields in wire.decode_body(frame, wire.HEADER.size + wire.STREAM.size):
+        if type(number) is not int or number not in PART_TYPES:
+            raise Malformed(f"unknown batch part {number}")
+        parts.append(CODECS[PART_TYPES[number]].decode(fields))
+    return parts
+
+
+class Refusal(NamedTuple):
+    """Reports that a backup refuses a shard's entries from `batch` onward, because it knows `epoch`."""
+
+    shard: Number
+    batch: Number
+    epoch: Annotated[int, number_up_to(wire.MAX_EPOCH)]
+
+
+@body_of(wire.ACK)
+class Ack(NamedTuple):
+    """A backup's cumulative acknowledgement of batches."""
+
+    received: Number
+    gap: Flag
+    """Whether a batch has arrived out of order, which means that an earlier one must be resent at once."""
+    refusals: Annotated[Sequence[Refusal], array_of(Refusal)]
+
+
+# Most batches have one write and take the fast path (`node.fast_path`). The following functions are faster special
+# cases of `packed` and `read` for them.
+
+
+def read_single_write(frame: bytes) -> tuple[int, int, WritesPart] | None:
+    """Return (sequence number, commit point, part) if a BATCH consists of one `WritesPart`, or else None.
+
+    Raises one of `wire.UNPARSABLE`.
+    """
+    seq, committed = wire.STREAM.unpack_from(frame, wire.HEADER.size)
+    parts = wire.decode_body(frame, wire.HEADER.size + wire.STREAM.size)
+    if len(parts) != 1 or parts[0][0] != _NUMBER_OF[WritesPart]:
+        return None
+    return seq, committed, CODECS[WritesPart].decode(parts[0][1:])
+
+
+def pack_plain_ack(received: int) -> bytes:
+    """Return the body of an ACK that reports no gap and no refusals."""
+    return wire.pack((received, False, ()))
