@@ -247,7 +247,7 @@ def test_fixtures_of_release_0_2_have_the_formats_that_it_added():
 
 
 def test_fixture_of_release_0_3_has_dump_format_3(monkeypatch):
-    monkeypatch.setattr("zkv.dump.format.FORMAT", 2)
+    monkeypatch.setattr("zkv.dump.format.reader.FORMAT", 2)
     with (FIXTURES / "9dc49daa" / "dump.zkv").open("rb") as file, pytest.raises(BadDump, match="has format 3"):
         list(Reader(file))
 

@@ -1,6 +1,6 @@
 """Dumps the contents of a cluster to a file, and loads such a file into a cluster.
 
-format         the file format: reader and writer
+format/        the file format: reader and writer
 snapshots      decides which pages a dump fetches, and writes them (pure)
 barrier        fixes the moment that a dump shows (pure)
 ephemeral      lists the ephemeral keys of a cluster (pure)

@@ -42,7 +42,7 @@ from zkv.dump.format import (
     Foot,
     Head,
     Reader,
-    _checksum,
+    checksum_of,
 )
 from zkv.dump.loading import count, verify
 from zkv.dump.selection import Selection
@@ -111,7 +111,7 @@ def assemble(*blocks: tuple[int, list[Any]]) -> bytes:
     checksum = xxhash.xxh3_64_intdigest(dump)
     for kind, fields in blocks:
         body = wire.pack(fields)
-        checksum = _checksum(checksum, kind, body)
+        checksum = checksum_of(checksum, kind, body)
         dump += BLOCK.pack(kind, len(body), checksum) + body
     return dump
 
@@ -297,7 +297,7 @@ def dump_of(keys: list[Any], *, has_tuples: bool = False) -> bytes:
 def test_only_a_key_in_a_one_shard_namespace_needs_format_4(key: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     spread, tagged = (dump_of(["{plain}", stored_key(name, key)]) for name in ("shop", "{shop}"))
     assert contents_of(tagged)[2].keys == [stored_key("{shop}", key)]
-    monkeypatch.setattr("zkv.dump.format.FORMAT", 3)
+    monkeypatch.setattr("zkv.dump.format.reader.FORMAT", 3)
     assert contents_of(spread)
     with pytest.raises(BadDump, match="format 4"):
         contents_of(tagged)
