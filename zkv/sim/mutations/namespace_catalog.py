@@ -18,6 +18,7 @@ from zkv.core.node.memory.quota_plans import Plan, Planner
 from zkv.core.node.memory.reservations import Reservations
 from zkv.core.node.memory.tallies import Tallies
 from zkv.core.node.serving import making_room
+from zkv.core.node.storage.contents import StoreContents
 from zkv.core.node.storage.ledger import Ledger
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.store import Store
@@ -148,7 +149,7 @@ def rule_60_values_count_more_in_memory(patch: Patch) -> None:
         self.ledger.measure(shard, key)
 
     original = patch.set(Store, "exchange", exchange)
-    patch.set(Store, "quota_size_of", lambda self, shard, key: self.sizes_of(shard, key)[0])
+    patch.set(StoreContents, "quota_size_of", lambda self, shard, key: self.sizes_of(shard, key)[0])
     patch.set(growths, "surplus_of", lambda entry: 0)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.defragmentation import defragment
 
 
 class MemoryPort:
@@ -38,5 +39,5 @@ class MemoryPort:
         return sum(self._state.storage.store.positions.values()) + self.used_bytes
 
     def defragment(self) -> Iterator[int]:
-        """Copy the entries to fresh memory, yielding the size of each portion (see `Store.defragment`)."""
-        return self._state.storage.store.defragment()
+        """Copy the entries to fresh memory, yielding the size of each portion (see `defragmentation`)."""
+        return defragment(self._state.storage.store)

@@ -35,8 +35,8 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.sizes import size_of
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.backfill_reuse import replace_with_digests
+from zkv.core.node.storage.contents import TableView
 from zkv.core.node.storage.copies import TableCopy
-from zkv.core.node.storage.store import TableView
 from zkv.core.node.storage.watch_history import Event
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import (

@@ -34,10 +34,10 @@ from zkv.core.node.execution.dump_barrier import DumpBarrier, Snapshot
 from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.contents import TableView
 from zkv.core.node.storage.copies import TableCopy
 from zkv.core.node.storage.selections import Selection, namespace_of_dump, namespace_of_scan
 from zkv.core.node.storage.split_dict import SplitDict
-from zkv.core.node.storage.store import TableView
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.stand_ins import with_stand_ins

@@ -4,7 +4,9 @@
 
 The tables:
 
-- `store`: one table per shard, with the shard's position and commit position.
+- `contents`: one table per shard, with the shard's positions, and the methods that read and measure entries.
+- `store`: `Store`, which adds the methods that change entries.
+- `defragmentation`: moves the entries to fresh memory.
 - `tables`: the form that a table takes while it is being copied.
 - `split_dict`: the form of a table with very many keys, which grows without long pauses.
 - `copies`: copies of a table for scans, dumps, backfills and WAL rewrites.

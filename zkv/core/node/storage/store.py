@@ -1,66 +1,38 @@
-"""Store a node's entries, in one table per shard (key -> version, value and expiry), and each shard's positions.
-
-A value is stored as it arrives (bytes, str, a number or an ExtType) and is never inspected. A value of None marks a
-tombstone, which preserves the version of a delete until every in-sync replica has passed it (SAFETY 10). The expiry is
-the cluster time in milliseconds from which the primary deletes the entry (SAFETY 28), or 0 for never. The module
-`entries` defines the stored form.
-
-`positions[shard]` is the version of the newest applied entry, and `committed[shard]` is the version up to which this
-replica knows the history to be committed (SAFETY 17). It never exceeds the position. `bytes` is the memory of all
-entries as computed by `sizes`, and is exact after every change. It includes the index of tuple keys, the lists of the
-`ledger`, and the entries of cleared shards that have not been freed yet.
-"""
+"""Change the entries of a node, and keep the sizes and indexes that `contents` describes in step with them."""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat
-from types import MappingProxyType
 from typing import Any, Final
 
-from zkv.core.columns import has_none, picker
+from zkv.core.columns import has_none
 from zkv.core.gateway_keys import is_script
 from zkv.core.keys import PREFIX, anchor_of, any_special, is_internal, is_member, is_tuple
 from zkv.core.node.entries import (
     ABSENT,
-    MAX_PACKED_ENTRY_BYTES,
-    Entry,
     StoredEntry,
     expires_ms_of,
     is_tombstone,
     pack_entries,
     pack_entry,
     pack_tombstone,
-    reallocate,
     size_of_all_packed,
     size_of_all_stored,
     size_of_stored,
     spilled_length,
     surplus_of,
     unpack_entry,
-    value_of,
     version_of,
 )
 from zkv.core.node.sizes import BYTES_HEAD, ENTRY_BYTES, EXPIRY_BYTES, add_to, size_of, size_of_all
-from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, pop_portion
-from zkv.core.node.storage.copies import Copier
-from zkv.core.node.storage.dropped_tombstones import DroppedTombstones
-from zkv.core.node.storage.large_keys import LargeKeys
-from zkv.core.node.storage.ledger import Ledger
-from zkv.core.node.storage.locks import Locks
+from zkv.core.node.storage.chores import CHANGE_COST, Chore, pop_portion
+from zkv.core.node.storage.contents import StoreContents
 from zkv.core.node.storage.old_jobs import is_old_job, may_have_old_job
-from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
-from zkv.core.node.storage.registry import Registry
-from zkv.core.node.storage.tables import Table, base_of, new_table, rotate
-from zkv.core.node.storage.timing_wheel import TimingWheel
+from zkv.core.node.storage.ordered_index import KEY_BYTES
+from zkv.core.node.storage.tables import base_of, new_table, rotate
 from zkv.core.protocol.messages import Row
 
-MEMORY_OVERHEAD_BYTES: Final = {str: 151, bytes: 134}
-"""Key type -> how many more bytes an entry takes in memory than in the WAL."""
-MOVED_BYTES: Final = 64 * 1024
-"""Approximate size of the entries that one step of `defragment` moves."""
-MOVED_KEYS: Final = 256
 FREED_BYTES_PER_COST: Final = 2048
 """Freeing this many bytes of entries counts as much as copying one entry (see `chores`)."""
 _KEY_OVERHEAD_BYTES: Final = ENTRY_BYTES + BYTES_HEAD
@@ -68,109 +40,14 @@ _KEY_OVERHEAD_BYTES: Final = ENTRY_BYTES + BYTES_HEAD
 _TOMBSTONE_BYTES: Final = ENTRY_BYTES + size_of_stored(ABSENT)
 """The memory of a tombstone, besides its key."""
 
-TableView = MappingProxyType[str | bytes, StoredEntry]
 OnFreed = Callable[[Sequence[Any], Sequence[StoredEntry], int], None]
 """Takes some keys of a cleared table, their entries, and the memory that these have used."""
 
 
-class Store:
-    """The tables of all shards at one node. A shard without data is an empty dict of 64 bytes."""
+class Store(StoreContents):
+    """The contents of a node, with the methods that change them."""
 
-    __slots__ = (
-        "bytes",
-        "chores",
-        "cleared",
-        "collections",
-        "committed",
-        "copier",
-        "dropped",
-        "expiry",
-        "index",
-        "large_values",
-        "ledger",
-        "locks",
-        "old_jobs",
-        "positions",
-        "script_bytes",
-        "spilled_bytes",
-        "tables",
-        "tombstone_bytes",
-    )
-
-    def __init__(self, shards: int) -> None:
-        self.tables: list[Table] = [new_table() for _ in range(shards)]
-        """Other modules use `entry` and the methods after it. Only the fast path and the simulator read this."""
-        self.chores = Chores()
-        self.copier = Copier(self.tables, self.chores)
-        self.cleared: deque[Table] = deque()
-        """What remains of the tables of cleared shards, oldest first. Read-only for other classes."""
-        self.positions: dict[int, int] = dict.fromkeys(range(shards), 0)
-        self.committed: dict[int, int] = dict.fromkeys(range(shards), 0)
-        self.bytes = 0
-        self.spilled_bytes = 0
-        """The total length of the values that are spilled to disk (see `overflow`)."""
-        self.tombstone_bytes: dict[int, int] = {}
-        """Shard -> the part of `bytes` that its tombstones use. Shards without any are not listed."""
-        self.script_bytes: dict[int, int] = {}
-        """The same for the scripts of gateways."""
-        self.dropped = DroppedTombstones(shards)
-        self.old_jobs: dict[int, int] = {}
-        """Shard -> the number of its keys that may be jobs of zkv 0.1. Shards without any are not listed."""
-        self.expiry = TimingWheel(self.expires_ms)
-        self.index = OrderedIndex()
-        self.ledger = Ledger(self)
-        self.collections = Registry(self.entry, self.ledger)
-        self.large_values = LargeKeys(self._size_of_value, MAX_PACKED_ENTRY_BYTES)
-        self.locks = Locks()
-        """Like `expiry`, `index` and `collections`, the locks are derived from the tables whenever an entry changes."""
-
-    # --- reads --------------------------------------------------------------------------------------------------------
-
-    def entry(self, shard: int, key: str | bytes) -> StoredEntry:
-        """Return the entry under a key, or `ABSENT`, which is a tombstone of version 0."""
-        return self.tables[shard].get(key, ABSENT)
-
-    def entries(self, shards: Sequence[int], keys: Iterable[Any]) -> list[StoredEntry]:
-        """Return `entry` for columns of shards and keys."""
-        tables: Sequence[Any] = picker(shards)(self.tables)
-        if self.copier.layered or self.copier.split:
-            return [table.get(key, ABSENT) for table, key in zip(tables, keys, strict=False)]
-        return list(map(dict.get, tables, keys, repeat(ABSENT)))
-
-    def entries_in(self, shard: int, keys: Iterable[Any]) -> list[StoredEntry]:
-        """Return `entry` for several keys of one shard."""
-        return list(map(self.tables[shard].get, keys, repeat(ABSENT)))
-
-    def value(self, shard: int, key: str | bytes) -> Any:
-        """Return the value under a key, None if it is missing, or `SPILLED`."""
-        return value_of(self.tables[shard].get(key, ABSENT))
-
-    def version(self, shard: int, key: str | bytes) -> int:
-        """Return the version of a key, or 0 if it is missing or deleted."""
-        entry = self.tables[shard].get(key, ABSENT)
-        return 0 if is_tombstone(entry) else version_of(entry)
-
-    def expires_ms(self, shard: int, key: str | bytes) -> int:
-        """Return the expiry of a key in cluster time, or 0 if it is missing or does not expire."""
-        return expires_ms_of(self.tables[shard].get(key, ABSENT))
-
-    def view(self, shard: int) -> TableView:
-        """Return all entries of a shard. This is not a copy, and it is valid only until the end of the step."""
-        return MappingProxyType(self.tables[shard])
-
-    def count_in(self, shard: int) -> int:
-        """Return the number of entries in a shard, including tombstones and internal ones."""
-        return len(self.tables[shard])
-
-    def counts_in(self, shards: Iterable[int]) -> Iterator[int]:
-        """Return `count_in` for each of `shards`."""
-        return map(len, map(self.tables.__getitem__, shards))
-
-    def shards_to_scan(self, shards: Sequence[int], prefix: str | bytes) -> Sequence[int]:
-        """Return `shards` without those that are known to have no key with this prefix."""
-        return list(filter(self.old_jobs.__contains__, shards)) if is_old_job(prefix) else shards
-
-    # --- writes -------------------------------------------------------------------------------------------------------
+    __slots__ = ()
 
     def apply(
         self,
@@ -393,43 +270,6 @@ class Store:
         if type(entry) is tuple and size_of_stored(entry) > self.large_values.floor:
             self.large_values.add(shard, key)
 
-    def size_of_entry(self, key: str | bytes, entry: StoredEntry) -> int:
-        """Return the memory used by an entry and its key."""
-        size = ENTRY_BYTES + size_of(key) + size_of_stored(entry)
-        return size + EXPIRY_BYTES if expires_ms_of(entry) else size
-
-    def size_of_key(self, shard: int, key: str | bytes) -> int:
-        """Return the memory used by a key and its value, which for a collection includes its members."""
-        entry = self.tables[shard].get(key)
-        return 0 if entry is None else self.size_of_entry(key, entry) + self.collections.size_of(shard, key)
-
-    def sizes_of(self, shard: int, key: str | bytes) -> tuple[int, int]:
-        """Return the size of a key in memory and on disk together, and the part on disk. A missing key has 0."""
-        entry = self.entry(shard, key)
-        if is_tombstone(entry):
-            return 0, 0
-        disk_bytes = spilled_length(entry) + self.collections.spilled_size_of(shard, key)
-        return self.size_of_key(shard, key) + disk_bytes, disk_bytes
-
-    def quota_size_of(self, shard: int, key: str | bytes) -> int:
-        """Return the size with which a quota counts a key and its members, whether they are in memory or on disk."""
-        entry = self.tables[shard].get(key, ABSENT)
-        if is_tombstone(entry):
-            return 0
-        size = self.size_of_entry(key, entry)
-        if type(entry) is tuple:
-            return size - surplus_of(entry)
-        if key in self.collections.anchors.get(shard, ()):
-            size += self.collections.quota_size(shard, self.collections.live_anchor(shard, key))
-        return size + spilled_length(entry) if self.spilled_bytes else size
-
-    def _size_of_value(self, shard: int, key: str | bytes) -> int:
-        """Return the size by which `large_values` ranks an entry."""
-        entry = self.tables[shard].get(key, ABSENT)
-        if is_internal(key):
-            return 0
-        return size_of_stored(entry) + spilled_length(entry) if self.spilled_bytes else size_of_stored(entry)
-
     def _account(self, shard: int, key: str | bytes, entry: StoredEntry | None, sign: int) -> None:
         """Add an entry to `bytes` and to the timing wheel (`sign` 1), or remove it from them (-1)."""
         if entry is None:
@@ -546,68 +386,3 @@ class Store:
                 if present_ms := self.expires_ms(shard, key):
                     self.expiry.remove(shard, key, present_ms)
                     self.expiry.add(shard, key, present_ms)
-
-    def defragment(self) -> Iterator[int]:
-        """Move all keys and entries to newly allocated memory and shrink the tables, yielding the bytes moved.
-
-        The generator yields after each short portion, and the store may be modified in between. The allocators fill
-        partly used pages first, so the copies end up close together and other pages become free. The contents, the
-        memory accounting and the expiries never change.
-
-        A shard is skipped while a scan or the like has a copy of it, which would keep the originals in memory as well.
-        """
-        for shard in range(len(self.tables)):
-            if self.copier.count_in_use(shard):
-                continue
-            copy = self.copier.copy_keys(shard)
-            yield from (0 for _ in self.chores.catch_up())
-            for keys in copy.take_portions():
-                keys.reverse()
-                while keys and self.copier.count_in_use(shard) == 1:
-                    yield self._move(shard, keys)
-                yield 0
-            yield from (0 for _ in self.ledger.shrink(shard))
-            self.copier.shrink(shard)
-            yield from (0 for _ in self.chores.catch_up())
-        for _ in self.expiry.shrink():
-            yield 0
-
-    def _move(self, shard: int, keys: list[str | bytes]) -> int:
-        """Pop some keys from the end of `keys` and reallocate their entries. Return the size of those entries."""
-        table, size = self.tables[shard], 0
-        # Keep the originals alive until the end, or each copy would reuse the memory just freed by the previous one.
-        originals = []
-        for _ in range(min(len(keys), MOVED_KEYS)):
-            key = keys.pop()
-            entry = table.pop(key, None)
-            if entry is None:
-                continue
-            originals.append((key, entry))
-            key = key if is_tuple(key) or is_member(key) else reallocate(key)  # an index would keep the original alive
-            table[key] = reallocate(entry)
-            self.ledger.exchange_key(shard, key)
-            if self.expiry.count and (expires_ms := expires_ms_of(entry)):
-                self.expiry.remove(shard, key, expires_ms)  # the timing wheel refers to the key as well
-                self.expiry.add(shard, key, expires_ms)
-            size += size_of_stored(entry)
-            if size >= MOVED_BYTES:
-                break
-        return size
-
-    def unpacked(self, shard: int) -> dict[str | bytes, Entry]:
-        """Return all entries of a shard as (version, value, expiry)."""
-        return {key: unpack_entry(entry) for key, entry in self.tables[shard].items()}
-
-    def estimate_wal_bytes(self) -> int:
-        """Estimate the size of all entries as WAL records."""
-        more = sum(len(table) * MEMORY_OVERHEAD_BYTES[type(next(reversed(table)))] for table in self.tables if table)
-        more += self.ledger.index_bytes
-        return max(0, self.bytes - more - (EXPIRY_BYTES - 8) * self.expiry.count) + self.spilled_bytes
-
-    def count(self) -> int:
-        """Return the number of entries, including tombstones but not those that describe a whole shard."""
-        return sum(map(len, self.tables)) - len(self.locks.marks) - len(self.locks.with_ended_streams)
-
-    def count_keys(self) -> int:
-        """Return `count` without the members of collections, so that a collection counts once."""
-        return self.count() - self.collections.members.count()

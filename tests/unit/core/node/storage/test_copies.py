@@ -8,6 +8,7 @@ import pytest
 
 from zkv.core.node.entries import expires_ms_of
 from zkv.core.node.storage import chores, split_dict
+from zkv.core.node.storage.defragmentation import defragment
 from zkv.core.node.storage.split_dict import MAX_MOVED_KEYS, SplitDict, move_to_back
 from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.tables import new_table
@@ -172,7 +173,7 @@ def test_defragment_shrinks_large_table_in_portions():
     for number in range(2 * chores.STEP_COST, 5 * chores.STEP_COST):
         store.drop_tombstone(0, f"key{number}", number + 1)
     table, entries = store.tables[0], store.unpacked(0)
-    forms = [type(store.tables[0]) for _ in store.defragment()]
+    forms = [type(store.tables[0]) for _ in defragment(store)]
     assert len(forms) - forms.count(dict) >= 4
     assert type(store.tables[0]) is dict
     assert store.tables[0] is not table
@@ -195,8 +196,8 @@ def test_new_table_is_tracked_by_collector_while_it_is_empty():
 def test_defragment_leaves_shard_alone_while_a_copy_is_in_use():
     store = filled(10)
     copy, entry = store.copier.copy_entries(0), store.entry(0, "key0")
-    list(store.defragment())
+    list(defragment(store))
     assert store.entry(0, "key0") is entry
     del copy
-    list(store.defragment())
+    list(defragment(store))
     assert store.entry(0, "key0") is not entry

@@ -11,7 +11,8 @@ from msgpack import ExtType
 
 from zkv.core.keys import pack_tuple
 from zkv.core.node.memory.key_filter import BYTES_PER_ENTRY, EXACT_KEYS, KeyFilter
-from zkv.core.node.storage.store import MOVED_KEYS, Store
+from zkv.core.node.storage.defragmentation import MOVED_KEYS, defragment
+from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.tombstones import Tombstones
 from zkv.runtime.node import resident_memory
 from zkv.runtime.node.resident_memory import MIB, Reclaimer
@@ -34,7 +35,7 @@ def test_defragment_between_random_changes_leaves_store_equal_to_twin():
 
     for _ in range(5000):
         change()
-    for step, _ in enumerate(store.defragment()):
+    for step, _ in enumerate(defragment(store)):
         for _ in range(20):
             change()
         if step == 2:
@@ -51,7 +52,7 @@ def test_defragment_of_entry_replaces_its_objects_everywhere(value):
     store = Store(1)
     store.apply([0], ["key"], [2**40], [value], [500])
     [(old_key, old_entry)] = store.tables[0].items()
-    list(store.defragment())
+    list(defragment(store))
     [(key, entry)] = store.tables[0].items()
     assert (key, entry) == (old_key, old_entry)
     assert key is not old_key
@@ -66,7 +67,7 @@ def test_defragment_after_deletes_shrinks_table_in_bounded_steps():
     for key in keys[1000:]:
         store.drop_tombstone(0, key, 1)
     before = sys.getsizeof(store.tables[0])
-    assert len(list(store.defragment())) > 1000 / MOVED_KEYS
+    assert len(list(defragment(store))) > 1000 / MOVED_KEYS
     assert sys.getsizeof(store.tables[0]) < before / 10
     assert list(store.tables[0]) == keys[:1000]
 
@@ -75,7 +76,7 @@ def test_defragment_moves_the_entries_of_a_large_partition():
     store, keys = Store(1), [pack_tuple(("events", number)) for number in range(40_000)]
     store.apply([0] * len(keys), keys, [1] * len(keys), [b"value"] * len(keys))
     entry = store.entry(0, keys[0])
-    list(store.defragment())
+    list(defragment(store))
     assert store.entry(0, keys[0]) == entry
     assert store.entry(0, keys[0]) is not entry
 
@@ -88,7 +89,7 @@ def test_defragment_after_expiring_keys_are_removed_shrinks_timing_wheel():
         store.clear(0)
         store.chores.finish()
         before = tracemalloc.get_traced_memory()[0]
-        list(store.defragment())
+        list(defragment(store))
         assert tracemalloc.get_traced_memory()[0] < before / 10
     finally:
         tracemalloc.stop()
@@ -131,7 +132,7 @@ def node(monkeypatch):
     """Return a fake node whose resident memory and time the test controls, and which counts defragmentations."""
     state = SimpleNamespace(rss=30 * MIB, ms=0.0, passes=0, trimmed=0)
 
-    def defragment():
+    def move_entries():
         state.passes += 1
         yield 0
 
@@ -148,7 +149,7 @@ def node(monkeypatch):
     monkeypatch.setattr(resident_memory, "Pools", lambda: SimpleNamespace(release=lambda _: ()))
     state.changes = 0
     state.heap = SimpleNamespace(
-        used_bytes=0, limit_bytes=0, history_bytes=0, defragment=defragment, change_count=lambda: state.changes
+        used_bytes=0, limit_bytes=0, history_bytes=0, defragment=move_entries, change_count=lambda: state.changes
     )
     reclaimer = Reclaimer(lambda: state.rss, lambda: state.ms)
     state.step = step

@@ -12,6 +12,7 @@ from zkv.core.keys import internal_key, member_prefix, pack_tuple
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.entries import WalLocation, is_tombstone, location_of, pack_entry, spilled_entry, version_of
 from zkv.core.node.storage import chores, ledger
+from zkv.core.node.storage.defragmentation import defragment
 from zkv.core.node.storage.ledger import LIST_BYTES, LISTED_KEY_BYTES, recount
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.node.storage.registry import ANCHOR_BYTES
@@ -116,7 +117,7 @@ def test_ledger_agrees_with_a_recount_after_every_change(seed: int, monkeypatch:
         monkeypatch.setattr(module, name, value)  # so that tables are layered, and passes take many steps
     monkeypatch.setattr(ledger, "REVIEW_KEYS", 4)
     rng, store, versions, own = random.Random(seed), Store(SHARDS), count(1), set[int]()
-    defragmenting, counted = store.defragment(), 0
+    defragmenting, counted = defragment(store), 0
     for step in range(400):
         shard, chance = rng.randrange(SHARDS), rng.random()
         if chance < 0.6:
@@ -133,7 +134,7 @@ def test_ledger_agrees_with_a_recount_after_every_change(seed: int, monkeypatch:
             store.ledger.review()
             store.copier.copy_entries(shard)
         elif chance < 0.85 and next(defragmenting, None) is None:
-            defragmenting = store.defragment()
+            defragmenting = defragment(store)
         elif chance > 0.94 and seed >= 4:
             store.ledger.fit_into(rng.choice((0, 3000, 10**9, 10**9)))
         for _ in range(rng.randrange(8)):

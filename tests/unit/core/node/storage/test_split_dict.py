@@ -9,6 +9,7 @@ import pytest
 
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.storage import ledger, split_dict, timing_wheel
+from zkv.core.node.storage.defragmentation import defragment
 from zkv.core.node.storage.split_dict import PARTS, SplitDict
 from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.tables import base_of
@@ -59,14 +60,14 @@ def test_store_splits_a_large_table_and_joins_it_when_it_has_shrunk(monkeypatch)
     assert [type(table) for table in store.tables] == [dict, SplitDict]
     assert (store.unpacked(1), store.bytes) == (entries, size)
     assert store.entries([1, 0], keys[:2]) == [store.entry(1, keys[0]), store.entry(0, keys[1])]
-    list(store.defragment())
+    list(defragment(store))
     assert type(store.tables[1]) is SplitDict
     assert store.unpacked(1) == entries
 
     store.apply([1] * 900, keys[:900], range(1001, 1901), [None] * 900)
     for version, key in enumerate(keys[:900], 1001):
         store.drop_tombstone(1, key, version)
-    list(store.defragment())
+    list(defragment(store))
     store.copier.split_large()
     assert type(base_of(store.tables[1])) is dict
     assert (store.count(), store.copier.split) == (100, set())
