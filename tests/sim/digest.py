@@ -11,17 +11,18 @@ from unittest.mock import patch
 
 import click
 
-from zkv.sim.__main__ import VARIANTS, run_seed
+from zkv.sim.composition import BULK, PARTS
 from zkv.sim.network import Network
+from zkv.sim.seeds import run_seed
 
 HEADER_BYTES = 4
 """The magic, the protocol version and the message type."""
-TURNS = sorted(VARIANTS.keys() - {"watched", "quotas", "groups"})
-"""A further variant here would change what most seeds run, so that no digest could be compared with an older one."""
+TURNS = ("", BULK, *PARTS)
+"""A further part changes what most seeds run, so digests from before it cannot be compared with later ones."""
 
 
 def digest_of(seed, headers_only):
-    """Run one seed, and hash the time, sender, receiver and content of each frame. Seeds take the variants in turn."""
+    """Run one seed, and hash the time, sender, receiver and content of each frame. Seeds take the parts in turn."""
     digest = hashlib.sha256()
     send = Network.send
 

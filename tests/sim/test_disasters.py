@@ -4,14 +4,14 @@ import pytest
 
 import zkv.sim.mutations.restore_catalog  # noqa: F401  # registers the mutations
 from zkv.checkers.violations import Violation
+from zkv.sim.composition import compose
 from zkv.sim.mutations.catalog import mutated
 from zkv.sim.variants.disaster_run import DisasterRun
-from zkv.sim.variants.disk_run import DiskRun
 
 
 def run_disasters(seeds):
     for seed in seeds:
-        DisasterRun(seed, DiskRun(seed).sim.settings).run()
+        DisasterRun(seed, compose(seed, ["disks"]).sim.settings).run()
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ from zkv.sim.groups.actors import GroupOptions, SimGroup, StreamOptions
 from zkv.sim.groups.workload import GROUPS, GroupWorkload
 from zkv.sim.transactions import clients
 from zkv.sim.transactions.waiters import NEVER_S, steps_of
-from zkv.sim.variants.group_run import GroupRun
+from zkv.sim.variants.group_run import GroupPart
 
 KEY = b"events"
 NAME = GroupName(KEY, b"billing")
@@ -257,45 +257,45 @@ ENTRIES = 10_000
 KILL_INTERVAL_MS = 1000.0
 
 
-class LongRun(GroupRun):
-    """A run that loses no entry, and whose faults last until `ENTRIES` have been added. It also kills regularly."""
+class LongPart(GroupPart):
+    """A part that loses no entry, and whose faults last until `ENTRIES` have been added. It also kills regularly."""
 
     limited_share = 0.0
 
-    def __init__(self, seed):
-        super().__init__(seed)
+    def prepare(self):
+        super().prepare()
         self.sim.set_reconfig_rates(0.0, 0.0, 0.0)
-        self.sim.network.latency_ms, self.sim.network.drop, self.faults.mean_ms = (0.05, 0.5), 0.0, 1000.0
-        workload = self.transactions
+        self.sim.network.latency_ms, self.sim.network.drop, self.run.faults.mean_ms = (0.05, 0.5), 0.0, 1000.0
+        workload = self.workload
         workload.streams, workload.batches, workload.has_scratch_group = [StreamOptions(KEY)], (100,), False
         workload.groups = [GroupOptions(GroupName(KEY, name), 0.5, batch=100) for name in GROUPS]
         workload.pause_s, workload.actors.failure_rate = 0.03, 0.05
 
-    def _adjust_settings(self, settings):
+    def settings(self, settings):
         fixed = replace(settings, nodes=4, replicas=3, on_loss="keep", fill_bytes_per_s=2**26)
-        return super()._adjust_settings(replace(fixed, heartbeat_ms=35, suspect_ms=140, dead_ms=270, lease_ms=200))
+        return super().settings(replace(fixed, heartbeat_ms=35, suspect_ms=140, dead_ms=270, lease_ms=200))
 
     def length(self):
-        return len(self.transactions.at_primary(KEY).ids)
+        return len(self.workload.at_primary(KEY).ids)
 
-    def _form(self):
-        super()._form()
+    def start(self):
+        super().start()
         self.sim.clock.after(KILL_INTERVAL_MS, self._kill)
 
     def _kill(self):
-        if not self.in_fault_phase:
+        if not self.run.in_fault_phase:
             return
-        sim, workload = self.sim, self.transactions
+        sim, workload = self.sim, self.workload
         primary = sim.by_boot[sim.map.shards[workload.actions.shard_of(KEY)].primary]
         if primary.alive and sim.may_crash(primary.name):
             sim.crash_node(primary.name)
             sim.start_node(primary.name)
-        workload._kill(self.rng.choice([client for client in workload._roles if client.alive]))
+        workload._kill(self.run.rng.choice([client for client in workload._roles if client.alive]))
         sim.clock.after(KILL_INTERVAL_MS, self._kill)
 
-    def _stop_faults(self):
-        assert self._wait(lambda: self.length() >= ENTRIES, 120_000.0)
-        super()._stop_faults()
+    def heal(self):
+        assert self.run.wait(lambda: self.length() >= ENTRIES, 120_000.0)
+        super().heal()
 
 
 @pytest.mark.slow
@@ -304,9 +304,9 @@ def test_rule_61_three_groups_handle_ten_thousand_entries_once_while_nodes_and_w
     monkeypatch.setattr(clients, "DERIVED_INTERVAL", 2000)
     monkeypatch.setattr(CommitChecker, "check_backfills", lambda self, core: None)
     monkeypatch.setattr(simulation, "random_limits", nullcontext)
-    run = LongRun(1)
+    run = simulation.SimRun(1, {"groups": LongPart})
     counters = run.run().counters
-    assert counters["entries handled by groups"] == 3 * run.length() >= 3 * ENTRIES
+    assert counters["entries handled by groups"] == 3 * run.parts["groups"].length() >= 3 * ENTRIES
     assert counters["groups whose entries were accounted for"] == 3
     for event in ("node crashes", "clients killed in a transaction", "entries delivered again"):
         assert counters[event] >= 3, event

@@ -22,12 +22,12 @@ def calls(monkeypatch):
     """Replace one mutation and the run of its variant with stand-ins that record their calls."""
     made = []
 
-    def failing_run(seed):
-        made.append("run")
+    def failing_run(seed, parts):
+        made.append("run" if REQUIRED_VARIANT[NEW] in parts else "another run")
         raise AssertionError("detected")
 
     monkeypatch.setitem(MUTATIONS, NEW, lambda patch: made.append("mutation"))
-    monkeypatch.setitem(command.VARIANTS, REQUIRED_VARIANT[NEW], command.Variant(failing_run, ()))
+    monkeypatch.setattr("zkv.sim.seeds.compose", failing_run)
     return made
 
 

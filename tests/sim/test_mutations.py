@@ -10,9 +10,9 @@ import pytest
 
 from tests.support.mutations import detections
 from zkv.checkers.violations import KINDS
-from zkv.sim.__main__ import run_seed
 from zkv.sim.mutations.blind_catalog import MUTATIONS
 from zkv.sim.mutations.catalog import Patch
+from zkv.sim.seeds import run_seed
 
 ROOT = Path(__file__).parents[2]
 

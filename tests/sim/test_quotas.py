@@ -15,17 +15,17 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.processes import MANAGER_PID, ClientProcess
-from zkv.sim.quotas.cluster import REFUSED
+from zkv.sim.quotas.cluster import REFUSED, QuotaCluster
 from zkv.sim.quotas.keeping_trial import KeepingTrial
 from zkv.sim.quotas.step_checks import EVICTED, INTEGER_SPARE_BYTES, SUMS_CHECKED
 from zkv.sim.quotas.trial import QuotaTrial
 from zkv.sim.transactions.namespace import clients_in
-from zkv.sim.variants.quota_run import DiskQuotaCluster
+from zkv.sim.variants.disk_run import DiskCluster
 
 QUOTA = 6000
 
 
-class Cluster(DiskQuotaCluster):
+class Cluster(QuotaCluster, DiskCluster):
     """Two nodes with disks, each of which is the primary of one shard."""
 
     def __init__(self, **settings):

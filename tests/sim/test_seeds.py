@@ -15,50 +15,31 @@ from itertools import count
 import pytest
 
 from tests.process.support import eventually
-from zkv.sim.__main__ import (
-    CACHED_COUNTERS,
-    DISK_COUNTERS,
-    DUMP_COUNTERS,
-    GROUP_COUNTERS,
-    LIMITER_COUNTERS,
-    QUOTA_COUNTERS,
-    REQUIRED_COUNTERS,
-    STANDBY_COUNTERS,
-    TRANSACTION_COUNTERS,
-    USER_COUNTERS,
-    missing_counters,
-    run_seed,
-    run_seeds,
-)
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
-from zkv.sim.transactions import watched_reads
-from zkv.sim.variants import load_run
+from zkv.sim.composition import PARTS
+from zkv.sim.required_counters import REQUIRED_COUNTERS, missing_counters
+from zkv.sim.seeds import run_seed, run_seeds
 
 SEEDS = (*range(1, 18), 19, 21, 46, 47, 91, 98, 110, 1004, 1007, 1012)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
 DUMP_SEEDS = (1, 4, 9, 11, 15, 16, 19, 24)
-"""Seeds that cover `DUMP_COUNTERS`, such as `--dumps --cover 5` finds."""
+"""The seeds of each part cover its required counters. `--dumps --cover 5` finds such a set."""
 DISK_SEEDS = (1, 2, 4, 31, 38, 48)
-"""Seeds that cover `DISK_COUNTERS`."""
 DISK_RULES = (34, 35, 36, 37, 41, 67)
 """The safety rules that are fully exercised only when nodes restart from disk."""
 STANDBY_RULES = (39, 40)
 TRANSACTION_SEEDS = (1, 2, 4, 10, 14, 23, 32, 41, 2612291099)
-"""Seeds that cover `TRANSACTION_COUNTERS`."""
 TRANSACTION_RULES = (*range(42, 49), *range(50, 55), 58, 59)
 DUMP_RULES = (49,)
 USER_SEEDS = (120, 121, 128, 129)
-"""Seeds that cover `USER_COUNTERS`."""
 USER_RULES = (56, 57)
 QUOTA_SEEDS = (1, 2, 4, 17, 91)
-"""Seeds that cover `QUOTA_COUNTERS`."""
 QUOTA_RULES = (60,)
 GROUP_SEEDS = (1, 14, 17)
-"""Seeds that cover `GROUP_COUNTERS`."""
 GROUP_RULES = (61, 62)
 CACHED_SEEDS = (1, 8)
-"""Seeds that cover `CACHED_COUNTERS`. One of them also has transactions."""
+"""One of them also has transactions."""
 CACHED_RULES = (63, 64, 65, 66)
 EXTRA_SEEDS = range(1000, 1200)
 """Seeds that are run, one batch at a time, while coverage is incomplete."""
@@ -91,49 +72,51 @@ def test_default_variant_passes_with_full_coverage() -> None:
 
 
 def test_dump_variant_passes_with_full_coverage() -> None:
-    run_until_covered(DUMP_SEEDS, DUMP_COUNTERS, dumps=True)
+    run_until_covered(DUMP_SEEDS, PARTS["dumps"].required_counters, dumps=True)
 
 
 def test_disk_variant_passes_with_full_coverage() -> None:
-    counters = run_until_covered(DISK_SEEDS, DISK_COUNTERS, disks=1)
+    counters = run_until_covered(DISK_SEEDS, PARTS["disks"].required_counters, disks=1)
     assert set(DISK_RULES) <= set(exercised_rules(counters))
 
 
 def test_standby_variant_passes_with_full_coverage() -> None:
-    assert set(STANDBY_RULES) <= set(exercised_rules(run_until_covered(range(1, 7), STANDBY_COUNTERS, standbys=1)))
+    assert set(STANDBY_RULES) <= set(
+        exercised_rules(run_until_covered(range(1, 7), PARTS["standbys"].required_counters, standbys=1))
+    )
 
 
 def test_limiter_variant_passes_with_full_coverage() -> None:
-    run_until_covered(range(1, 6), LIMITER_COUNTERS, limiters=1)
+    run_until_covered(range(1, 6), PARTS["limiters"].required_counters, limiters=1)
 
 
 def test_transaction_variant_passes_with_full_coverage() -> None:
-    counters = run_until_covered(TRANSACTION_SEEDS, TRANSACTION_COUNTERS, transactions=1)
+    counters = run_until_covered(TRANSACTION_SEEDS, PARTS["transactions"].required_counters, transactions=1)
     assert set(TRANSACTION_RULES) <= set(exercised_rules(counters))
 
 
 def test_watched_variant_passes_with_full_coverage() -> None:
-    run_until_covered((1, 2), watched_reads.COUNTERS, watched=1)
+    run_until_covered((1, 2), PARTS["watched"].required_counters, watched=1)
 
 
 def test_group_variant_passes_with_full_coverage() -> None:
-    run_until_covered(GROUP_SEEDS, GROUP_COUNTERS, groups=1)
+    run_until_covered(GROUP_SEEDS, PARTS["groups"].required_counters, groups=1)
 
 
 def test_load_variant_passes_with_full_coverage() -> None:
-    run_until_covered((1, 2, 3), load_run.COUNTERS, loads=1)
+    run_until_covered((1, 2, 3), PARTS["loads"].required_counters, loads=1)
 
 
 def test_user_variant_passes_with_full_coverage() -> None:
-    run_until_covered(USER_SEEDS, USER_COUNTERS, users=1)
+    run_until_covered(USER_SEEDS, PARTS["users"].required_counters, users=1)
 
 
 def test_quota_variant_passes_with_full_coverage() -> None:
-    run_until_covered(QUOTA_SEEDS, QUOTA_COUNTERS, quotas=1)
+    run_until_covered(QUOTA_SEEDS, PARTS["quotas"].required_counters, quotas=1)
 
 
 def test_cached_reads_pass_with_full_coverage() -> None:
-    counters = run_until_covered(CACHED_SEEDS, CACHED_COUNTERS, cached=1, transactions=2)
+    counters = run_until_covered(CACHED_SEEDS, PARTS["cached"].required_counters, cached=1, transactions=2)
     assert counters["transactions committed"]
 
 

@@ -13,12 +13,12 @@ from zkv.core.node.execution import resolver
 from zkv.core.node.replication.primary import Primary
 from zkv.core.settings import ClusterSettings
 from zkv.sim.cluster import SimCluster
+from zkv.sim.composition import compose
 from zkv.sim.faults.overrides import whole_transactions_if_far
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.functions import Actions
 from zkv.sim.transactions.interpreter import Interpreter
 from zkv.sim.transactions.timeline import Timeline
-from zkv.sim.variants.transaction_run import TransactionRun
 
 
 def formed_cluster(**settings):
@@ -76,7 +76,7 @@ def test_transaction_with_tiny_limits_commits_on_slow_links_if_it_is_sent_whole(
 
 @pytest.mark.parametrize(("direct_ms", "healed_ms"), [((30.0, 225.0), (30.0, 80.0)), ((0.025, 45.0), (0.025, 45.0))])
 def test_healing_shortens_only_direct_round_trips_that_exceed_the_default_settings(direct_ms, healed_ms):
-    run = TransactionRun(1)
+    run = compose(1, ["transactions"])
     run.sim.direct.latency_ms = direct_ms
     run._stop_faults()
     assert run.sim.direct.latency_ms == healed_ms

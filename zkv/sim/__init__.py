@@ -2,8 +2,11 @@
 
 A seed determines the whole run, so every failure can be replayed with `python -m zkv.sim --seed N`.
 
-- `__main__`: the command line, which runs many seeds and summarises them.
-- `run`: one simulation run, with its workload, fault phase and final checks.
+- `__main__`: the command line.
+- `seeds`, `summary`: running many seeds, and summarising their outcomes.
+- `required_counters`: the events that must occur in many seeds.
+- `composition`: the list of parts, and which of them a seed has.
+- `run`: one simulation run, with its workload, fault phase and final checks, and the interface of its parts.
 - `workload`: the keys and the mix of calls of a run.
 - `cluster`: the simulated cluster, which connects the processes, the network and the checks.
 - `processes`: nodes, managers and clients, each with an inbox and a drifting clock.
@@ -18,6 +21,6 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `transactions`: a workload of transactions, and its checks.
 - `groups`: a workload of consumer groups, and its checks.
 - `quotas`: the checks of the quotas and eviction policies of namespaces.
-- `variants`: runs that add dumps, disks, standby managers, transactions, groups, users, quotas, caches and so on.
+- `variants`: parts that add dumps, disks, standby managers, transactions, groups, users, quotas, caches and so on.
 - `mutations`: deliberate bugs that test the checks.
 """

@@ -7,9 +7,10 @@ manager persists is a valid successor of the previous one.
 
 from __future__ import annotations
 
+import itertools
 import random
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from zkv.checkers.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, replaced_value
@@ -104,6 +105,8 @@ class SimCluster:
         self.reply_checker = ReplyChecker(self.commit_checker, self.lease_checker)
         self.step_checker = StepChecker(self, self.lease_checker, self.commit_checker, self.reply_checker)
         self.counters: Counter[str] = Counter()
+        self.serials: dict[str, Iterator[int]] = defaultdict(lambda: itertools.count(1))
+        """By purpose, the numbers for names and values that must be unique among all parts of the run."""
         self.order_checker = OrderChecker(self.counters)
         self.direct = DirectNetwork(self, self._deliver)
         self.supervised = True

@@ -7,14 +7,16 @@ the liveness phase, all faults are healed and every key must become readable wit
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, ClassVar, Final, TypeVar
 
 from zkv.checkers.linearizability import COUNTER, EXPIRING, LOG, OK
 from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
+from zkv.core.namespaces import is_reserved
 from zkv.core.node.replication.backfill import MIN_RATE_DIVISOR
 from zkv.core.node.sizes import size_of
 from zkv.core.settings import ClusterSettings
@@ -64,7 +66,7 @@ SINGLE_PAUSE_MS: Final = 15.0
 WHEN_POLL_MS: Final = 10.0
 """How often `SimRun.when` evaluates its condition."""
 WAIT_POLL_MS: Final = 50.0
-"""How often `SimRun._wait` evaluates its condition."""
+"""How often `SimRun.wait` evaluates its condition."""
 
 APPEND_PADDING: Final = " " * 400
 """Precedes each appended word, so that a log is soon long enough to be sent as suffixes (SAFETY 41).
@@ -73,12 +75,90 @@ Runs on a `ThrottledNetwork` use one space: a padded log would occupy their link
 """
 
 
+class Part:
+    """One feature of a run, with its workload, faults and checks. The run calls these methods from top to bottom.
+
+    It calls `settings`, `overrides` and `heal` on its last part first, and the others on its first part first.
+    Any parts can meet in a run. Each therefore needs its own keys, names of processes and random generator.
+    """
+
+    required_counters: ClassVar[Sequence[str]] = ()
+    """Counters that must be nonzero after many seeds. Otherwise the part has not tested what it is meant to test."""
+    companions: ClassVar[Mapping[str, int]] = {"": 1}
+    """The parts of which the seed adds one to this part, with their weights. "" stands for none."""
+    needs: ClassVar[Sequence[str]] = ()
+    """The parts without which this one cannot run."""
+    allows_restores: ClassVar[bool] = True
+    """Whether a run with disks may also restore backups, which adds long outages and a disaster."""
+    cluster_class: ClassVar[type[SimCluster]] = SimCluster
+    """The cluster of a run derives from the classes of all its parts."""
+
+    sim: SimCluster
+    """The cluster, which exists from `prepare` on."""
+
+    @classmethod
+    def companion(cls, seed: int) -> str:
+        """Return the one of `companions` that a seed adds."""
+        return random.Random(f"{seed} variant").choices(list(cls.companions), list(cls.companions.values()))[0]
+
+    def __init__(self, run: SimRun) -> None:
+        self.run = run
+
+    def settings(self, settings: ClusterSettings) -> ClusterSettings:
+        """Return the randomly drawn settings, adjusted for this part."""
+        return settings
+
+    def prepare(self) -> None:
+        """Adjust the run's workload and faults, and add observers, before any process has taken a step."""
+
+    def overrides(self) -> AbstractContextManager[object]:
+        """Return a context in which the rest of the run takes place."""
+        return nullcontext()
+
+    def start(self) -> None:
+        """Start the clients and faults, once the cluster has formed. They act while `run.in_fault_phase` is true."""
+
+    def heal(self) -> None:
+        """End the faults of this part, just before the run ends its own."""
+
+    def check_recovery(self) -> None:
+        """Wait for what must happen before the healed cluster can serve reads."""
+
+    def keys(self) -> list[str]:
+        """Return the keys of this part that are in the history, and that the run reads after healing."""
+        return []
+
+    def check_healed(self) -> None:
+        """Check the cluster once the surviving shards have all their replicas. Not called if no cluster is left."""
+
+    def check_settled(self) -> None:
+        """Check the cluster after all other checks of liveness, before the run stops a node for good."""
+
+    def complete_history(self) -> None:
+        """Add operations to the history, before the run checks it."""
+
+    def check(self) -> None:
+        """Check what has been recorded during the whole run."""
+
+
+P = TypeVar("P", bound=Part)
+
+
 class SimRun:
-    """One simulation run. The seed chooses the settings, the workload and the faults."""
+    """One simulation run. The seed chooses the settings, the workload and the faults, and `parts` add to them."""
 
     stable_ms = STABLE_MS
+    checks_silent_failover = True
+    expires = True
+    """Whether keys may expire during the run."""
+    fixed_fault_phase_ms = 0.0
+    """If not 0, this replaces `fault_phase_ms`, which parts and schedules scale."""
+    declarable_boots: Collection[int] | None = None
+    """The boot ids that the operator may declare dead, or None for all that have crashed."""
 
-    def __init__(self, seed: int, cluster_class: type[SimCluster] = SimCluster) -> None:
+    def __init__(self, seed: int, parts: Mapping[str, type[Part]] | None = None) -> None:
+        self.seed = seed
+        self.parts = {name: part_class(self) for name, part_class in (parts or {}).items()}
         self.rng = random.Random(seed ^ 0x5EED)
         rng = self.rng
         nodes = rng.choice((3, 3, 4, 5))
@@ -108,7 +188,7 @@ class SimRun:
         if quick:
             settings = replace(settings, heartbeat_ms=35, suspect_ms=140, dead_ms=270, lease_ms=200)
         self.fault_phase_ms = 2500.0 if quick else 4500.0
-        self.sim = cluster_class(seed, self._adjust_settings(settings), forwarded=seed % 6 == 0)
+        self.sim = self._create_cluster(settings)
         if rng.random() < 0.5:
             rates = rng.choice((0.005, 0.02, 0.1)), rng.choice((0.0, 0.05, 0.2)), rng.choice((0.0, 0.1))
             self.sim.set_reconfig_rates(*rates)
@@ -125,6 +205,7 @@ class SimRun:
         self.values = self.reads = self.scans = 0
         self.in_fault_phase = True
         """Whether faults may be injected and new calls may start."""
+        self.kinds = self._standard_kinds()
         self.workload = SimulatedWorkload(
             keys=[f"key{number}" for number in range(keys)],
             counter_keys=[f"{COUNTER}{number}" for number in range(counters)],
@@ -132,11 +213,28 @@ class SimRun:
             expiring_keys=[f"{EXPIRING}{number}" for number in range(expiring)],
             timeout_scale=settings.lease_ms / ClusterSettings().lease_ms,
             pause_ms=rng.choice((10.0, 30.0, 80.0)),
-            kinds=rng.sample(range(len(self._kinds())), rng.choice((2, 4, 8))),
+            kinds=rng.sample(range(len(self.kinds)), rng.choice((2, 4, 8))),
             early_ack_share=rng.choice((0.0, 0.0, 0.3)),
         )
         if is_overloaded(seed):
             self._overload()
+        for part in self.parts.values():
+            part.sim = self.sim
+            part.prepare()
+
+    def parts_of(self, kind: type[P]) -> list[P]:
+        """Return the parts of this run that are instances of a class."""
+        return [part for part in self.parts.values() if isinstance(part, kind)]
+
+    def _create_cluster(self, settings: ClusterSettings) -> SimCluster:
+        """Return a cluster that has the settings and the behaviour of all parts."""
+        bases: list[type[SimCluster]] = []
+        for part in reversed(self.parts.values()):
+            settings = part.settings(settings)
+            if part.cluster_class not in (*bases, SimCluster):
+                bases.append(part.cluster_class)
+        cluster_class: type[SimCluster] = type("ComposedCluster", (*bases, SimCluster), {})
+        return cluster_class(self.seed, settings, forwarded=self.seed % 6 == 0)
 
     def _overload(self) -> None:
         """Give nodes more work than fits in a step, while they learn of many map changes at different times.
@@ -164,28 +262,28 @@ class SimRun:
         if sim.seed % 5:
             sim.direct.enable_at_random()
 
-    def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
-        """Return the randomly drawn settings, adjusted for this variant."""
-        return settings
-
-    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
+    def run(self) -> SimCluster:
         """Execute the run and return the cluster.
 
         Raise `Violation` if a check fails, or AssertionError if the invariant of a core does.
         """
-        seed = self.sim.seed
-        with (
-            random_limits(self.rng),
-            versions_nearly_exhausted(seed, lambda: self.in_fault_phase),
-            overloaded(seed),
-            large_cluster_mode(seed),
-            slow_cleanup(seed),
-        ):
-            return self._run(fault_phase_ms)
+        with ExitStack() as stack:
+            for override in (
+                *(part.overrides() for part in reversed(self.parts.values())),
+                random_limits(self.rng),
+                versions_nearly_exhausted(self.seed, lambda: self.in_fault_phase),
+                overloaded(self.seed),
+                large_cluster_mode(self.seed),
+                slow_cleanup(self.seed),
+            ):
+                stack.enter_context(override)
+            return self._run()
 
-    def _run(self, fault_phase_ms: float | None) -> SimCluster:
+    def _run(self) -> SimCluster:
         sim = self.sim
         self._form()
+        for part in self.parts.values():
+            part.start()
         rare_schedules.start_schedule(self)
         for number in range(self.rng.choice((2, 3, 4))):
             client = ClientProcess(sim, f"client{number + 1}", subscribed=self.rng.random() < 0.8)
@@ -199,15 +297,20 @@ class SimRun:
             self.clients.append(client)
             self.watchers += start_watchers(sim, client)
         self.faults.begin()
-        sim.run(sim.clock.now_ms + (self.fault_phase_ms if fault_phase_ms is None else fault_phase_ms))
+        sim.run(sim.clock.now_ms + (self.fixed_fault_phase_ms or self.fault_phase_ms))
         self._stop_faults()
         self._check_calls_finished()
+        for part in self.parts.values():
+            part.check_recovery()
         self._check_liveness()
-        self._check_silent_failover()
+        for part in self.parts.values():
+            part.check_settled()
+        if self.checks_silent_failover:
+            self._check_silent_failover()
         self._check()
         reader = sim.processes.get("reader")
         if sim.seed % SEED_INTERVAL == SEED_INTERVAL - 1 and isinstance(reader, ClientProcess):
-            check_blocked_stream(sim, reader, self.workload.keys, self._wait)
+            check_blocked_stream(sim, reader, self.workload.keys, self.wait)
         for process in sim.nodes.values():
             sim.collect_counters(process)
         for client in self.clients:
@@ -229,7 +332,12 @@ class SimRun:
 
     def _next_call(self, client: ClientProcess) -> None:
         """Start the client's next call after a short pause, unless the fault phase is over."""
+        if extra_ms := self.workload.extra_pause_ms:
+            self.sim.clock.after(self.rng.expovariate(1 / extra_ms), lambda: self._call_soon(client))
+        else:
+            self._call_soon(client)
 
+    def _call_soon(self, client: ClientProcess) -> None:
         def start() -> None:
             if client.alive and self.in_fault_phase:
                 if client.paused or self.sim.clock.now_ms < self.faults.quiet_until_ms:
@@ -242,16 +350,16 @@ class SimRun:
         )
         self.sim.clock.after(self.rng.expovariate(1 / pause_ms), start)
 
-    def _kinds(self) -> list[Callable[[ClientProcess, list[str]], None]]:
+    def _standard_kinds(self) -> list[Callable[[ClientProcess, list[str]], None]]:
         """Return a function for each kind of call. `zkv.sim.workload` has names for some of the indexes."""
         return [
-            self._read,
-            self._read,
+            self.read,
+            self.read,
             self._write,
             self._write,
             self._write,
             self._pipeline,
-            self._expire,
+            self.expire,
             self._count,
             self._append,
             self._read_special,
@@ -264,48 +372,50 @@ class SimRun:
         if self._calls_singly(client):
             del keys[1:]
         if rng.random() < (0.8 if self._calls_singly(client) else 0.3):
-            (self._read if rng.random() < 0.5 else self._write)(client, keys)  # every run has reads and writes
+            (self.read if rng.random() < 0.5 else self._write)(client, keys)  # every run has reads and writes
         else:
-            self._kinds()[rng.choice(self.workload.kinds)](client, keys)
+            self.kinds[rng.choice(self.workload.kinds)](client, keys)
 
-    def _read(self, client: ClientProcess, keys: list[str]) -> None:
+    def read(self, client: ClientProcess, keys: list[str]) -> None:
+        """Read `keys` in one of the possible ways."""
         op = self.rng.choice(READS)
         self.reads += 1
-        self._submit(client, operations.EXISTS if op == operations.GET and self.reads % 3 == 0 else op, keys)
+        self.submit(client, operations.EXISTS if op == operations.GET and self.reads % 3 == 0 else op, keys)
 
     def _write(self, client: ClientProcess, keys: list[str]) -> None:
-        self._submit(client, self.rng.choice(WRITES), keys)
+        self.submit(client, self.rng.choice(WRITES), keys)
 
     def _pipeline(self, client: ClientProcess, keys: list[str]) -> None:
         ops = [self.rng.choice(self.workload.pipeline_ops) for _ in range(self.rng.choice((2, 5)))]
-        self._submit(client, ops, [self.rng.choice(keys) for _ in ops])
+        self.submit(client, ops, [self.rng.choice(keys) for _ in ops])
 
-    def _expire(self, client: ClientProcess, keys: list[str]) -> None:
+    def expire(self, client: ClientProcess, keys: list[str]) -> None:
+        """Read or write some of the expiring keys."""
         few = self.rng.sample(self.workload.expiring_keys, self.rng.choice((1, len(self.workload.expiring_keys))))
         op = self.rng.choice(READS if self.rng.random() < self.workload.read_share else self.workload.expiring_writes)
-        self._submit(client, operations.TTL if op == operations.GET and self.reads % 2 else op, few)
+        self.submit(client, operations.TTL if op == operations.GET and self.reads % 2 else op, few)
 
     def _count(self, client: ClientProcess, keys: list[str]) -> None:
         if self.workload.counter_keys:
-            self._submit(client, operations.INCR, self.rng.sample(self.workload.counter_keys, self.rng.choice((1, 2))))
+            self.submit(client, operations.INCR, self.rng.sample(self.workload.counter_keys, self.rng.choice((1, 2))))
         else:
-            self._read(client, keys)
+            self.read(client, keys)
 
     def _append(self, client: ClientProcess, keys: list[str]) -> None:
         if self.workload.log_keys:
-            self._submit(client, operations.APPEND, self.rng.sample(self.workload.log_keys, 1))
+            self.submit(client, operations.APPEND, self.rng.sample(self.workload.log_keys, 1))
         else:
-            self._read(client, keys)
+            self.read(client, keys)
 
     def _read_special(self, client: ClientProcess, keys: list[str]) -> None:
         """Read counters and logs, or `keys` if the run has none."""
         special = [*self.workload.counter_keys, *self.workload.log_keys] or keys
-        self._submit(client, self.rng.choice(READS), self.rng.sample(special, self.rng.choice((1, len(special)))))
+        self.submit(client, self.rng.choice(READS), self.rng.sample(special, self.rng.choice((1, len(special)))))
 
     def _scan(self, client: ClientProcess, keys: list[str]) -> None:
         """Scan all keys or, half of the time, read `keys`."""
         if self.rng.random() < 0.5:
-            self._read(client, keys)
+            self.read(client, keys)
             return
         self.scans += 1
         Scanner(
@@ -317,14 +427,14 @@ class SimRun:
             lambda: self._next_call(client),
         ).begin()
 
-    def _submit(self, client: ClientProcess, op: int | list[int], keys: list[str]) -> None:
+    def submit(self, client: ClientProcess, op: int | list[int], keys: list[str]) -> None:
         """Start one call, and add its operations to the history."""
         rng, sim = self.rng, self.sim
         ops = op if isinstance(op, list) else [op] * len(keys)
         values: list[Any] | None = None
         operands: list[int] | None = None
         if not operations.TAKES_VALUE.isdisjoint(ops):
-            values = [self._value(op_code) if op_code in operations.TAKES_VALUE else None for op_code in ops]
+            values = [self.new_value(op_code) if op_code in operations.TAKES_VALUE else None for op_code in ops]
         if not operations.COMPARING.isdisjoint(ops):
             pairs = zip(ops, keys, strict=True)
             operands = [self._known_version(key) if op_code in operations.COMPARING else 0 for op_code, key in pairs]
@@ -351,12 +461,13 @@ class SimRun:
             ttls=ttls,
         )
 
-    def _value(self, op: int) -> Any:
+    def new_value(self, op: int) -> Any:
+        """Return the value for a write, which is unique unless it is an increment."""
         if operations.TABLE[op].effect == "incr":
             return 1
         self.values += 1
         padding = " " if isinstance(self.sim.network, ThrottledNetwork) else APPEND_PADDING
-        return f"{padding}v{self.values}" if op == operations.APPEND else f"v{self.values}"
+        return f"{padding}v{self.values}" if op == operations.APPEND else f"v{self.values}{self.workload.padding}"
 
     def _known_version(self, key: str) -> int:
         """Return a version for a conditional write, usually one that a client has seen recently."""
@@ -380,6 +491,8 @@ class SimRun:
     def _stop_faults(self) -> None:
         """Heal all faults, and wait for the calls in flight to finish."""
         sim = self.sim
+        for part in reversed(self.parts.values()):
+            part.heal()
         self.in_fault_phase = False
         self.faults.end()
         sim.network.heal()
@@ -395,11 +508,11 @@ class SimRun:
                 process.crash_in_batches = False
         self.faults.revive_manager()
         left_ms = [call.deadline_ms - client.now_ms() for client in self._busy_clients() for call in client.core.calls]
-        self._wait(lambda: not self._busy_clients(), RECOVERY_MS + max([0.0, *left_ms]))
+        self.wait(lambda: not self._busy_clients(), RECOVERY_MS + max([0.0, *left_ms]))
         # Earlier pauses and partitions are over by now. Also heal those that started after the first `heal`.
         sim.network.heal()
 
-    def _wait(self, is_over: Callable[[], bool], most_ms: float) -> bool:
+    def wait(self, is_over: Callable[[], bool], most_ms: float) -> bool:
         """Run the simulation until `is_over()`, for at most `most_ms`. Return whether it became true."""
         sim = self.sim
         until_ms = sim.clock.now_ms + most_ms
@@ -420,7 +533,7 @@ class SimRun:
                 sim.send_admin("declare-dead", boots=gone)
 
     def _may_declare_dead(self, boot: int) -> bool:
-        return not self.sim.by_boot[boot].alive
+        return not self.sim.by_boot[boot].alive if self.declarable_boots is None else boot in self.declarable_boots
 
     def _busy_clients(self) -> list[ClientProcess]:
         """Return the clients that have calls in flight, except for watchers."""
@@ -435,15 +548,20 @@ class SimRun:
     def _check(self) -> None:
         """Check the history of the whole run."""
         shards = self.sim.settings.shards
+        for part in self.parts.values():
+            part.complete_history()
         self.sim.history.check()
         self.sim.history.check_watches(lambda key: shard_of(key, shards))
         for watcher in self.watchers:
             watcher.check()
+        for part in self.parts.values():
+            part.check()
 
     def all_keys(self) -> list[str]:
         """Return all keys that the run may have written."""
         workload = self.workload
-        return [*workload.keys, *workload.counter_keys, *workload.log_keys, *workload.expiring_keys]
+        of_parts = [key for part in self.parts.values() for key in part.keys()]  # noqa: SIM118
+        return [*workload.keys, *workload.counter_keys, *workload.log_keys, *workload.expiring_keys, *of_parts]
 
     def _check_liveness(self) -> None:
         """Read every key with a new client, and check that the cluster, the watches and expiry all catch up.
@@ -463,15 +581,17 @@ class SimRun:
             if sim.clock.now_ms > until_ms:
                 raise Violation(
                     "unavailable",
-                    f"the cluster does not serve reads after all faults were healed: {self._describe_cluster()}",
+                    f"the cluster does not serve reads after all faults were healed: {self.describe_cluster()}",
                 )
             keys = [key for key in self.all_keys() if not sim.is_lost(key)]
             if not keys:
                 break
         self._check_healing(client, [key for key in self.workload.keys if key in keys])
-        self._check_watchers(keys)
+        for part in self.parts.values():
+            part.check_healed()
+        self._check_watchers([key for key in keys if not is_reserved(key)])  # the watchers have no namespace
         self._check_expired()
-        check_stalls_end(sim, self._wait)
+        check_stalls_end(sim, self.wait)
 
     def _check_silent_failover(self) -> None:
         """Check that the cluster fails over from a primary that stops responding, without proof of its death.
@@ -504,7 +624,7 @@ class SimRun:
             if sim.clock.now_ms > until_ms:
                 raise Violation(
                     "unavailable",
-                    f"the cluster does not serve reads since {gone.pid} stopped responding: {self._describe_cluster()}",
+                    f"the cluster does not serve reads since {gone.pid} stopped responding: {self.describe_cluster()}",
                 )
         sim.counters["nodes that stopped responding permanently"] += 1
 
@@ -514,7 +634,7 @@ class SimRun:
         recorded = [self.sim.history.begin(client.pid, "get", key, None, now_ms) for key in keys]
         ended: list[bool] = []
         client.submit(operations.GET, keys, None, 3900.0, (recorded, lambda: ended.append(True)))
-        return self._wait(lambda: bool(ended), 4500.0) and all(operation.outcome == OK for operation in recorded)
+        return self.wait(lambda: bool(ended), 4500.0) and all(operation.outcome == OK for operation in recorded)
 
     def _write_all(self, client: ClientProcess, keys: list[str]) -> None:
         """Write all `keys`, which must succeed once every shard has all its replicas.
@@ -528,17 +648,17 @@ class SimRun:
 
     def _write_at_once(self, client: ClientProcess, keys: list[str]) -> None:
         now_ms = self.sim.clock.now_ms
-        values = [self._value(operations.PUT) for _ in keys]
+        values = [self.new_value(operations.PUT) for _ in keys]
         recorded = [
             self.sim.history.begin(client.pid, "put", key, value, now_ms)
             for key, value in zip(keys, values, strict=True)
         ]
         ended: list[bool] = []
         call = client.submit(operations.PUT, keys, values, WRITE_MS, (recorded, lambda: ended.append(True)))
-        if not self._wait(lambda: bool(ended), 4500.0) or call.failures:
+        if not self.wait(lambda: bool(ended), 4500.0) or call.failures:
             raise Violation(
                 "unavailable",
-                f"writes fail although all shards are fully replicated: {call.failures} {self._describe_cluster()}",
+                f"writes fail although all shards are fully replicated: {call.failures} {self.describe_cluster()}",
             )
 
     def _check_expired(self) -> None:
@@ -568,7 +688,7 @@ class SimRun:
             shard = shard_of(key, shards)
             newest[shard] = max(newest.get(shard, 0), *versions, 0)
         late = self._lagging_watch(newest)
-        while late is not None and not self._wait(lambda: self._lagging_watch(newest) is None, WATCH_PROGRESS_MS):
+        while late is not None and not self.wait(lambda: self._lagging_watch(newest) is None, WATCH_PROGRESS_MS):
             before, late = late, self._lagging_watch(newest)
             if late == before:
                 raise Violation("no-convergence", before)
@@ -590,14 +710,14 @@ class SimRun:
         """Check that surviving shards regain their replicas and accept writes, and that the map stabilises."""
         sim = self.sim
         if not self._wait_for_replicas():
-            raise Violation("no-convergence", f"shards do not regain their replicas: {self._describe_cluster()}")
-        check_tombstones_dropped(sim, self._wait)  # before the writes below replace them
+            raise Violation("no-convergence", f"shards do not regain their replicas: {self.describe_cluster()}")
+        check_tombstones_dropped(sim, self.wait)  # before the writes below replace them
         # If too few nodes are left, a shard cannot have the `min_in_sync` replicas that a write needs.
         shards, needed = sim.map.shards, sim.settings.min_in_sync
         self._write_all(client, [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed])
-        if not self._wait_for_manager(lambda: not self._lagging_nodes()):
+        if not self.wait_for_manager(lambda: not self._lagging_nodes()):
             raise Violation(
-                "no-convergence", f"{self._lagging_nodes()} do not follow the manager's map: {self._describe_cluster()}"
+                "no-convergence", f"{self._lagging_nodes()} do not follow the manager's map: {self.describe_cluster()}"
             )
         changes = sim.changes
         sim.run(sim.clock.now_ms + self.stable_ms)
@@ -606,7 +726,7 @@ class SimRun:
                 "no-convergence", f"the map does not stabilise: {sim.changes - changes} changes in {self.stable_ms} ms"
             )
 
-    def _wait_for_manager(self, is_over: Callable[[], bool]) -> bool:
+    def wait_for_manager(self, is_over: Callable[[], bool]) -> bool:
         """Wait `RECOVERY_MS` for something that the manager must bring about. Return whether `is_over()` became true.
 
         A restarted manager whose members are all dead first listens for newer maps. Only such a manager gets longer.
@@ -616,10 +736,10 @@ class SimRun:
         def is_listening() -> bool:
             return sim.manager.core.recovery.listens_for_any_member(sim.manager.core.roster.members)
 
-        if not self._wait(lambda: is_over() or is_listening(), RECOVERY_MS):
+        if not self.wait(lambda: is_over() or is_listening(), RECOVERY_MS):
             return False
         sim.counters["waits for a manager without members"] += not is_over()
-        return self._wait(is_over, NO_MEMBERS_WAIT_MS + RECOVERY_MS)
+        return self.wait(is_over, NO_MEMBERS_WAIT_MS + RECOVERY_MS)
 
     def _wait_for_replicas(self) -> bool:
         """Wait until every shard has all its replicas, and return whether that happened in time.
@@ -629,7 +749,7 @@ class SimRun:
         """
         sim = self.sim
         rate = sim.settings.fill_bytes_per_s
-        if self._wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms(sim.nodes.values(), rate)):
+        if self.wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms(sim.nodes.values(), rate)):
             return True
         busy = [
             node
@@ -637,7 +757,7 @@ class SimRun:
             if node.core.state.stats.busy_until_ms > node.now_ms() - RECENTLY_BUSY_MS
         ]
         sim.counters["waits for backfills of busy nodes"] += 1
-        return self._wait(self._is_fully_replicated, self._transfer_ms(busy, rate / MIN_RATE_DIVISOR))
+        return self.wait(self._is_fully_replicated, self._transfer_ms(busy, rate / MIN_RATE_DIVISOR))
 
     def _transfer_ms(self, primaries: Collection[NodeProcess], bytes_per_s: float) -> float:
         """Return how long `primaries` need to backfill the watch history, at this rate or the network's bandwidth.
@@ -678,7 +798,8 @@ class SimRun:
                 return False
         return True
 
-    def _describe_cluster(self) -> str:
+    def describe_cluster(self) -> str:
+        """Describe the nodes and shards, for the message of a violation."""
         sim = self.sim
         manager = f"alive map {sim.manager.core.map.version}" if sim.manager.alive else "dead"
         parts = [f"newest map {sim.map.version}, manager {manager}"]
@@ -701,4 +822,4 @@ def _recorded_value(kind: str, value: Any) -> Any:
     return value.strip() if kind == "append" else value
 
 
-__all__ = ["SimRun"]
+__all__ = ["Part", "SimRun"]

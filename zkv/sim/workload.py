@@ -1,4 +1,4 @@
-"""The parameters of a run's workload. The seed chooses them, and variants and directed schedules adjust them."""
+"""The parameters of a run's workload. The seed chooses them, and parts and directed schedules adjust them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ EXPIRE: Final = 6
 COUNT: Final = 7
 APPEND: Final = 8
 SCAN: Final = 10
-"""Some of the kinds of calls, as indexes into `SimRun._kinds()`."""
+"""Some of the kinds of calls, as indexes into `SimRun.kinds`."""
 
 
 @dataclass
@@ -54,7 +54,7 @@ class SimulatedWorkload:
     pause_ms: float
     """Mean pause between two calls of one caller."""
     kinds: list[int]
-    """The kinds of calls, as indexes into `SimRun._kinds()`."""
+    """The kinds of calls, as indexes into `SimRun.kinds`."""
     early_ack_share: float
     """The fraction of writes that request an early acknowledgement (SAFETY 27)."""
     callers: Sequence[int] = (1, 1, 2, 4)
@@ -65,3 +65,7 @@ class SimulatedWorkload:
     expiring_writes: Sequence[int] = EXPIRING_WRITES
     ttls_ms: Sequence[int] = TTLS_MS
     scan_modes: Sequence[int] = SCAN_MODES
+    extra_pause_ms: float = 0.0
+    """Mean of a second pause, which schedules do not shorten. It leaves the processor time to the parts' clients."""
+    padding: str = ""
+    """Follows each value that is put."""

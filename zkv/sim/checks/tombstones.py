@@ -18,7 +18,7 @@ request for a lease."""
 
 
 def check_tombstones_dropped(sim: SimCluster, wait: Callable[[Callable[[], bool], float], bool]) -> None:
-    """Raise `Violation` unless the replicas drop the tombstones that they have now. `wait` is `SimRun._wait`."""
+    """Raise `Violation` unless the replicas drop the tombstones that they have now. `wait` is `SimRun.wait`."""
     for process in sim.nodes.values():
         process.core.state.storage.tombstones.keep_ms = 0  # no run can afford to wait for the default `tombstone_ms`
     present = set(_tombstones(sim))

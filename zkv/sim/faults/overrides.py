@@ -94,7 +94,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
     ]
     if copy.random() < 0.25:  # like a very busy node, which forgets versions before a slow client asks for them
         chosen.append((locks.FinishedIntents, "add", lambda *_: None))
-    with _overridden(chosen):
+    with overridden(chosen):
         yield
 
 
@@ -104,7 +104,7 @@ def whole_transactions_if_far(latency_ms: float) -> Iterator[None]:
 
     Each of its many steps would take two round trips, and `random_limits` also removes the grace time between them.
     """
-    with _overridden([(portions, "WAVE_KEYS", DEFAULT_WAVE_KEYS)] if latency_ms >= FAR_LATENCY_MS else []):
+    with overridden([(portions, "WAVE_KEYS", DEFAULT_WAVE_KEYS)] if latency_ms >= FAR_LATENCY_MS else []):
         yield
 
 
@@ -118,7 +118,7 @@ def large_cluster_mode(seed: int) -> Iterator[None]:
         (relay_tree, "SHORT_BYTES", 120 * (seed % 3 == 0)),
         (relay_tree, "URGENT_BYTES", 1000 * (seed % 5 > 1)),
     ]
-    with _overridden(chosen if seed % 7 == 3 else []):
+    with overridden(chosen if seed % 7 == 3 else []):
         yield
 
 
@@ -134,7 +134,7 @@ def slow_cleanup(seed: int) -> Iterator[None]:
         (chores, "STEP_COST", 1),
         (chores, "PORTION_ITEMS", 1),
     ]
-    with _overridden(chosen if seed % 11 == 9 else []):
+    with overridden(chosen if seed % 11 == 9 else []):
         yield
 
 
@@ -153,7 +153,7 @@ def large_shards() -> Iterator[None]:
         (outliers, "HOLD_MS", 0.0),
         (outliers, "UPDATE_MS", 50.0),
     ]
-    with _overridden(chosen):
+    with overridden(chosen):
         yield
 
 
@@ -166,7 +166,7 @@ def small_groups(seed: int) -> Iterator[None]:
         (groups, "CLAIMS_AT_ONCE", rng.choice((2, CLAIMS_AT_ONCE, CLAIMS_AT_ONCE))),
         (group_losses, "PENDING_AT_ONCE", rng.choice((4, group_losses.PENDING_AT_ONCE))),
     ]
-    with _overridden(chosen):
+    with overridden(chosen):
         yield
 
 
@@ -186,12 +186,13 @@ def eager_caching(seed: int) -> Iterator[None]:
         (cache_grants, "KEY_LEASE_MS", key_lease_ms),
         (cache_notices, "KEY_LEASE_MS", key_lease_ms),
     ]
-    with _overridden(chosen if rng.random() < 0.9 else []):
+    with overridden(chosen if rng.random() < 0.9 else []):
         yield
 
 
 @contextmanager
-def _overridden(chosen: list[tuple[Any, str, Any]]) -> Iterator[None]:
+def overridden(chosen: list[tuple[Any, str, Any]]) -> Iterator[None]:
+    """Set each (module, name, value) for the duration of the context."""
     former = [(module, name, getattr(module, name)) for module, name, _ in chosen]
     for module, name, value in chosen:
         setattr(module, name, value)

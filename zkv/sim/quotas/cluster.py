@@ -23,7 +23,7 @@ REFUSED: Final = "writes refused for a quota"
 
 
 class QuotaCluster(OperatedCluster):
-    """A cluster with quotas. To combine it with another kind, derive a class from both, with this one first."""
+    """A cluster with quotas."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.keeps_policies = True
@@ -51,7 +51,7 @@ class QuotaCluster(OperatedCluster):
             self._confirmed[name] = policy
             absent = [node for node in self.nodes.values() if not has_change(node)]
             self._uninformed[name] = {node for node in absent if node.name in progress["silent"] or not is_member(node)}
-            self.record_witnesses(has_change)
+            self.record_witnesses("policies", has_change)
             self.counters[REMOVED if policy == NO_POLICY else CONFIRMED] += 1
             then()
 
@@ -83,7 +83,7 @@ class QuotaCluster(OperatedCluster):
         self.counters[RECOVERED] += not was_decided and after.table.digest != digest
         is_newly_decided = after.is_decided and process.core.map.version and (after is not before or not was_decided)
         if is_newly_decided and process is self.manager and process.alive:
-            self.keeps_policies &= not self.may_have_lost_change(process)
+            self.keeps_policies &= not self.may_have_lost_change("policies", process)
             self.check_policies()
 
     def check_policies(self) -> None:

@@ -43,6 +43,9 @@ Wait = Callable[[Callable[[], bool], float], bool]
 class ClientWorkload(ABC):
     """The base of the workloads that run the production client's code."""
 
+    has_namespace = True
+    """Whether its procedures use the namespace of the run, if that has one."""
+
     def __init__(self, sim: SimCluster, in_fault_phase: Callable[[], bool], *, expires: bool = True) -> None:
         """`expires` says whether keys may get a TTL."""
         self.sim, self._in_fault_phase = sim, in_fault_phase
@@ -92,7 +95,8 @@ class ClientWorkload(ABC):
         self._abort_rate = rng.choice((0.0, 0.02, 0.05, 0.1))
 
     def _new_client(self) -> ClientProcess:
-        client = ClientProcess(self.sim, f"client-t{len(self._clients) + 1}", subscribed=self.rng.random() < 0.8)
+        number = next(self.sim.serials["transaction clients"])
+        client = ClientProcess(self.sim, f"client-t{number}", subscribed=self.rng.random() < 0.8)
         self.sim.processes[client.pid] = client
         self._clients.append(client)
         return client
@@ -101,7 +105,11 @@ class ClientWorkload(ABC):
         if not client.alive:  # it was killed after the action had been scheduled
             return
         interpreter: Interpreter = Interpreter(
-            client, procedure, lambda: self._running.remove(interpreter), self._before_call
+            client,
+            procedure,
+            lambda: self._running.remove(interpreter),
+            self._before_call,
+            has_namespace=self.has_namespace,
         )
         self._running.append(interpreter)
         interpreter.start()

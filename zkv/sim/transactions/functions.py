@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
-from itertools import count
 from typing import Any, Final, cast
 
 from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN, Append, Read, Transaction
@@ -147,7 +146,7 @@ class Actions:
         """Precedes each token, so that values are spilled if they can be."""
         self.has_old_nodes = False
         """Whether transactions use only what nodes of zkv 0.3 offer."""
-        self._numbers = count(1)
+        self._numbers = sim.serials["actions"]
         self._list_tokens = 0
         self._committers: dict[str, SimCommitter] = {}
         functions = (self._append, self._transfer, self._audit, self._look, self._move_item, self._swap, self.count)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import count, product
+from itertools import product
 from math import inf
 from typing import Any, Final
 
@@ -332,10 +332,11 @@ class Waiters:
         self._sim = actions.sim
         rng = self._rng = random.Random(f"{self._sim.seed} waiters")
         kinds = () if self._sim.limits_memory else rng.choices(kinds, k=cases)
-        self._cases: list[Case] = [kind(b"awaited%d." % number, rng, actions) for number, kind in enumerate(kinds)]
+        keys = (b"awaited%d." % (number - 1) for number in self._sim.serials["awaited keys"])
+        self._cases: list[Case] = [kind(next(keys), rng, actions) for kind in kinds]
         self._early = [case for case in self._cases if not case.needs_preparation and rng.random() < 0.3]
         self._has_outage = rng.random() < OUTAGE_SHARE
-        self._numbers = count(1)
+        self._numbers = self._sim.serials["waiting clients"]
         self._owners: list[Owner] = []
 
     def start(self) -> None:

@@ -1,18 +1,17 @@
-"""Variants of the simulation run, each of which adds one feature to the standard workload and faults.
+"""The parts of a simulation run, each of which adds one feature to the standard workload and faults.
 
-- `bulk_run`: much data, with workloads of its own and without random faults.
-- `cached_run`: clients that cache their reads, which can be added to every other variant except `bulk_run`.
-- `disaster_run`: nodes stop in any order and any disks are lost or restored, at the end of each `disk_run`.
+- `bulk_run`: a separate kind of run, with much data and without parts or random faults.
+- `cached_run`: clients that cache their reads.
+- `disaster_run`: nodes stop in any order and any disks are lost or restored, after a run with restores.
 - `disk_run`: all nodes crash at once and recover from their disks.
 - `dump_run`: dumps and loads run continuously; `dump_clients` has their processes.
-- `dump_transaction_run`: dumps beside transactions, of which no complete dump may hold a part.
-- `group_run`: consumer groups, in some seeds together with disks or standby managers.
+- `group_run`: consumer groups.
 - `limiter_run`: expiring counters, as rate limiters use them.
 - `load_run`: loads and imports replace live collections, and are interrupted.
 - `operated_cluster`: the operator of the runs with quotas or users.
 - `quota_run`: quotas and eviction policies of namespaces are set, lowered and removed.
 - `standby_run`: several managers share an unreliable state store.
-- `transaction_run`: transactions and ranges, in some seeds together with disks or standby managers.
+- `transaction_run`: transactions and ranges.
 - `user_run`: users are added, changed and removed; `user_cluster` has what the runtime does for them.
 
 With `--transactions`, the production client's code runs beside plain operations on the same keys. The run checks that

@@ -1,4 +1,4 @@
-"""Add clients that cache their reads to a simulation run of any other variant (SAFETY 63 to 66).
+"""Add clients that cache their reads to a simulation run (SAFETY 63 to 66).
 
 The clients read keys of their own, which they write now and then, and the keys of the run's other clients. Their hits
 enter the history, and `zkv.sim.checks.cache_safety` checks their caches after each step.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
 
@@ -16,7 +17,7 @@ from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.keys import is_internal
-from zkv.core.namespaces import Key, prefix_of
+from zkv.core.namespaces import Key, is_reserved, prefix_of
 from zkv.core.node.cache_leases import full_lease_ms
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
@@ -24,11 +25,11 @@ from zkv.core.shardmap import shard_of
 from zkv.core.users import UNNAMED
 from zkv.sim.checks.access import Right
 from zkv.sim.checks.cache_safety import CacheChecker, served_entries
-from zkv.sim.cluster import SimCluster
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.faults.overrides import eager_caching
-from zkv.sim.processes import ClientProcess, NodeProcess
-from zkv.sim.run import SimRun
-from zkv.sim.variants.user_run import UserRun
+from zkv.sim.processes import ClientProcess, NodeProcess, op_counter
+from zkv.sim.run import Part
+from zkv.sim.variants.user_run import CheckedUserCluster, UserPart
 
 OWN_KEYS: Final = tuple(f"{prefix_of(name)}key{number}" for name in ("settings", "{flags}") for number in range(3))
 RECENT_KEYS: Final = 8
@@ -42,14 +43,19 @@ ABANDONED_SHARE: Final = 0.2
 CACHE_BYTES: Final = (2000, 10**6, 10**6)
 HITS: Final = "reads served from a cache"
 ABANDONED: Final = "writes of caching clients with an unknown outcome"
+COUNTERS: Final = (
+    *dict.fromkeys(name for rule in range(63, 67) for name in RULE_COUNTERS[rule]),
+    *map(op_counter, operations.CACHED_READS),
+)
 
 
-class CachedRun:
-    """A run with clients that cache."""
+class CachedPart(Part):
+    """Clients that cache."""
 
-    def __init__(self, base: SimRun) -> None:
-        self.base, self.sim = base, base.sim
-        rng = self.rng = random.Random(f"{base.sim.seed} cached reads")
+    required_counters = COUNTERS
+
+    def prepare(self) -> None:
+        rng = self.rng = random.Random(f"{self.sim.seed} cached reads")
         self.checker = CacheChecker(self.sim.nodes, self.sim.commit_checker)
         self._pause_ms = rng.choice((6.0, 12.0))
         self._write_share = rng.choice((0.02, 0.05, 0.15))
@@ -61,24 +67,22 @@ class CachedRun:
         """The right with which a user's client reads. No user is granted the namespaces of `OWN_KEYS`."""
         self.sim.node_observers += self.checker.check_node, self._collect_keys
         self.sim.client_observers += self.checker.check_client, self._check_abandoned
+        self.run.when(lambda: bool(self.run.clients), self._start_clients)
 
-    def run(self) -> SimCluster:
-        """Execute the run and return the cluster, as `SimRun.run` does."""
-        self.base.when(lambda: bool(self.base.clients), self._start_clients)
-        with eager_caching(self.sim.seed):
-            return self.base.run()
+    def overrides(self) -> AbstractContextManager[None]:
+        return eager_caching(self.sim.seed)
 
     def _start_clients(self) -> None:
         """Start the clients. Some begin late, so that primaries also begin to grant leases in the middle of faults."""
         rng = self.rng
-        start_ms = rng.choice((0.0, 0.0, rng.uniform(0.0, self.base.fault_phase_ms / 2)))
+        start_ms = rng.choice((0.0, 0.0, rng.uniform(0.0, self.run.fault_phase_ms / 2)))
         for number in range(2):
             client = ClientProcess(self.sim, f"client-c{number + 1}", subscribed=rng.random() < 0.7)
             client.core.cache.max_bytes = rng.choice(CACHE_BYTES)
             self.sim.processes[client.pid] = client
-            self.base.clients.append(client)
-            if number and isinstance(self.base, UserRun):
-                self._rights[client] = Right(self.base.log_in(client), UNNAMED, writes=False)
+            self.run.clients.append(client)
+            if number and (users := self.run.parts_of(UserPart)):
+                self._rights[client] = Right(users[0].log_in(client), UNNAMED, writes=False)
             for _ in range(number + 1):  # only a client with one caller uses the fast path
                 self.sim.clock.after(start_ms, partial(self._call_later, client))
 
@@ -93,19 +97,19 @@ class CachedRun:
         self.sim.clock.after(self.rng.expovariate(1 / self._pause_ms), partial(self._call, client))
 
     def _call(self, client: ClientProcess) -> None:
-        rng, base = self.rng, self.base
-        if not (client.alive and base.in_fault_phase):
+        rng, run = self.rng, self.run
+        if not (client.alive and run.in_fault_phase):
             return
-        if client.paused or self.sim.clock.now_ms < base.faults.quiet_until_ms:
+        if client.paused or self.sim.clock.now_ms < run.faults.quiet_until_ms:
             self._call_later(client)
         elif client in self._rights:
-            self._read(client, self._some(base.all_keys()), is_recorded=True)
+            self._read(client, self._some([key for key in run.all_keys() if not is_reserved(key)]), is_recorded=True)
         elif rng.random() < self._write_share:
             self._write(client, rng.sample(OWN_KEYS, rng.choice((1, 1, 1, 3))))
         elif self._recent and rng.random() < 0.4:
             self._read(client, self._some(list(self._recent)), is_recorded=False)
         else:
-            self._read(client, self._some(list(OWN_KEYS) if rng.random() < 0.6 else base.all_keys()), is_recorded=True)
+            self._read(client, self._some(list(OWN_KEYS) if rng.random() < 0.6 else run.all_keys()), is_recorded=True)
 
     def _some(self, keys: list[Any]) -> list[Any]:
         return self.rng.sample(keys, min(len(keys), self.rng.choice((1, 1, 2, 6))))
@@ -128,10 +132,10 @@ class CachedRun:
     def _record_hit(self, client: ClientProcess, key: str, result: OpResult) -> None:
         sim = self.sim
         sim.counters[HITS] += 1
-        if client in self._rights and isinstance(self.base, UserRun):  # a revocation takes effect after one node lease
+        if client in self._rights and isinstance(sim, CheckedUserCluster):  # a revocation takes one node lease
             node = sim.by_boot[result.source]
             asked_ms = sim.clock.now_ms - full_lease_ms(node.core.state)
-            self.base.sim.access.check_call(self._rights[client], asked_ms, (node.name,), was_served=True)
+            sim.access.check_call(self._rights[client], asked_ms, (node.name,), was_served=True)
             sim.counters["reads of users served from a cache"] += 1
         if wire.epoch_of(result.version) < sim.map.shards[shard_of(key, sim.settings.shards)].created_epoch:
             # The history dates a reset from the manager's decision, but it takes effect when a new primary activates

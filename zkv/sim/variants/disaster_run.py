@@ -2,7 +2,7 @@
 
 Acknowledged writes can then be lost, so the history is not linearizable, and the run checks this instead: after an
 operator has done what the status advises, every shard has all committed writes that any remaining disk had. Each seed
-of `DiskRun` ends with such a run, on a cluster of its own.
+that restores backups ends with such a run, on a cluster of its own.
 
 The nodes return in any order. Meanwhile they may crash again, also while they load an adopted copy, and the source of a
 backfill may be lost with its disk.

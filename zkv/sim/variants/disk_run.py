@@ -7,31 +7,32 @@ be lost. At the end, when all nodes have restarted, every key must be readable.
 Managers and nodes are also restored from backups (`zkv.sim.faults.backups`). Some runs have a *long outage*, in which a
 restored manager runs alone for long enough to start a timeline of its own before the nodes return.
 
-No key expires in this variant. After a full stop, cluster time advances by the wall clock, and the simulated wall
+No key expires in these runs. After a full stop, cluster time advances by the wall clock, and the simulated wall
 clocks differ far more than real ones do.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from zkv.checkers.linearizability import LOG
 from zkv.checkers.violations import Violation
-from zkv.core import operations
 from zkv.core.epochs import MAPS_PER_MS_BITS, ORIGIN_MS
 from zkv.core.manager.effects import Persist
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.settings import ClusterSettings
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.backups import Backups
 from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
-from zkv.sim.run import SimRun
+from zkv.sim.run import Part
 from zkv.sim.variants.disaster_run import DisasterRun
-from zkv.sim.workload import APPEND
+from zkv.sim.workload import APPEND, EXPIRE
 
 FAULT_PHASE_MS: Final = 6000.0
 SPILL_SHARE: Final = 0.5
@@ -52,6 +53,21 @@ RESTORE_SHARE: Final = 0.4
 """The fraction of the manager's crashes in a full stop after which it is restored. The same holds for a node."""
 REJOIN_MS: Final = 20_000.0
 """Time limit after the last fault for every shard to have a live replica again."""
+COUNTERS: Final = (
+    "crashes of all nodes",
+    "nodes restarted with data",
+    "power failures",
+    "nodes started from a copied disk",
+    "nodes restored from a backup",
+    "managers restored from an abandoned timeline",
+    "long outages",
+    *RULE_COUNTERS[67],
+    "segments dropped",
+    "values read from disks",
+    "chunks that reused recovered values",
+    "appends sent whole for overflow",
+    *RULE_COUNTERS[41],
+)
 
 
 class DiskCluster(SimCluster):
@@ -115,64 +131,65 @@ class DiskCluster(SimCluster):
         return manager
 
 
-class DiskRun(SimRun):
-    """A run with several full stops."""
+class DiskPart(Part):
+    """Disks, and several full stops."""
 
     sim: DiskCluster
-    restore_share = RESTORE_SHARE
-    """Zero in the variants that add their own workload, which then have neither restores nor long outages."""
+    cluster_class = DiskCluster
+    required_counters = COUNTERS
 
-    def __init__(self, seed: int, cluster_class: type[SimCluster] = DiskCluster) -> None:
-        super().__init__(seed, cluster_class)
-        self.variant_rng = random.Random(seed ^ 0xD15C)
-        self.backups = Backups(self.sim, self.variant_rng, lambda: self.in_fault_phase)
+    def prepare(self) -> None:
+        self.rng = random.Random(self.run.seed ^ 0xD15C)
+        self.restore_share = RESTORE_SHARE if all(part.allows_restores for part in self.run.parts.values()) else 0.0
+        self.backups = Backups(self.sim, self.rng, lambda: self.run.in_fault_phase)
         self.sim.on_new_timeline = self.backups.on_new_timeline if self.restore_share else None
-        self._is_outage_due = self._draw_restore() and self.variant_rng.random() < LONG_OUTAGE_SHARE
-        self.fault_phase_ms = FAULT_PHASE_MS + self._is_outage_due * LONG_OUTAGE_MS
+        self._is_outage_due = self._draw_restore() and self.rng.random() < LONG_OUTAGE_SHARE
+        self.run.fault_phase_ms = FAULT_PHASE_MS + self._is_outage_due * LONG_OUTAGE_MS
         self.sim.supervised = False  # the supervisor crashes with the nodes
-        self.workload.counter_keys = []
-        self.workload.log_keys = [f"{LOG}{number}" for number in range(2)]
-        self.workload.kinds += [APPEND] * 2
-        self.pads_values = self.sim.settings.overflow == "disk"
-        """Whether values are padded so that they are large enough to be spilled."""
-        self.sim.spill_bytes = self.variant_rng.choice((1, 2000, 6000))
+        self.run.workload.counter_keys = []
+        self.run.workload.log_keys = [f"{LOG}{number}" for number in range(2)]
+        self.run.workload.kinds += [APPEND] * 2
+        self.run.expires, self.run.kinds[EXPIRE] = False, self.run.read
+        self.run.declarable_boots = self.backups.erased  # the restart of any other node proves its death
+        if self.sim.settings.overflow == "disk":
+            self.run.workload.padding = PADDING  # smaller values are not spilled
+        self.sim.spill_bytes = self.rng.choice((1, 2000, 6000))
 
-    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
-        sim = super().run(fault_phase_ms)
+    @contextmanager
+    def overrides(self) -> Iterator[None]:
+        """Add a disaster, once the run has ended and has restored the limits of the cores."""
+        yield
         if self.restore_share:
-            sim.counters.update(DisasterRun(sim.seed, sim.settings).run().counters)
-        return sim
+            self.sim.counters.update(DisasterRun(self.sim.seed, self.sim.settings).run().counters)
 
-    def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
+    def settings(self, settings: ClusterSettings) -> ClusterSettings:
         settings = replace(settings, on_loss="keep", memory_limit_bytes=0)
-        if self.rng.random() < SPILL_SHARE:
+        if self.run.rng.random() < SPILL_SHARE:
             settings = replace(settings, overflow="disk", memory_limit_bytes=LIMIT_BYTES, eviction="none")
         return settings
 
-    def _value(self, op: int) -> Any:
-        value = super()._value(op)
-        return value + PADDING if self.pads_values and isinstance(value, str) and op != operations.APPEND else value
-
-    def _form(self) -> None:
-        super()._form()
+    def start(self) -> None:
         if self.restore_share:
             self.backups.begin()
         self._schedule_full_stop()
 
-    def _expire(self, client: ClientProcess, keys: list[str]) -> None:
-        self._read(client, keys)
-
     # --- Full stops ---------------------------------------------------------------------------------------------------
 
     def _schedule_full_stop(self) -> None:
-        self.sim.clock.after(self.variant_rng.uniform(*FULL_STOP_INTERVAL_MS), self._full_stop)
+        self.sim.clock.after(self.rng.uniform(*FULL_STOP_INTERVAL_MS), self._full_stop)
 
     def _start_clone(self) -> None:
         """Start a node on a copy of the disk of another node, which keeps running (SAFETY 36)."""
         sim, roster = self.sim, self.sim.manager.core.roster
         running = [name for name, process in sorted(sim.nodes.items()) if roster.is_responsive(process.boot)]
-        if self.in_fault_phase and not sim.is_in_outage and running and sim.manager.alive and sim.drives is not None:
-            name = self.variant_rng.choice(running)
+        if (
+            self.run.in_fault_phase
+            and not sim.is_in_outage
+            and running
+            and sim.manager.alive
+            and sim.drives is not None
+        ):
+            name = self.rng.choice(running)
             sim.drives[CLONE] = sim.drives[name].backup()
             sim.start_node(CLONE)
             sim.clones[sim.nodes[CLONE].pid.encode()] = sim.nodes[name].boot
@@ -190,11 +207,11 @@ class DiskRun(SimRun):
     def _full_stop(self) -> None:
         """Crash all nodes at once, and usually the manager too."""
         self._stop_clone()
-        if not self.in_fault_phase:
+        if not self.run.in_fault_phase:
             return
-        if self.variant_rng.random() < CLONE_SHARE:
-            self.sim.clock.after(self.variant_rng.uniform(*FULL_STOP_INTERVAL_MS), self._start_clone)
-        sim, rng = self.sim, self.variant_rng
+        if self.rng.random() < CLONE_SHARE:
+            self.sim.clock.after(self.rng.uniform(*FULL_STOP_INTERVAL_MS), self._start_clone)
+        sim, rng = self.sim, self.rng
         sim.counters["crashes of all nodes"] += 1
         sim.is_in_outage, self._is_outage_due = self._is_outage_due, False
         outage_ms = LONG_OUTAGE_MS if sim.is_in_outage else 0.0
@@ -202,7 +219,7 @@ class DiskRun(SimRun):
         if at_once:
             sim.crash_manager()
             is_restored = sim.is_in_outage or self._draw_restore()
-            start = self.backups.restore_manager if is_restored else self.faults.revive_manager
+            start = self.backups.restore_manager if is_restored else self.run.faults.revive_manager
             sim.clock.after(rng.choice((1.0, 100.0, 1000.0)), start)
         dead = [name for name, process in sorted(sim.nodes.items()) if process.alive]
         for name in dead:
@@ -215,11 +232,11 @@ class DiskRun(SimRun):
         sim.clock.after(outage_ms, partial(self._end_full_stop, sorted(sim.nodes) if sim.is_in_outage else dead))
 
     def _draw_restore(self) -> bool:
-        return self.restore_share > 0 and self.variant_rng.random() < self.restore_share
+        return self.restore_share > 0 and self.rng.random() < self.restore_share
 
     def _end_full_stop(self, names: list[str]) -> None:
         """Restart the nodes, each after its own delay."""
-        sim, rng = self.sim, self.variant_rng
+        sim, rng = self.sim, self.rng
         sim.is_in_outage = False
         for name in names:
             if not sim.torn or rng.random() < 0.9:  # otherwise it is restarted by another fault or at the end
@@ -228,7 +245,7 @@ class DiskRun(SimRun):
 
     def _cut_power(self, names: list[str]) -> None:
         """Discard the last unsynced appends on some disks, but leave one replica of each shard intact."""
-        sim, rng = self.sim, self.variant_rng
+        sim, rng = self.sim, self.rng
         assert sim.drives is not None
         spared: set[int] = set()
         for shard in sim.map.shards:
@@ -245,36 +262,29 @@ class DiskRun(SimRun):
         if not self.sim.nodes[name].alive:
             self.sim.start_node(name)
 
-    def _stop_faults(self) -> None:
-        """Restart all nodes, then heal the other faults."""
+    def heal(self) -> None:
+        """Restart all nodes."""
         self._stop_clone()
         self.sim.is_in_outage = False
         for name in sorted(self.sim.nodes):
             self._start(name)
-        super()._stop_faults()
 
-    def _may_declare_dead(self, boot: int) -> bool:
-        """Return whether a restore has erased the boot from its disk. The restart of any other proves its death."""
-        return boot in self.backups.erased
-
-    def _check_liveness(self) -> None:
-        if not self._wait(lambda: not self._lost_shards(), REJOIN_MS):
+    def check_recovery(self) -> None:
+        if not self.run.wait(lambda: not self._lost_shards(), REJOIN_MS):
             raise Violation(
                 "unavailable",
                 f"all nodes restarted with their data, but shards {self._lost_shards()} are lost: "
-                f"{self._describe_cluster()}",
+                f"{self.run.describe_cluster()}",
             )
-        super()._check_liveness()
+
+    def check_settled(self) -> None:
         status = self.sim.manager.core.status()
         if status["features"]["pending"] or "diverged" in status:
             left = status["features"]["pending"] or status["diverged"]
-            raise Violation("no-convergence", f"the manager has not recovered {left}: {self._describe_cluster()}")
+            raise Violation("no-convergence", f"the manager has not recovered {left}: {self.run.describe_cluster()}")
 
     def _lost_shards(self) -> list[int]:
         """Return the shards that have no live replica."""
         sim = self.sim
         alive = {boot for boot, process in sim.by_boot.items() if process.alive}
         return [number for number, shard in enumerate(sim.map.shards) if alive.isdisjoint(shard.replicas)]
-
-
-__all__ = ["DiskRun"]

@@ -17,8 +17,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Final
 
@@ -29,10 +28,14 @@ from zkv.core.node.serving import scan
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 from zkv.sim.checks.dump_moment import check_one_moment
-from zkv.sim.checks.write_ledger import LedgerRow, WriteLedger
-from zkv.sim.cluster import SimCluster
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS
+from zkv.sim.checks.write_ledger import DumpedShard, LedgerRow, WriteLedger
+from zkv.sim.faults.overrides import overridden
 from zkv.sim.processes import ClientProcess
-from zkv.sim.run import SimRun
+from zkv.sim.run import Part
+from zkv.sim.transactions.functions import balance_of
+from zkv.sim.transactions.namespace import as_named
+from zkv.sim.transactions.workload import TransactionWorkload
 from zkv.sim.variants.dump_clients import (
     LoadedPut,
     SimulatedCommand,
@@ -41,6 +44,7 @@ from zkv.sim.variants.dump_clients import (
     entries_of,
     with_key_prefix,
 )
+from zkv.sim.variants.transaction_run import TransactionPart
 
 FAULT_PHASE_MS: Final = 3000.0
 LONG_TTLS_MS: Final = (1500, 4000, 8000, 30_000)
@@ -54,25 +58,35 @@ ATTEMPT_ROUND_TRIPS: Final = 50
 SCAN_ROUND_TRIPS: Final = 4
 """For those attempts, nodes keep an idle scan for at least this many round trips, as the real timeout does."""
 SLOW_ROUND_TRIP_MS: Final = 40.0
+COUNTERS: Final = (
+    "dumps",
+    "dumps killed",
+    "node crashes during a dump or load",
+    "dump snapshots restarted",
+    "dumps required on slow links",
+    "loads",
+    "loads killed",
+    "loads repeated",
+    "entries loaded that expire",
+    "entries that expired before they were loaded",
+    "existing entries kept by loads",
+    *RULE_COUNTERS[49],
+)
 
 
-@contextmanager
-def random_scan_timeout(rng: random.Random) -> Iterator[None]:
-    """Choose how soon nodes discard idle scans, which may be much sooner than usual."""
-    former = scan.IDLE_MS
-    scan.IDLE_MS = rng.choice((100.0, 400.0, 10_000.0))  # type: ignore[misc]
-    try:
-        yield
-    finally:
-        scan.IDLE_MS = former  # type: ignore[misc]
+class DumpPart(Part):
+    """Dumps and loads. The loads leave out the keys of transactions."""
 
+    required_counters = COUNTERS
 
-class DumpRun(SimRun):
-    """A run with dumps and loads."""
+    @classmethod
+    def companion(cls, seed: int) -> str:
+        return "transactions" if seed.bit_count() % 2 else ""
 
-    def __init__(self, seed: int, cluster_class: type[SimCluster] = SimCluster) -> None:
-        super().__init__(seed, cluster_class)
-        self.variant_rng = random.Random(seed ^ 0xD0A9)
+    def prepare(self) -> None:
+        self.rng = random.Random(self.run.seed ^ 0xD0A9)
+        if "disks" not in self.run.parts:  # full stops need more time
+            self.run.fixed_fault_phase_ms = FAULT_PHASE_MS
         self.sim.ledger = WriteLedger()
         self.long_lived_keys = [f"{EXPIRING}-long{number}" for number in range(4)]
         self.dumps: list[SimulatedDump] = []
@@ -84,16 +98,18 @@ class DumpRun(SimRun):
         self._partly_loaded: bytes | None = None
         """The dump of the last load, if that load did not finish."""
         self._started = 0
+        self._snapshots: list[DumpedShard] = []
 
-    def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
+    def settings(self, settings: ClusterSettings) -> ClusterSettings:
         return replace(settings, history_bytes=16 * 2**20)  # the ledger reads the nodes' watch histories
 
-    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
-        with random_scan_timeout(self.variant_rng):
-            return super().run(FAULT_PHASE_MS if fault_phase_ms is None else fault_phase_ms)
+    def overrides(self) -> AbstractContextManager[None]:
+        """Choose how soon nodes discard idle scans, which may be much sooner than usual."""
+        return overridden([(scan, "IDLE_MS", self.rng.choice((100.0, 400.0, 10_000.0)))])
 
-    def _form(self) -> None:
-        super()._form()
+    def start(self) -> None:
+        for part in self.run.parts_of(TransactionPart):
+            part.workload.favour_transfers()
         setter = ClientProcess(self.sim, "client-setter", subscribed=True)
         self.sim.processes[setter.pid] = setter
         self._put_long_lived(setter)
@@ -103,14 +119,14 @@ class DumpRun(SimRun):
 
     def _put_long_lived(self, setter: ClientProcess) -> None:
         """Keep putting keys with a TTL of several seconds, at random intervals."""
-        sim, rng = self.sim, self.variant_rng
+        sim, rng = self.sim, self.rng
 
         def put() -> None:
-            if not self.in_fault_phase:
+            if not self.run.in_fault_phase:
                 return
-            key, ttl_ms = rng.choice(self.long_lived_keys), rng.choice(LONG_TTLS_MS)
-            self.values += 1
-            operation = sim.history.begin(setter.pid, "put", key, f"v{self.values}", sim.clock.now_ms)
+            key, ttl_ms = rng.choice(self.long_lived_keys), rng.choice(LONG_TTLS_MS) if self.run.expires else 0
+            self.run.values += 1
+            operation = sim.history.begin(setter.pid, "put", key, f"v{self.run.values}", sim.clock.now_ms)
             operation.ttl_ms = ttl_ms
             context = [operation], lambda: self._put_long_lived(setter)
             setter.submit(operations.PUT, [key], [operation.value], 1500.0, context, ttls=[ttl_ms])
@@ -121,18 +137,18 @@ class DumpRun(SimRun):
         """Start the next dump or load after a short pause, unless the fault phase is over."""
 
         def start() -> None:
-            if not self.in_fault_phase:
+            if not self.run.in_fault_phase:
                 return
-            if self._last_dump is None or (not self._has_void_attempts and self.variant_rng.random() < 0.5):
+            if self._last_dump is None or (not self._has_void_attempts and self.rng.random() < 0.5):
                 self._disrupt(self._dump())
             else:
-                broken = None if self._has_void_attempts or self.variant_rng.random() < 0.2 else self._partly_loaded
+                broken = None if self._has_void_attempts or self.rng.random() < 0.2 else self._partly_loaded
                 self._has_void_attempts = False
                 self.sim.counters["loads repeated"] += broken is not None
-                dump = broken or with_key_prefix(self._last_dump, f"{LOADED}{self.variant_rng.choice((1, 2))}:")
-                self._disrupt(self._load(dump, if_absent=self.variant_rng.random() < 0.3))
+                dump = broken or with_key_prefix(self._last_dump, f"{LOADED}{self.rng.choice((1, 2))}:")
+                self._disrupt(self._load(dump, if_absent=self.rng.random() < 0.3))
 
-        self.sim.clock.after(self.variant_rng.uniform(5.0, 120.0), start)
+        self.sim.clock.after(self.rng.uniform(5.0, 120.0), start)
 
     def _dump(self) -> SimulatedDump:
         self._started += 1
@@ -143,14 +159,24 @@ class DumpRun(SimRun):
                 self._on_dumped(dump)
             self._schedule_command()
 
-        dump = SimulatedDump(
-            self.sim, f"client-dump{self._started}", self.variant_rng, self.variant_rng.choice((1, 2, 16)), ended
-        )
+        dump = SimulatedDump(self.sim, f"client-dump{self._started}", self.rng, self.rng.choice((1, 2, 16)), ended)
         self.dumps.append(dump)
         return dump
 
     def _on_dumped(self, dump: SimulatedDump) -> None:
         self._last_dump, self._has_void_attempts = dump.data, bool(dump.restarts)
+        for part in self.run.parts_of(TransactionPart):
+            self._check_total(dump, part.workload)
+
+    def _check_total(self, dump: SimulatedDump, transactions: TransactionWorkload) -> None:
+        """Check that the balances add up to 0, unless an account was evicted or a shard was reset (SAFETY 49)."""
+        accounts = set(transactions.actions.accounts)
+        if self.sim.counters["shards reset"] or not accounts.isdisjoint(transactions.timeline.evicted):
+            return
+        held = {key: value for key, (value, _) in entries_of(dump.data).items() if as_named(key) in accounts}
+        self.sim.counters["bank totals checked in dumps"] += bool(held)
+        if total := sum(map(balance_of, held.values())):
+            raise Violation("wrong-dump", f"the balances in a dump add up to {total} instead of 0: {held}")
 
     def _load(self, dump: bytes, *, if_absent: bool = False) -> SimulatedLoad:
         self._started += 1
@@ -163,14 +189,14 @@ class DumpRun(SimRun):
                 self.sim.counters["existing entries kept by loads"] += load.kept
             self._schedule_command()
 
-        pid, most = f"client-load{self._started}", self.variant_rng.choice((1, 3, 4096))
+        pid, most = f"client-load{self._started}", self.rng.choice((1, 3, 4096))
         load = SimulatedLoad(self.sim, pid, dump, most, ended, if_absent=if_absent)
         self.loads.append(load)
         return load
 
     def _disrupt(self, command: SimulatedCommand) -> None:
         """At random, kill or pause a command, or crash a node while it runs."""
-        clock, rng = self.sim.clock, self.variant_rng
+        clock, rng = self.sim.clock, self.rng
         lasting_ms = 60.0 if isinstance(command, SimulatedDump) else 20.0
         choice, when_ms = rng.random(), rng.expovariate(1 / lasting_ms)
 
@@ -186,7 +212,7 @@ class DumpRun(SimRun):
 
         def crash_node() -> None:
             name = rng.choice(sorted(self.sim.nodes))
-            if command.alive and self.in_fault_phase and self.sim.may_crash(name):
+            if command.alive and self.run.in_fault_phase and self.sim.may_crash(name):
                 self.sim.crash_node(name)
                 self.sim.counters["node crashes during a dump or load"] += 1
                 clock.after(rng.uniform(100.0, 1000.0), lambda: self._start_again(name))
@@ -200,15 +226,10 @@ class DumpRun(SimRun):
 
     # --- Liveness phase -----------------------------------------------------------------------------------------------
 
-    def all_keys(self) -> list[str]:
-        return [
-            *super().all_keys(),
-            *self.long_lived_keys,
-            *(key for key in self.sim.history.operations if _is_loaded(key)),
-        ]
+    def keys(self) -> list[str]:
+        return [*self.long_lived_keys, *filter(_is_loaded, self.sim.history.operations)]
 
-    def _check_liveness(self) -> None:
-        super()._check_liveness()
+    def check_settled(self) -> None:
         sim = self.sim
         alive = [sum(sim.by_boot[boot].alive for boot in shard.replicas) for shard in sim.map.shards]
         if min(alive) >= sim.settings.min_in_sync and not sim.settings.memory_limit_bytes:
@@ -220,14 +241,14 @@ class DumpRun(SimRun):
         vars(scan)["IDLE_MS"] = max(scan.IDLE_MS, SCAN_ROUND_TRIPS * self._round_trip_ms)
         if not any(self._succeeds(self._dump()) for _ in range(ATTEMPTS)):
             raise Violation(
-                "unavailable", f"dumping a healthy cluster failed {ATTEMPTS} times: {self._describe_cluster()}"
+                "unavailable", f"dumping a healthy cluster failed {ATTEMPTS} times: {self.run.describe_cluster()}"
             )
         sim.counters["dumps required on slow links"] += self._round_trip_ms >= SLOW_ROUND_TRIP_MS
         assert self._last_dump is not None
         dump = with_key_prefix(self._last_dump, f"{LOADED}0:")
         if not any(self._succeeds(self._load(dump)) for _ in range(ATTEMPTS)):
             raise Violation(
-                "unavailable", f"loading into a healthy cluster failed {ATTEMPTS} times: {self._describe_cluster()}"
+                "unavailable", f"loading into a healthy cluster failed {ATTEMPTS} times: {self.run.describe_cluster()}"
             )
         held = dict(sorted(entries_of(dump).items()))  # the order in a dump can depend on PYTHONHASHSEED
         client = ClientProcess(sim, "client-restored", subscribed=True)
@@ -267,24 +288,26 @@ class DumpRun(SimRun):
         command.kill()
         return sim.counters[name] > before
 
-    def _check(self) -> None:
+    def complete_history(self) -> None:
         sim, ledger = self.sim, self.sim.ledger
         assert ledger is not None
-        snapshots = []
         for dump in self.dumps:
             if (complete := dump.snapshots()) and dump.names_rounds:
                 check_one_moment(complete, sim.history, ledger)
                 sim.counters["dump moments checked"] += 1
             for snapshot in complete:
-                snapshots.append(snapshot)
+                self._snapshots.append(snapshot)
                 for key, (version, value, _) in snapshot.rows.items():
                     times = snapshot.began_ms, value, snapshot.ended_ms
                     read = Operation(dump.client.pid, "get", key, *times, OK, version)
                     if isinstance(key, str):  # only the ledger knows the keys of transactions
                         sim.history.operations[key].append(read)
-        sim.counters["dump snapshots checked"] += len(snapshots)
-        super()._check()
-        ledger.check(snapshots, sim.history, lambda key: shard_of(key, sim.settings.shards))
+        sim.counters["dump snapshots checked"] += len(self._snapshots)
+
+    def check(self) -> None:
+        sim, ledger = self.sim, self.sim.ledger
+        assert ledger is not None
+        ledger.check(self._snapshots, sim.history, lambda key: shard_of(key, sim.settings.shards))
         self._check_loaded(ledger)
 
     def _check_loaded(self, ledger: WriteLedger) -> None:
@@ -318,6 +341,3 @@ def _may_have_written(put: LoadedPut, row: LedgerRow) -> bool:
     """Return whether this put may have written the entry `row`."""
     operation = put.operation
     return operation.outcome != NOT_DONE and operation.value == row.value and operation.start_ms <= row.seen_ms
-
-
-__all__ = ["DumpRun"]

@@ -1,45 +1,43 @@
-"""A simulation run with consumer groups (`zkv.sim.groups`), alone or together with disks or standby managers."""
+"""The part that adds consumer groups (`zkv.sim.groups`) to a run."""
 
 from __future__ import annotations
 
-import random
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
-from zkv.sim.cluster import SimCluster
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.faults.overrides import small_groups
 from zkv.sim.groups.workload import GroupWorkload
-from zkv.sim.variants.disk_run import DiskRun
-from zkv.sim.variants.standby_run import StandbyRun
-from zkv.sim.variants.transaction_run import ClientRun
+from zkv.sim.variants.transaction_run import ClientPart
 
 LIMITS_BYTES: Final = (15_000, 40_000)
 LIMITED_SHARE: Final = 0.15
 """The fraction of runs without disks that have a memory limit. Their workers need not handle all entries."""
+COUNTERS: Final = (
+    *RULE_COUNTERS[61],
+    *RULE_COUNTERS[62],
+    "clients killed in a transaction",
+    "dead letters of groups",
+    "dead letters of groups revived",
+    "causes delivered by groups",
+    "entries claimed by consumers",
+    "entries deleted from streams",
+    "entries of streams expired",
+    "replicas of groups checked",
+    "waiters woken",
+    "crashes of all nodes",
+)
 
 
-class GroupRun(ClientRun[GroupWorkload]):
-    """A run with consumer groups."""
+class GroupPart(ClientPart[GroupWorkload]):
+    """Consumer groups and their workers."""
 
     workload_class = GroupWorkload
     limits_bytes, limited_share = LIMITS_BYTES, LIMITED_SHARE
+    required_counters = COUNTERS
 
-    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
-        with small_groups(self.sim.seed):
-            return super().run(fault_phase_ms)
-
-
-class DiskGroupRun(GroupRun, DiskRun):
-    """A run with consumer groups and full stops."""
-
-    expires = False
-    restore_share = 0.0
-
-
-class StandbyGroupRun(GroupRun, StandbyRun):
-    """A run with consumer groups and several managers."""
-
-
-def choose_run(seed: int) -> GroupRun:
-    """Return the run of a seed. A fifth of the seeds have disks, and a tenth have standby managers."""
-    classes = (GroupRun, DiskGroupRun, StandbyGroupRun)
-    return random.Random(f"{seed} variant").choices(classes, (7, 2, 1))[0](seed)
+    @contextmanager
+    def overrides(self) -> Iterator[None]:
+        with small_groups(self.sim.seed), super().overrides():
+            yield

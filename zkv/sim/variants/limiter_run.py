@@ -11,38 +11,41 @@ from typing import Final
 
 from zkv.checkers.linearizability import COUNTER, EXPIRING_COUNTER
 from zkv.core import operations
-from zkv.sim.processes import ClientProcess
-from zkv.sim.run import SimRun
+from zkv.sim.processes import ClientProcess, op_counter
+from zkv.sim.quotas.trial import LONG_TTL_MS
+from zkv.sim.run import Part
 from zkv.sim.workload import COUNT, EXPIRE, EXPIRING_WRITES, READS
 
 OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.INCR_INTEGER, *operations.KEEPING_TTL)
 _INCREMENTS: Final = OPS[:2]
 
 
-class LimiterRun(SimRun):
-    """A run with expiring counters."""
+class LimiterPart(Part):
+    """Expiring counters. In a run in which no key may expire, their TTLs outlast the run."""
 
-    def __init__(self, seed: int) -> None:
-        super().__init__(seed)
-        if self.workload.counter_keys:
-            self.workload.counter_keys = [f"{EXPIRING_COUNTER}{number}" for number in range(2)]
-        self.workload.kinds += [COUNT, EXPIRE] * 2
-        self.workload.expiring_writes = (
+    required_counters = tuple(map(op_counter, OPS))
+
+    def prepare(self) -> None:
+        self.run.kinds[COUNT], self.run.kinds[EXPIRE] = self._count, self.run.expire
+        if self.run.workload.counter_keys or "disks" in self.run.parts:
+            self.run.workload.counter_keys = [f"{EXPIRING_COUNTER}{number}" for number in range(2)]
+        self.run.workload.kinds += [COUNT, EXPIRE] * 2
+        self.run.workload.expiring_writes = (
             *EXPIRING_WRITES,
             *(operations.PUT_KEEPING_TTL,) * 4,
             *operations.KEEPING_TTL * 2,
         )
-        self.workload.ttls_ms = (50, 300, 1000, 2500)
+        self.run.workload.ttls_ms = (50, 300, 1000, 2500) if self.run.expires else (LONG_TTL_MS,)
 
     def _count(self, client: ClientProcess, keys: list[str]) -> None:
-        rng = self.rng
-        if not self.workload.counter_keys:
-            self._read(client, keys)
+        rng = self.run.rng
+        if not self.run.workload.counter_keys:
+            self.run.read(client, keys)
         elif rng.random() < 0.2:
-            self._submit(client, rng.choice((operations.INCR_INTEGER, operations.GET)), [f"{COUNTER}0"])
+            self.run.submit(client, rng.choice((operations.INCR_INTEGER, operations.GET)), [f"{COUNTER}0"])
         elif rng.random() < 0.25:
             ops = [rng.choice((*_INCREMENTS, operations.GET)) for _ in range(3)]
-            self._submit(client, ops, rng.choices(self.workload.counter_keys, k=len(ops)))
+            self.run.submit(client, ops, rng.choices(self.run.workload.counter_keys, k=len(ops)))
         else:
             op = rng.choice(_INCREMENTS if rng.random() < 0.7 else READS)
-            self._submit(client, op, rng.sample(self.workload.counter_keys, rng.choice((1, 2))))
+            self.run.submit(client, op, rng.sample(self.run.workload.counter_keys, rng.choice((1, 2))))

@@ -7,14 +7,12 @@ some seeds run out of memory. A producer adds items meanwhile. `zkv.sim.checks.w
 from __future__ import annotations
 
 import io
-import random
 import sqlite3
 from collections.abc import Callable, Iterable
-from contextlib import closing, suppress
-from dataclasses import replace
+from contextlib import AbstractContextManager, closing, suppress
 from functools import partial
 from itertools import count
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from zkv.checkers.violations import Violation
 from zkv.client.collections.calls import call_plan
@@ -26,7 +24,6 @@ from zkv.core.keys import pack_element
 from zkv.core.protocol import replacements, wire
 from zkv.core.protocol.collections import DEQUE, KIND_NAMES, QUEUE, SORTED_SET, STREAM
 from zkv.core.protocol.streams import ZERO_ID, pack_id
-from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 from zkv.dump import rebuilding
 from zkv.dump.dumping import dump_procedure
@@ -40,11 +37,10 @@ from zkv.errors import OutOfMemory, TimedOut, Unavailable, UsageError, WrongType
 from zkv.sim.checks import whole_keys
 from zkv.sim.checks.whole_keys import GROUP_NAME, edition_at, label
 from zkv.sim.cluster import SimCluster
-from zkv.sim.mutations.patch import Patch
+from zkv.sim.faults.overrides import overridden
 from zkv.sim.processes import MANAGER_PID, ClientProcess, op_counter
 from zkv.sim.transactions.clients import HESITATION_MS, PAUSES_MS, SETTLE_MS, ClientWorkload, Wait
-from zkv.sim.variants.disk_run import DiskRun
-from zkv.sim.variants.transaction_run import FAULT_PHASE_SHARE, ClientRun
+from zkv.sim.variants.transaction_run import FAULT_PHASE_SHARE, ClientPart
 
 KEYS: Final = {f"live {name}".encode(): kind for kind, name in KIND_NAMES.items()}
 """Each key with the kind that it usually has."""
@@ -82,6 +78,8 @@ def copy_of(key: str | bytes, kind: int, edition: int, length: int) -> Copy:
 
 class LoadWorkload(ClientWorkload):
     """The loaders and the producer of one run."""
+
+    has_namespace = False
 
     def __init__(self, sim: SimCluster, in_fault_phase: Callable[[], bool], *, expires: bool = True) -> None:
         super().__init__(sim, in_fault_phase, expires=expires)
@@ -196,36 +194,19 @@ class LoadWorkload(ClientWorkload):
         """Do nothing, because each step has been checked."""
 
 
-class LoadRun(ClientRun[LoadWorkload]):
-    """A run with loads over live keys. Its nodes do not evict, so that any delete of these keys is a violation."""
+class LoadPart(ClientPart[LoadWorkload]):
+    """Loads over live keys. The nodes do not evict, so that any delete of these keys is a violation."""
 
     workload_class = LoadWorkload
     limits_bytes = (15_000, 25_000)
+    allows_eviction = False
+    companions: ClassVar = {"": 4, "disks": 1}
+    required_counters = COUNTERS
 
-    def __init__(self, seed: int) -> None:
-        super().__init__(seed)
-        self.faults.mean_ms /= 3  # unlike a transaction, a replacement needs only one shard
-        self.fault_phase_ms /= FAULT_PHASE_SHARE
+    def _adjust_run(self) -> None:
+        super()._adjust_run()
+        self.run.faults.mean_ms /= 3  # unlike a transaction, a replacement needs only one shard
+        self.run.fault_phase_ms /= FAULT_PHASE_SHARE
 
-    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
-        self.namespace, patch = None, Patch()
-        patch.set(rebuilding, "CALL_ITEMS", CALL_ITEMS)
-        patch.set(replacements, "IDLE_MS", IDLE_MS)
-        try:
-            return super().run(fault_phase_ms)
-        finally:
-            patch.undo()
-
-    def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
-        return replace(super()._adjust_settings(settings), eviction="none")
-
-
-class DiskLoadRun(LoadRun, DiskRun):
-    """A run with loads and full stops."""
-
-    restore_share = 0.0
-
-
-def choose_run(seed: int) -> LoadRun:
-    """Return the run of a seed. A fifth of the seeds have disks."""
-    return random.Random(f"{seed} variant").choices((LoadRun, DiskLoadRun), (4, 1))[0](seed)
+    def overrides(self) -> AbstractContextManager[None]:
+        return overridden([(rebuilding, "CALL_ITEMS", CALL_ITEMS), (replacements, "IDLE_MS", IDLE_MS)])

@@ -17,13 +17,13 @@ STATE_LOSSES: Final = ("managers with an old state", "managers without a state")
 
 
 class OperatedCluster(SimCluster):
-    """A cluster with an operator. To combine it with another kind, derive a class from both, with this one first."""
+    """A cluster with an operator."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.unconfirmed: dict[str, Callable[[Mapping[str, Any]], None]] = {}
         """The route of each command that is not confirmed yet -> the function to call when it is."""
-        self.witnesses: set[str] = set()
-        """The nodes that have confirmed the last change: by name if they have disks, and otherwise by process."""
+        self.witnesses: dict[str, set[str]] = {}
+        """Table -> the nodes that have confirmed its last change: by name if they have disks, or else by process."""
         self._commands = 0
         self._wall_offset_ms = 0
         super().__init__(*args, **kwargs)
@@ -49,14 +49,15 @@ class OperatedCluster(SimCluster):
                 self.unconfirmed.pop(receiver)(progress)
         return super()._deliver(sender, receiver, message)
 
-    def record_witnesses(self, has_change: Callable[[NodeProcess], bool]) -> None:
+    def record_witnesses(self, table: str, has_change: Callable[[NodeProcess], bool]) -> None:
         """Remember which nodes have the change that has just been confirmed."""
-        self.witnesses = set(map(self._witness_name, filter(has_change, self.nodes.values()))) or {"the manager"}
+        nodes = filter(has_change, self.nodes.values())
+        self.witnesses[table] = set(map(self._witness_name, nodes)) or {"the manager"}
 
-    def may_have_lost_change(self, manager: ManagerProcess) -> bool:
+    def may_have_lost_change(self, table: str, manager: ManagerProcess) -> bool:
         """Return whether a state has been lost, and no node that this manager considers up has the last change."""
         up = [self.by_boot[boot] for boot, member in manager.core.roster.members.items() if member.state == UP]
-        is_forgotten = bool(self.witnesses) and self.witnesses.isdisjoint(map(self._witness_name, up))
+        is_forgotten = table in self.witnesses and self.witnesses[table].isdisjoint(map(self._witness_name, up))
         return is_forgotten and any(self.counters[loss] for loss in STATE_LOSSES)
 
     def _witness_name(self, node: NodeProcess) -> str:

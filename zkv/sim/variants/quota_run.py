@@ -9,30 +9,29 @@ In some seeds, the shards of these namespaces count as large and busy, so the ma
 from __future__ import annotations
 
 import random
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from zkv.checkers.violations import Violation
 from zkv.core import operations
-from zkv.core.namespaces import is_reserved, prefix_of
+from zkv.core.namespaces import prefix_of
 from zkv.core.node.storage.split_dict import SplitDict
 from zkv.core.quotas import EVICTIONS, NO_POLICY, Policy
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.checks.one_shard import ShardChecker
-from zkv.sim.cluster import SimCluster
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.faults.overrides import large_shards
 from zkv.sim.processes import ClientProcess
-from zkv.sim.quotas.cluster import QuotaCluster
+from zkv.sim.quotas import needs, step_checks
+from zkv.sim.quotas.cluster import SPREAD, QuotaCluster
 from zkv.sim.quotas.keeping_trial import KeepingTrial
-from zkv.sim.quotas.trial import LONG_TTL_MS
-from zkv.sim.run import STABLE_MS, SimRun
-from zkv.sim.variants.disk_run import DiskCluster, DiskRun
-from zkv.sim.variants.standby_run import StandbyCluster, StandbyRun
-from zkv.sim.variants.transaction_run import TransactionRun
+from zkv.sim.quotas.trial import LONG_TTL_MS, TRIALS
+from zkv.sim.run import STABLE_MS, Part, SimRun
+from zkv.sim.variants.transaction_run import ClientPart
 
 NAMES: Final = ("cache", "cache.1", "{orders}", "{orders}.1")
 """The namespaces that get policies. Two of them share a shard, and two names begin with another."""
@@ -52,64 +51,75 @@ LARGE_SHARE: Final = 0.3
 LARGE_NAMES: Final = 3
 LARGE_RUN_SHARDS: Final = 12
 SPLIT: Final = "split tables"
+COUNTERS: Final = (
+    *RULE_COUNTERS[60],
+    step_checks.EVICTED_BY_FULL_NODE,
+    step_checks.SUMS_CHECKED,
+    needs.NEEDS_CHECKED,
+    TRIALS,
+    SPREAD,
+    SPLIT,
+    "crashes of all nodes",
+    "transactions committed",
+)
 
 
-class DiskQuotaCluster(QuotaCluster, DiskCluster):
-    """A cluster with quotas and disks."""
-
-
-class StandbyQuotaCluster(QuotaCluster, StandbyCluster):
-    """A cluster with quotas and several managers."""
-
-
-class QuotaRun(SimRun):
-    """A run with quotas. To combine it with another variant, derive a class from both, with this one first."""
+class QuotaPart(Part):
+    """Quotas. If the run has transactions or consumer groups, their namespace gets a quota too."""
 
     sim: QuotaCluster
-    cluster_class: type[QuotaCluster] = QuotaCluster
-    stable_ms = 100.0
+    cluster_class = QuotaCluster
+    companions: ClassVar = {"": 5, "disks": 2, "standbys": 1, "transactions": 2}
+    allows_restores = False
+    required_counters = COUNTERS
 
-    def __init__(self, seed: int) -> None:
-        rng = self.quota_rng = random.Random(f"{seed} quotas")
-        self._has_large_shards = random.Random(f"{seed} large shards").random() < LARGE_SHARE
-        super().__init__(seed, self.cluster_class)
-        self.workload.pause_ms *= 4  # this variant tests quotas, so fewer other calls suffice
+    def __init__(self, run: SimRun) -> None:
+        super().__init__(run)
+        self.rng = random.Random(f"{run.seed} quotas")
+        self._has_large_shards = random.Random(f"{run.seed} large shards").random() < LARGE_SHARE
+
+    def prepare(self) -> None:
+        rng = self.rng
+        self.run.stable_ms = 100.0
+        self.run.checks_silent_failover = False  # that check involves no write
+        self.run.workload.pause_ms *= 4  # this part tests quotas, so fewer other calls suffice
         if self.sim.settings.memory_limit_bytes:
-            self.workload.counter_keys, self.workload.log_keys = [], []  # an eviction would restart them
+            self.run.workload.counter_keys, self.run.workload.log_keys = [], []  # an eviction would restart them
         self.names = rng.sample(NAMES, rng.choice((1, 2, len(NAMES))))
         """The namespaces whose policies the operator changes."""
         if self._has_large_shards:
-            self.stable_ms = STABLE_MS
-            self.faults.mean_ms *= 3  # the manager spreads shards only while nothing else moves
+            self.run.stable_ms = STABLE_MS
+            self.run.faults.mean_ms *= 3  # the manager spreads shards only while nothing else moves
         self._keys: dict[str, list[str]] = {}
         """By namespace, the keys that the clients use."""
         self._call_pause_ms = rng.choice((20.0, 50.0))
         self._command_pause_ms = rng.choice((100.0, 400.0, 1500.0))
         self.sim.node_observers.append(ShardChecker(self.sim.counters).check_writes)
+        if tenants := [part for part in self.run.parts_of(ClientPart) if part.workload.has_namespace]:
+            namespace = rng.choice(TRANSACTION_NAMES)
+            for part in tenants:
+                part.namespace = namespace
+            self.names = [namespace, namespace, self.names[0]]
+            self._call_pause_ms *= 4
 
-    def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
-        limit_bytes = self.quota_rng.choice(LIMITS_BYTES)
+    def settings(self, settings: ClusterSettings) -> ClusterSettings:
+        limit_bytes = self.rng.choice(LIMITS_BYTES)
         shards = LARGE_RUN_SHARDS if self._has_large_shards else settings.shards
-        return super()._adjust_settings(replace(settings, memory_limit_bytes=limit_bytes, shards=shards))
+        return replace(settings, memory_limit_bytes=limit_bytes, shards=shards)
 
-    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
-        with large_shards() if self._has_large_shards else nullcontext():
-            sim = super().run(fault_phase_ms)
-        tables = (table for node in sim.nodes.values() for table in node.core.state.storage.store.tables)
-        sim.counters[SPLIT] += sum(isinstance(table, SplitDict) for table in tables)
-        return sim
+    def overrides(self) -> AbstractContextManager[None]:
+        return large_shards() if self._has_large_shards else nullcontext()
 
-    def _form(self) -> None:
-        super()._form()
+    def start(self) -> None:
         if self._has_large_shards:
             self.names = [self.names[0], *self._names_with_one_primary()]
         for name in sorted({*self.names, BYSTANDER}.difference(TRANSACTION_NAMES)):
             self._keys[name] = [f"{prefix_of(name)}key{number}" for number in range(KEYS)]
         self._set_policies(self.names)
         for number in range(WRITERS):
-            client = ClientProcess(self.sim, f"client-n{number + 1}", subscribed=self.quota_rng.random() < 0.8)
+            client = ClientProcess(self.sim, f"client-n{number + 1}", subscribed=self.rng.random() < 0.8)
             self.sim.processes[client.pid] = client
-            self.clients.append(client)
+            self.run.clients.append(client)
             for _ in range(CALLERS):
                 self._call_later(client)
 
@@ -124,8 +134,8 @@ class QuotaRun(SimRun):
 
     def _set_policies(self, names: list[str]) -> None:
         """Give these namespaces a random policy, one after the other, and then keep changing policies."""
-        rng = self.quota_rng
-        if not self.in_fault_phase:
+        rng = self.rng
+        if not self.run.in_fault_phase:
             return
         if not names:
             pause_ms = rng.expovariate(1 / self._command_pause_ms)
@@ -138,14 +148,14 @@ class QuotaRun(SimRun):
     # --- The clients --------------------------------------------------------------------------------------------------
 
     def _call_later(self, client: ClientProcess) -> None:
-        self.sim.clock.after(self.quota_rng.expovariate(1 / self._call_pause_ms), partial(self._call_now, client))
+        self.sim.clock.after(self.rng.expovariate(1 / self._call_pause_ms), partial(self._call_now, client))
 
     def _call_now(self, client: ClientProcess) -> None:
         """Read or write some keys, which are sometimes in several namespaces."""
-        sim, rng = self.sim, self.quota_rng
-        if not (client.alive and self.in_fault_phase):
+        sim, rng = self.sim, self.rng
+        if not (client.alive and self.run.in_fault_phase):
             return
-        if client.paused or sim.clock.now_ms < self.faults.quiet_until_ms:
+        if client.paused or sim.clock.now_ms < self.run.faults.quiet_until_ms:
             self._call_later(client)
             return
         names = rng.sample(sorted(self._keys), rng.choice((1, 1, 1, 2)))
@@ -160,25 +170,18 @@ class QuotaRun(SimRun):
         client.submit(op, keys, values if has_values else None, rng.choice((200.0, 1500.0)), context, ttls=ttls)
 
     def _sized_value(self) -> str:
-        self.values += 1
-        return f"{'v' if self.values % 3 else 'é'}{self.values}".ljust(self.quota_rng.choice(LENGTHS), ".")
+        self.run.values += 1
+        return f"{'v' if self.run.values % 3 else 'é'}{self.run.values}".ljust(self.rng.choice(LENGTHS), ".")
 
     # --- Liveness phase -----------------------------------------------------------------------------------------------
 
-    def all_keys(self) -> list[str]:
-        return [*super().all_keys(), *(key for keys in self._keys.values() for key in keys)]
+    def keys(self) -> list[str]:
+        return [key for keys in self._keys.values() for key in keys]
 
-    def _check_watchers(self, keys: list[str]) -> None:
-        super()._check_watchers([key for key in keys if not is_reserved(key)])  # the watchers have no namespace
-
-    def _check_silent_failover(self) -> None:
-        """Leave this check to the other variants, because it involves no write."""
-
-    def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
-        """Also check that all nodes have the policies and count their namespaces, and that a quota is exact."""
-        super()._check_healing(client, keys)
+    def check_healed(self) -> None:
+        """Check that all nodes have the policies and count their namespaces, and that a quota is exact."""
         sim = self.sim
-        if not self._wait_for_manager(lambda: not self._awaited()):
+        if not self.run.wait_for_manager(lambda: not self._awaited()):
             raise Violation("no-convergence", f"the policies are not in force at {self._awaited()}")
         sim.check_policies()
         for node in sim.nodes.values():
@@ -188,9 +191,9 @@ class QuotaRun(SimRun):
         has_limit = sim.settings.memory_limit_bytes and sim.settings.overflow != "disk"
         names = [name for name in sim.manager.core.state.policies.table.quotas if name in self._keys]
         if names and min(replicas) >= sim.settings.min_in_sync and not has_limit:
-            trial = KeepingTrial(sim, self._wait, self.quota_rng.choice(names))
-            trial.fails_job = not isinstance(self, TransactionRun)
-            trial.run(is_uneven=self.quota_rng.random() < 0.5)
+            trial = KeepingTrial(sim, self.run.wait, self.rng.choice(names))
+            trial.fails_job = not any(part.workload.has_namespace for part in self.run.parts_of(ClientPart))
+            trial.run(is_uneven=self.rng.random() < 0.5)
 
     def _awaited(self) -> list[str]:
         """Return the unconfirmed commands, and the nodes that lack the manager's table or have not counted yet."""
@@ -203,33 +206,6 @@ class QuotaRun(SimRun):
             or not all(map(state.storage.store.ledger.is_counted, table.policies))
         ]
 
-
-class DiskQuotaRun(QuotaRun, DiskRun):
-    """A run with quotas and full stops."""
-
-    sim: DiskQuotaCluster
-    cluster_class = DiskQuotaCluster
-    restore_share = 0.0
-
-
-class StandbyQuotaRun(QuotaRun, StandbyRun):
-    """A run with quotas and several managers."""
-
-    sim: StandbyQuotaCluster
-    cluster_class = StandbyQuotaCluster
-
-
-class TransactionQuotaRun(QuotaRun, TransactionRun):
-    """A run in which the namespace of the transactions, collections and queues has a quota too."""
-
-    def __init__(self, seed: int) -> None:
-        super().__init__(seed)
-        self.namespace = self.quota_rng.choice(TRANSACTION_NAMES)
-        self.names = [self.namespace, self.namespace, self.names[0]]
-        self._call_pause_ms *= 4
-
-
-def choose_run(seed: int) -> QuotaRun:
-    """Return the run of a seed. A fifth of the seeds have disks, a tenth standby managers, and a fifth transactions."""
-    classes = (QuotaRun, DiskQuotaRun, StandbyQuotaRun, TransactionQuotaRun)
-    return random.Random(f"{seed} variant").choices(classes, (5, 2, 1, 2))[0](seed)
+    def check(self) -> None:
+        tables = (table for node in self.sim.nodes.values() for table in node.core.state.storage.store.tables)
+        self.sim.counters[SPLIT] += sum(isinstance(table, SplitDict) for table in tables)

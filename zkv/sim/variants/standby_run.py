@@ -27,14 +27,16 @@ from zkv.core.mapsync.leader_discovery import LeaderDiscovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
-from zkv.sim.run import SimRun
+from zkv.sim.run import Part
 
 PIDS: Final = (MANAGER_PID, "manager2", "manager3")
 STORE_PID: Final = "register"
 STORE_LATENCY_MS: Final = (0.2, 6.0)
 """Range of the one-way latency to the state store."""
+COUNTERS: Final = (*RULE_COUNTERS[39], *RULE_COUNTERS[40], "leaders cut off", "managers stopped between effects")
 
 
 class StandbyProcess(ManagerProcess):
@@ -240,32 +242,32 @@ class StandbyCluster(SimCluster):
         return any(self.processes[pid].alive for pid in self.pids)
 
 
-class StandbyRun(SimRun):
-    """A run with several managers."""
+class StandbyPart(Part):
+    """Several managers, and faults of their leader and their state store."""
 
     sim: StandbyCluster
+    cluster_class = StandbyCluster
+    required_counters = COUNTERS
 
-    def __init__(self, seed: int, cluster_class: type[SimCluster] = StandbyCluster) -> None:
-        super().__init__(seed, cluster_class)
-        self.fault_phase_ms *= 1.5
-        self.workload.pause_ms *= 3  # this variant tests map changes, so fewer calls suffice
+    def prepare(self) -> None:
+        self.run.fault_phase_ms *= 1.5
+        self.run.workload.pause_ms *= 3  # this part tests map changes, so fewer calls suffice
 
-    def _form(self) -> None:
-        super()._form()
-        self.sim.timeout_rate = self.rng.choice((0.0, 0.05, 0.3))
-        self.sim.pause_rate = self.rng.choice((0.0, 0.0005, 0.003))
+    def start(self) -> None:
+        self.sim.timeout_rate = self.run.rng.choice((0.0, 0.05, 0.3))
+        self.sim.pause_rate = self.run.rng.choice((0.0, 0.0005, 0.003))
         self._schedule_leader_fault()
 
     def _schedule_leader_fault(self) -> None:
-        self.sim.clock.after(self.rng.expovariate(0.25 / self.sim.settings.dead_ms), self._disrupt_leader)
+        self.sim.clock.after(self.run.rng.expovariate(0.25 / self.sim.settings.dead_ms), self._disrupt_leader)
 
     def _disrupt_leader(self) -> None:
         """Crash or pause the leader, or partition it from the state store, from all other processes, or from both."""
         sim, leader = self.sim, self.sim.manager
-        if not self.in_fault_phase:
+        if not self.run.in_fault_phase:
             return
-        others = self.rng.choice(([STORE_PID], [*sim.processes], [STORE_PID, *sim.processes]))
-        choice = self.rng.random()
+        others = self.run.rng.choice(([STORE_PID], [*sim.processes], [STORE_PID, *sim.processes]))
+        choice = self.run.rng.random()
         if choice < 0.25:
             sim.crash_manager()
         elif choice < 0.5:
@@ -284,7 +286,6 @@ class StandbyRun(SimRun):
     def _restart_managers(self) -> None:
         self.sim.start_manager()
 
-    def _stop_faults(self) -> None:
+    def heal(self) -> None:
         self.sim.timeout_rate = self.sim.pause_rate = 0.0
         self._restart_managers()
-        super()._stop_faults()

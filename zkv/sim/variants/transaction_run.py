@@ -1,23 +1,24 @@
-"""A simulation run with transactions (`zkv.sim.transactions`), alone or together with disks or standby managers."""
+"""The parts that add transactions (`zkv.sim.transactions`), and the base of all parts with a `ClientWorkload`."""
 
 from __future__ import annotations
 
 import random
+from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import Any, Final, Generic, TypeVar
+from typing import ClassVar, Final, Generic, TypeVar
 
 from zkv.core import operations
 from zkv.core.settings import ClusterSettings
+from zkv.sim.checks.in_step import FAST_CALL_COUNTERS
 from zkv.sim.checks.one_shard import ShardChecker
-from zkv.sim.cluster import SimCluster
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.faults.overrides import is_overloaded, whole_transactions_if_far
-from zkv.sim.processes import ClientProcess
-from zkv.sim.run import SimRun
+from zkv.sim.processes import op_counter
+from zkv.sim.run import Part
+from zkv.sim.transactions import watched_reads
 from zkv.sim.transactions.clients import ClientWorkload
 from zkv.sim.transactions.namespace import clients_in
 from zkv.sim.transactions.workload import TransactionWorkload
-from zkv.sim.variants.disk_run import DiskRun
-from zkv.sim.variants.standby_run import StandbyRun
 
 OPS: Final = (operations.RANGE, *sorted(operations.PACKED - {operations.REPLACE}), operations.AWAIT, operations.KIND)
 LIMITED_SHARE: Final = 0.3
@@ -31,109 +32,118 @@ DEFAULT_ROUND_TRIP_MS: Final = 160.0
 """The longest round trip for which the manual allows `round_trip_ms` to be 0, as it is in these runs."""
 NAMESPACES: Final = {"{shop}": 15, "{shop}.1": 10, "shop": 5, None: 70}
 """The namespaces of the transactions' clients, and the percentage of runs with each."""
+COUNTERS: Final = (
+    *FAST_CALL_COUNTERS.values(),
+    *(name for rule in (*range(42, 49), *range(50, 55), 58, 59) for name in RULE_COUNTERS[rule]),
+    *map(op_counter, OPS),
+    "clients killed in a transaction",
+    "clients paused in a transaction",
+    "exceptions between steps",
+    "exceptions while waiting for a step",
+    "aborts at a random moment",
+    "long transactions on collections",
+    "stream entries added by transactions",
+    "followers resumed",
+    "shared waits for an item",
+    "waiters woken",
+    "plain pipelines on collections",
+    "pipelines of several requests",
+    "failed operations in series",
+    "atomic pipelines on collections",
+    "atomic pipelines with an unmet call",
+    "transactions that only write",
+    "transactions that used a key again",
+    "bank totals checked",
+    "watches beside transactions",
+    "entries evicted",
+    "crashes of all nodes",
+    "values read from disks",
+    "leaders elected",
+)
 
 W = TypeVar("W", bound=ClientWorkload)
 
 
-class ClientRun(SimRun, Generic[W]):
-    """A run with a `ClientWorkload`. To add another variant, derive a class from both, with this one first."""
+class ClientPart(Part, Generic[W]):
+    """A part with a `ClientWorkload`."""
 
+    companions: ClassVar = {"": 7, "disks": 2, "standbys": 1}
+    allows_restores = False
     workload_class: type[W]
     limits_bytes: tuple[int, ...] = LIMITS_BYTES
     limited_share = LIMITED_SHARE
-    stable_ms = 100.0
-    expires = True
-    """Whether the transactions' keys may get a TTL."""
+    allows_eviction = True
 
-    def __init__(self, seed: int, *arguments: Any) -> None:
-        super().__init__(seed, *arguments)
+    def prepare(self) -> None:
+        if self is self.run.parts_of(ClientPart)[0]:
+            self._adjust_run()
+        self._latency_ms = self.sim.network.latency_ms
+        self.workload = self.workload_class(self.sim, lambda: self.run.in_fault_phase, expires=self.run.expires)
+        self.namespace = namespace_of_run(self.run.seed)
+
+    def _adjust_run(self) -> None:
+        """Leave most of the processor time to transactions, and let enough of them succeed."""
+        self.run.stable_ms, self.run.workload.extra_pause_ms = 100.0, PLAIN_PAUSE_MS
+        self.run.checks_silent_failover = False  # that check involves no transaction
         if self.sim.settings.memory_limit_bytes and self.sim.settings.overflow != "disk":
-            self.workload.counter_keys, self.workload.log_keys = [], []  # an eviction would restart them
-        self.fault_phase_ms *= FAULT_PHASE_SHARE
-        self.faults.mean_ms *= self.rng.choice((1, 2, 4))  # a transaction needs several shards to be served at once
+            self.run.workload.counter_keys, self.run.workload.log_keys = [], []  # an eviction would restart them
+        self.run.fault_phase_ms *= FAULT_PHASE_SHARE
+        self.run.faults.mean_ms *= self.run.rng.choice((1, 2, 4))  # a transaction needs several shards at once
         change_rate, *others = self.sim.reconfig_rates
         self.sim.set_reconfig_rates(change_rate / 2, *others)
-        if is_overloaded(seed):  # its nodes take many more steps
-            self.fault_phase_ms /= 2
-        self._latency_ms = self.sim.network.latency_ms
-        self.transactions = self.workload_class(self.sim, lambda: self.in_fault_phase, expires=self.expires)
-        self.namespace = namespace_of_run(seed)
+        if is_overloaded(self.run.seed):  # its nodes take many more steps
+            self.run.fault_phase_ms /= 2
         self.sim.node_observers.append(ShardChecker(self.sim.counters).check_writes)
 
-    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
-        with clients_in(self.namespace):
-            return super().run(fault_phase_ms)
+    def overrides(self) -> AbstractContextManager[None]:
+        return clients_in(self.namespace)
 
-    def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
-        limit_bytes = self.rng.choice(self.limits_bytes) if self.rng.random() < self.limited_share else 0
-        eviction = self.rng.choice((settings.eviction, "lru"))
-        shards = settings.shards if settings.shards > 1 else self.rng.choice((1, 3, 3))
-        return super()._adjust_settings(
-            replace(settings, memory_limit_bytes=limit_bytes, shards=shards, eviction=eviction)
-        )
+    def settings(self, settings: ClusterSettings) -> ClusterSettings:
+        limit_bytes = self.run.rng.choice(self.limits_bytes) if self.run.rng.random() < self.limited_share else 0
+        eviction = self.run.rng.choice((settings.eviction, "lru"))
+        shards = settings.shards if settings.shards > 1 else self.run.rng.choice((1, 3, 3))
+        if not all(part.allows_eviction for part in self.run.parts_of(ClientPart)):
+            eviction = "none"
+        return replace(settings, memory_limit_bytes=limit_bytes, shards=shards, eviction=eviction)
 
-    def _form(self) -> None:
-        super()._form()
-        self.transactions.start()
+    def start(self) -> None:
+        self.workload.start()
 
-    def _next_call(self, client: ClientProcess) -> None:
-        """Start the next plain call late, so that most of the processor time goes to transactions."""
-        next_call = super()._next_call
-        self.sim.clock.after(self.rng.expovariate(1 / PLAIN_PAUSE_MS), lambda: next_call(client))
-
-    def _stop_faults(self) -> None:
-        """Also end the latencies that the settings do not allow for, at which nodes abort transactions (SAFETY 47).
+    def heal(self) -> None:
+        """End the latencies that the settings do not allow for, at which nodes abort transactions (SAFETY 47).
 
         A rare schedule slows all links, and a direct connection may be three times as slow as its link.
         """
         self.sim.network.latency_ms = self._latency_ms
         shortest_ms, longest_ms = self.sim.direct.latency_ms
         self.sim.direct.latency_ms = shortest_ms, min(longest_ms, DEFAULT_ROUND_TRIP_MS / 2)
-        super()._stop_faults()
 
-    def _check_silent_failover(self) -> None:
-        """Leave this check to the other variants, because it involves no transaction."""
-
-    def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
-        super()._check_healing(client, keys)
+    def check_healed(self) -> None:
         with whole_transactions_if_far(self._latency_ms[0]):
-            self.transactions.check_healed(self._wait)
+            self.workload.check_healed(self.run.wait)
 
-    def _check(self) -> None:
-        super()._check()
-        self.transactions.check_history()
+    def check(self) -> None:
+        self.workload.check_history()
 
 
-class TransactionRun(ClientRun[TransactionWorkload]):
-    """A run with transactions."""
+class TransactionPart(ClientPart[TransactionWorkload]):
+    """Transactions, collections and waits."""
 
     workload_class = TransactionWorkload
+    required_counters = COUNTERS
 
 
-class DiskTransactionRun(TransactionRun, DiskRun):
-    """A run with transactions and full stops."""
+class WatchedPart(Part):
+    """Transactions that watch keys, or read without the right to lock."""
 
-    expires = False
-    restore_share = 0.0
+    needs = ("transactions",)
+    companions = TransactionPart.companions
+    required_counters = watched_reads.COUNTERS
 
-
-class StandbyTransactionRun(TransactionRun, StandbyRun):
-    """A run with transactions and several managers."""
+    def prepare(self) -> None:
+        self.run.parts_of(TransactionPart)[0].workload.favour_watched_reads()
 
 
 def namespace_of_run(seed: int) -> str | None:
     """Return the namespace in which the transactions of a seed run."""
     return random.Random(f"{seed} namespace").choices(list(NAMESPACES), list(NAMESPACES.values()))[0]
-
-
-def choose_run(seed: int) -> TransactionRun:
-    """Return the run of a seed. A fifth of the seeds have disks, and a tenth have standby managers."""
-    classes = (TransactionRun, DiskTransactionRun, StandbyTransactionRun)
-    return random.Random(f"{seed} variant").choices(classes, (7, 2, 1))[0](seed)
-
-
-def choose_watched_run(seed: int) -> TransactionRun:
-    """Return the run of a seed whose clients also watch keys, and read without the right to lock."""
-    run = choose_run(seed)
-    run.transactions.favour_watched_reads()
-    return run

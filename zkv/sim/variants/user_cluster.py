@@ -13,7 +13,7 @@ from zkv.sim.variants.operated_cluster import OperatedCluster
 
 
 class UserCluster(OperatedCluster):
-    """A cluster with a secret. To combine it with another kind, derive a class from both, with this one first.
+    """A cluster with a secret.
 
     Unlike the runtime, it keeps the connections of removed users open, so that the cores must refuse their requests.
     """

@@ -11,7 +11,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from zkv.checkers.violations import Violation
 from zkv.core import operations
@@ -20,10 +20,9 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import SHARED, ClientRoute, UserRoute
 from zkv.core.users import UNNAMED
 from zkv.sim.checks.access import AccessChecker, Right
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.processes import ClientProcess, ManagerProcess, SimulatedProcess
-from zkv.sim.run import SimRun
-from zkv.sim.variants.disk_run import DiskCluster, DiskRun
-from zkv.sim.variants.standby_run import StandbyCluster, StandbyRun
+from zkv.sim.run import Part
 from zkv.sim.variants.user_cluster import UserCluster
 
 NAMES: Final = ("shop", "blog")
@@ -34,6 +33,14 @@ MAX_CLIENTS: Final = 5
 COMMAND_PAUSE_MS: Final = 150.0
 CALL_PAUSE_MS: Final = 60.0
 CALL_MS: Final = 500.0
+COUNTERS: Final = (
+    *RULE_COUNTERS[56],
+    *RULE_COUNTERS[57],
+    "shared-secrets commands confirmed",
+    "runs that kept their users",
+    "crashes of all nodes",
+    "leaders elected",
+)
 
 
 class CheckedUserCluster(UserCluster):
@@ -62,42 +69,35 @@ class CheckedUserCluster(UserCluster):
         self.counters["tables of users recovered from nodes"] += not was_decided and users.table.digest != digest
         is_newly_decided = users.is_decided and process.core.map.version and (users is not before or not was_decided)
         if is_newly_decided and process is self.manager and process.alive:
-            self.access.is_active &= not self.may_have_lost_change(process)
+            self.access.is_active &= not self.may_have_lost_change("users", process)
             self.access.check_table(process.pid, users.table)
 
 
-class DiskUserCluster(CheckedUserCluster, DiskCluster):
-    """A cluster with users and disks."""
-
-
-class StandbyUserCluster(CheckedUserCluster, StandbyCluster):
-    """A cluster with users and several managers."""
-
-
-class UserRun(SimRun):
-    """A run with users. To combine it with another variant, derive a class from both, with this one first."""
+class UserPart(Part):
+    """Users, their operator and their clients."""
 
     sim: CheckedUserCluster
-    cluster_class: type[CheckedUserCluster] = CheckedUserCluster
+    cluster_class = CheckedUserCluster
+    companions: ClassVar = {"": 3, "disks": 2, "standbys": 1}
+    allows_restores = False
+    required_counters = COUNTERS
 
-    def __init__(self, seed: int) -> None:
-        super().__init__(seed, self.cluster_class)
-        self.user_rng = random.Random(f"{seed} users")
-        self.workload.pause_ms *= 3  # this variant tests the table of users, so fewer other calls suffice
+    def prepare(self) -> None:
+        self.rng = random.Random(f"{self.run.seed} users")
+        self.run.workload.pause_ms *= 3  # this part tests the table of users, so fewer other calls suffice
         self._ids: dict[str, int] = {}
         """The users that exist, by name."""
         self._callers: list[int] = []
         """The ids of all users that have ever existed, oldest first."""
 
-    def _form(self) -> None:
-        super()._form()
+    def start(self) -> None:
         self._start_client(SHARED, ClientRoute)
         self._next_command()
 
     # --- The operator -------------------------------------------------------------------------------------------------
 
     def _next_command(self) -> None:
-        if not self.in_fault_phase:
+        if not self.run.in_fault_phase:
             return
         verb, arguments, rights = self._choose_command()
         self.sim.access.begin_change(rights)
@@ -105,7 +105,7 @@ class UserRun(SimRun):
 
     def _choose_command(self) -> tuple[str, dict[str, Any], dict[Right, bool]]:
         """Return a verb, its arguments, and the rights that it grants or takes."""
-        rng = self.user_rng
+        rng = self.rng
         name, namespace, flag = rng.choice(NAMES), rng.choice(NAMESPACES), rng.random() < 0.5
         if rng.random() < 0.15:
             return "shared-secrets", {"on": flag}, dict.fromkeys(_rights_of(SHARED), flag)
@@ -124,9 +124,9 @@ class UserRun(SimRun):
     def _on_confirmed(self, verb: str, progress: Mapping[str, Any]) -> None:
         sim = self.sim
         sim.access.confirm_change(progress["silent"], sim.clock.now_ms)
-        sim.record_witnesses(lambda node: node.core.users.table.version == progress["version"])
+        sim.record_witnesses("users", lambda node: node.core.users.table.version == progress["version"])
         sim.counters[f"{verb} commands confirmed"] += 1
-        sim.clock.after(self.user_rng.expovariate(1 / COMMAND_PAUSE_MS), self._next_command)
+        sim.clock.after(self.rng.expovariate(1 / COMMAND_PAUSE_MS), self._next_command)
 
     # --- The clients --------------------------------------------------------------------------------------------------
 
@@ -143,17 +143,17 @@ class UserRun(SimRun):
         return self._callers[-1]
 
     def _call_later(self, client: ClientProcess, user: int) -> None:
-        self.sim.clock.after(self.user_rng.expovariate(1 / CALL_PAUSE_MS), partial(self._call_as, client, user))
+        self.sim.clock.after(self.rng.expovariate(1 / CALL_PAUSE_MS), partial(self._call_as, client, user))
 
     def _call_as(self, client: ClientProcess, user: int) -> None:
         """Read or write a key. The call enters the history, which also shows a refused write that has taken effect."""
         sim, now_ms = self.sim, self.sim.clock.now_ms
-        if not self.in_fault_phase or user not in (SHARED, *self._callers[-MAX_CLIENTS:]):
+        if not self.run.in_fault_phase or user not in (SHARED, *self._callers[-MAX_CLIENTS:]):
             client.kill()
             return
-        right = Right(user, UNNAMED, writes=self.user_rng.random() < 0.5)
-        op, value = (operations.PUT, self._value(operations.PUT)) if right.writes else (operations.GET, None)
-        key = self.user_rng.choice(self.workload.keys)
+        right = Right(user, UNNAMED, writes=self.rng.random() < 0.5)
+        op, value = (operations.PUT, self.run.new_value(operations.PUT)) if right.writes else (operations.GET, None)
+        key = self.rng.choice(self.run.workload.keys)
         recorded = [sim.history.begin(client.pid, operations.TABLE[op].effect, key, value, now_ms)]
         sim.repliers[client.pid].clear()
         context = recorded, lambda: self._on_result(client, right, now_ms, call)
@@ -168,11 +168,10 @@ class UserRun(SimRun):
 
     # --- Liveness phase -----------------------------------------------------------------------------------------------
 
-    def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
-        """Also check that the last command is confirmed, and that every node has the table and serves clients."""
-        super()._check_healing(client, keys)
+    def check_healed(self) -> None:
+        """Check that the last command is confirmed, and that every node has the table and serves clients."""
         sim = self.sim
-        if sim.access.is_active and not self._wait_for_manager(lambda: not self._awaited()):
+        if sim.access.is_active and not self.run.wait_for_manager(lambda: not self._awaited()):
             raise Violation("no-convergence", f"the table of users does not reach {self._awaited()}")
         sim.access.check_table(sim.manager.pid, sim.manager.core.users.table)
         sim.counters["runs that kept their users"] += sim.access.is_active
@@ -187,23 +186,3 @@ class UserRun(SimRun):
 
 def _rights_of(user: int) -> list[Right]:
     return [Right(user, namespace, writes) for namespace in NAMESPACES for writes in (False, True)]
-
-
-class DiskUserRun(UserRun, DiskRun):
-    """A run with users and full stops."""
-
-    sim: DiskUserCluster
-    cluster_class = DiskUserCluster
-    restore_share = 0.0
-
-
-class StandbyUserRun(UserRun, StandbyRun):
-    """A run with users and several managers."""
-
-    sim: StandbyUserCluster
-    cluster_class = StandbyUserCluster
-
-
-def choose_run(seed: int) -> SimRun:
-    """Return the run of a seed. A third of the seeds have disks, and a sixth have standby managers."""
-    return random.Random(f"{seed} variant").choices((UserRun, DiskUserRun, StandbyUserRun), (3, 2, 1))[0](seed)

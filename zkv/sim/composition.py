@@ -1,0 +1,67 @@
+"""Choose the parts of a seed from the options of the command line."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from zkv.sim.run import Part, SimRun
+from zkv.sim.variants.bulk_run import BulkRun
+from zkv.sim.variants.cached_run import CachedPart
+from zkv.sim.variants.disk_run import DiskPart
+from zkv.sim.variants.dump_run import DumpPart
+from zkv.sim.variants.group_run import GroupPart
+from zkv.sim.variants.limiter_run import LimiterPart
+from zkv.sim.variants.load_run import LoadPart
+from zkv.sim.variants.quota_run import QuotaPart
+from zkv.sim.variants.standby_run import StandbyPart
+from zkv.sim.variants.transaction_run import TransactionPart, WatchedPart
+from zkv.sim.variants.user_run import UserPart
+
+PARTS: Final[dict[str, type[Part]]] = {
+    "standbys": StandbyPart,
+    "disks": DiskPart,
+    "dumps": DumpPart,
+    "limiters": LimiterPart,
+    "groups": GroupPart,
+    "transactions": TransactionPart,
+    "watched": WatchedPart,
+    "loads": LoadPart,
+    "users": UserPart,
+    "quotas": QuotaPart,
+    "cached": CachedPart,
+}
+"""The parts in the order that they have in a run. Each may rely on what the earlier ones have prepared."""
+BULK: Final = "bulk"
+"""Selects a `BulkRun`, which has no parts, because their checks read all data after each step."""
+GUEST_INTERVAL, GUEST_REMAINDER = 13, 7
+"""Which seeds add a part of any kind. The interval is coprime to those that select schedules and overrides."""
+
+
+def selected_parts(seed: int, mix: Mapping[str, int]) -> list[str]:
+    """Return the parts that the options select. `mix` maps a part to N if one seed in N has it, or to 0.
+
+    Each part is drawn independently of the others, and of the seed's remainders, which select its schedule.
+    """
+    return [name for name, n in mix.items() if n and random.Random(f"{seed} {name} selected").randrange(n) == 0]
+
+
+def with_added_parts(seed: int, selected: Sequence[str]) -> list[str]:
+    """Return the selected parts, together with those that the seed adds to them."""
+    if BULK in selected:
+        return [BULK]
+    added = [PARTS[name].companion(seed) for name in selected]
+    if selected and seed % GUEST_INTERVAL == GUEST_REMAINDER:
+        added.append(random.Random(f"{seed} guest").choice(list(PARTS)))
+    return _completed([*selected, *filter(None, added)])
+
+
+def _completed(names: Sequence[str]) -> list[str]:
+    wanted = set(names).union(*(PARTS[name].needs for name in names))
+    return [name for name in PARTS if name in wanted]
+
+
+def compose(seed: int, names: Sequence[str]) -> SimRun | BulkRun:
+    """Return the run that has only these parts, and those that they need."""
+    return BulkRun(seed) if BULK in names else SimRun(seed, {name: PARTS[name] for name in _completed(names)})
