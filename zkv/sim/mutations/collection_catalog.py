@@ -5,10 +5,10 @@ from __future__ import annotations
 from zkv.client.collections import series
 from zkv.client.streams.followers import FollowerOperations
 from zkv.client.transactions.view import TransactionView
-from zkv.core.node.collections import deques, queues, stream_ends, streams
+from zkv.core.node.collections import deques, job_lines, queues, stream_ends, streams
 from zkv.core.node.execution.collection_executor import CollectionExecutor
 from zkv.core.node.execution.drafts import Drafts
-from zkv.core.node.execution.staging import FUNCTIONS, Staging
+from zkv.core.node.execution.staging import Staging
 from zkv.core.node.execution.step_executor import StepExecutor
 from zkv.core.node.execution.trimmer import StreamTrimmer
 from zkv.core.node.fast_path import FastPath
@@ -17,6 +17,7 @@ from zkv.core.node.storage import registry
 from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.registry import Registry
 from zkv.core.node.storage.sessions import Sessions
+from zkv.core.protocol.streams import ZERO_ID
 from zkv.sim.mutations.catalog import transaction_mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -155,14 +156,13 @@ def rule_52_any_item_popped_as_text(patch: Patch) -> None:
 @transaction_mutation
 def rule_53_claims_not_compared(patch: Patch) -> None:
     """A call may change a job that has another claim by now."""
-    patch.edit(queues, "_claimed", " and job.claim == claim", "")
+    patch.set(queues, "_claimed", lambda queue, name, claim: job_lines.find(queue, name))
 
 
 @transaction_mutation
 def rule_53_taken_job_cancelled(patch: Patch) -> None:
     """A job is cancelled while a worker holds it."""
-    patch.edit(queues, "cancel", '!= "taken"', '!= ""')
-    patch.set_item(FUNCTIONS, "queue.cancel", queues.cancel)
+    patch.set(queues, "_may_cancel", lambda state: True)
 
 
 @transaction_mutation
@@ -175,7 +175,8 @@ def rule_53_claims_restart(patch: Patch) -> None:
 @transaction_mutation
 def rule_54_ids_follow_the_clock(patch: Patch) -> None:
     """A new id is the present time, even if the last id is higher."""
-    patch.edit(streams, "_assign", "state.origin == ZERO_ID else state.last", "state.origin == ZERO_ID else ZERO_ID")
+    former = streams._assign
+    patch.set(streams, "_assign", lambda state, wanted, now_ms: former(state._replace(last=ZERO_ID), wanted, now_ms))
 
 
 @transaction_mutation

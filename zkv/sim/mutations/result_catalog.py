@@ -5,12 +5,13 @@ Like those of `blind_catalog`, they were chosen from the product's code, and not
 
 from __future__ import annotations
 
-from types import ModuleType
+from collections.abc import Sequence
+from typing import Any
 
 from zkv.client.recipes.queues import stop_counts
 from zkv.client.transactions.footprint import Footprint
 from zkv.core import operations
-from zkv.core.node.collections import claims, deques, hashes, queues, sorted_sets
+from zkv.core.node.collections import claims, deques, hashes, member_order, queues, sorted_sets
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.collections.member_order import MemberOrder
 from zkv.core.node.execution import staging
@@ -18,13 +19,6 @@ from zkv.core.node.serving.handlers import ranges
 from zkv.core.protocol.steps import Op
 from zkv.sim.mutations.catalog import transaction_mutation
 from zkv.sim.mutations.patch import Patch
-
-
-def _edit_verb(patch: Patch, module: ModuleType, verb: str, old: str, new: str) -> None:
-    """Edit the function of a verb, and put the result into the table of verbs."""
-    name = verb.partition(".")[2]
-    patch.edit(module, name, old, new)
-    patch.set_item(staging.FUNCTIONS, verb, getattr(module, name))
 
 
 @transaction_mutation
@@ -54,25 +48,35 @@ def unseen_second_write_keeps_the_first_ttl(patch: Patch) -> None:
 @transaction_mutation
 def unseen_repeated_fields_counted_twice(patch: Patch) -> None:
     """A hash grows by a field that an earlier call of the same transaction has already added."""
-    _edit_verb(patch, hashes, "hash.update", "field not in hash_", "not hash_._is_stored(field)")
+    former = hashes.update
+
+    def update(hash_: Collection, items: Sequence[tuple[bytes, Any]]) -> int:
+        new = former(hash_, items)
+        counted = sum(not hash_._is_stored(field) for field, _ in items)
+        hash_.length += counted - new
+        return counted
+
+    patch.set(hashes, "update", update)
+    patch.set_item(staging.FUNCTIONS, "hash.update", update)
 
 
 @transaction_mutation
 def unseen_wrong_end_trimmed(patch: Patch) -> None:
     """A full deque always discards its left end, even after `appendleft`."""
-    _edit_verb(patch, deques, "deque.push", "reverse=left", "reverse=False")
+    former = deques._discard
+    patch.set(deques, "_discard", lambda deque, most, at_right: former(deque, most, at_right=False))
 
 
 @transaction_mutation
 def unseen_cursor_stays_after_a_removal(patch: Patch) -> None:
     """The header of a deque keeps the cursor of a first item that was trimmed or removed by value."""
-    patch.edit(deques, "_delete", "_cursor(min(positions)) == deque.cursor", "False")
+    patch.set(deques, "_delete", Collection.delete_items)
 
 
 @transaction_mutation
 def unseen_commit_loses_the_rest_of_a_new_deque(patch: Patch) -> None:
     """A transaction that creates a deque commits only the first page of a removal from it."""
-    patch.edit(deques, "_generation", "0 if deque.is_new else ", "")
+    patch.set(deques, "_generation", lambda deque: deque.generation)
 
 
 @transaction_mutation
@@ -90,19 +94,25 @@ def unseen_atomic_pipeline_ignores_an_unmet_call(patch: Patch) -> None:
 @transaction_mutation
 def unseen_reverse_rank_off_by_one(patch: Patch) -> None:
     """Ranks from the highest score start at 1."""
-    _edit_verb(patch, sorted_sets, "sorted.rank", "scores.length - 1 - below", "scores.length - below")
+
+    def rank(scores: Collection, member: bytes, reverse: bool) -> int | None:
+        found = sorted_sets.rank(scores, member, reverse)
+        return found + 1 if reverse and found is not None else found
+
+    patch.set_item(staging.FUNCTIONS, "sorted.rank", rank)
 
 
 @transaction_mutation
 def unseen_counts_include_staged_deletes(patch: Patch) -> None:
     """Ranks and counts in a transaction include the members that it has removed."""
-    patch.edit(MemberOrder, "count", "self._position(low))", "self._position(low)) + len(self._deleted)")
+    former = MemberOrder.count
+    patch.set(MemberOrder, "count", lambda self, low, high: former(self, low, high) + len(self._deleted))
 
 
 @transaction_mutation
 def unseen_staged_members_ignore_direction(patch: Patch) -> None:
     """A reverse read in a transaction merges its new members in ascending order."""
-    patch.edit(MemberOrder, "select", "reversed(added) if reverse else added", "added")
+    patch.set(member_order, "_in_direction", lambda ascending, reverse: ascending)
 
 
 @transaction_mutation
@@ -132,7 +142,8 @@ def unseen_one_attempt_too_many(patch: Patch) -> None:
 @transaction_mutation
 def unseen_due_jobs_lose_their_priority(patch: Patch) -> None:
     """A job that was delayed or hidden becomes ready with the default priority."""
-    _edit_verb(patch, queues, "queue.take", "line=READY)", "line=READY, priority=0)")
+    former = queues._made_ready
+    patch.set(queues, "_made_ready", lambda job: former(job)._replace(priority=0))
 
 
 @transaction_mutation

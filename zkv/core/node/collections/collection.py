@@ -91,7 +91,9 @@ class Collection:
     def __init__(self, state: NodeState, shard: int, header: Header, name: str | bytes = "") -> None:
         """`name` is the key of the collection, which only `fitting_cause` and the verbs of a stream need."""
         self.kind, self.generation, self.length, self.cursor = header
-        self.state, self._store, self.shard = state, state.storage.store, shard
+        self.state = state
+        self._store = state.storage.store
+        self.shard = shard
         self.name = name
         self.prefix = member_prefix(shard, self.generation)
         self._unordered: list[bytes] = []
@@ -123,7 +125,8 @@ class Collection:
 
     def begin_call(self, arguments: Sequence[Any]) -> None:
         """Start a call. The items in its arguments count as work."""
-        self._replaced, self._before = {}, (self.length, self.cursor)
+        self._replaced = {}
+        self._before = self.length, self.cursor
         self.copied_bytes = self._work_bytes = 0
         self.is_unmet = self.is_partial = False
         for argument in arguments:
@@ -157,12 +160,16 @@ class Collection:
             else:
                 self._staged[suffix] = value
         self._unordered += self._replaced
-        self._replaced, (self.length, self.cursor), self.is_cleared = {}, self._before, False
+        self._replaced = {}
+        self.length, self.cursor = self._before
+        self.is_cleared = False
 
     def forget_stored(self) -> None:
         """Stop overlaying the staged members, because the store is getting them all, except for a stream's state."""
         self._staged = {STATE: self._staged[STATE]} if STATE in self._staged else {}
-        self._unordered, self._replaced, self._order = [*self._staged], {}, None
+        self._unordered = [*self._staged]
+        self._replaced = {}
+        self._order = None
 
     def clear(self) -> int:
         """Discard the whole generation, and return its number of items."""

@@ -29,7 +29,9 @@ _MAX_TRIES: Final = 2**63 - 1
 def _delivered(group: ConsumerGroup, consumer: bytes, run: Run | None = None, *, counts: bool = True) -> Run:
     """Return a run that a consumer gets now. By default, it is one without entries that had no attempt."""
     run = run or Run(ZERO_ID, ZERO_ID, 0, TAKEN, 0, 0, 0, NO_CAUSE, 0, consumer)
-    tries, claim, now_ms = min(run.tries + counts, _MAX_TRIES), group.new_claim(), group.stream.now_ms
+    tries = min(run.tries + counts, _MAX_TRIES)
+    claim = group.new_claim()
+    now_ms = group.stream.now_ms
     return run._replace(line=TAKEN, due_ms=NEVER_MS, tries=tries, claim=claim, delivered_ms=now_ms, consumer=consumer)
 
 
@@ -63,7 +65,9 @@ def _selections(group: ConsumerGroup, ids: Sequence[bytes]) -> list[Selection]:
 @verb
 def page(group: ConsumerGroup, low: bytes) -> ConsumerPage:
     """Return the first consumers whose names are at least `low`."""
-    stream, start, rows = group.stream, group.scope + CONSUMER, []
+    stream = group.stream
+    start = group.scope + CONSUMER
+    rows = []
     suffixes = stream.select(start + low, start + ABOVE_NAMES, BRIEF_ITEMS + 1)
     for suffix in suffixes[:BRIEF_ITEMS]:
         pending, seen_ms, active_ms = Consumer.unpacked(stream.get(suffix))
@@ -168,7 +172,9 @@ def claim(
     claimed ids and their values, and how many of `ids` were examined before the page was full.
     """
     idle_ms, time_ms, tries, position, is_forced, wants_ids = options
-    stream, claimed, values = group.stream, list[bytes](), list[Any]()
+    stream = group.stream
+    claimed: list[bytes] = []
+    values: list[Any] = []
     time_ms = stream.now_ms - (idle_ms or 0) if time_ms is None else time_ms
     group.record = group.record._replace(position=max(group.record.position, position or ZERO_ID))
 
@@ -217,7 +223,8 @@ def sweep(
     values = [] if wants_ids else values_of(group.stream, [examined[at][0] for at in idle])
     if not wants_ids and len(values) < len(idle):
         del examined[idle[len(values)] :], idle[len(values) :]
-    ids, gone = [examined[at][0] for at in idle], [run for _, run in examined if run.line == GONE]
+    ids = [examined[at][0] for at in idle]
+    gone = [run for _, run in examined if run.line == GONE]
     for selection in _selections(group, ids):
         group.change(selection, lambda run: _delivered(group, consumer, run, counts=not wants_ids))
         _see(group, consumer, is_active=True)

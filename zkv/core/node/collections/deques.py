@@ -150,6 +150,10 @@ def count(deque: Collection, value: Any, rest: Rest | None) -> tuple[int, Rest |
 # --- writes -----------------------------------------------------------------------------------------------------------
 
 
+def _discard(deque: Collection, most: int, *, at_right: bool) -> None:
+    _delete(deque, deque.select(FIRST, END, most, reverse=at_right))
+
+
 def push(deque: Collection, values: Sequence[Any], left: bool, maxlen: int | None) -> int:
     """Add values at one end, discard the items beyond `maxlen` at the other, and return the new length.
 
@@ -157,9 +161,14 @@ def push(deque: Collection, values: Sequence[Any], left: bool, maxlen: int | Non
     """
     for value in values:
         deque.check_size(b"", value)
-    cursor = deque.cursor - 1 if left else _cursor(_at(deque, deque.length - 1)) + 1 if deque.length else deque.cursor
+    if left:
+        cursor = deque.cursor - 1
+    elif deque.length:
+        cursor = _cursor(_at(deque, deque.length - 1)) + 1
+    else:
+        cursor = deque.cursor
     if maxlen is not None and (excess := deque.length + len(values) - maxlen) > 0:
-        _delete(deque, deque.select(FIRST, END, min(excess, len(values) + MAX_ITEMS), reverse=left))
+        _discard(deque, min(excess, len(values) + MAX_ITEMS), at_right=left)
         values = values if deque.length else values[max(0, len(values) - maxlen) :]
     for offset, value in enumerate(values):
         deque.put(_position(cursor - offset if left else cursor + offset), value)

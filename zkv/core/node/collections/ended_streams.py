@@ -37,7 +37,8 @@ def _ends(store: Store, shard: int, anchors: Iterable[bytes]) -> dict[bytes, byt
 
 def end_of(state: NodeState, shard: int, name: Key) -> tuple[bytes, bool]:
     """Return the id at which the earlier streams of this name have ended, and True; or an upper bound, and False."""
-    store, (noted, is_exact) = state.storage.store, _read(state, shard).find(name)
+    store = state.storage.store
+    noted, is_exact = _read(state, shard).find(name)
     if ends := _ends(store, shard, store.collections.anchors_of(shard, name)):
         return max(*ends.values(), noted if is_exact else ZERO_ID), True
     return noted, is_exact

@@ -74,7 +74,9 @@ def _handled(group: ConsumerGroup, ids: Sequence[bytes]) -> Sequence[bytes]:
 
 def _affordable(group: ConsumerGroup, ids: Sequence[bytes], most: int) -> Sequence[bytes]:
     """Return the first ids, of which at most `most` are pending in a group."""
-    for selection in _pending(group, ids) if len(ids) > most else ():
+    if len(ids) <= most:
+        return ids
+    for selection in _pending(group, ids):
         if len(chosen := selection.chosen_ids) > most:
             return ids[: bisect_left(ids, chosen[most])]
         most -= len(chosen)
@@ -101,6 +103,8 @@ def collect_garbage(stream: Collection, most: int) -> None:
     if markers := stream.select(DELETED, DELETED + END, 2):
         scope = SCOPE + markers[0][len(DELETED) :]
         suffixes = stream.select(scope, scope + END, most + 1)
-        for suffix in suffixes[:most] if len(suffixes) > most else (*suffixes, markers.pop(0)):
+        for suffix in suffixes[:most]:
             stream.delete(suffix)
+        if len(suffixes) <= most:
+            stream.delete(markers.pop(0))
     stream.put(SUMMARY, summary_of(stream)._replace(has_garbage=bool(markers)).packed())

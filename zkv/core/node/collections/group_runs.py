@@ -116,7 +116,9 @@ class ConsumerGroup:
             self.record = self.record._replace(pending=self.record.pending + self._gained)
         if self.record != self._saved:
             self.stream.put(GROUP + self.name, self.record.packed())
-        self._saved, self._consumers, self._gained = self.record, {}, 0
+        self._saved = self.record
+        self._consumers = {}
+        self._gained = 0
 
     def new_claim(self) -> int:
         """Return a claim that no entry of this group has had. The runs that one call changes may share it."""
@@ -243,7 +245,9 @@ class ConsumerGroup:
 
     def _write(self, run: Run, *, exists: bool) -> None:
         """Stage or delete a run with its members in the indexes. A ready run is indexed as delayed until time 0."""
-        stream, scope, mark = self.stream, self.scope, b"" if exists else None
+        stream = self.stream
+        scope = self.scope
+        mark = b"" if exists else None
         line, due_ms = (DELAYED, 0) if run.line == READY else (run.line, run.due_ms)
         place = due_ms.to_bytes(TIME_BYTES) + run.last
         stream.put(scope + RUN + run.last, run.packed() if exists else None)
@@ -269,7 +273,8 @@ class ConsumerGroup:
         self._write(run, exists=False)
         for is_chosen, consecutive in groupby(ids, chosen.__contains__):
             members = list(consecutive)
-            for part in ([entry_id] for entry_id in members) if singly and is_chosen else (members,):
+            parts = [[entry_id] for entry_id in members] if singly and is_chosen else [members]
+            for part in parts:
                 piece = run._replace(first=part[0], last=part[-1], size=len(part))
                 changed = transition(piece) if is_chosen else piece
                 if changed is not None:

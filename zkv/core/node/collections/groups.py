@@ -87,8 +87,10 @@ def values_of(stream: Collection, ids: Sequence[bytes]) -> list[Any]:
 
 
 def _counts_of(group: ConsumerGroup) -> GroupCounts:
-    record, now_ms, lag = group.record, group.stream.now_ms, group.lag
-    delayed, taken, dead_letters, gone = 0, 0, 0, 0
+    record = group.record
+    now_ms = group.stream.now_ms
+    lag = group.lag
+    delayed = taken = dead_letters = gone = 0
     if record.pending:
         delayed = group.count_entries(DELAYED, not_due(now_ms))
         taken = sum(group.count_entries(line, not_due(now_ms)) for line in (TAKEN, LAST, GONE))
@@ -117,8 +119,12 @@ def readiness(group: ConsumerGroup) -> tuple[int, float]:
     Lost entries are work for one call, because only `take` frees their memory. They could otherwise keep a node full,
     so that no new entry would ever wake a worker.
     """
-    now_ms, takes, next_ms = group.stream.now_ms, group.lag, inf
-    for line in (*TIMED, GONE) if group.record.pending else ():
+    now_ms = group.stream.now_ms
+    takes = group.lag
+    next_ms = inf
+    if not group.record.pending:
+        return takes, next_ms
+    for line in (*TIMED, GONE):
         runs = group.count_runs(line, due(now_ms))
         takes += min(runs, 1) if line == GONE else runs
         for place in group.places(line, not_due(now_ms), 1):
@@ -218,10 +224,26 @@ def put(group: ConsumerGroup, rows: Sequence[Sequence[Any]], trimmed: int) -> bo
     return True
 
 
+def _line_of(row: PendingRun, ids: Sequence[bytes]) -> bytes:
+    if not ids:
+        return GONE
+    if row.is_last:
+        return LAST
+    if row.is_taken:
+        return TAKEN
+    return DELAYED
+
+
 def _run_of(group: ConsumerGroup, row: PendingRun, ids: Sequence[bytes], claim: int) -> Run:
-    now_ms, cause = group.stream.now_ms, CLAIM_EXPIRED if row.cause == EXPIRED_CAUSE else NO_CAUSE
-    line = GONE if not ids else LAST if row.is_last else TAKEN if row.is_taken else DELAYED
-    due_ms = NEVER_MS if row.due_in_ms is None else now_ms + row.due_in_ms if row.due_in_ms or row.is_taken else 0
+    now_ms = group.stream.now_ms
+    cause = CLAIM_EXPIRED if row.cause == EXPIRED_CAUSE else NO_CAUSE
+    line = _line_of(row, ids)
+    if row.due_in_ms is None:
+        due_ms = NEVER_MS
+    elif row.due_in_ms or row.is_taken:
+        due_ms = now_ms + row.due_in_ms
+    else:
+        due_ms = 0
     if row.cause and not cause and len(ids) == 1:
         cause = CAUSE_IS_STORED
         group.store_cause(ids[0], row.cause)
@@ -250,9 +272,11 @@ def deliver_new(group: ConsumerGroup, most: int, state: Callable[[], Run] | None
     entries_read = min(summary_of(stream).removed + stream.length - behind, 2**63 - 1)
     group.record = group.record._replace(position=ids[-1], entries_read=entries_read)
     if state is not None:
-        for selection in list(group.selections(dict.fromkeys(ids))) if is_rewound else ():
-            group.change(selection, lambda _: None)
-        run, size = state(), 1 if is_rewound else RUN_ENTRIES  # runs in GONE may lie between the entries
+        if is_rewound:
+            for selection in list(group.selections(dict.fromkeys(ids))):
+                group.change(selection, lambda _: None)
+        run = state()
+        size = 1 if is_rewound else RUN_ENTRIES  # runs in GONE may lie between the entries
         for start in range(0, len(ids), size):
             part = ids[start : start + size]
             group.add(run._replace(first=part[0], last=part[-1], size=len(part)))
@@ -304,7 +328,10 @@ def _take_again(group: ConsumerGroup, most: int, due_ms: int, max_tries: int | N
 @verb
 def take(group: ConsumerGroup, most: int, hide_ms: int, max_tries: int | None) -> list[Delivery]:
     """Claim a page of up to `most` entries, and hide them for `hide_ms`. Those that are due again come first."""
-    now_ms, most, taken, has_room = group.stream.now_ms, min(most, BRIEF_ITEMS), list[Delivery](), True
+    now_ms = group.stream.now_ms
+    most = min(most, BRIEF_ITEMS)
+    taken: list[Delivery] = []
+    has_room = True
     if group.record.pending and most:
         lost = [group.run_at(place) for place in group.places(GONE, due(now_ms), CLAIMS_AT_ONCE)]
         taken, has_room = _take_again(group, most, now_ms + hide_ms, max_tries)

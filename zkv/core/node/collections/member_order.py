@@ -14,6 +14,10 @@ from itertools import filterfalse, islice
 from zkv.core.node.storage.ordered_index import OrderedIndex
 
 
+def _in_direction(ascending: list[bytes], reverse: bool) -> Iterable[bytes]:
+    return reversed(ascending) if reverse else ascending
+
+
 class MemberOrder:
     """The suffixes of the stored members, without those staged as deleted, and with those staged as new.
 
@@ -22,7 +26,9 @@ class MemberOrder:
     """
 
     def __init__(self, index: OrderedIndex, shard: int, prefix: bytes) -> None:
-        self._index, self._shard, self._prefix = index, shard, prefix
+        self._index = index
+        self._shard = shard
+        self._prefix = prefix
         self._added: list[bytes] = []
         self._deleted: list[bytes] = []
         """Both lists are sorted."""
@@ -74,7 +80,7 @@ class MemberOrder:
             return kept
         added = self._added[max(first, end - limit) : end] if reverse else self._added[first : min(end, first + limit)]
         self.visited += len(added)
-        return list(islice(merge(kept, reversed(added) if reverse else added, reverse=reverse), limit))
+        return list(islice(merge(kept, _in_direction(added, reverse), reverse=reverse), limit))
 
     def _select_stored(self, low: bytes, high: bytes, limit: int, reverse: bool) -> list[bytes]:
         found = self._index.suffixes(self._shard, self._prefix, low, high, limit, reverse)

@@ -77,7 +77,9 @@ def _load(queue: Collection, jobs: Sequence[tuple[bytes, Job]], with_causes: boo
         if with_causes and JOB_CAUSE + name in queue:
             suffixes.append(JOB_CAUSE + name)  # before the value, so that the page cannot end between the two
         suffixes.append(JOB_VALUE + name)
-    members, now_ms, loaded = dict(zip(suffixes, queue.values(suffixes), strict=False)), queue.now_ms, []
+    members = dict(zip(suffixes, queue.values(suffixes), strict=False))
+    now_ms = queue.now_ms
+    loaded = []
     for name, job in jobs:
         if JOB_VALUE + name not in members:
             break
@@ -151,7 +153,8 @@ def get(queue: Collection, name: bytes, *, with_causes: bool = False) -> list[An
     """Return [index in `STATES`, claim, value, priority, tries, time until due as for `jobs`] of a job, or None."""
     if (job := job_lines.find(queue, name)) is None:
         return None
-    now_ms, (_, _, value, cause) = queue.now_ms, _load(queue, [(name, job)], with_causes)[0]
+    now_ms = queue.now_ms
+    _, _, value, cause = _load(queue, [(name, job)], with_causes)[0]
     state = STATES.index(claims.state_of(job, now_ms))
     return [state, job.claim, value, job.priority, job.tries, _due_in_ms(job, now_ms), *cause]
 
@@ -163,7 +166,9 @@ def jobs(
 
     A job is [id, value, priority, tries, milliseconds until its due time or None]. A past due time is negative.
     """
-    now_ms, places, most = queue.now_ms, list[bytes](), min(most, AT_ONCE)
+    now_ms = queue.now_ms
+    places: list[bytes] = []
+    most = min(most, AT_ONCE)
     intervals = (
         [(READY, READY + END), due(DELAYED, now_ms), due(TAKEN, now_ms)],
         [not_due(DELAYED, now_ms)],
@@ -231,8 +236,14 @@ def put(queue: Collection, jobs: Sequence[Sequence[Any]]) -> None:
         if len(name) > ID_BYTES:
             raise CallFailed(wire.TOO_LARGE)
         if JOB_STATE + name not in queue:
-            line, number = LAST if is_last else DELAYED if delay_ms else READY, _next_claim(queue)
-            due_ms = queue.now_ms + delay_ms if delay_ms else claims.ready_now(queue) if line == READY else 0
+            number = _next_claim(queue)
+            if delay_ms:
+                line = LAST if is_last else DELAYED
+                due_ms = queue.now_ms + delay_ms
+            elif is_last:
+                line, due_ms = LAST, 0
+            else:
+                line, due_ms = READY, claims.ready_now(queue)
             claim = _next_number(queue) if line == DELAYED else number  # see `Job.is_ready_since_arrival`
             store(queue, name, None, Job(line, priority, number, due_ms, tries, claim))
             queue.put(JOB_VALUE + name, value)
@@ -248,11 +259,16 @@ def add(queue: Collection, name: bytes, value: Any, priority: int, delay_ms: int
     return queue.length > length
 
 
+def _may_cancel(state: str) -> bool:
+    return state != "taken"
+
+
 def cancel(queue: Collection, name: bytes) -> int | None:
     """Remove a job unless it is taken. Return the index in `STATES` that it had, or None if it does not exist."""
     if (job := job_lines.find(queue, name)) is None:
         return None
-    if (state := claims.state_of(job, queue.now_ms)) != "taken":
+    state = claims.state_of(job, queue.now_ms)
+    if _may_cancel(state):
         job_lines.remove(queue, name, job)
     queue.is_unmet = state == "taken"
     return STATES.index(state)
@@ -269,6 +285,10 @@ def _next_batch(queue: Collection, most: int, max_tries: int | None) -> list[tup
     return batch
 
 
+def _made_ready(job: Job) -> Job:
+    return job._replace(line=READY)
+
+
 def take(
     queue: Collection, most: int, hide_ms: int, max_tries: int | None, *, with_causes: bool = False
 ) -> list[Delivery]:
@@ -279,7 +299,7 @@ def take(
     for place in moving:
         name, job = job_at(queue, place)
         _keep_expiry(queue, name, job)
-        store(queue, name, job, job._replace(line=READY))
+        store(queue, name, job, _made_ready(job))
     for name, job, value, cause in _load(queue, _next_batch(queue, most, max_tries), with_causes):
         store(queue, name, job, held := claims.taken(job, now_ms + hide_ms, max_tries, _next_claim(queue)))
         taken.append((name, held.claim, held.tries, value, *cause))

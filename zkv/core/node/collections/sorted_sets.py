@@ -52,7 +52,9 @@ def count_members(scores: Collection, low: bytes, high: bytes) -> int:
 def _slice(scores: Collection, order: bytes, low: bytes, high: bytes, wanted: slice, reverse: bool) -> Page:
     """Return the first names of a slice of an interval in one of the two orders, and the number of the others."""
     total = scores.length if (low, high) == (b"", END) else scores.count(order + low, order + high)
-    low, high, ranks = order + low, order + high, range(total)[wanted]
+    low = order + low
+    high = order + high
+    ranks = range(total)[wanted]
     if ranks and ranks.start:
         first = scores.nth(low, total - 1 - ranks.start if reverse else ranks.start)
         low, high = (low, first + FIRST) if reverse else (first, high)

@@ -119,7 +119,9 @@ def _end_of_surplus(stream: Collection, most: int) -> bytes:
     """Return the id before which messages must be removed because of their size. At most `most` are before it."""
     end, surplus = ZERO_ID, _surplus_bytes(stream)
     young = pack_id(max(0, stream.now_ms - pubsub_room.GRACE_MS), 0)
-    for suffix in stream.select(ENTRY, ENTRY + young, most) if surplus > 0 else ():
+    if surplus <= 0:
+        return end
+    for suffix in stream.select(ENTRY, ENTRY + young, most):
         end = suffix[len(ENTRY) :] + FIRST
         if (surplus := surplus - ENTRY_BYTES - stream.stored_bytes(suffix)) <= 0:
             break
@@ -131,10 +133,13 @@ def _end_of_surplus(stream: Collection, most: int) -> bytes:
 
 def read(stream: Collection, after: bytes, before: bytes | None, limit: int, reverse: bool) -> StreamPage:
     """Return a page of the first `limit` entries between two ids, or with `reverse` of the last ones."""
-    state, low, high = state_of(stream), ENTRY + after + FIRST, END if before is None else ENTRY + before
+    state = state_of(stream)
+    low = ENTRY + after + FIRST
+    high = END if before is None else ENTRY + before
     suffixes = stream.select(low, high, min(limit, BRIEF_ITEMS) + 1, reverse=reverse)
     values = stream.values(suffixes[: min(limit, BRIEF_ITEMS)])
-    ids, has_more = [suffix[len(ENTRY) :] for suffix in suffixes[: len(values)]], len(suffixes) > len(values)
+    ids = [suffix[len(ENTRY) :] for suffix in suffixes[: len(values)]]
+    has_more = len(suffixes) > len(values)
     stream.is_partial = has_more and len(ids) < limit
     return StreamPage(ids, values, has_more, *state[:4], state.max_age_ms, stream.fixed_ms or stream.state.cluster_ms)
 
@@ -148,7 +153,8 @@ def info(stream: Collection) -> StreamInfo | None:
     """Return the totals of a stream, or None if it does not exist."""
     if not stream.exists:
         return None
-    summary, totals = summary_of(stream), (first_version(stream), stream.length, state_of(stream).own_last)
+    summary = summary_of(stream)
+    totals = first_version(stream), stream.length, state_of(stream).own_last
     added = summary.removed + stream.length
     return StreamInfo(*totals, added, summary.max_deleted, summary.groups, summary.keeps_unhandled)
 
@@ -164,7 +170,8 @@ def _next_id(last: bytes, earliest_ms: int) -> bytes:
 
 def _assign(state: StreamState, wanted: Sequence[bytes], now_ms: int) -> list[bytes] | None:
     """Return the ids of new entries, or None if an explicit one is too low. A new stream may begin with any."""
-    ids, last = [], ZERO_ID if wanted[0] and state.origin == ZERO_ID else state.last
+    ids = []
+    last = ZERO_ID if wanted[0] and state.origin == ZERO_ID else state.last
     for chosen in wanted:
         if len(chosen) == MS_BYTES and last != MAX_ID:
             found = _next_id(last, int.from_bytes(chosen))
