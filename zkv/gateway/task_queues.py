@@ -1,6 +1,6 @@
 """Recognize the commands of task queues, which the gateway holds during an outage (see `holds`).
 
-The task queues are Celery, RQ, Dramatiq, huey, arq, BullMQ and Bull.
+The task queues are Celery, RQ, Dramatiq, huey, arq, BullMQ and Bull. `zkv.core.library_keys` lists their names.
 
 A command is recognized by its own arguments, and never by its client's address or library. Every gateway therefore
 comes to the same conclusion, and a program that runs beside a worker is not mistaken for one.
@@ -10,24 +10,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Final, Literal
+from typing import Final
 
+from zkv.core.library_keys import LIBRARY_KEYS, Sender, expressions_of
 from zkv.gateway.resp.requests import Request
 from zkv.gateway.table import Command
 
-Sender = Literal["any client", "worker"]
-"""Who sends a command of a task queue. An application may share its connections between a cache and a producer, so only
-a command that marks a "worker" says something about the other commands of its connection. Celery never shares its
-connections, so all its writes count as those of a worker."""
-
 SEARCHED_BYTES: Final = 128
 """How much of a name or a message is searched."""
-_PREFIXES: Final = b"rq:", b"arq:", b"bull:", b"huey."
-_WORKER_PREFIXES: Final = b"rq:worker:", b"rq:scheduler", b"arq:in-progress:", b"arq:retry:"
-_CELERY_NAME: Final = re.compile(
-    rb"celery-task(?:set)?-meta-|celeryev|chord-unlock-|_kombu\.|\.pidbox|unacked_(?:index|mutex)|\x06\x16"
-)
-"""Matches after any `global_keyprefix`. The last two bytes separate the name of a queue from a priority."""
+_HELD: Final = [row for row in LIBRARY_KEYS if row.held_for]
+_OF_WORKERS: Final = [row for row in _HELD if row.held_for == "worker"]
+_HELD_START, _HELD_PART = (re.compile(text.encode()) for text in expressions_of(_HELD))
+_WORKER_START, _WORKER_PART = (re.compile(text.encode()) for text in expressions_of(_OF_WORKERS))
 _CELERY_MESSAGE: Final = b'"delivery_tag": "'
 _ARQ_POLL: Final = re.compile(rb"-inf \d{13} LIMIT 0 \d{3,}")
 """A request for a hundred or more jobs that are due at a time in milliseconds."""
@@ -65,10 +59,10 @@ def is_safe_to_repeat(write: Request) -> bool:
 
 def _by_name(command: Command, name: bytes) -> Sender | None:
     """Recognize a key or a channel. A dashboard reads the keys of workers too, but does not change them."""
-    if name.startswith(_PREFIXES):
-        belongs_to_worker = name.startswith(_WORKER_PREFIXES)
-    elif _CELERY_NAME.search(name, 0, SEARCHED_BYTES) or name == b"unacked":
-        belongs_to_worker = True
+    if _HELD_START.match(name):
+        belongs_to_worker = _WORKER_START.match(name)
+    elif _HELD_PART.search(name, 0, SEARCHED_BYTES):
+        belongs_to_worker = _WORKER_PART.search(name, 0, SEARCHED_BYTES)
     else:
         return None
     return "worker" if belongs_to_worker and ("write" in command.flags or command.name == "watch") else "any client"

@@ -8,6 +8,7 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.gateway_keys import is_pubsub
 from zkv.core.keys import anchor_of, is_member, member_prefix, split_member
+from zkv.core.library_keys import is_worker_key
 from zkv.core.limits import MIB
 from zkv.core.node.collections import consumers, deques, groups, hashes, pubsub_room, queues, sets, sorted_sets, streams
 from zkv.core.node.collections.collection import CallFailed, Collection
@@ -16,7 +17,6 @@ from zkv.core.node.execution.validation import is_too_large, limit_details
 from zkv.core.node.memory.growth import ends_collection, quota_growth
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.memory.quota import Quota
-from zkv.core.node.memory.worker_keys import is_worker_key
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.locks import Key

@@ -11,7 +11,6 @@ Quotas:
 - `quota_plans`: decides how a write that exceeds the allowance gets room, before anything is evicted.
 - `tallies`: asks the other primaries for the present size of a namespace.
 - `reservations`: keeps room in a quota for the transactions that are not applied yet.
-- `worker_keys`: the keys that workers may write beyond a quota, so that they can drain a backlog.
 
 Eviction:
 

@@ -5,7 +5,6 @@ A missing cache entry is computed again. A missing lock, job or rendezvous makes
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
@@ -13,6 +12,7 @@ from typing import Final
 from zkv.core import namespaces
 from zkv.core.gateway_keys import SCRIPTS_SHARE, is_pubsub, is_script
 from zkv.core.keys import member_prefix
+from zkv.core.library_keys import is_never_evicted
 from zkv.core.node.collections.pubsub_room import least_limit_bytes
 from zkv.core.node.entries import StoredEntry, pack_entry, unpack_entry
 from zkv.core.node.state import NodeState
@@ -25,12 +25,8 @@ PROTECTED_PREFIXES: Final = (
     "zkv:queue:",  # work queues, and their keys in zkv 0.1
     "zkv:clock",
     "zkv:drill",
-    "torchrun:",
-    "optuna:",
 )
-"""In any namespace. These are stored formats of the client's recipes and integrations."""
-_BROKER_KEY: Final = re.compile("kombu:(queue|exchange|removed):")
-"""The queues and bindings of kombu. They may follow a prefix that the application has chosen."""
+"""In any namespace. These are stored formats of the client's recipes."""
 MAX_EPHEMERAL_KEYS: Final = 2**16
 """Beyond this number, the keys that were renewed longest ago lose their protection."""
 RENEWAL_SLACK_MS: Final = 2000
@@ -47,7 +43,7 @@ def has_protected_name(key: Key) -> bool:
     if not isinstance(name, str):
         return is_pubsub(key)
     is_claim = name.startswith("zkv:cached:") and name.endswith(":claim")
-    return is_claim or name.startswith(PROTECTED_PREFIXES) or _BROKER_KEY.search(name) is not None
+    return is_claim or name.startswith(PROTECTED_PREFIXES) or is_never_evicted(name)
 
 
 class ProtectedKeys:

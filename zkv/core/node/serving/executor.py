@@ -15,6 +15,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from zkv.core import operations
+from zkv.core.library_keys import is_worker_key
 from zkv.core.node.entries import (
     ABSENT,
     SPILLED,
@@ -29,7 +30,6 @@ from zkv.core.node.execution.validation import limit_details
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
 from zkv.core.node.memory.quota import WAITS_FOR_QUOTA, Quota
-from zkv.core.node.memory.worker_keys import is_worker_key
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply

@@ -2,8 +2,8 @@
 
 import pytest
 
+from zkv.core.library_keys import is_worker_key
 from zkv.core.namespaces import prefix_of
-from zkv.core.node.memory.worker_keys import is_worker_key
 
 
 @pytest.mark.parametrize(
