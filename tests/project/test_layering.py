@@ -71,6 +71,11 @@ def test_parts_of_the_node_import_only_those_that_are_listed_before_them(imports
     assert upward == []
 
 
+def test_gateway_imports_only_its_declared_interface_to_the_client(imports):
+    used = {other for module, others in imports.items() if module.startswith("zkv.gateway") for other in others}
+    assert {module for module in used if module.startswith("zkv.client")} == {"zkv.client.for_gateway"}
+
+
 def test_modules_have_no_import_cycle(imports):
     assert len(list(TopologicalSorter(imports).static_order())) == len(imports)
 

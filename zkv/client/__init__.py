@@ -16,6 +16,7 @@
     watch           streams the changes of the keys with a prefix
     events          the `Event` type, and the watch requests that fetch events
     locks           the public import path of the lock classes
+    for_gateway     everything that the gateway uses beyond the public interface
     operations/     the operations on keys, each written once for all front ends
     transactions/   transactions, and the atomic forms of batches and pipelines
     contention/     lets the callers that share a key take turns

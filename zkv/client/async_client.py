@@ -103,6 +103,7 @@ class AsyncClient(
 
     _connection: AsyncConnection | None = None
     _map_sources: Iterable[AsyncClient] = ()
+    """The clients whose newest shard map the first connection starts with (`for_gateway.inherit_map`)."""
 
     if TYPE_CHECKING:
         # These overloads tell type checkers that only a conditional call can return None. `Operation` cannot express
@@ -388,10 +389,6 @@ class AsyncClient(
         seed = max(cores, key=lambda core: core.map.version, default=None)
         options = self._connection_options()
         return acquire_connection(self._handle, AsyncConnection, self.manager, seed, loop=loop, **options)
-
-    def _inherit_map(self, clients: Iterable[AsyncClient]) -> None:
-        """Start the first connection with the newest shard map of these clients, so that it needs no manager."""
-        self._map_sources = clients
 
     def _get_connection(self) -> AsyncConnection:
         """Return a usable connection.

@@ -1,4 +1,6 @@
-"""A server that speaks the protocol of Redis, and keeps its data in a cluster. It uses only the public client.
+"""A server that speaks the protocol of Redis, and keeps its data in a cluster.
+
+It uses only the public client and `zkv.client.for_gateway`.
 
 server         listens, and owns the connections
 connection     one client's socket, with the limits on its input and output

@@ -11,13 +11,14 @@ from contextlib import suppress
 from typing import Final, cast
 
 from zkv import AsyncClient, SecretText
+from zkv.client import for_gateway
+from zkv.client.for_gateway import HoldingClient, is_silent
 from zkv.codecs import Codec
 from zkv.core.shares import share_of
 from zkv.errors import AccessDenied, SettingError, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.database import Database
 from zkv.gateway.failures import is_rejected_secret
-from zkv.gateway.holds import HoldingClient, is_silent
 from zkv.gateway.resp.replies import CommandError
 from zkv.gateway.usage import UsageReader
 from zkv.runtime.clock import now_s
@@ -66,7 +67,7 @@ class Account:
                 namespace=namespace,
                 secret=self.secret or "",
             )
-            client._inherit_map([database.client for database in self._databases.values()])
+            for_gateway.inherit_map(client, [database.client for database in self._databases.values()])
             self._databases[number] = Database(client)
         return self._databases[number]
 

@@ -14,20 +14,24 @@ from itertools import islice
 from typing import Any, Final
 
 from zkv import AsyncClient, AsyncPipeline, AsyncTransaction
-from zkv.client.arguments import checked_key
-from zkv.client.results import StoredKey
-from zkv.client.transactions.arguments import BoundFunction
-from zkv.client.transactions.commit import BRIEF_PREPARE_S
-from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKeyChanged, WatchedKeys
+from zkv.client import for_gateway
+from zkv.client.for_gateway import (
+    BRIEF_PREPARE_S,
+    HELD_TIMEOUT_S,
+    UNWATCHED,
+    StoredKey,
+    WatchedKeyChanged,
+    WatchedKeys,
+    checked_key,
+)
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, TimedOut, TooLarge, UsageError, WrongType, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.budget import RepliesTooLarge, ReplyBudget
 from zkv.gateway.data import Name
 from zkv.gateway.failures import WRONG_TYPE, reply_to
-from zkv.gateway.holds import IS_HELD
 from zkv.gateway.pacing import in_portions
-from zkv.gateway.plans import Body, KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.plans import Body, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.watch_retries import WatchRetries
 from zkv.runtime.clock import now_s
@@ -42,14 +46,14 @@ def _is_rejection(error: ZkvError) -> bool:
 
 
 @asynccontextmanager
-async def _until(until_s: float, extra_ms: Callable[[], float], reason: str) -> AsyncIterator[None]:
-    """Bound a wait that comes before the commit. The time that `extra_ms` adds to it can change meanwhile."""
+async def _until(until_s: float, tx: AsyncTransaction, reason: str) -> AsyncIterator[None]:
+    """Bound a wait that comes before the commit. The transaction can earn extra time meanwhile."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
     def check() -> None:
         nonlocal timer
-        if (left_s := until_s + extra_ms() / 1000 - now_s()) > 0:
+        if (left_s := until_s + for_gateway.extend_deadline(tx) / 1000 - now_s()) > 0:
             timer = loop.call_later(min(left_s, limits.DEADLINE_S), check)
         else:
             timeout.reschedule(loop.time())
@@ -107,7 +111,7 @@ async def _replies(calls: Sequence[KeyCommand], results: Sequence[Any], pipeline
         return [reply async for portion in in_portions(calls) for reply in islice(replies, len(portion))]
     except RepliesTooLarge:
         if pipeline is not None:
-            await pipeline._undo_pops()
+            await for_gateway.undo_pops(pipeline)
         raise
 
 
@@ -116,10 +120,11 @@ async def execute_inside(plan: Plan, tx: AsyncTransaction) -> Reply:
     try:
         if type(plan) is KeyCommands:
             return plan.combine(await _execute_all(plan.calls, tx))
-        if type(plan) not in (KeyCommand, TransactionCommand):
+        if type(plan) is not KeyCommand and type(plan) is not TransactionCommand:
             return plan
         if plan.body is not None:
             return await plan.body(tx)
+        assert type(plan) is KeyCommand
         return plan.convert(await plan.send(tx))
     except CommandError as error:
         return error
@@ -176,7 +181,7 @@ class Database:
         self.client = client
         self.watch_retries = WatchRetries()
 
-    async def execute(self, plan: Plan) -> Reply:
+    async def execute(self, plan: DataPlan) -> Reply:
         """Execute a command by itself, and return its reply, also if that is an error."""
         until_s = now_s() + limits.DEADLINE_S
         try:
@@ -287,14 +292,14 @@ class Database:
 
         async def run(tx: AsyncTransaction) -> Reply:
             tx.evaluate_writes()
-            tx._keep_deleted_puts()
+            for_gateway.keep_deleted_puts(tx)
             # A script waits for more than `tx`. A held command may wait long for its turn and its commit, but not here.
-            run_until_s = now_s() + limits.DEADLINE_S if IS_HELD.get() else until_s
-            async with _until(run_until_s, tx._coordinator.extra_ms, "its transaction did not finish in time"):
+            run_until_s = now_s() + limits.DEADLINE_S if HELD_TIMEOUT_S.get() else until_s
+            async with _until(run_until_s, tx, "its transaction did not finish in time"):
                 return await body(tx)
 
-        timeout_s = limits.HELD_CALL_S if IS_HELD.get() else max(until_s - now_s(), _SHORTEST_S)
-        return await self.client._transact_on(valid, BoundFunction(run, (), {}), timeout_s, watched)
+        timeout_s = HELD_TIMEOUT_S.get() or max(until_s - now_s(), _SHORTEST_S)
+        return await for_gateway.transact_on(self.client, valid, run, timeout_s, watched)
 
     async def _try_single(self, call: KeyCommand) -> list[Reply] | None:
         """Do what `_try_batch` does for one direct call, which is atomic by itself.
@@ -313,10 +318,13 @@ class Database:
         self, calls: Sequence[KeyCommand], watched: WatchedKeys, *, is_pipeline: bool
     ) -> list[Reply] | None:
         """Execute calls at one moment, and return their replies. Return None if they were rejected as a whole."""
-        pipeline = self.client.pipeline(atomic=True, return_exceptions=True)
-        pipeline._waits, pipeline._watched = not is_pipeline, watched
+        pipeline = for_gateway.atomic_pipeline(self.client, watched, waits=not is_pipeline)
         try:
-            results = await self._send_batch(pipeline, calls)
+            if not watched and all(call.is_get for call in calls):
+                timeout_s = BRIEF_PREPARE_S if is_pipeline else None
+                results = await self._get_all(calls, atomic=True, timeout_s=timeout_s) if calls else []
+            else:
+                results = await self._send_batch(pipeline, calls)
         except ZkvError as error:
             if _is_rejection(error):
                 return None
@@ -331,9 +339,6 @@ class Database:
         return values if len(distinct) == len(keys) else list(map(dict(zip(distinct, values, strict=True)).get, keys))
 
     async def _send_batch(self, pipeline: AsyncPipeline, calls: Sequence[KeyCommand]) -> list[Any]:
-        if not pipeline._watched and all(call.is_get for call in calls):
-            timeout_s = None if pipeline._waits else BRIEF_PREPARE_S
-            return await self._get_all(calls, atomic=True, timeout_s=timeout_s) if calls else []
         async for portion in in_portions(calls):
             for call in portion:
                 call.send(pipeline)

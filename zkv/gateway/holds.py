@@ -17,10 +17,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from typing import Final, Literal, TypeVar
 
-from zkv import AsyncClient
+from zkv.client.for_gateway import HELD_TIMEOUT_S
 from zkv.gateway import limits
 from zkv.gateway.resends import AbandonedWrites
 from zkv.runtime.clock import now_s
@@ -28,26 +27,12 @@ from zkv.runtime.clock import now_s
 HoldMode = Literal["auto", "always", "never"]
 T = TypeVar("T")
 
-IS_HELD: Final = ContextVar("whether the current command is held", default=False)
 CHECK_S: Final = 0.05
 """The interval at which a command whose client has left checks whether it must be dropped."""
 
 
 class Dropped(Exception):
     """A held command ends without a reply. Its connection must be closed, and must execute nothing more."""
-
-
-class HoldingClient(AsyncClient):
-    """A client whose calls have a long timeout if they are made for a held command."""
-
-    @property
-    def timeout_s(self) -> float:
-        """The timeout of a call that the current task makes."""
-        return limits.HELD_CALL_S if IS_HELD.get() else self._usual_timeout_s
-
-    @timeout_s.setter
-    def timeout_s(self, timeout_s: float) -> None:
-        self._usual_timeout_s = timeout_s
 
 
 class Holds:
@@ -58,11 +43,6 @@ class Holds:
         self.is_stopping = False
         """Whether the gateway is shutting down, so that no command may wait any longer."""
         self.abandoned = AbandonedWrites()
-
-
-def is_silent(client: AsyncClient) -> bool:
-    """Return whether a client has not reached its cluster, or gets no answer from the primary of some shard."""
-    return not client._get_connection().map.version or bool(client._shared_state().silent_primaries())
 
 
 async def run_held(
@@ -84,7 +64,7 @@ async def run_held(
         else:
             loop.call_later(CHECK_S, check)
 
-    token = IS_HELD.set(True)
+    token = HELD_TIMEOUT_S.set(limits.HELD_CALL_S)
     ended.add_done_callback(check)
     try:
         async with scope:
@@ -96,4 +76,4 @@ async def run_held(
     finally:
         is_running = False
         ended.remove_done_callback(check)
-        IS_HELD.reset(token)
+        HELD_TIMEOUT_S.reset(token)

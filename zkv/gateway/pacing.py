@@ -7,7 +7,7 @@ import gc
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final, TypeVar
 
-from zkv.client.transactions.coordinator import EXTRA_TIME
+from zkv.client.for_gateway import EXTRA_TIME
 from zkv.core.limits import MIB
 from zkv.gateway import limits
 

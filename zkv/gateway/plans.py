@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, final
 
 from zkv import AsyncTransaction
 from zkv.gateway.data import Name
-from zkv.gateway.resp.replies import Reply
+from zkv.gateway.resp.replies import ReadyReply, Reply
 
-Plan: TypeAlias = Any
 Body = Callable[[AsyncTransaction], Awaitable[Reply]]
 """A part of a transaction, which may be run several times. It must not fail after it has written something."""
 Alone = Callable[[Any], Awaitable[Reply]]
@@ -21,6 +20,7 @@ Alone = Callable[[Any], Awaitable[Reply]]
 transaction, and may take several steps (`commands.splitting`)."""
 
 
+@final
 @dataclass(slots=True)
 class KeyCommand:
     """One method call on one key. It is one request by itself, and can be part of a batch or a transaction."""
@@ -45,6 +45,7 @@ class KeyCommand:
     """Is given the client or the transaction after WRONGTYPE. It only reads, and may raise a more precise error."""
 
 
+@final
 @dataclass(slots=True)
 class KeyCommands:
     """Calls that take effect together. `combine` turns their replies, which may be errors, into that of the command."""
@@ -54,6 +55,7 @@ class KeyCommands:
     alone: Alone | None = None
 
 
+@final
 @dataclass(slots=True)
 class TransactionCommand:
     """A command that needs a transaction. Those of one gateway take turns on the keys that they declare."""
@@ -65,12 +67,18 @@ class TransactionCommand:
     """Whether it may use keys that it does not declare. If not, an EXEC may run it beside commands on other keys."""
 
 
+@final
 @dataclass(slots=True)
 class Action:
     """A command that waits, concerns the connection, or is not atomic."""
 
     run: Callable[[], Awaitable[Reply]]
-    inside: KeyCommand | KeyCommands | TransactionCommand | None = None
+    inside: DataPlan | None = None
     """What it does in EXEC or a script. Without that, EXEC runs it after the commit, and a script refuses it."""
     outlives_client: bool = False
     """Whether it must not be cancelled when its client leaves, because it has to put back what it has taken."""
+
+
+DataPlan: TypeAlias = KeyCommand | KeyCommands | TransactionCommand
+"""A plan that a `Database` executes."""
+Plan: TypeAlias = DataPlan | Action | ReadyReply

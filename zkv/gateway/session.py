@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, Protocol
 
-from zkv.client.contention.key_queues import Ticket
-from zkv.client.transactions.watched_keys import WatchedKey
+from zkv.client.for_gateway import Ticket, WatchedKey, is_silent
 from zkv.errors import TimedOut, ZkvError
 from zkv.gateway import limits, table
 from zkv.gateway.accounts import Account, Accounts
@@ -18,7 +17,7 @@ from zkv.gateway.data import Name
 from zkv.gateway.database import Database, is_final
 from zkv.gateway.dollars import Dollars
 from zkv.gateway.failures import NO_AUTH, outage_of, reply_to
-from zkv.gateway.holds import Dropped, Holds, is_silent, run_held
+from zkv.gateway.holds import Dropped, Holds, run_held
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
@@ -31,7 +30,8 @@ from zkv.gateway.task_queues import is_safe_to_repeat, proof_of_duplicate, sende
 from zkv.runtime.clock import now_s
 
 _QUEUED: Final = Status("QUEUED")
-_NOTHING: Final = object()
+_NOTHING: Final = Status("")
+"""Stands for no plan or no reply, because None is a reply. It is compared by identity, and never sent."""
 SHORTEST_BATCH: Final = 3
 """Fewer calls are faster one by one than as a transaction."""
 RETRY_PAUSE_S: Final = 0.25
@@ -150,14 +150,15 @@ class Session:
         try:
             while plan is not _NOTHING:
                 self.is_held = self._is_next_held
-                run, following = self._gather_run(plan) if type(plan) is KeyCommand else ([plan], _NOTHING)
+                run, following = self._gather_run(plan) if type(plan) is KeyCommand else ([], _NOTHING)
+                plans: Sequence[Plan] = run or [plan]
                 if self.is_held:
-                    await self._serve_held(run, self._take_writes(following))
+                    await self._serve_held(plans, run, self._take_writes(following))
                 else:
                     if len(run) > 1 and (replies := await self._execute_together(run)):
                         self.peer.send(Several(replies))
-                        run = run[len(replies) :]
-                    for single in run:
+                        plans = run[len(replies) :]
+                    for single in plans:
                         self.peer.send(reply := await self.execute(single))
                         if self.host.holds.is_stopping and outage_of(reply):
                             raise Dropped  # each further command would delay the stop by its whole time
@@ -167,13 +168,12 @@ class Session:
 
     async def execute(self, plan: Plan) -> Reply:
         """Execute one plan outside a transaction, and return its reply."""
-        kind = type(plan)
-        if kind is KeyCommand or kind is KeyCommands or (kind is TransactionCommand and plan.alone):
+        if type(plan) is KeyCommand or type(plan) is KeyCommands or (type(plan) is TransactionCommand and plan.alone):
             return await self.database.execute(plan)
-        if kind is not Action and kind is not TransactionCommand:
+        if type(plan) is not Action and type(plan) is not TransactionCommand:
             return plan
         try:
-            if kind is Action:
+            if type(plan) is Action:
                 return await plan.run()
             (reply,) = await self.database.execute_atomically([plan], on_run=self.postponed.clear)
             await self.finish_commit()
@@ -234,7 +234,7 @@ class Session:
                 "allowed in this context"
             )
 
-    def _enqueue(self, queued: Queued, command: table.Command, request: Request) -> Reply:
+    def _enqueue(self, queued: Queued, command: table.Command, request: Request) -> Status:
         if "no_multi" in command.flags:
             raise CommandError(f"ERR '{command.name}' is not allowed inside a transaction of the zkv gateway")
         queued.size += self.peer.request_bytes + limits.ARGUMENT_OVERHEAD_BYTES * len(request)
@@ -249,11 +249,10 @@ class Session:
     def _gather_run(self, first: KeyCommand) -> tuple[list[KeyCommand], Plan]:
         """Return the calls that can be executed together with `first`, and the plan after them or `_NOTHING`."""
         run, by_key = [first], self.host.orders_by_key
-        plan: Plan = first
         closed: set[Name] = set()
         while len(run) < limits.RUN_COMMANDS:
-            if by_key and not is_final(plan):
-                closed.add(plan.key)
+            if by_key and not is_final(run[-1]):
+                closed.add(run[-1].key)
             plan = self._next_plan()
             if type(plan) is not KeyCommand or self._is_next_held != self.is_held:
                 return run, plan
@@ -305,8 +304,8 @@ class Session:
         self._open_writes = [writes.pop()] if writes and writes[-1][0] is following else []
         return [requests for _, requests in writes]
 
-    async def _serve_held(self, run: list[Plan], writes: list[list[Request]]) -> None:
-        """Execute a run, and send its replies. Raises Dropped."""
+    async def _serve_held(self, plans: Sequence[Plan], run: list[KeyCommand], writes: list[list[Request]]) -> None:
+        """Execute plans, and send their replies. `run` has the same plans if they are key commands. Raises Dropped."""
 
         def abandon() -> bool:
             while writes:
@@ -315,7 +314,7 @@ class Session:
 
         ended = self.peer.ended
         replies = await run_held(lambda: self._execute_together(run), ended, abandon, now_s()) if run[1:] else []
-        for at, plan in enumerate(run):
+        for at, plan in enumerate(plans):
             reply = replies[at] if at < len(replies) else _NOTHING
             if reply is _NOTHING or (outage_of(reply) and _can_repeat(run, replies, at)):
                 reply = await self._execute_held(plan, abandon)

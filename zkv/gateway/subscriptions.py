@@ -19,6 +19,7 @@ from itertools import chain, groupby
 from typing import Any, Final, NamedTuple, Protocol
 
 from zkv import AsyncFollower
+from zkv.client.for_gateway import HELD_TIMEOUT_S
 from zkv.core.gateway_keys import MESSAGES
 from zkv.core.limits import MIB, TRANSACTION_KEYS
 from zkv.core.prefix_tree import PrefixTree
@@ -26,7 +27,6 @@ from zkv.core.shares import Shares
 from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
-from zkv.gateway.holds import IS_HELD
 from zkv.gateway.patterns import Pattern
 from zkv.gateway.resp.replies import CommandError, Push
 from zkv.gateway.subscriber_counts import SubscriberCounts
@@ -112,7 +112,7 @@ class PostponedMessages:
 
 async def _send(stream: Any, entries: list[list[Any]]) -> Refusals:
     """Send messages in order, in few requests, and return those that were refused. Each failure is logged."""
-    IS_HELD.set(True)  # for the long timeout
+    HELD_TIMEOUT_S.set(limits.HELD_CALL_S)
     refusals: Refusals = {}
     for batch in _batches(entries):
         try:

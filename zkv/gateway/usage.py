@@ -13,7 +13,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from zkv import AsyncClient
-from zkv.client.usage import read_usage
+from zkv.client.for_gateway import read_usage, run_procedure
 from zkv.core.protocol.usage import Keyspace, NodeTotals, NodeUsage
 from zkv.core.shardmap import ShardMap
 from zkv.errors import AccessDenied, ZkvError
@@ -79,7 +79,7 @@ class UsageReader:
 
     async def _ask(self, client: AsyncClient) -> None:
         try:
-            nodes, shard_map = await client._run(read_usage(client, self._namespaces))
+            nodes, shard_map = await run_procedure(client, read_usage(client, self._namespaces))
         except ZkvError as error:
             self._is_counting, self._has_failed = False, True
             if isinstance(error, AccessDenied):

@@ -16,8 +16,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from zkv.client.contention.key_queues import KeyQueues, Ticket
-from zkv.client.results import StoredKey
+from zkv.client.for_gateway import KeyQueues, StoredKey, Ticket
 from zkv.runtime.clock import now_ms
 
 TURN_S: Final = 0.1

@@ -54,7 +54,7 @@ class AsyncCalls:
                 self._is_idle.set()
 
     def reserve_key(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
-        """Wait until no other task is in a call on this collection. The turn ends with the returned context."""
+        """Wait until no other task is in a call on this collection. The reservation ends with the returned context."""
         yield Invoke(self._reservations[stored].acquire)
         reservation = ExitStack()
         reservation.callback(self._reservations[stored].release)

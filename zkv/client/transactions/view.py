@@ -187,7 +187,7 @@ class TransactionView:
         return result
 
     def _reserve_key(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
-        """Wait until no other task is in a call on this collection. The turn ends with the returned context."""
+        """Wait until no other task is in a call on this collection. The reservation ends with the returned context."""
         yield from ()
         return nullcontext()
 

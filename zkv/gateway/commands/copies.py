@@ -12,11 +12,18 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.client.arguments import checked_key
-from zkv.client.collections.base import parts_of
-from zkv.client.plans import Procedure
-from zkv.client.results import StoredKey
-from zkv.client.streams.copies import GroupPart, Item, read_stream, writing_calls
+from zkv.client import for_gateway
+from zkv.client.for_gateway import (
+    CopiedItem,
+    GroupPart,
+    Procedure,
+    StoredKey,
+    checked_key,
+    parts_of,
+    read_stream,
+    run_procedure,
+    writing_calls,
+)
 from zkv.core.protocol.collections import BRIEF_ITEMS
 from zkv.errors import TooLarge, Unsupported
 from zkv.gateway import limits
@@ -69,16 +76,16 @@ async def _copy_collection(tx: AsyncTransaction, kind: str, source: Name, target
     if await collection.length() > (most := _most_items(kind)):
         raise TooLarge(f"it has more than {most:,} items")
     if kind == "stream":
-        items = await tx._run(_stream_items(tx, checked_key(source)))
+        items = await run_procedure(tx, _stream_items(tx, checked_key(source)))
         await tx.delete(target)
-        await tx._run(_write_stream(tx, checked_key(target), items))
+        await run_procedure(tx, _write_stream(tx, checked_key(target), items))
     else:
         await _replace(tx, kind, target, await _all_items(collection, kind))
 
 
-def _stream_items(tx: AsyncTransaction, key: StoredKey) -> Procedure[list[Item]]:
+def _stream_items(tx: AsyncTransaction, key: StoredKey) -> Procedure[list[CopiedItem]]:
     """Return the items of a stream with its groups (`zkv.client.streams.copies`)."""
-    reading, items, members, result = read_stream(), list[Item](), 0, None
+    reading, items, members, result = read_stream(), list[CopiedItem](), 0, None
     while members <= limits.COPIED_ENTRIES:
         try:
             step, result = reading.send(result), None
@@ -89,20 +96,20 @@ def _stream_items(tx: AsyncTransaction, key: StoredKey) -> Procedure[list[Item]]
             members += sum(map(_members_of, step))
         else:
             with suppress(Unsupported):  # a cluster of zkv 0.3 has no groups
-                result = yield from tx._call_collection(key, step)
+                result = yield from for_gateway.call_collection(tx, key, step, is_blind=False)
     raise TooLarge(f"it has more than {limits.COPIED_ENTRIES:,} items, including those of its groups")
 
 
-def _members_of(item: Item) -> int:
+def _members_of(item: CopiedItem) -> int:
     """Return about how many entries of the store an item of a stream needs. A run is also in three indexes."""
     if part := GroupPart.of(item):
         return 1 + len(part.consumers) + 4 * len(part.pending)
     return bool(item[0])
 
 
-def _write_stream(tx: AsyncTransaction, key: StoredKey, items: Sequence[Item]) -> Procedure[None]:
+def _write_stream(tx: AsyncTransaction, key: StoredKey, items: Sequence[CopiedItem]) -> Procedure[None]:
     for call, _ in writing_calls(items, lambda entries: parts_of(list(entries), BRIEF_ITEMS)):
-        yield from tx._call_collection(key, call, is_blind=call[0] != "stream.add")  # see `binding_write`
+        yield from for_gateway.call_collection(tx, key, call, is_blind=call[0] != "stream.add")  # see `binding_write`
 
 
 def _most_items(kind: str) -> int:

@@ -62,12 +62,12 @@ def _if_present(push: KeyCommand) -> TransactionCommand:
 
 
 @command("lpush", "write")
-def lpush(session: Session, key: bytes, value: bytes, *values: bytes) -> Plan:
+def lpush(session: Session, key: bytes, value: bytes, *values: bytes) -> KeyCommand:
     return _push(stored(key), (value, *values), left=True)
 
 
 @command("rpush", "write")
-def rpush(session: Session, key: bytes, value: bytes, *values: bytes) -> Plan:
+def rpush(session: Session, key: bytes, value: bytes, *values: bytes) -> KeyCommand:
     return _push(stored(key), (value, *values), left=False)
 
 

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from zkv import AsyncClient, AsyncTransaction
+from zkv.client import for_gateway
 from zkv.core import features
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.core.protocol.collections import MAX_ITEMS
@@ -158,14 +159,14 @@ class ListPop(Pop):
         self._database = database
 
     def _take_one(self, key: Name) -> Callable[[Any], Any] | None:
-        if not self._database.client._knows_feature(features.GATEWAY_CALLS):
+        if not for_gateway.knows_feature(self._database.client, features.GATEWAY_CALLS):
             return None
-        return lambda kv: kv.deque(key)._pop_text(left=self.is_first)
+        return lambda kv: for_gateway.pop_text(kv.deque(key), left=self.is_first)
 
     def _take_page(self, database: Database, key: Name, most: int) -> Awaitable[list[Any]]:
         async def run(tx: AsyncTransaction) -> Reply:
             deque = tx.deque(key)
-            if self.shown(page := await deque._end_page(min(most, MAX_ITEMS), left=self.is_first)):
+            if self.shown(page := await for_gateway.end_page(deque, min(most, MAX_ITEMS), left=self.is_first)):
                 # Unlike a pop, a trim does not count the size of the items against the limits of a transaction.
                 await (deque.trim(len(page)) if self.is_first else deque.trim(None, -len(page)))
             return page
@@ -179,7 +180,7 @@ class ListPop(Pop):
         return kv.deque(key).get(slice(self.count) if self.is_first else slice(None, -self.count - 1, -1))
 
     def put_back(self, client: AsyncClient, key: Name, taken: list[Any]) -> Awaitable[None]:
-        return client.deque(key)._undo_pop(taken, left=self.is_first)
+        return for_gateway.put_back_items(client.deque(key), taken, left=self.is_first)
 
     def shown(self, taken: list[Any]) -> list[Any]:
         return items(taken)
@@ -203,7 +204,7 @@ class SortedPop(Pop):
         return kv.sorted_set(key).range_by_rank(0, self.count, reverse=not self.is_first)
 
     def put_back(self, client: AsyncClient, key: Name, taken: list[Any]) -> Awaitable[None]:
-        return client.sorted_set(key)._undo_pop(taken)
+        return for_gateway.put_back_members(client.sorted_set(key), taken)
 
     def shown(self, taken: list[Any]) -> list[Any]:
         return [[item(member), float(score)] for member, score in taken]

@@ -14,7 +14,8 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zkv import AsyncClient, AsyncTransaction
-from zkv.client.scan import Scan
+from zkv.client import for_gateway
+from zkv.client.for_gateway import Scan
 from zkv.core.protocol.wire import SCAN_KEYS
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
@@ -99,7 +100,7 @@ async def _all_pages(kv: AsyncClient, *prefixes: Name) -> AsyncIterator[list[byt
     for prefix in prefixes:
         progress = Scan(SCAN_KEYS, prefix)
         while not progress.done:
-            for page in await kv._next_pages(progress):
+            for page in await for_gateway.next_pages(kv, progress):
                 if names := _visible(page.keys):
                     yield names
 

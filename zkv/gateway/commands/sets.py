@@ -9,6 +9,7 @@ from math import inf
 from typing import Any
 
 from zkv import AsyncClient, AsyncTransaction
+from zkv.client import for_gateway
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import stored_in
 from zkv.gateway.commands.members import Choice, at_least, pop_count, text_of
@@ -103,7 +104,8 @@ def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
 
     async def in_steps(database: Database) -> Reply:
         members = database.client.set(name)
-        return Members(bulks(await pop_in_steps(count or 1, members.pop_many, members._undo_pop)))
+        put_back = partial(for_gateway.put_back_members, members)
+        return Members(bulks(await pop_in_steps(count or 1, members.pop_many, put_back)))
 
     plan = TransactionCommand([name], body)
     return splittable(plan, in_steps, entries if count > limits.ATOMIC_ENTRIES else None) if count else plan

@@ -8,6 +8,7 @@ from math import isfinite
 from typing import Any, Final
 
 from zkv import AsyncTransaction
+from zkv.client import for_gateway
 from zkv.core.limits import MIB, SHARE_BYTES
 from zkv.gateway.data import INT_MIN, Name, all_stored, bulk, decimal_text, incremented, integer, pairs, real, stored
 from zkv.gateway.expiry import EX, PX, UNITS, ttl_s_of
@@ -151,7 +152,7 @@ def msetnx(session: Session, key: bytes, value: bytes, *more: bytes) -> Plan:
 
     async def run(tx: AsyncTransaction) -> Reply:
         async for names in in_portions(list(items)):
-            if await tx._any_exists(names):
+            if await for_gateway.any_exists(tx, names):
                 return 0
         async for portion in in_portions(list(items.items())):
             for name, new in portion:

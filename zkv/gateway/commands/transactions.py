@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from contextlib import suppress
 
-from zkv.client.arguments import checked_key
-from zkv.client.namespaces import stored_key
-from zkv.client.transactions.watched_keys import WatchedKeyChanged, observe
+from zkv.client.for_gateway import WatchedKeyChanged, checked_key, observe, run_procedure, stored_key
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, ZkvError
 from zkv.gateway import limits
@@ -141,7 +139,7 @@ def watch(session: Session, key: bytes, *keys: bytes) -> Plan:
             if session.peer.ended.done():  # its EXEC will probably never come
                 session.end_retry_turn()
         waited_s = min(now_s() - began_s, MAX_WAIT_S) if session.retry_turn else 0.0
-        reads = await client._run(observe(client, new, client.timeout_s - waited_s))
+        reads = await run_procedure(client, observe(client, new, client.timeout_s - waited_s))
         session.watched.update((read.key, read) for read in reads)
         return OK
 

@@ -52,6 +52,10 @@ class _NullArray:
     """The missing result of a command that otherwise returns a list."""
 
 
+ReadyReply: TypeAlias = (
+    bytes | float | Status | Text | list[Reply] | dict[Any, Reply] | ByProtocol | CommandError | _NullArray | None
+)
+"""A reply that a command returns in place of a plan. Unlike `Reply`, its outermost type is checked."""
 OK: Final = Status("OK")
 NULL_ARRAY: Final = _NullArray()
 

@@ -91,7 +91,7 @@ def zcard(session: Session, key: bytes) -> Plan:
 
 
 @command("zscore")
-def zscore(session: Session, key: bytes, member: bytes) -> Plan:
+def zscore(session: Session, key: bytes, member: bytes) -> KeyCommand:
     name = stored(key)
     return KeyCommand(name, lambda kv: kv.sorted_set(name).score(stored(member)), _score, is_direct=True, writes=False)
 

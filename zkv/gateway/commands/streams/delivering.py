@@ -12,9 +12,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncClient, AsyncTransaction
-from zkv.client.arguments import checked_key
-from zkv.client.plans import Procedure
-from zkv.client.polling.interests import Item, wait_in_task
+from zkv.client.for_gateway import Item, Procedure, checked_key, wait_in_task
 from zkv.core.protocol.groups import GroupCounts
 from zkv.core.protocol.streams import MAX_ID
 from zkv.errors import WrongType, ZkvError

@@ -7,14 +7,14 @@ small, without any effect. Outside EXEC and scripts, the command then takes one 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 from zkv import AsyncClient
-from zkv.client.plans import Procedure
+from zkv.client.for_gateway import Procedure, VerbCaller
 from zkv.core.protocol.collections import READS, VERBS
-from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GROUP_NAME_BYTES, WORKERS
+from zkv.core.protocol.groups import GROUP_NAME_BYTES, WORKERS
 from zkv.core.protocol.streams import ZERO_ID, StreamPage
 from zkv.gateway.budget import ReplyBudget
 from zkv.gateway.commands.splitting import page_by_page
@@ -30,31 +30,18 @@ UNLIMITED: Final = INT_MAX
 """The count of a command that has none."""
 
 
-class Verbs:
+class Verbs(VerbCaller):
     """The verbs of one stream, for one run of one command."""
 
     def __init__(self, kv: Any, key: Name) -> None:
-        self.stream = kv.stream(key)
+        super().__init__(kv.stream(key))
         self.budget = ReplyBudget()
         self.takes_steps = isinstance(kv, AsyncClient)
         """Whether each call takes effect by itself."""
-        self._has_written = False
-
-    def call(self, verb: str, *arguments: Any, is_separate: bool = False) -> Procedure[Any]:
-        """Call a verb. After a write, a failure leaves the command's outcome unknown, unless the call `is_separate`."""
-        steps = self.stream._call(verb, *arguments)
-        result = yield from self.stream._continuing(steps) if self._has_written and not is_separate else steps
-        self._has_written |= VERBS[verb].effect != READS
-        return result
-
-    def parts(self, ids: Sequence[bytes]) -> Iterable[Sequence[bytes]]:
-        """Split ids into those of one call each. There is at least one part."""
-        parts: Iterable[Sequence[bytes]] = self.stream._parts(ids, CLAIMS_AT_ONCE)
-        return parts if ids else [ids]
 
     def entries(self, ids: Sequence[bytes], values: Sequence[Any]) -> list[Reply]:
         """Return a page of entries as a reply shows them. Raises RepliesTooLarge if the pages add up to too much."""
-        decode = self.stream._codec.decode
+        decode = self.decode
         shown = [[shown_id(entry), delivered_fields(value, decode)] for entry, value in zip(ids, values, strict=True)]
         self.budget.charge(shown)
         return shown
@@ -72,7 +59,7 @@ def own_last(page: StreamPage) -> bytes:
 def run_verbs(kv: Any, key: Name, procedure: Callable[[Verbs], Procedure[Any]]) -> Any:
     """Run a procedure on a client or in a transaction, or queue it in a pipeline."""
     verbs = Verbs(kv, key)
-    return verbs.stream._owner._run(procedure(verbs))
+    return verbs.run(procedure(verbs))
 
 
 def paged(

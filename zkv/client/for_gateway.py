@@ -1,0 +1,176 @@
+"""Everything that the gateway uses of the client beyond its public interface. This module is not public either.
+
+The gateway imports no other module of `zkv.client` (`tests/project/test_layering.py`), and uses no private member of
+its objects (ruff's SLF001). The wrappers return the client's awaitables, so they add no coroutine to a command.
+"""
+
+# ruff: noqa: F401  # the gateway also takes the imported names from here
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar
+
+from zkv.client.arguments import checked_key
+from zkv.client.async_client import AsyncClient
+from zkv.client.collections.base import CollectionOperations, parts_of
+from zkv.client.collections.deques import AsyncDeque
+from zkv.client.collections.sets import AsyncSet
+from zkv.client.collections.sorted_sets import AsyncSortedSet
+from zkv.client.contention.key_queues import KeyQueues, Ticket
+from zkv.client.namespaces import stored_key
+from zkv.client.pipelines import AsyncPipeline
+from zkv.client.plans import Procedure
+from zkv.client.polling.interests import Item, wait_in_task
+from zkv.client.results import Key, StoredKey
+from zkv.client.scan import Scan, ShardPage
+from zkv.client.streams.copies import GroupPart, read_stream, writing_calls
+from zkv.client.streams.copies import Item as CopiedItem
+from zkv.client.transactions.arguments import BoundFunction
+from zkv.client.transactions.commit import BRIEF_PREPARE_S
+from zkv.client.transactions.coordinator import EXTRA_TIME
+from zkv.client.transactions.interface import AsyncTransaction
+from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKey, WatchedKeyChanged, WatchedKeys, observe
+from zkv.client.usage import read_size, read_usage
+from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.protocol.groups import CLAIMS_AT_ONCE
+
+T = TypeVar("T")
+
+# --- clients ----------------------------------------------------------------------------------------------------------
+
+HELD_TIMEOUT_S: Final[ContextVar[float | None]] = ContextVar("zkv held timeout", default=None)
+"""The timeout of the current task's calls while its command is held. `EXTRA_TIME` adds to that of a transaction."""
+
+
+class HoldingClient(AsyncClient):
+    """A client whose calls have a long timeout if they are made for a held command."""
+
+    @property
+    def timeout_s(self) -> float:
+        """The timeout of a call that the current task makes."""
+        return HELD_TIMEOUT_S.get() or self._usual_timeout_s
+
+    @timeout_s.setter
+    def timeout_s(self, timeout_s: float) -> None:
+        self._usual_timeout_s = timeout_s
+
+
+def inherit_map(client: AsyncClient, others: Iterable[AsyncClient]) -> None:
+    """Start a client's first connection with the newest shard map of the others, so that it needs no manager."""
+    client._map_sources = others
+
+
+def is_silent(client: AsyncClient) -> bool:
+    """Return whether a client has not reached its cluster, or gets no answer from the primary of some shard."""
+    return not client._get_connection().map.version or bool(client._shared_state().silent_primaries())
+
+
+def knows_feature(client: AsyncClient, name: str) -> bool:
+    """Return whether the cluster is known to have enabled a feature."""
+    return client._knows_feature(name)
+
+
+def run_procedure(kv: AsyncClient | AsyncTransaction, procedure: Procedure[T]) -> Awaitable[T]:
+    """Run a procedure on a client or in a transaction."""
+    return kv._run(procedure)
+
+
+def next_pages(client: AsyncClient, scan: Scan) -> Awaitable[list[ShardPage]]:
+    """Fetch the next pages of a scan."""
+    return client._next_pages(scan)
+
+
+# --- pipelines and transactions ---------------------------------------------------------------------------------------
+
+
+def atomic_pipeline(client: AsyncClient, watched: WatchedKeys, *, waits: bool) -> AsyncPipeline:
+    """Return a pipeline that fails if a watched key has changed. Unless it `waits`, it also fails on a locked key."""
+    pipeline = client.pipeline(atomic=True, return_exceptions=True)
+    pipeline._waits = waits
+    pipeline._watched = watched
+    return pipeline
+
+
+def undo_pops(pipeline: AsyncPipeline) -> Awaitable[None]:
+    """Put back the items that the last execution of a pipeline has popped."""
+    return pipeline._undo_pops()
+
+
+def transact_on(
+    client: AsyncClient,
+    keys: Iterable[StoredKey],
+    body: Callable[[AsyncTransaction], Awaitable[T]],
+    timeout_s: float,
+    watched: WatchedKeys,
+) -> Awaitable[T]:
+    """Run a transaction that waits for its turn on `keys` before its first run."""
+    return client._transact_on(keys, BoundFunction(body, (), {}), timeout_s, watched)
+
+
+def keep_deleted_puts(tx: AsyncTransaction) -> None:
+    """Let the commit write a missing key that the transaction puts and deletes again, so that a WATCH notices it."""
+    tx._keep_deleted_puts()
+
+
+def extend_deadline(tx: AsyncTransaction) -> float:
+    """Move a transaction's deadline by the `EXTRA_TIME` that it has earned so far, and return those milliseconds."""
+    return tx._coordinator.extra_ms()
+
+
+def any_exists(tx: AsyncTransaction, keys: Sequence[Key]) -> Awaitable[bool]:
+    """Return whether any of the keys exists, without reading their values."""
+    return tx._any_exists(keys)
+
+
+# --- collections ------------------------------------------------------------------------------------------------------
+
+
+def call_collection(tx: AsyncTransaction, key: StoredKey, call: Sequence[Any], *, is_blind: bool) -> Procedure[Any]:
+    """Execute `[verb, argument, …]`. If it `is_blind`, the transaction may buffer it and return None."""
+    return tx._call_collection(key, call, is_blind=is_blind)
+
+
+def pop_text(deque: AsyncDeque, *, left: bool) -> Awaitable[list[Any]]:
+    """Pop at most one item. Raises WrongType, and removes nothing, unless it is text or a number."""
+    return deque._pop_text(left=left)
+
+
+def end_page(deque: AsyncDeque, most: int, *, left: bool) -> Awaitable[list[Any]]:
+    """Return one page of up to `most` items at one end, the outermost first."""
+    return deque._end_page(most, left=left)
+
+
+def put_back_items(deque: AsyncDeque, items: list[Any], *, left: bool) -> Awaitable[None]:
+    """Undo a pop from a deque, even if the node is full."""
+    return deque._undo_pop(items, left=left)
+
+
+def put_back_members(collection: AsyncSet | AsyncSortedSet, members: list[Any]) -> Awaitable[None]:
+    """Undo a pop from a set or a sorted set, even if the node is full."""
+    return collection._undo_pop(members)
+
+
+class VerbCaller:
+    """Calls the verbs of one collection of a client, a pipeline or a transaction, for one run of one command."""
+
+    def __init__(self, collection: CollectionOperations) -> None:
+        self._collection = collection
+        self._has_written = False
+        self.decode = collection._codec.decode
+
+    def run(self, procedure: Procedure[Any]) -> Any:
+        """Return an awaitable that runs a procedure, or queue the procedure in the pipeline."""
+        return self._collection._owner._run(procedure)
+
+    def call(self, verb: str, *arguments: Any, is_separate: bool = False) -> Procedure[Any]:
+        """Call a verb. After a write, a failure leaves the command's outcome unknown, unless the call `is_separate`."""
+        steps = self._collection._call(verb, *arguments)
+        result = yield from self._collection._continuing(steps) if self._has_written and not is_separate else steps
+        self._has_written |= VERBS[verb].effect != READS
+        return result
+
+    def parts(self, ids: Sequence[bytes]) -> Iterable[Sequence[bytes]]:
+        """Split the ids of entries into those of one call each. There is at least one part."""
+        return self._collection._parts(ids, CLAIMS_AT_ONCE) if ids else [ids]
