@@ -8,7 +8,7 @@ from zkv.core import features
 from zkv.core.manager.admin.commands import execute
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.protocol.messages import Admin
-from zkv.core.shardmap import DEAD
+from zkv.core.shardmap import DEAD, shard_of
 from zkv.text.next_steps import next_steps
 
 OLD, NEW = ({f"key{number}": value for number in range(20)} for value in ("old", "new"))
@@ -158,6 +158,25 @@ def test_learner_that_got_nothing_under_abandoned_maps_rejoins_after_a_restart()
     cluster.start_nodes("server2")
     assert cluster.until(lambda: len(cluster.map.shards[0].replicas) == 2)
     assert cluster.read() == OLD
+
+
+@pytest.mark.parametrize("has_written", [False, True])
+def test_only_replica_leaves_an_abandoned_map_unless_it_has_written_under_it(has_written):
+    """Each node has one shard, and has restarted under a manager that never knew of the other's restart."""
+    cluster = Durable(nodes=2, shards=2, replicas=1, scatter_width=0)
+    base = cluster.durable
+    for name in ("server1", "server2"):
+        cluster.stop_nodes()
+        cluster.replace_manager(base)
+        cluster.manager.wall_ms += 10**9 * (name == "server2")
+        node = cluster.start_node(name).core
+        assert cluster.until(lambda node=node: node.primary.active)
+        if has_written:
+            cluster.write({key: "new" for key in OLD if shard_of(key, 2) in node.primary.active})
+    cluster.start_nodes("server1")
+    cluster.advance(3000)
+    assert cluster.status().get("diverged") == (["server1"] if has_written else None)
+    assert has_written or cluster.read() == OLD
 
 
 def test_node_restored_from_a_backup_with_an_abandoned_map_rejoins():

@@ -37,6 +37,16 @@ def matters(store: Store, recovered: RecoveredShards, new: ShardMap, shard: int)
     return bool(store.positions[shard] or store.count_in(shard)) or recovered.is_assigned(new.shards[shard])
 
 
+def is_awaited(old: ShardMap, new: ShardMap, recovered: RecoveredShards, shard: int, position: int) -> bool:
+    """Return whether `new` counts on a recovered copy that is complete, and that no abandoned entry has changed.
+
+    The node keeps such a copy as it installs `new`, so no other replica needs to be up. If `old` has changed a shard
+    last, the manager should adopt that map instead.
+    """
+    is_replica_in_both = all(recovered.former_boots.intersection(map.shards[shard].replicas) for map in (old, new))
+    return is_replica_in_both and new.last_change > old.last_change and _is_unwritten(old, new, shard, position)
+
+
 def would_lose_writes(old: ShardMap, new: ShardMap, positions: Mapping[int, int]) -> bool:
     """Return whether `new` would void writes that a node with map `old` has. `positions` lists its complete copies."""
     return any(
@@ -47,9 +57,14 @@ def would_lose_writes(old: ShardMap, new: ShardMap, positions: Mapping[int, int]
 
 def _is_redundant(old: ShardMap, new: ShardMap, number: int, position: int) -> bool:
     """Return whether a copy under an abandoned entry has only writes that a running replica of `new` has too."""
+    return _is_unwritten(old, new, number, position) and new.has_replica_up(new.shards[number])
+
+
+def _is_unwritten(old: ShardMap, new: ShardMap, number: int, position: int) -> bool:
+    """Return whether all writes of a copy were made before the maps forked, and neither has reset the shard since."""
     own, theirs = old.shards[number], new.shards[number]
-    is_unwritten = wire.epoch_of(position) < own.epoch and new.descends_from(old.version_before(own.changed))
-    return is_unwritten and theirs.created_epoch == own.created_epoch and new.has_replica_up(theirs)
+    is_first_after_fork = new.descends_from(old.version_before(own.changed))
+    return is_first_after_fork and wire.epoch_of(position) < own.epoch and theirs.created_epoch == own.created_epoch
 
 
 def has_unknown_writes(old: ShardMap, new: ShardMap, copy: CopyReport) -> bool:

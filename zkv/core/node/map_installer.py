@@ -97,7 +97,10 @@ class MapInstaller:
             complete = [shard for shard, entry in self.held.items() if self.boot in entry.replicas]
             store = self.state.storage.store
             complete += [
-                shard for shard in recovered.shards if abandoned_timeline.matters(store, recovered, new, shard)
+                shard
+                for shard in recovered.shards
+                if abandoned_timeline.matters(store, recovered, new, shard)
+                and not abandoned_timeline.is_awaited(old, new, recovered, shard, store.positions[shard])
             ]
             positions = {shard: store.positions[shard] for shard in complete}
             stale = (copy.report for copy in self.state.storage.stale.copies.values())

@@ -28,6 +28,12 @@ def rule_30_empty_copy_kept(patch: Patch) -> None:
 
 
 @disk_mutation
+def rule_30_awaited_copy_withheld(patch: Patch) -> None:
+    """The only replica of a shard keeps an abandoned map under which it has written nothing."""
+    patch.set(abandoned_timeline, "is_awaited", lambda *args: False)
+
+
+@disk_mutation
 def rule_30_unused_changes_win(patch: Patch) -> None:
     """A restored manager keeps its map because of its version, although no replica has ever installed it."""
     patch.set(map_adoption, "never_took_effect", lambda *args: False)
