@@ -97,7 +97,8 @@ def _diverged_step(status: Mapping[str, Any], names: list[str]) -> str:
     return (
         f"to continue with the data of {as_text(join_names(names))}, stop the manager and all other nodes, move their "
         "state and data directories aside, and start them again; to continue without that data, do so with those "
-        "nodes instead. Keep what you move"
+        'nodes instead. Keep what you move. To keep both sides, see "Diverged maps" in '
+        "docs/operating/troubleshooting.md"
     )
 
 

@@ -77,6 +77,18 @@ def test_probes_that_block_take_turns_one_in_each_step() -> None:
     assert set().union(*probed[:3]) == set().union(*probed[3:]) == {MANAGER, A, B}
 
 
+def test_client_without_a_map_asks_a_silent_manager_at_least_once_a_second() -> None:
+    harness = ClientHarness(welcome=False)
+    harness.put(S)
+    asked_ms = []
+    while harness.now_ms < 4000:
+        if harness.sent:
+            asked_ms.append(harness.now_ms)
+            harness.sent.clear()
+        harness.wait(100)
+    assert asked_ms == [0, 200, 400, 800, 1600, 2600, 3600]
+
+
 def test_call_waits_until_deadline_for_silent_manager() -> None:
     harness = ClientHarness(welcome=False)
     call = harness.call(operations.GET, [S], timeout_ms=1000.0)
