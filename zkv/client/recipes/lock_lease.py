@@ -97,10 +97,11 @@ class LockLease:
                     )
                 if is_free:
                     self._state.in_doubt = True
+                    until_s = self._prepare_write(began_s)
                     taken: int | None = yield self._state.key.write(version, step_s)
                     if taken is not None:
                         self._state.version = self._state.token = taken
-                        self._state.until_s = began_s + self.ttl_s
+                        self._state.until_s = until_s
                     self._state.in_doubt = False
                     if taken is not None:
                         yield from self._write_stamp()
@@ -129,6 +130,14 @@ class LockLease:
                 yield Pause(max(0.0, min(pause_s * random.uniform(0.5, 1.0), deadline - now_s())))
             # Alternate, because a client that always reads first loses the race against clients that write at once.
             read_first = not read_first or self._state.in_doubt
+
+    def _prepare_write(self, began_s: float) -> float:
+        """Give the next write the current `ttl_s`, which a program may assign, and return when that lease would end."""
+        state = self._state
+        state.key.ttl_s = self.ttl_s
+        until_s = began_s + state.key.ttl_s
+        state.until_s = min(state.until_s, until_s)  # a shorter lifetime can take effect without a reply
+        return until_s
 
     def _has_expired(self, entry: Entry, step_s: float) -> Generator[Step, Any, bool]:
         """Return whether another holder wrote this version of the lock at least its `ttl_s` ago."""
@@ -168,10 +177,10 @@ class LockLease:
     def _renew_steps(self) -> Generator[Step, Any, None]:
         self._check_taken()
         while True:
-            began_s = now_s()
+            until_s = self._prepare_write(now_s())
             renewed = yield self._state.key.write(self._state.version)
             if renewed is not None:
-                self._state.version, self._state.until_s = renewed, began_s + self.ttl_s
+                self._state.version, self._state.until_s = renewed, until_s
                 yield from self._write_stamp()
                 return
             yield from self._refresh_version()

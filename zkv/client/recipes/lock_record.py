@@ -27,7 +27,7 @@ class LockRecord:
 
     def __init__(self, name: str, ttl_s: float) -> None:
         self._key = LOCK_PREFIX + name
-        self._ttl_s = ttl_s
+        self.ttl_s = ttl_s
         self._owner = secrets.token_hex(8)
 
     def read(self, timeout_s: float | None = None) -> One[Entry | None]:
@@ -48,7 +48,7 @@ class LockRecord:
             operations.PUT_IF_VERSION,
             self._key,
             _new_version,
-            value=TYPED.encode([self._owner, self._ttl_s]),
+            value=TYPED.encode([self._owner, self.ttl_s]),
             operand=version,
             timeout_s=timeout_s,
             ack=wire.ACK_ALL,
@@ -78,7 +78,7 @@ class LockRecord:
         """Return how long the holder that wrote `value` may keep the lock without renewing it."""
         if isinstance(value, list) and len(value) == 2 and isinstance(value[1], int | float):
             return float(value[1])
-        return self._ttl_s  # this key was not written by a lock
+        return self.ttl_s  # this key was not written by a lock
 
 
 def _new_version(reply: OpResult, shard_map: ShardMap) -> int | None:

@@ -48,6 +48,15 @@ def test_renew_restarts_the_age_of_the_stamp(kv):
     assert attempt(kv) > token
 
 
+def test_assigned_ttl_is_stored_by_the_next_acquisition_or_renewal(kv):
+    holder = kv.lock("job", ttl_s=10)
+    for ttl_s, write in [(100, holder.acquire), (1000, holder.renew)]:
+        holder.ttl_s = ttl_s
+        write()
+        age_stamp(kv, ttl_s / 2)
+        assert attempt(kv) is None
+
+
 def test_stamp_of_an_earlier_version_frees_nothing(kv):
     kv.lock("job", ttl_s=1000).acquire()
     age_stamp(kv, 2000)
