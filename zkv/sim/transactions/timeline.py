@@ -139,7 +139,8 @@ class Timeline:
                 continue
             rows = [write for write in rows if not is_internal(write.key)]  # a PREPARE may write the mark (SAFETY 49)
             transaction = split_internal(last.key)[1]
-            state = None if last.value is None else Intent(*wire.unpack(last.value)).state
+            is_intent = last.value is not None and not is_member(last.key)  # a load writes members on their own
+            state = Intent(*wire.unpack(last.value)).state if is_intent else None
             if state == PREPARED:
                 prepared.add(transaction)
                 intent_versions[last.key] = last.version

@@ -59,7 +59,7 @@ class ClusterTimeQuery(SimulatedProcess):
         elif now_ms >= self._requested_ms + RESEND_MS:
             self._requested_ms = now_ms
             frame = encode(Hello(None), 0, 1, 0, 0)
-            self.sim.network.send(self.pid, MANAGER_PID, (self.pid.encode(), frame))
+            self.sim.network.send(self.pid, self.sim.manager.pid, (self.pid.encode(), frame))
         self.wake_at(min(self._requested_ms + RESEND_MS, self._until_ms))
 
     def _end(self, cluster_ms: int | None) -> None:
