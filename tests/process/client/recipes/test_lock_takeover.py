@@ -51,7 +51,7 @@ def test_renew_restarts_the_age_of_the_stamp(kv):
 def test_assigned_ttl_is_stored_by_the_next_acquisition_or_renewal(kv):
     holder = kv.lock("job", ttl_s=10)
     for ttl_s, write in [(100, holder.acquire), (1000, holder.renew)]:
-        holder.ttl_s = ttl_s
+        getattr(holder, "inner", holder).ttl_s = ttl_s  # an AsyncLock is wrapped
         write()
         age_stamp(kv, ttl_s / 2)
         assert attempt(kv) is None
