@@ -39,7 +39,7 @@ QUOTA_RULES = (60,)
 GROUP_SEEDS = (1, 14, 17)
 GROUP_RULES = (61, 62)
 CACHED_SEEDS = (1, 8)
-"""One of them also has transactions."""
+"""These seeds also have transactions."""
 CACHED_RULES = (63, 64, 65, 66)
 EXTRA_SEEDS = range(1000, 1200)
 """Seeds that are run, one batch at a time, while coverage is incomplete."""

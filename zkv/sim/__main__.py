@@ -27,6 +27,7 @@ The summary lists simulated hours, operations, faults, and the safety rules (doc
 exercised. Ctrl-C stops the run and prints a summary of the seeds that have finished.
 
 The exit status is 1 if there was a violation, or if a required event never occurred in a run of 100 seeds or more.
+No event is required with --parts, or if several parts other than --cached are selected for every seed.
 """
 
 from __future__ import annotations

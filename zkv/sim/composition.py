@@ -6,7 +6,7 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from zkv.sim.run import Part, SimRun
+from zkv.sim.run import Part, SimRun, mixes_freely
 from zkv.sim.variants.bulk_run import BulkRun
 from zkv.sim.variants.cached_run import CachedPart
 from zkv.sim.variants.disk_run import DiskPart
@@ -35,8 +35,6 @@ PARTS: Final[dict[str, type[Part]]] = {
 """The parts in the order that they have in a run. Each may rely on what the earlier ones have prepared."""
 BULK: Final = "bulk"
 """Selects a `BulkRun`, which has no parts, because their checks read all data after each step."""
-GUEST_INTERVAL, GUEST_REMAINDER = 13, 7
-"""Which seeds add a part of any kind. The interval is coprime to those that select schedules and overrides."""
 
 
 def selected_parts(seed: int, mix: Mapping[str, int]) -> list[str]:
@@ -52,7 +50,7 @@ def with_added_parts(seed: int, selected: Sequence[str]) -> list[str]:
     if BULK in selected:
         return [BULK]
     added = [PARTS[name].companion(seed) for name in selected]
-    if selected and seed % GUEST_INTERVAL == GUEST_REMAINDER:
+    if selected and mixes_freely(seed):
         added.append(random.Random(f"{seed} guest").choice(list(PARTS)))
     return _completed([*selected, *filter(None, added)])
 

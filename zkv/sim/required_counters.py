@@ -90,9 +90,14 @@ REQUIRED_COUNTERS: Final = (
 
 
 def required_counters(names: Sequence[str]) -> list[str]:
-    """Return the counters that are required if every seed has these parts."""
+    """Return the counters that are required if every seed has these parts.
+
+    A fixed combination requires none, because one part can rule out the events of another, as disks do evictions.
+    """
     if BULK in names:
         return ["runs with much data"]
+    if len(set(names) - {"cached"}) > 1:
+        return []
     is_standard = set(names) <= {"dumps", "cached"}  # the other parts displace some of the standard workload
     of_parts = [counter for name in names for counter in PARTS[name].required_counters]
     return [*REQUIRED_COUNTERS, *of_parts] if is_standard else of_parts

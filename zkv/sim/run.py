@@ -75,6 +75,11 @@ Runs on a `ThrottledNetwork` use one space: a padded log would occupy their link
 """
 
 
+def mixes_freely(seed: int) -> bool:
+    """Return whether a seed may add any part, and restores beside any part. No schedule or override depends on 13."""
+    return seed % 13 == 7
+
+
 class Part:
     """One feature of a run, with its workload, faults and checks. The run calls these methods from top to bottom.
 
@@ -89,7 +94,7 @@ class Part:
     needs: ClassVar[Sequence[str]] = ()
     """The parts without which this one cannot run."""
     allows_restores: ClassVar[bool] = True
-    """Whether a run with disks may also restore backups, which adds long outages and a disaster."""
+    """If false, only seeds that mix freely restore backups, whose long outages and disasters take much time."""
     cluster_class: ClassVar[type[SimCluster]] = SimCluster
     """The cluster of a run derives from the classes of all its parts."""
 

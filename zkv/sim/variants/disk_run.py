@@ -30,7 +30,7 @@ from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.backups import Backups
 from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
-from zkv.sim.run import Part
+from zkv.sim.run import Part, mixes_freely
 from zkv.sim.variants.disaster_run import DisasterRun
 from zkv.sim.workload import APPEND, EXPIRE
 
@@ -140,7 +140,8 @@ class DiskPart(Part):
 
     def prepare(self) -> None:
         self.rng = random.Random(self.run.seed ^ 0xD15C)
-        self.restore_share = RESTORE_SHARE if all(part.allows_restores for part in self.run.parts.values()) else 0.0
+        restores = mixes_freely(self.run.seed) or all(part.allows_restores for part in self.run.parts.values())
+        self.restore_share = RESTORE_SHARE if restores else 0.0
         self.backups = Backups(self.sim, self.rng, lambda: self.run.in_fault_phase)
         self.sim.on_new_timeline = self.backups.on_new_timeline if self.restore_share else None
         self._is_outage_due = self._draw_restore() and self.rng.random() < LONG_OUTAGE_SHARE

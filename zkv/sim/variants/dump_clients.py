@@ -39,6 +39,8 @@ CALLS_AT_ONCE: Final = 3
 class ClusterTimeQuery(SimulatedProcess):
     """Requests cluster time from the manager, as a command does before it starts, and retries until the timeout."""
 
+    sim: SimCluster
+
     def __init__(self, sim: SimCluster, pid: str, on_done: Callable[[int | None], None]) -> None:
         """Start the query. `on_done` gets the time, 0 if the manager does not know it, or None after a timeout."""
         super().__init__(sim, pid)
