@@ -221,7 +221,7 @@ class DumpPart(Part):
             clock.after(when_ms, kill if choice < 0.25 else pause if choice < 0.45 else crash_node)
 
     def _start_again(self, name: str) -> None:
-        if not self.sim.nodes[name].alive:
+        if name in self.sim.nodes and not self.sim.nodes[name].alive:  # a clone has been removed by now
             self.sim.start_node(name)
 
     # --- Liveness phase -----------------------------------------------------------------------------------------------
