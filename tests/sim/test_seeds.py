@@ -103,6 +103,14 @@ def test_group_variant_passes_with_full_coverage() -> None:
     run_until_covered(GROUP_SEEDS, PARTS["groups"].required_counters, groups=1)
 
 
+def test_gateway_part_passes_with_full_coverage() -> None:
+    run_until_covered(range(8, 14), PARTS["gateway"].required_counters, gateway=1)
+
+
+def test_recipe_part_passes_with_full_coverage() -> None:
+    run_until_covered(range(8, 12), PARTS["recipes"].required_counters, recipes=1)
+
+
 def test_load_variant_passes_with_full_coverage() -> None:
     run_until_covered((1, 2, 3), PARTS["loads"].required_counters, loads=1)
 

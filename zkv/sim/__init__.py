@@ -20,6 +20,8 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `faults`: fault injection.
 - `transactions`: a workload of transactions, and its checks.
 - `groups`: a workload of consumer groups, and its checks.
+- `hosts`: processes that run asyncio programs.
+- `gateway`, `recipes`: the workloads of the real gateway and of the real `AsyncClient`, and their checks.
 - `quotas`: the checks of the quotas and eviction policies of namespaces.
 - `variants`: parts that add dumps, disks, standby managers, transactions, groups, users, quotas, caches and so on.
 - `mutations`: deliberate bugs that test the checks.

@@ -12,6 +12,8 @@
     python -m zkv.sim --transactions --seeds 300 --jobs 2     transactions, whose clients die and pause
     python -m zkv.sim --watched --seeds 300 --jobs 2          transactions with watched keys, or without locks
     python -m zkv.sim --groups --seeds 300 --jobs 2           consumer groups, whose workers die and pause
+    python -m zkv.sim --gateway --seeds 300 --jobs 2          real gateways, which die, pause and are cut off
+    python -m zkv.sim --recipes --seeds 300 --jobs 2          the real AsyncClient, with locks and mirrors
     python -m zkv.sim --users --seeds 300 --jobs 2            users are added, changed and removed
     python -m zkv.sim --quotas --seeds 300 --jobs 2           quotas are set, lowered and removed
     python -m zkv.sim --cached --disks --seeds 300            cached reads and disks in the same runs
@@ -94,6 +96,8 @@ def _parse_parts(context: click.Context, option: click.Parameter, text: str | No
 @_part_option("--transactions", "Add transactions and ranges; some of these seeds have disks or standbys")
 @_part_option("--watched", "Add transactions, some of which watch keys or may not take locks")
 @_part_option("--groups", "Add consumer groups and their workers; some of these seeds have disks or standbys")
+@_part_option("--gateway", "Add two real gateways and their Redis clients")
+@_part_option("--recipes", "Add programs that use locks, update, transact and mirrors of the real AsyncClient")
 @_part_option("--loads", "Load over live collections, and interrupt the loads; some of these seeds have disks")
 @_part_option("--users", "Add, change and remove users; some of these seeds have disks or standbys")
 @_part_option("--quotas", "Set, lower and remove quotas; some of these seeds have disks, standbys or transactions")

@@ -11,7 +11,7 @@ import itertools
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 from zkv.checkers.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, replaced_value
 from zkv.checkers.violations import Violation
@@ -19,6 +19,7 @@ from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.manager.effects import Persist, StoredState, apply_persist
+from zkv.core.namespaces import split
 from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
 from zkv.core.node.storage.watch_history import SYSTEM
@@ -82,6 +83,8 @@ class SimCluster:
         self.clock = VirtualClock()
         self.network = Network(self.clock, self.rng, self._deliver)
         self.history = History()
+        self.separate_namespaces: set[str] = set()
+        """The namespaces whose writers keep a history of their own."""
         self.ledger: WriteLedger | None = None
         """All applied writes, in runs that check dumps."""
         self.drives: dict[str, SimDisk] | None = {} if self.has_drives else None
@@ -146,6 +149,10 @@ class SimCluster:
     def limits_memory(self) -> bool:
         """Whether nodes may evict keys, or refuse writes for lack of room."""
         return bool(self.settings.memory_limit_bytes)
+
+    def is_in_history(self, key: Any) -> TypeGuard[str]:
+        """Return whether `history` has the writes of a stored key, so that its reads belong there too."""
+        return isinstance(key, str) and split(key)[0] not in self.separate_namespaces
 
     # --- Starting and stopping processes ------------------------------------------------------------------------------
 
@@ -472,7 +479,7 @@ class SimCluster:
                 self.ledger.record_applied(part, self.clock.now_ms)
             if part.client == SYSTEM:
                 for key, version in zip(part.keys, part.versions, strict=True):
-                    if isinstance(key, str) and (key, version) not in self._removed:
+                    if self.is_in_history(key) and (key, version) not in self._removed:
                         self._removed.add((key, version))
                         expired = part.batch == wire.EXPIRE_EVENT
                         self.history.record_removal(key, version, self.clock.now_ms, expired=expired)

@@ -6,6 +6,8 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from zkv.sim.gateway.part import GatewayPart
+from zkv.sim.recipes.part import RecipePart
 from zkv.sim.run import Part, SimRun, mixes_freely
 from zkv.sim.variants.bulk_run import BulkRun
 from zkv.sim.variants.cached_run import CachedPart
@@ -30,6 +32,8 @@ PARTS: Final[dict[str, type[Part]]] = {
     "loads": LoadPart,
     "users": UserPart,
     "quotas": QuotaPart,
+    "gateway": GatewayPart,
+    "recipes": RecipePart,
     "cached": CachedPart,
 }
 """The parts in the order that they have in a run. Each may rely on what the earlier ones have prepared."""

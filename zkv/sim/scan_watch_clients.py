@@ -156,7 +156,7 @@ class Scanner:
         self.scan.seen.extend(key for key in texts if self.mode != wire.SCAN_FROZEN or not is_reserved(key))
         if values is not None:
             for key, shown, value in zip(keys, wire.unpack_u64(versions), values, strict=True):
-                if isinstance(key, str):
+                if self.sim.is_in_history(key):
                     self._read(key, shown, value, start_ms)
 
     def _read(self, key: str, version: int, value: Any, start_ms: float) -> None:

@@ -128,67 +128,6 @@ def test_commands_outlast_a_restart_and_take_effect_once(tmp_path, start_gateway
         assert_each_took_effect_once(clients, subscriber, connect())
 
 
-def test_commands_of_a_client_that_has_left_do_not_follow_those_that_it_sends_again(cluster, kv, start_gateway):
-    _, connect = start_gateway(cluster.manager)
-    first, second = connect(), connect()
-    assert first("set", "a", "oldest") == OK
-    with paused(cluster):
-        send(first, "set a old, ping, set a old, incr n")
-        first.socket.shutdown(socket.SHUT_WR)
-        with pytest.raises(EOFError):
-            first.read()
-        send(second, "set a new, incr n")
-    assert [second.read(), second.read()] == [OK, 1]
-    assert kv.mget(["a", "n"]) == ["new", 1]
-
-
-def test_item_that_is_popped_for_a_client_that_has_left_goes_back(cluster, kv, start_gateway):
-    _, connect = start_gateway(cluster.manager)
-    client = connect()
-    assert client("rpush", "jobs", "a", "b") == 2
-    with paused(cluster):
-        client.send("blpop", "jobs", 1)
-        outlast_deadline(kv)
-        client.socket.shutdown(socket.SHUT_WR)
-        outlast_deadline(kv)
-    with pytest.raises(EOFError):
-        client.read()
-    assert list(kv.deque("jobs")) == ["a", "b"]
-
-
-def test_gateway_stops_while_it_holds_commands(cluster, kv, monkeypatch):
-    monkeypatch.setattr(limits, "DEADLINE_S", DEADLINE_S)
-    with ExitStack() as stack:
-        with gateway_in_thread(cluster.manager, namespace=kv.namespace, hold="always") as gateway:
-            clients = [stack.enter_context(RawClient(gateway.port)) for _ in range(3)]
-            assert clients[0]("set", "n", 0) == OK
-            stack.enter_context(paused(cluster))
-            for client, text in zip(clients, ["incr n", "blpop a 0", "dbsize"], strict=True):
-                send(client, text)
-            outlast_deadline(kv)
-        for client in clients:
-            with pytest.raises(EOFError):
-                client.read()
-
-
-def test_long_pipeline_of_a_client_that_has_left_is_dropped(cluster, kv, start_gateway, monkeypatch):
-    monkeypatch.setattr(limits, "BACKLOG_BYTES", 1000)
-    monkeypatch.setattr(limits, "STALL_S", 0.05)
-    gateway, connect = start_gateway(cluster.manager)
-    client = connect()
-    assert client("set", "a", "old") == OK
-    with paused(cluster):
-        commands = gateway.statistics.commands
-        client.send("get", "a")
-        eventually(lambda: gateway.statistics.commands > commands, "the command is held")
-        client.socket.sendall(packed("set", "a", bytes(2000)) * 10)
-        outlast_deadline(kv)
-        client.socket.shutdown(socket.SHUT_WR)
-        with pytest.raises(EOFError):
-            client.read()
-    assert kv.get("a") == "old"
-
-
 def test_gateway_that_stops_in_an_outage_does_not_try_each_command_of_a_pipeline(gateway, ask, monkeypatch):
     left = fail_with(monkeypatch, *[Unavailable("away")] * 2)
     gateway.holds.is_stopping = True
@@ -234,21 +173,6 @@ def test_held_command_that_marks_no_worker_leaves_the_others_of_its_connection_a
     left = fail_with(monkeypatch)
     assert held(ask, left, text)
     assert not held(ask, left, "incr n")
-
-
-def test_exec_is_held_if_one_of_its_commands_is_and_a_pipeline_decides_for_each(cluster, kv, start_gateway):
-    _, connect = start_gateway(cluster.manager, hold="auto")
-    producer, mixed, other = connect(), connect(), connect()
-    eventually(lambda: other("get", "n") == Typed("$", b"-1"), "the gateway has reached the node")
-    with paused(cluster):
-        send(producer, "multi, incr n, incr arq:job:1, incr m, exec")
-        send(mixed, "get a, exists rq:job:1, exists rq:job:2")
-        send(other, "multi, get a, exec")
-        assert error_of(mixed.read()).startswith("TRYAGAIN")
-        assert error_of([other.read() for _ in range(3)][-1]).startswith("TRYAGAIN")
-        outlast_deadline(kv)
-    assert [producer.read() for _ in range(5)][-1] == [1, 1, 1]
-    assert [mixed.read(), mixed.read()] == [0, 0]
 
 
 @pytest.mark.parametrize("kept", ["arq:job:1", "arq:result:1", "other"])
@@ -303,57 +227,6 @@ def test_script_whose_call_is_answered_late_gets_tryagain(gateway, ask, monkeypa
     monkeypatch.setattr(limits, "DEADLINE_S", DEADLINE_S)
     monkeypatch.setattr(AsyncClient, "_run", run_late)
     assert error_of(ask("evalsha", digest, 1, "n")).startswith("TRYAGAIN")
-
-
-@pytest.mark.parametrize(
-    ("text", "early_replies"), [("incr n", []), ("multi, incr n, exec", [OK, QUEUED]), ("incr n, incr m, incr o", [])]
-)
-def test_write_that_is_sent_again_after_a_timeout_gets_unknown(
-    cluster, kv, start_gateway, monkeypatch, text, early_replies
-):
-    monkeypatch.setattr(limits, "RESEND_S", 600.0)
-    gateway, connect = start_gateway(cluster.manager)
-    first, second = connect(), connect()
-    assert first("set", "n", "0") == OK
-    with paused(cluster):
-        send(first, text)
-        outlast_deadline(kv)
-        first.socket.shutdown(socket.SHUT_RDWR)
-        eventually(lambda: gateway.holds.abandoned.expiries, "the gateway has noticed that the client has left")
-        send(second, text)
-        assert [second.read() for _ in early_replies] == early_replies
-        assert {error_of(second.read()).split()[0] for _ in range(text.count("incr"))} == {"UNKNOWN"}
-    assert second("incr", "n") in (1, 2)  # only one copy was expected, and the EXEC has ended
-    assert second("get", "n") in (b"1", b"2")
-
-
-def test_next_job_of_rq_is_not_mistaken_for_a_write_that_is_sent_again(cluster, kv, start_gateway, monkeypatch):
-    monkeypatch.setattr(limits, "RESEND_S", 600)
-    _, connect = start_gateway(cluster.manager, hold="auto")
-    first, second = connect(), connect()
-    registration = "multi, sadd rq:queues rq:queue:default, exec"
-    assert first("sadd", "rq:queues", "rq:queue:default") == 1
-    with paused(cluster):
-        send(first, registration)
-        first.socket.shutdown(socket.SHUT_WR)
-        assert [first.read(), first.read()] == [OK, QUEUED]
-        with pytest.raises(EOFError):
-            first.read()
-    send(second, registration)
-    assert [second.read() for _ in range(3)] == [OK, QUEUED, [0]]
-
-
-def test_write_that_a_worker_sends_again_is_executed(cluster, kv, start_gateway, monkeypatch):
-    monkeypatch.setattr(limits, "RESEND_S", 600.0)
-    _, connect = start_gateway(cluster.manager, hold="auto")
-    first, second = connect(), connect()
-    with paused(cluster):
-        send(first, "set celery-task-meta-1 done")
-        first.socket.shutdown(socket.SHUT_WR)
-        with pytest.raises(EOFError):
-            first.read()
-        send(second, "set celery-task-meta-1 done")
-    assert second.read() == OK
 
 
 def test_write_is_abandoned_at_once_if_its_client_leaves_during_a_later_run(gateway, ask, monkeypatch):

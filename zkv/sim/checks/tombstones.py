@@ -19,7 +19,7 @@ request for a lease."""
 
 def check_tombstones_dropped(sim: SimCluster, wait: Callable[[Callable[[], bool], float], bool]) -> None:
     """Raise `Violation` unless the replicas drop the tombstones that they have now. `wait` is `SimRun.wait`."""
-    for process in sim.nodes.values():
+    for process in sim.by_boot.values():  # `nodes` lacks a node if a second process has been started under its name
         process.core.state.storage.tombstones.keep_ms = 0  # no run can afford to wait for the default `tombstone_ms`
     present = set(_tombstones(sim))
     sim.counters["tombstones awaited"] += len(present)

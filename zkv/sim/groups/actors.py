@@ -1,6 +1,6 @@
 """What the clients of the group workload do. Producers and workers run the production client's code.
 
-The gateway is not simulated, so Redis's consumers send the calls that it would send for their commands.
+Redis's consumers use no gateway here, but send the calls that it would send for their commands.
 """
 
 from __future__ import annotations

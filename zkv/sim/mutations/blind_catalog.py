@@ -38,6 +38,7 @@ from zkv.sim.mutations import (  # noqa: F401
     dump_catalog,
     group_catalog,
     health_catalog,
+    host_catalog,
     load_catalog,
     missing_key_catalog,
     namespace_catalog,

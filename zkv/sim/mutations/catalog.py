@@ -104,7 +104,7 @@ dump_mutation, disk_mutation, standby_mutation = map(_for_variant, ("dumps", "di
 transaction_mutation, bulk_mutation, user_mutation = map(_for_variant, ("transactions", "bulk", "users"))
 watched_mutation, quota_mutation, group_mutation = map(_for_variant, ("watched", "quotas", "groups"))
 cached_mutation, cached_transaction_mutation = map(_for_variant, ("cached", "transactions cached"))
-load_mutation = _for_variant("loads")
+load_mutation, gateway_mutation, recipe_mutation = map(_for_variant, ("loads", "gateway", "recipes"))
 
 
 @contextmanager

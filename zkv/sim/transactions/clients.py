@@ -50,7 +50,7 @@ class ClientWorkload(ABC):
         """`expires` says whether keys may get a TTL."""
         self.sim, self._in_fault_phase = sim, in_fault_phase
         rng = self.rng = random.Random(f"{sim.seed} transactions")
-        self.timeline = Timeline(sim.commit_checker)
+        self.timeline = Timeline(sim.commit_checker, sim.separate_namespaces)
         self.actions = Actions(sim, rng, self.timeline, expires=expires)
         self._fault_rate = 0.0
         """Probability that a client dies or pauses at a step of a transaction."""

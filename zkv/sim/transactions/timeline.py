@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from zkv.checkers.serializability import NOT_DONE, OK
@@ -59,8 +59,9 @@ class WriteSet(NamedTuple):
 class Timeline:
     """The writes of bytes keys in one run."""
 
-    def __init__(self, commits: CommitChecker) -> None:
-        self._commits = commits
+    def __init__(self, commits: CommitChecker, separate_namespaces: Container[str] = ()) -> None:
+        """Steps that write to `separate_namespaces` belong to other parts, and are left out."""
+        self._commits, self._separate_namespaces = commits, separate_namespaces
         self._steps: list[list[Write]] = []
         self._applied_ms: list[int] = []
         """The cluster time of each of `_steps` at its primary."""
@@ -83,6 +84,8 @@ class Timeline:
         """Record the writes that a node has applied at its time `cluster_ms`."""
         for step in self._commits.steps_in(part):
             rows = [(part.shards[at], part.versions[at], as_named(part.keys[at]), part.values[at]) for at in step]
+            if any(not is_internal(key) and split(key)[0] in self._separate_namespaces for _, _, key, _ in rows):
+                continue
             if isinstance(rows[0][2], bytes) and rows[0][:2] not in self._known:
                 self._known.update(row[:2] for row in rows)
                 expiries = [part.expiries[at] if part.expiries else 0 for at in step]

@@ -220,11 +220,11 @@ def _rows_of(entries: Entries) -> Iterator[tuple[Any, tuple[int, Any, int]]]:
     return zip(entries.keys, zip(*columns, strict=True), strict=True)
 
 
-def with_key_prefix(dump: bytes, prefix: str) -> bytes:
+def with_key_prefix(sim: SimCluster, dump: bytes, prefix: str) -> bytes:
     """Return the dump with `prefix` added to each key.
 
-    Entries from earlier loads are omitted, because their number would grow with every round. So are bytes keys,
-    which belong to the transactions.
+    Entries from earlier loads are omitted, because their number would grow with every round. So are the keys
+    of the parts that have their own history, which may be collections.
     """
     sink = io.BytesIO()
     writer = DumpWriter(sink)
@@ -232,7 +232,9 @@ def with_key_prefix(dump: bytes, prefix: str) -> bytes:
         if isinstance(content, Head):
             writer.head(content)
         elif isinstance(content, Entries):
-            kept = [(key, *row) for key, row in _rows_of(content) if type(key) is str and not key.startswith(LOADED)]
+            kept = [
+                (key, *row) for key, row in _rows_of(content) if sim.is_in_history(key) and not key.startswith(LOADED)
+            ]
             if kept:
                 keys, versions, values, expiries = zip(*kept, strict=True)
                 packed = wire.pack_u64(versions), list(values), wire.pack_u64(expiries)

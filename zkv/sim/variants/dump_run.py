@@ -145,7 +145,7 @@ class DumpPart(Part):
                 broken = None if self._has_void_attempts or self.rng.random() < 0.2 else self._partly_loaded
                 self._has_void_attempts = False
                 self.sim.counters["loads repeated"] += broken is not None
-                dump = broken or with_key_prefix(self._last_dump, f"{LOADED}{self.rng.choice((1, 2))}:")
+                dump = broken or with_key_prefix(self.sim, self._last_dump, f"{LOADED}{self.rng.choice((1, 2))}:")
                 self._disrupt(self._load(dump, if_absent=self.rng.random() < 0.3))
 
         self.sim.clock.after(self.rng.uniform(5.0, 120.0), start)
@@ -245,7 +245,7 @@ class DumpPart(Part):
             )
         sim.counters["dumps required on slow links"] += self._round_trip_ms >= SLOW_ROUND_TRIP_MS
         assert self._last_dump is not None
-        dump = with_key_prefix(self._last_dump, f"{LOADED}0:")
+        dump = with_key_prefix(sim, self._last_dump, f"{LOADED}0:")
         if not any(self._succeeds(self._load(dump)) for _ in range(ATTEMPTS)):
             raise Violation(
                 "unavailable", f"loading into a healthy cluster failed {ATTEMPTS} times: {self.run.describe_cluster()}"
@@ -300,7 +300,7 @@ class DumpPart(Part):
                 for key, (version, value, _) in snapshot.rows.items():
                     times = snapshot.began_ms, value, snapshot.ended_ms
                     read = Operation(dump.client.pid, "get", key, *times, OK, version)
-                    if isinstance(key, str):  # only the ledger knows the keys of transactions
+                    if sim.is_in_history(key):  # only the ledger knows the keys of transactions
                         sim.history.operations[key].append(read)
         sim.counters["dump snapshots checked"] += len(self._snapshots)
 

@@ -12,6 +12,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.sim.checks.in_step import FAST_CALL_COUNTERS
 from zkv.sim.checks.one_shard import ShardChecker
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
+from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.overrides import is_overloaded, whole_transactions_if_far
 from zkv.sim.processes import op_counter
 from zkv.sim.run import Part
@@ -110,13 +111,7 @@ class ClientPart(Part, Generic[W]):
         self.workload.start()
 
     def heal(self) -> None:
-        """End the latencies that the settings do not allow for, at which nodes abort transactions (SAFETY 47).
-
-        A rare schedule slows all links, and a direct connection may be three times as slow as its link.
-        """
-        self.sim.network.latency_ms = self._latency_ms
-        shortest_ms, longest_ms = self.sim.direct.latency_ms
-        self.sim.direct.latency_ms = shortest_ms, min(longest_ms, DEFAULT_ROUND_TRIP_MS / 2)
+        end_excess_latency(self.sim, self._latency_ms)
 
     def check_healed(self) -> None:
         with whole_transactions_if_far(self._latency_ms[0]):
@@ -147,3 +142,13 @@ class WatchedPart(Part):
 def namespace_of_run(seed: int) -> str | None:
     """Return the namespace in which the transactions of a seed run."""
     return random.Random(f"{seed} namespace").choices(list(NAMESPACES), list(NAMESPACES.values()))[0]
+
+
+def end_excess_latency(sim: SimCluster, usual_ms: tuple[float, float]) -> None:
+    """End the latencies that the settings do not allow for, at which nodes abort transactions (SAFETY 47).
+
+    A rare schedule slows all links, and a direct connection may be three times as slow as its link.
+    """
+    sim.network.latency_ms = usual_ms
+    shortest_ms, longest_ms = sim.direct.latency_ms
+    sim.direct.latency_ms = shortest_ms, min(longest_ms, DEFAULT_ROUND_TRIP_MS / 2)

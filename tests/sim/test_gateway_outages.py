@@ -1,0 +1,103 @@
+"""Commands that a real gateway holds while its cluster is paused, in virtual time."""
+
+import asyncio
+
+import pytest
+
+from tests.support.hosts import on_host, outage
+from zkv.gateway import limits
+from zkv.sim.gateway.part import GatewayPart
+from zkv.sim.gateway.redis import CLOSED, Redis
+
+holding_all = on_host(GatewayPart, hold="always", orders_by_key=False, held_call_s=limits.HELD_CALL_S)
+holding_queues = on_host(GatewayPart, hold="auto", orders_by_key=False, held_call_s=limits.HELD_CALL_S)
+
+
+async def connect(part, count):
+    """Return connections to one gateway, which has reached the node."""
+    clients = [Redis(part.targets[0]) for _ in range(count)]
+    assert await clients[0]("set a oldest") == "OK"
+    return clients
+
+
+async def abandon(client, *commands):
+    """Send commands and leave. The gateway must drop them."""
+    client.leave_after(0.01)
+    assert (await client.pipeline(*commands))[-1] is CLOSED
+
+
+@holding_all
+async def test_commands_of_a_client_that_has_left_do_not_follow_those_that_it_sends_again(part):
+    first, second = await connect(part, 2)
+    async with outage(part):
+        await abandon(first, "set a old", "ping", "set a old", "incr n")
+        second.send("set a new", "incr n")
+    assert [await second.read(), await second.read(), await second("mget a n")] == ["OK", 1, ["new", "1"]]
+
+
+@holding_all
+async def test_item_that_is_popped_for_a_client_that_has_left_goes_back(part):
+    client, other = await connect(part, 2)
+    await client("rpush jobs a b")
+    async with outage(part):
+        client.send("blpop jobs 1")
+        client.leave_after(0.01)
+    assert await client.read() is CLOSED
+    assert await other("lrange jobs 0 -1") == ["a", "b"]
+
+
+@holding_all
+async def test_gateway_stops_while_it_holds_commands(part):
+    clients = await connect(part, 3)
+    async with outage(part):
+        for client, text in zip(clients, ["incr n", "blpop b 0", "dbsize"], strict=True):
+            client.send(text)
+        await asyncio.sleep(1)
+        part.stops[part.targets[0]].set()
+        await asyncio.sleep(5)
+        assert not part.targets[0].alive
+        assert [await client.read() for client in clients] == [CLOSED] * 3
+
+
+@holding_all
+async def test_long_pipeline_of_a_client_that_has_left_is_dropped(part, monkeypatch):
+    monkeypatch.setattr(limits, "BACKLOG_BYTES", 1000)
+    client, other = await connect(part, 2)
+    async with outage(part):
+        client.send("get a")
+        await asyncio.sleep(0.01)
+        await abandon(client, *["set a " + "x" * 2000] * 10)
+    assert await other("get a") == "oldest"
+
+
+@holding_queues
+async def test_exec_is_held_if_one_of_its_commands_is_and_a_pipeline_decides_for_each(part):
+    producer, mixed, other = await connect(part, 3)
+    async with outage(part):
+        producer.send("multi", "incr n", "incr arq:job:1", "incr m", "exec")
+        mixed.send("get a", "exists rq:job:1", "exists rq:job:2")
+        assert await mixed.read() == "TRYAGAIN"
+        assert await other.pipeline("multi", "get a", "exec") == ["OK", "QUEUED", "TRYAGAIN"]
+    assert [await producer.read() for _ in range(5)][-1] == [1, 1, 1]
+    assert [await mixed.read(), await mixed.read()] == [0, 0]
+
+
+@pytest.mark.parametrize("text", ["incr n", "multi,incr n,exec", "incr n,incr m,incr o"], ids=["one", "exec", "three"])
+@holding_all
+async def test_write_that_is_sent_again_after_a_timeout_gets_unknown(part, text):
+    first, second = await connect(part, 2)
+    commands = text.split(",")
+    async with outage(part):
+        await abandon(first, *commands)
+        second.send(*commands)
+    assert [await second.read() for _ in commands].count("UNKNOWN") == text.count("incr")
+    assert await second("incr n") in (1, 2)  # only one copy was expected, and the EXEC has ended
+
+
+@pytest.mark.parametrize("text", ["multi,sadd rq:queues rq:queue:default,exec", "set celery-task-meta-1 done"])
+@holding_queues
+async def test_write_that_a_task_queue_may_repeat_is_executed_again(part, text):
+    first, second = await connect(part, 2)
+    async with outage(part):
+        await abandon(first, *text.split(","))
+    assert await second(*text.split(",")) in ("OK", [0], [1])

@@ -1,0 +1,44 @@
+"""Run a test that is a coroutine on a simulated host, in virtual time and without random faults."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from functools import wraps
+from inspect import signature
+
+from zkv.core.settings import ClusterSettings
+from zkv.sim.cluster import SimCluster
+from zkv.sim.run import SimRun
+
+
+def on_host(part_class, **attributes):
+    """Decorate a test whose first argument is a part with these attributes, on a healthy cluster of one node."""
+
+    def decorate(test):
+        @wraps(test)
+        def run_test(**arguments):
+            run = SimRun(1, {"hosts": part_class})
+            part = run.parts["hosts"]
+            run.in_fault_phase = False
+            run.sim = part.sim = SimCluster(1, ClusterSettings(nodes=1, replicas=1, shards=2))
+            part.prepare()
+            vars(part).update(attributes)
+            with part.overrides():
+                assert run.wait(lambda: run.sim.map.version, 3000)
+                part.start()
+                run.sim.run(part.now_ms + 100)
+                part.complete(part.new_host(), test(part, **arguments))
+                part.check()
+
+        run_test.__signature__ = signature(test).replace(parameters=list(signature(test).parameters.values())[1:])
+        return run_test
+
+    return decorate
+
+
+@asynccontextmanager
+async def outage(part):
+    """Pause the node during the block, and for longer than a timeout after it."""
+    part.sim.nodes["server1"].pause()
+    yield
+    await asyncio.sleep(1.2 * part.timeout_s)
+    part.sim.nodes["server1"].resume()

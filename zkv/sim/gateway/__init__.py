@@ -1,0 +1,10 @@
+"""Run two real gateways and their Redis clients (`--gateway`).
+
+- `redis`: a Redis client.
+- `servers`: the gateways, with their settings and faults.
+- `appends`: commands, pipelines, transactions and resent writes on shared keys, which must be strictly serializable.
+- `dialogues`: commands on private keys, whose replies are known.
+- `pops`: blocking pops.
+- `messages`: Pub/Sub.
+- `part`: the part that runs all of them.
+"""

@@ -1,0 +1,181 @@
+"""Append unique words to shared strings and lists, and read them. The history must be strictly serializable."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import Any, Final, NamedTuple
+
+from zkv.checkers.serializability import NOT_DONE, OK, Append, Read, Transaction
+from zkv.gateway import limits
+from zkv.gateway.resends import RESENT
+from zkv.sim.gateway.redis import CLOSED, Redis, outcome_of
+from zkv.sim.gateway.servers import Servers
+from zkv.sim.hosts.part import OVERTIME_S
+
+STRINGS: Final = "text1", "text2", "rq:text"
+LISTS: Final = "list1", "rq:list"
+"""Commands on the keys of RQ are held."""
+KEYS: Final = *STRINGS, *LISTS
+
+
+class Command(NamedTuple):
+    """An append of a word, or without one a read."""
+
+    key: str
+    word: str = ""
+
+    def __str__(self) -> str:
+        if self.key in LISTS:
+            return f"RPUSH {self.key} {self.word}" if self.word else f"LRANGE {self.key} 0 -1"
+        return f"APPEND {self.key} {self.word}," if self.word else f"GET {self.key}"
+
+
+def _words(reply: Any) -> list[str]:
+    return reply if isinstance(reply, list) else (reply or "").split(",")[:-1]
+
+
+class Appends:
+    """The activities on the shared keys."""
+
+    def __init__(self, part: Servers) -> None:
+        self._part, self._rng, self._counters = part, part.rng, part.sim.counters
+        self._lengths: dict[Command, int] = {}
+        """The number of words that each append has reported."""
+
+    def _commands(self, count: int) -> list[Command]:
+        rng = self._rng
+        keys, write_share = rng.sample(KEYS, rng.choice((1, 2, 4))), rng.choice((0.1, 0.6, 1.0))
+        return [Command(rng.choice(keys), self._part.unique() * (rng.random() < write_share)) for _ in range(count)]
+
+    def _begin(self, redis: Redis, commands: list[Command]) -> Transaction:
+        transaction = self._part.begin(redis.server.pid)
+        transaction.steps = [Append(*command) for command in commands if command.word]
+        return transaction
+
+    def _finish(self, transaction: Transaction, commands: list[Command], replies: Any) -> None:
+        """Record the replies to the commands of a transaction, or the error or nil that it has got as a whole."""
+        outcome = NOT_DONE if replies is None else outcome_of(replies)
+        self._counters[f"Redis commands with the outcome {outcome}"] += 1
+        self._part.finish(transaction, outcome)
+        if outcome != OK:
+            return
+        transaction.steps = []
+        for command, reply in zip(commands, replies, strict=True):
+            self._part.require(outcome_of(reply) == OK, "partial-transaction", f"{commands} got {replies}")
+            transaction.steps.append(Append(*command) if command.word else Read(command.key, _words(reply)))
+            if command.word:
+                self._lengths[command] = reply if command.key in LISTS else reply // len(f"{command.word},")
+
+    def _finish_single(self, transaction: Transaction, command: Command, reply: Any) -> None:
+        self._finish(transaction, [command], [reply] if outcome_of(reply) == OK else reply)
+
+    def _is_held(self, commands: list[Command]) -> bool:
+        is_of_queue = any(command.key.startswith("rq:") for command in commands)
+        return self._part.hold == "always" or (self._part.hold == "auto" and is_of_queue)
+
+    def _check_time(self, redis: Redis, began_ms: float, reply: Any, *, is_held: bool, is_single: bool = False) -> None:
+        """Check that a held command has not failed early, and that any other has been answered in time."""
+        part = self._part
+        taken_s = part.seconds_since(redis.server, began_ms)
+        problem = f"a command that is {'' if is_held else 'not '}held got {reply!r} after {taken_s:.2f} s"
+        part.require(getattr(reply, "text", "") != RESENT, "unexpected-error", problem)
+        if is_held:
+            self._counters["commands held beyond their deadline"] += taken_s > limits.DEADLINE_S
+            part.require(reply != "TRYAGAIN" or taken_s > 2 * limits.DEADLINE_S, "unexpected-error", problem)
+            # A node may have dropped the result for lack of memory, and waiting would not bring it back.
+            if reply == "UNKNOWN" and "the result is lost" not in reply.text and part.has_steady_time:
+                part.require(taken_s > 0.9 * limits.HELD_CALL_S, "unexpected-error", problem)
+        elif part.has_served_since(redis.server, began_ms):
+            overtime_s = 0.05 if is_single else limits.DEADLINE_S + OVERTIME_S
+            part.require(taken_s < limits.DEADLINE_S + overtime_s, "stuck-call", problem)
+
+    async def pipeline(self, commands: list[Command] | None = None) -> None:
+        """Send commands together. They must take effect in their order, or with `orders_by_key` in that of each key."""
+        part, commands = self._part, commands or self._commands(self._rng.choice((1, 1, 2, 4, 7)))
+        name = part.unique()
+        earlier: dict[str, list[str]] = defaultdict(list)
+        with part.connect() as redis:
+            is_worker = part.hold != "never" and self._rng.random() < 0.15
+            if is_worker:
+                await redis("SET rq:worker:1 busy")
+            transactions = [self._begin(redis, [command]) for command in commands]
+            redis.send(*map(str, commands))
+            for command, transaction in zip(commands, transactions, strict=True):
+                reply = await redis.read()
+                self._finish_single(transaction, command, reply)
+                part.require(not is_worker or reply != "UNKNOWN", "unexpected-error", f"a worker got {reply!r}")
+                is_held = is_worker or self._is_held([command])
+                if is_held or transaction is transactions[0]:
+                    self._check_time(redis, transaction.start_ms, reply, is_held=is_held, is_single=len(commands) == 1)
+                if transaction.outcome == OK:  # an imaginary list tells the checker the order
+                    order = f"the order of pipeline {name} {command.key if part.orders_by_key else ''}"
+                    word = part.unique()
+                    transaction.steps += Read(order, tuple(earlier[order])), Append(order, word)
+                    earlier[order].append(word)
+
+    async def append_to_one_key(self) -> None:
+        """Send a pipeline that the gateway can execute with one request."""
+        key = self._rng.choice(KEYS)
+        await self.pipeline([Command(key, self._part.unique()) for _ in range(self._rng.choice((1, 3)))])
+
+    async def transaction(self) -> None:
+        """Run an EXEC, often after reading watched keys. Those reads then count as a part of it."""
+        part, rng = self._part, self._rng
+        commands = self._commands(rng.choice((1, 2, 4)))
+        watched = [Command(key) for key in rng.sample(KEYS, rng.choice((0, 1, 1, 2)))]
+        with part.connect() as redis:
+            seen = []
+            for read in watched:
+                await redis.pipeline(f"WATCH {read.key}")  # if this fails, the EXEC must fail too
+                seen.append(await redis(str(read)))
+                await asyncio.sleep(part.moment_s())
+            transaction = self._begin(redis, commands)
+            # No batch can contain this command, so the EXEC then runs as a transaction function.
+            extra = ["LMOVE nothing nowhere LEFT LEFT"] * (rng.random() < 0.4)
+            *_, reply = await redis.pipeline("MULTI", *map(str, commands), *extra, "EXEC")
+            replies = seen + reply[: len(commands)] if isinstance(reply, list) else reply
+            self._finish(transaction, watched + commands, replies)
+            self._check_time(redis, transaction.start_ms, reply, is_held=self._is_held(commands))
+            part.require(watched or reply is not None, "wrong-result", "an EXEC without WATCH got nil")
+            self._counters["EXECs that a WATCH has stopped"] += reply is None
+
+    async def read_strings(self) -> None:
+        """Read several keys with one command."""
+        with self._part.connect() as redis:
+            transaction = self._begin(redis, [])
+            self._finish(transaction, list(map(Command, STRINGS)), await redis(f"MGET {' '.join(STRINGS)}"))
+
+    async def resend(self) -> None:
+        """Leave during a held write, and send it again if the gateway drops it. It must not take effect twice."""
+        part, command = self._part, Command(self._rng.choice(("rq:text", "rq:list")), self._part.unique())
+        is_exec = self._rng.random() < 0.4
+        texts = ["MULTI", str(command), "EXEC"] if is_exec else [str(command)]
+        with part.connect() as redis:
+            await redis("PING")
+            transaction = self._begin(redis, [command])
+            redis.leave_after(self._rng.uniform(0.0, limits.DEADLINE_S))
+            *_, reply = await redis.pipeline(*texts)
+        self._finish(transaction, [command], reply if is_exec or outcome_of(reply) != OK else [reply])
+        if part.hold == "never" or not part.has_served_since(redis.server, transaction.start_ms):
+            return
+        taken_s = part.seconds_since(redis.server, transaction.start_ms)
+        part.require(
+            taken_s < 1.2 * limits.DEADLINE_S + 0.1, "stuck-call", f"{texts} was held after its client had left"
+        )
+        if reply is CLOSED:
+            with Redis(redis.server) as redis:
+                *_, reply = await redis.pipeline(*texts)
+            self._counters["resent writes refused"] += getattr(reply, "text", "") == RESENT
+
+    async def read_all(self) -> None:
+        """Read all keys, and compare them with the lengths that the appends have reported."""
+        for key in KEYS:
+            with self._part.connect() as redis:
+                transaction = self._begin(redis, [])
+                reply = await redis(str(Command(key)))
+            self._finish_single(transaction, Command(key), reply)
+            self._part.check()
+            for length, word in enumerate(_words(reply), 1):
+                reported = self._lengths.get(Command(key, word), length)
+                self._part.require(reported == length, "wrong-result", f"{word} is word {length}, not {reported}")

@@ -1,0 +1,68 @@
+"""Define the mutations of the programs that run on hosts: the gateway, and the locks and mirrors of `AsyncClient`."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from zkv.client.recipes.lock_record import LockRecord
+from zkv.client.recipes.locks import AsyncLock
+from zkv.client.recipes.mirrors import MirrorOperations
+from zkv.gateway import subscriptions
+from zkv.gateway.commands.pops import ListPop
+from zkv.gateway.database import Database
+from zkv.gateway.resends import AbandonedWrites
+from zkv.sim.mutations.catalog import gateway_mutation, recipe_mutation
+from zkv.sim.mutations.patch import Patch
+
+
+@gateway_mutation
+def exec_ignores_watched_keys(patch: Patch) -> None:
+    """An EXEC commits although a watched key has been written."""
+    execute: Any = patch.set(
+        Database,
+        "execute_atomically",
+        lambda self, plans, watched=None, on_run=bool: execute(self, plans, on_run=on_run),
+    )
+
+
+@gateway_mutation
+def resent_write_executed(patch: Patch) -> None:
+    """The gateway forgets a held write whose client has left, and executes the copy that the client sends."""
+    patch.set(AbandonedWrites, "add", lambda *_: None)
+
+
+@gateway_mutation
+def abandoned_pop_keeps_its_item(patch: Patch) -> None:
+    """The gateway does not put back an item that it has popped for a client that has left."""
+    patch.set(ListPop, "put_back", lambda *_: asyncio.sleep(0))
+
+
+@gateway_mutation
+def subscription_overtakes_messages(patch: Patch) -> None:
+    """A subscription changes before the messages that were published earlier have been delivered."""
+    patch.set(subscriptions._Feed, "catch_up", lambda *_: asyncio.sleep(0))
+
+
+@recipe_mutation
+def lock_taken_over_by_own_ttl(patch: Patch) -> None:
+    """A waiting client takes a lock over after its own time to live, instead of the holder's."""
+    patch.set(LockRecord, "lifetime_s", lambda self, value: self.ttl_s)
+
+
+@recipe_mutation
+def cancelled_task_keeps_its_lock(patch: Patch) -> None:
+    """A task that is cancelled while it acquires a lock does not release it."""
+    patch.set(AsyncLock, "_run_cleanup", lambda *_: None)
+
+
+@recipe_mutation
+def mirror_ignores_deletes(patch: Patch) -> None:
+    """A mirror keeps the keys that have been deleted."""
+    apply: Any = patch.set(
+        MirrorOperations,
+        "_apply",
+        lambda self, feed, changes: apply(
+            self, feed, changes._replace(rows=[row for row in changes.rows if row[2] is not None])
+        ),
+    )

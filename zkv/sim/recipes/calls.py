@@ -1,0 +1,141 @@
+"""Append unique words to shared keys in every way that the client offers, and read them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from zkv import AsyncTransaction
+from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN, Append, Read
+from zkv.errors import ClosedError, ZkvError
+from zkv.sim.hosts.host import current_host
+from zkv.sim.hosts.part import FAILURES, OVERTIME_S, Disturbed, expect
+from zkv.sim.recipes.programs import Programs
+
+KEYS: Final = "words1", "words2", "words3"
+
+
+class Calls:
+    """The activities on plain keys."""
+
+    def __init__(self, part: Programs) -> None:
+        self._part, self._rng = part, part.rng
+
+    @contextmanager
+    def _recorded(self, name: str, overtime_s: float = OVERTIME_S) -> Iterator[list[Append | Read]]:
+        """Add the call in the block to the history, and check that it ends in time. Yield the list of its steps."""
+        part, host = self._part, current_host()
+        transaction = part.begin(f"{name} of {host.pid}")
+        try:
+            yield transaction.steps
+        except (ZkvError, Disturbed) as error:
+            part.finish(transaction, UNKNOWN if getattr(error, "outcome_unknown", False) else NOT_DONE)
+            raise
+        else:
+            part.finish(transaction, OK)
+            part.sim.counters[f"calls of {name}"] += 1
+        finally:
+            is_late = part.now_ms - transaction.start_ms > 1000 * (part.timeout_s + overtime_s)
+            if is_late and host.has_run_since(transaction.start_ms):
+                part.require(False, "stuck-call", f"a call has outlasted its timeout: {transaction}")
+
+    async def single(self) -> None:
+        """Append or read with one operation."""
+        key, word, kv = self._rng.choice(KEYS), self._part.unique(), self._part.kv
+        with self._recorded("one operation", overtime_s=0.05) as steps:
+            if self._rng.random() < 0.4:
+                steps.append(Append(key, word))
+                await kv.append(key, f" {word}")
+            else:
+                value = await kv.get(key, "", read=self._rng.choice(("primary", "cached")))
+                steps.append(Read(key, value.split()))
+
+    async def gather(self) -> None:
+        """Start operations in one iteration of the loop, and close a client that shares their connection."""
+
+        async def use_and_close() -> None:
+            async with self._part.new_client() as other:
+                read = asyncio.ensure_future(other.get(KEYS[0]))
+                read.add_done_callback(lambda _: read.cancelled() or read.exception())
+            with suppress(ClosedError):
+                await read
+
+        singles = [self._part.interrupt(self.single) for _ in range(4)]
+        for result in await asyncio.gather(use_and_close(), *singles, return_exceptions=True):
+            if isinstance(result, Exception) and not isinstance(result, FAILURES):
+                raise result
+
+    async def update(self) -> None:
+        """Append with `update`."""
+        key, word = self._rng.choice(KEYS[:2]), self._part.unique()
+        with self._recorded("update") as steps:
+            steps.append(Append(key, word))
+            value = await self._part.kv.update(key, lambda words: f"{words} {word}", "")
+            steps.append(Read(key, value.split()))
+
+    async def transact(self) -> None:
+        """Read two keys and append to some of them, in a function that sometimes raises an exception."""
+        rng, keys = self._rng, self._rng.sample(KEYS, 2)
+        written, fails = keys[: rng.randrange(3)], rng.random() < 0.1
+
+        async def function(tx: AsyncTransaction) -> list[Append | Read]:
+            steps.clear()
+            for key in keys:
+                value = await tx.get(key, "")
+                steps.append(Read(key, value.split()))
+                if key in written:
+                    steps.append(Append(key, word := self._part.unique()))
+                    await tx.put(key, f"{value} {word}")
+            expect(not fails, "the function has given up")
+            return steps.copy()
+
+        with self._recorded("transact") as steps:
+            result = await self._part.kv.transact(function)
+            self._part.require(result == steps, "wrong-result", "transact has returned the result of an earlier run")
+
+    async def batch(self) -> None:
+        """Append to two keys in an atomic pipeline."""
+        with self._recorded("an atomic pipeline") as steps:
+            async with self._part.kv.pipeline(atomic=True) as pipeline:
+                for key in self._rng.sample(KEYS, 2):
+                    steps.append(Append(key, word := self._part.unique()))
+                    pipeline.append(key, f" {word}")
+
+    async def read_all(self) -> None:
+        """Read all keys at one moment."""
+        with self._recorded("an atomic mget") as steps:
+            values = await self._part.kv.mget(KEYS, "", atomic=True)
+            steps += [Read(key, value.split()) for key, value in zip(KEYS, values, strict=True)]
+
+    async def cancel_write(self) -> None:
+        """Cancel a write. It must take effect before the next call on its key, or never (SAFETY 24)."""
+        part, key = self._part, self._part.unique()
+        if self._rng.random() < 0.5:
+            part.block(current_host(), "requests", 0.0001, drops=True)  # only a retry could then deliver the write
+        await part.cancel_soon(part.kv.put(key, 1) if self._rng.random() < 0.6 else part.kv.mput({key: 1}))
+        first = await part.kv.get(key)
+        await asyncio.sleep(self._rng.choice((0.01, 0.3)))
+        part.require(await part.kv.get(key) == first, "out-of-order", f"a cancelled write of {key} came after a read")
+
+    async def cancel_pop(self) -> None:
+        """Cancel a pop, whose item must then be put back."""
+        deque = self._part.kv.deque(self._part.unique())
+        await deque.extend("ab")
+        is_cancelled = await self._part.cancel_soon(deque.popleft(timeout_s=self._rng.choice((0, 1))))
+        left: Any = await deque.get(slice(None))
+        expect(left == (["a", "b"] if is_cancelled else ["b"]), f"a pop has left {left}; cancelled: {is_cancelled}")
+
+    async def update_expiring(self) -> None:
+        """Update a new key from two connections at once. No update may be lost, and the key must keep its TTL."""
+        part, key = self._part, self._part.unique()
+
+        async def add_two() -> None:
+            async with part.new_client(subscribe=False) as other:
+                await other.update(key, lambda number: number + 2, 0, ttl_s=10**6)
+
+        await asyncio.gather(add_two(), part.kv.update(key, lambda number: number + 1, 0))
+        total = await part.kv.update(key, lambda number: number + 1, 0)
+        part.require(total == 4, "lost-write", f"updates by 2, 1 and 1 have made {key} {total}")
+        part.require(0 < (await part.kv.ttl(key) or 0) < 10**7, "wrong-ttl", f"an update has removed the TTL of {key}")

@@ -1,0 +1,157 @@
+"""Acquire, renew, outlast and release locks. No lock may be `held` once a higher token has been given out."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import suppress
+from functools import partial
+
+from zkv import AsyncLock
+from zkv.errors import LockLost, TimedOut
+from zkv.runtime.clock import now_s
+from zkv.sim.hosts.host import Host, current_host
+from zkv.sim.hosts.part import FAILURES, Disturbed, expect
+from zkv.sim.recipes.programs import Programs
+
+
+class Locks:
+    """The activities on locks."""
+
+    def __init__(self, part: Programs) -> None:
+        self._part, self._rng, self._counters = part, part.rng, part.sim.counters
+        self._tokens: dict[str, list[int]] = defaultdict(lambda: [0])
+        self._holders: dict[AsyncLock, Host] = {}
+        """The locks that have been acquired, except while they are being released."""
+        self._idle: dict[Host, list[AsyncLock]] = defaultdict(list)
+        """Lock objects to be used again, with what they remember of their failed attempts."""
+
+    def _require(self, condition: object, problem: str) -> None:
+        self._part.require(condition, "wrong-lock", problem)
+
+    def _check_exclusion(self) -> None:
+        for lock, host in self._holders.items():
+            newest = max(self._tokens[lock.name])
+            if lock.token != newest and self._part.has_steady_time:
+                is_held = host.evaluate(partial(getattr, lock, "held"))
+                self._require(not is_held, f"{host.pid} holds the token {lock.token}, but {newest} exists")
+
+    async def _acquire(self, lock: AsyncLock, timeout_s: float) -> None:
+        tokens = self._tokens[lock.name]
+        newest, began_s = max(tokens), now_s()
+        self._holders.pop(lock, None)
+        token = await lock.acquire(timeout_s)
+        self._require(token > newest and token not in tokens, f"the token {token} was given out after {newest}")
+        tokens.append(token)
+        self._counters["locks acquired"] += 1
+        self._check_holder(lock, token, began_s)
+
+    def _check_holder(self, lock: AsyncLock, token: int | None, began_s: float) -> None:
+        """Check a lock after an acquisition or a renewal that began at this time."""
+        self._require(lock.token == token, f"the token {token} has become {lock.token}")
+        self._require(lock.held or now_s() >= began_s + lock.ttl_s, f"{lock} has expired early")
+        self._holders[lock] = current_host()
+        self._check_exclusion()
+
+    async def _renew(self, lock: AsyncLock) -> None:
+        token, newest, began_s = lock.token, max(self._tokens[lock.name]), now_s()
+        await lock.renew()
+        self._require(token == newest, f"the token {token} was renewed after {newest} had been given out")
+        self._counters["locks renewed"] += 1
+        self._check_holder(lock, token, began_s)
+
+    async def _release(self, lock: AsyncLock) -> None:
+        del self._holders[lock]
+        try:
+            await lock.release()
+            self._require(lock.token is None, f"{lock} has a token after its release")
+        finally:
+            self._holders[lock] = current_host()
+            self._check_exclusion()
+
+    async def contend(self) -> None:
+        """Hold the shared lock for a while, which may be longer than its time to live."""
+        part, rng, idle = self._part, self._rng, self._idle[current_host()]
+        lock = idle.pop() if idle else part.kv.lock("shared", rng.choice((0.05, 0.15, 0.4)))
+        valid_until_s = now_s() + lock.ttl_s
+        try:
+            await self._acquire(lock, rng.choice((0.0, 0.1, 1.0)))
+            for _ in range(rng.choice((0, 1, 3))):
+                await asyncio.sleep(lock.ttl_s * rng.choice((0.0, 0.1, 0.6, 1.3)))
+                began_s = now_s()
+                with suppress(*FAILURES):
+                    await self._renew(lock)
+                    valid_until_s = began_s + lock.ttl_s
+            await asyncio.sleep(lock.ttl_s * rng.choice((0.0, 0.0, 0.1, 1.3)))
+            await self._release(lock)
+        except LockLost:
+            self._counters["locks lost"] += 1
+            self._require(now_s() >= valid_until_s or not part.has_steady_time, f"{lock} was lost within its ttl_s")
+            self._require(lock.token is None, f"{lock} has a token after its loss")
+        finally:
+            if lock.token is None and rng.random() < 0.7:
+                idle.append(lock)
+
+    async def take_over(self) -> None:
+        """Take over a lock that is not renewed, by single attempts of new objects. Its holder must learn of that."""
+        part, name = self._part, self._part.unique()
+        first = part.kv.lock(name, 0.2)
+        await self._acquire(first, part.timeout_s)
+        for _ in range(10):
+            with suppress(TimedOut):
+                await self._acquire(part.kv.lock(name, self._rng.choice((0.01, 10))), 0)
+                break
+            await asyncio.sleep(0.07)
+        else:
+            raise Disturbed("an expired lock is not taken over")
+        with suppress(LockLost):
+            await self._rng.choice((self._renew, self._release))(first)
+            raise Disturbed("a lock that was taken over has been released without LockLost")
+
+    async def lose_reply(self) -> None:
+        """Delay the reply to a call on a lock, while a task on the other host waits for that lock."""
+        part, host, name = self._part, current_host(), self._part.unique()
+        call = self._rng.choice((None, self._renew, self._release))
+        lock = part.kv.lock(name, 60 if call == self._release else 0.1)
+
+        async def compete() -> None:
+            await asyncio.sleep(part.moment_s())
+            await self._acquire(part.kv.lock(name, 0.1), 0.3)
+
+        if call is not None:
+            await self._acquire(lock, part.timeout_s)
+        if part.run.in_fault_phase:
+            part.once(next(other for other in part.targets if other is not host), compete)
+            part.block(host, "replies", 0.35 if call == self._release else 0.09)
+            with suppress(LockLost):
+                await (call(lock) if call else self._acquire(lock, part.timeout_s))
+
+    async def share(self) -> None:
+        """Let tasks share an object. They must enter one by one and in order, even if the lock expires."""
+        part = self._part
+        lock = part.kv.lock(part.unique(), self._rng.choice((0.01, 10)))
+        events: list[int] = []
+
+        async def enter(number: int) -> None:
+            with suppress(LockLost):
+                async with lock:
+                    self._require(len(events) % 2 == 0, "two tasks are in the block of one lock object")
+                    events.append(number)
+                    await asyncio.sleep(0.03)
+                    events.append(number)
+
+        await asyncio.gather(*map(enter, range(3)))
+        expect(events == sorted(events) or lock.ttl_s < 1, f"tasks have got a lock in the order {events}")
+
+    async def cancel(self) -> None:
+        """Cancel a `with` block at any point. The lock must then be free."""
+        part, name = self._part, self._part.unique()
+
+        async def enter() -> None:
+            with suppress(LockLost):
+                async with part.kv.lock(name, 60):
+                    await asyncio.sleep(part.moment_s() / 4)
+
+        for _ in range(3):
+            await part.cancel_soon(enter())
+        await part.kv.lock(name).acquire()

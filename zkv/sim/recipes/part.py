@@ -1,0 +1,50 @@
+"""The part that runs programs with the real `AsyncClient`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from zkv.sim.hosts.host import Host
+from zkv.sim.hosts.part import Activity
+from zkv.sim.recipes.calls import Calls
+from zkv.sim.recipes.locks import Locks
+from zkv.sim.recipes.mirrors import Mirrors
+from zkv.sim.recipes.programs import Programs
+
+
+class RecipePart(Programs):
+    """Each program has a task for each role, and a second one for the role that the seed favours."""
+
+    required_counters = (
+        *(f"programs {what}" for what in ("killed", "paused", "cut off", "that passed their trials")),
+        *(f"calls of {name}" for name in ("one operation", "update", "transact", "an atomic pipeline")),
+        *(f"locks {what}" for what in ("acquired", "renewed", "lost")),
+        "tasks cancelled",
+        "mirrors checked",
+    )
+
+    def start(self) -> None:
+        calls, locks, mirrors = Calls(self), Locks(self), Mirrors(self)
+        private: list[Activity] = [calls.cancel_write, calls.cancel_pop, calls.update_expiring, mirrors.follow_unasked]
+        private += locks.take_over, locks.share, locks.cancel
+        self._trials = [calls.read_all, calls.update, calls.cancel_write, *self.rng.sample(private, 3)]
+        shared: list[list[Activity]] = [
+            [calls.single, calls.update, calls.transact, calls.batch, calls.read_all],
+            [calls.update, calls.transact],
+            [*[locks.contend] * 3, locks.lose_reply],
+            [mirrors.write, mirrors.follow],
+        ]
+        self._roles: list[list[Activity]] = [[partial(self.interrupt, work) for work in role] for role in shared]
+        self._roles.append([*private, *[calls.gather, calls.cancel_write] * 3])
+        self._roles.append(self.rng.choice(self._roles))
+        super().start()
+
+    def start_target(self) -> Host:
+        host = self.new_host()
+        for activities in self._roles:
+            self.repeat(host, activities)
+        return host
+
+    def trials(self) -> tuple[Host, Sequence[Activity]]:
+        return self.rng.choice(self.targets), self._trials
