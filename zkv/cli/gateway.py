@@ -155,10 +155,10 @@ def main(
 
         def announce() -> None:
             echo(f"Serving the namespace {namespace} of the cluster at {location.managers} on {url}")
+            log_unused_settings(*_describe_unused(location))  # scripts take the first line for readiness
             if ready_fd is not None:
                 os.write(ready_fd, f"{url}\n".encode())
 
-        log_unused_settings(*_describe_unused(location))
         tune_garbage_collector()
         with asyncio.Runner(loop_factory=_new_loop) as runner:
             runner.run(_serve(gateway, announce))

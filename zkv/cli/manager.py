@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 import click
@@ -74,7 +75,7 @@ def main(**options: Any) -> None:
 
     from zkv.runtime.manager.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
-    log_unused_settings()
+    log_unused_settings(others_level=logging.INFO)
     run(config)
 
 

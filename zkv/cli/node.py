@@ -3,6 +3,8 @@
 # ruff: noqa: E402
 from __future__ import annotations
 
+import logging
+
 from zkv.runtime.signals import exit_on_signals_as_pid_1
 
 exit_on_signals_as_pid_1()  # before the other imports, which take most of the start-up time
@@ -82,7 +84,7 @@ def main(**options: Any) -> None:
 
     from zkv.runtime.node.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
-    log_unused_settings()
+    log_unused_settings(others_level=logging.INFO)
     run(config)
 
 

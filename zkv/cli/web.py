@@ -68,7 +68,6 @@ def main(
 ) -> None:
     """Serve a live page of a cluster, and /metrics for Prometheus."""
     check_web_installed()
-    log_unused_settings()
     from zkv.launcher.files.rundir import RunDir
 
     host = host.removeprefix("[").removesuffix("]")
@@ -93,6 +92,7 @@ def main(
         echo(
             f"Only keys and queues of the namespace {location.namespace} are listed; the rest shows the whole cluster."
         )
+    log_unused_settings()
     if not hangup_means_exit():
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     if ready_fd is not None:

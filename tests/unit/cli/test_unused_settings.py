@@ -44,7 +44,7 @@ def test_every_variable_is_read_or_named_in_the_log(start, server):
     values = {option.envvar: getattr(option.type, "choices", "1")[0] for option in options}
     like_a_client = {"ZKV_SECRET", "ZKV_SECRET_FILE"} if server == "web" else set()
     for name in KNOWN - GENERAL - like_a_client:
-        read, log = start(server, level=logging.INFO, **{name: values.get(name, "1")})
+        read, log = start(server, level=logging.DEBUG, **{name: values.get(name, "1")})
         assert name in read or name in re.findall(r"\w+", log)
 
 

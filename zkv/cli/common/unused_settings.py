@@ -55,8 +55,8 @@ _NEEDS: Final = {"durability": "data_dir", "keep": "amend"}
 """The options that have no effect without another one."""
 
 
-def log_unused_settings(*more: str) -> None:
-    """Log what the current command ignores, and `more` warnings. Other programs' variables have the level INFO."""
+def log_unused_settings(*more: str, others_level: int = logging.DEBUG) -> None:
+    """Log what the current command ignores, and `more` warnings. Other programs' variables have `others_level`."""
     ctx = click.get_current_context()
     names = {name for name, value in os.environ.items() if value and _is_for_zkv(name)}
     own = {option.envvar for option in ctx.command.params if isinstance(option.envvar, str)}
@@ -65,7 +65,9 @@ def log_unused_settings(*more: str) -> None:
     for line in (*describe_unknown_variables(), *_describe_options(ctx, names), *more):
         logger.warning("%s", line)
     if foreign := sorted((names & KNOWN) - own - GENERAL):
-        logger.info("this process does not use these variables of other zkv programs: %s", ", ".join(foreign))
+        logger.log(
+            others_level, "this process does not use these variables of other zkv programs: %s", ", ".join(foreign)
+        )
 
 
 def describe_unknown_variables() -> Iterator[str]:
