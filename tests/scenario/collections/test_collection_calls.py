@@ -124,6 +124,27 @@ def test_rule_52_retried_pop_gets_its_item_although_other_results_were_dropped(m
     assert items(bench) == ["b"]
 
 
+@pytest.mark.parametrize("successor", ["P", "L"])
+def test_rule_52_retried_pop_gets_its_item_although_its_batch_had_lost_results_before(monkeypatch, successor):
+    monkeypatch.setattr(sessions, "RESULTS_BYTES", 4000)
+    bench = cluster(others="L")
+    push(bench, "a", "b")
+    bench.put("P", S3, "x" * 5000)
+    earlier = bench.op(operations.GETSET, "P", [S3], ["y"], indices=[0])
+    pop = send(bench, *POP, batch=earlier.batch, indices=[1])
+    pop = bench.again(pop, "P")  # the first attempt has the number of the earlier one, and counts as its duplicate
+    if successor == "L":
+        bench.change(s="PB+L")
+        bench.advance(200)
+        bench.change(s="PBL")
+        bench.crash("P")
+        bench.change(s="LB", dead="P")
+        bench.advance(1000)
+    assert result(bench.again(pop, successor)) == "a"
+    assert bench.again(earlier, successor).status == "OVERTAKEN"
+    assert items(bench) == ["b"]
+
+
 @pytest.mark.parametrize("pipeline", ["plain", "atomic"])
 def test_rule_52_retried_pipeline_gets_its_popped_item_although_other_results_were_dropped(monkeypatch, pipeline):
     monkeypatch.setattr(sessions, "RESULTS_BYTES", 4000)

@@ -350,11 +350,7 @@ class Backfills:
                 if record is None:
                     continue  # the watermark has passed this batch in the meantime
                 examined += len(record)
-                part = record.of_shards(backfill.group.shards)
-                if part is not None:
-                    results = False if record.results_dropped else part.results
-                    told = [told for told in record.noop_results.values() if told.shard in backfill.group.shards]
-                    records.append(BatchRecord(batch, part.indices or (), part.shards, part.versions, results, told))
+                records += record.export(batch, backfill.group.shards)
                 if examined >= CHUNK_ENTRIES:
                     yield Session(client, session.watermark, records), examined
                     records, examined = [], 1

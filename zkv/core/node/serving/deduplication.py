@@ -130,7 +130,8 @@ class Deduplicator:
             assert reply.values is not None
             reply.values[position] = result
             reply.seen[position] = reply.versions[position]
-            if record.results_dropped and request.op_at(position) in operations.RETURNING:
+            # Parts that were added after the drop still have their results, which may be popped items (SAFETY 52).
+            if result is None and record.results_dropped and request.op_at(position) in operations.RETURNING:
                 reply.set_status(position, wire.OVERTAKEN)
             return True
         stored_result = record.noop_results.get(index)

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 from msgpack import ExtType
 
 from zkv.core.node.sizes import size_of
-from zkv.core.protocol import wire
+from zkv.core.protocol import messages, wire
 from zkv.core.protocol.collections import CODE_POPPED
 from zkv.core.protocol.messages import NoOpResult, NoOpResultsPart
 from zkv.core.shares import Shares, share_of
@@ -130,6 +130,21 @@ class BatchRecord:
         """Return the stored operations on `shards` as one part, or None if there are none."""
         picked = {row[0]: row for part in self.parts for row in part.rows() if row[1] in shards}
         return SessionPart.of_rows(list(picked.values())) if picked else None
+
+    def export(self, batch: int, shards: Container[int]) -> list[messages.BatchRecord]:
+        """Return the rows from which a learner or a WAL replay rebuilds the operations on `shards`.
+
+        A row either has results or says that they were dropped. Results that were stored after a drop may be popped
+        items (SAFETY 52), so a second row repeats the operations with them.
+        """
+        if (part := self.of_shards(shards)) is None:
+            return []
+        noops = [noop for noop in self.noop_results.values() if noop.shard in shards]
+        row = messages.BatchRecord(batch, part.indices or (), part.shards, part.versions, part.results, noops)
+        if not self.results_dropped:
+            return [row]
+        dropped = row._replace(results=False)
+        return [dropped] if part.results is None else [dropped, row]
 
     def forget(self, shards: AbstractSet[int]) -> None:
         """Forget the operations on `shards`."""

@@ -26,8 +26,8 @@ from zkv.core.node.storage.wal_records import (
     WalRecord,
 )
 from zkv.core.node.wal.recovery import RecoveredShards
-from zkv.core.protocol.messages import BatchRecord, SessionsPart
 from zkv.core.protocol.messages import Session as SessionRow
+from zkv.core.protocol.messages import SessionsPart
 
 
 def header_records(state: NodeState, recovered: RecoveredShards) -> list[WalRecord]:
@@ -58,13 +58,7 @@ def session_rows(state: NodeState) -> list[SessionRow]:
     for client in state.storage.sessions.clients():
         session = state.storage.sessions.find(client)
         assert session is not None
-        records = []
-        for batch, record in session.records.items():
-            part = record.of_shards(everything)
-            if part is not None:
-                results = False if record.results_dropped else part.results
-                told = list(record.noop_results.values())
-                records.append(BatchRecord(batch, part.indices or (), part.shards, part.versions, results, told))
+        records = [row for batch, record in session.records.items() for row in record.export(batch, everything)]
         rows.append(SessionRow(client, session.watermark, records))
     return rows
 
