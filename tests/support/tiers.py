@@ -24,7 +24,8 @@ PIECE_SECONDS = 60
 """A file that takes longer is spread over several tenths."""
 ESSENTIAL = (
     "tests/compat/test_interface.py",
-    "tests/process/client/test_failover.py",
+    "tests/docs/test_references.py",
+    "tests/process/gateway/test_failover.py",
     "tests/project/test_layering.py",
 )
 """Tests that run for every commit, whatever they cost."""
