@@ -136,6 +136,7 @@ def test_command_in_several_steps_equals_redis(ask, redis, kv, row):
 @pytest.mark.slow
 @pytest.mark.parametrize("row", MANY_ITEMS + MANY_KEYS, ids=" ".join)
 def test_command_on_100_000_items_equals_redis(ask, redis, kv, row):
+    ask.socket.settimeout(2 * (limits.DEADLINE_S + limits.EXTRA_S))  # the gateway enforces its own deadline
     run_row(ask, redis, kv, row, 100_000)
 
 

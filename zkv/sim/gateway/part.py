@@ -41,7 +41,11 @@ class GatewayPart(Servers):
             *[partial(dialogues.observe_pipeline, self)] * 3,
             pops.leave_during_pop,
         ]
-        self._trials = [partial(dialogues.observe_pipeline, self), pops.wait_in_line, *self.rng.sample(private, 3)]
+        self._trials: list[Activity] = [
+            partial(dialogues.observe_pipeline, self),
+            pops.wait_in_line,
+            *self.rng.sample(private, 3),
+        ]
         self._trials += self._outage, appends.read_all, pops.count_items
         shared: list[Activity] = [appends.pipeline, appends.transaction]
         self._in_outages = [*shared, *[appends.append_to_one_key] * 3, appends.resend, pops.pop, messages.publish]
