@@ -12,19 +12,15 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from typing import Any, ClassVar, Final, TypeVar
 
-from zkv.checkers.linearizability import COUNTER, EXPIRING, LOG, OK
+from zkv.checkers.linearizability import COUNTER, EXPIRING, LOG
 from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
-from zkv.core.namespaces import is_reserved
-from zkv.core.node.replication.backfill import MIN_RATE_DIVISOR
-from zkv.core.node.sizes import size_of
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
 from zkv.sim.bandwidth import ThrottledNetwork
-from zkv.sim.checks.room import room_ms
-from zkv.sim.checks.tombstones import check_tombstones_dropped
-from zkv.sim.checks.true_health import SEED_INTERVAL, check_blocked_stream, check_stalls_end
+from zkv.sim.checks.liveness import RECOVERY_MS, STABLE_MS, Liveness
+from zkv.sim.checks.true_health import SEED_INTERVAL, check_blocked_stream
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults import rare_schedules
 from zkv.sim.faults.injector import FaultInjector
@@ -43,24 +39,6 @@ from zkv.sim.workload import READS, WRITES, SimulatedWorkload
 
 FORM_MS: Final = 3000.0
 """Time limit for the manager to create the first shard map."""
-MAX_SETTLING_CHANGES: Final = 20
-"""How many map changes for rebalancing are accepted once every shard has all its replicas."""
-HEAL_MS: Final = 60_000.0
-"""Time limit after the last fault for every shard to regain all its replicas. Suspicions have to expire first.
-The time that the data needs at the run's bandwidth is added (`SimRun._wait_for_replicas`).
-"""
-RECOVERY_MS: Final = 6000.0
-"""Time limit after the last fault for the cluster to serve again."""
-WRITE_MS: Final = 3900.0
-"""The timeout of a write after healing."""
-STABLE_MS: Final = 2000.0
-"""How long the map is observed to decide whether it has stabilised."""
-WATCH_PROGRESS_MS: Final = 3000.0
-"""A lagging watch must make progress within this time. It may need several polls, because the size of a reply is
-limited, and it may first have to notice that a poll is lost.
-"""
-RECENTLY_BUSY_MS: Final = 1200.0
-"""A node that was busy this recently may still be slowing its backfills."""
 SINGLE_PAUSE_MS: Final = 15.0
 """The longest mean pause between the calls of a client that makes single calls."""
 WHEN_POLL_MS: Final = 10.0
@@ -307,11 +285,12 @@ class SimRun:
         self._check_calls_finished()
         for part in self.parts.values():
             part.check_recovery()
-        self._check_liveness()
+        liveness = Liveness(self)
+        liveness.check([part.check_healed for part in self.parts.values()])
         for part in self.parts.values():
             part.check_settled()
         if self.checks_silent_failover:
-            self._check_silent_failover()
+            liveness.check_silent_failover()
         self._check()
         reader = sim.processes.get("reader")
         if sim.seed % SEED_INTERVAL == SEED_INTERVAL - 1 and isinstance(reader, ClientProcess):
@@ -568,169 +547,6 @@ class SimRun:
         of_parts = [key for part in self.parts.values() for key in part.keys()]  # noqa: SIM118
         return [*workload.keys, *workload.counter_keys, *workload.log_keys, *workload.expiring_keys, *of_parts]
 
-    def _check_liveness(self) -> None:
-        """Read every key with a new client, and check that the cluster, the watches and expiry all catch up.
-
-        The reads enter the history, which reveals any acknowledged write that is missing.
-        """
-        sim = self.sim
-        living = [process.core for process in sim.nodes.values() if process.alive]
-        remembered = sim.manager.core.map.version or any(core.map.version for core in living)
-        if not living or (not remembered and len(living) < sim.settings.nodes):
-            return  # all data is lost, and too few nodes are left to form a new cluster
-        client = ClientProcess(sim, "reader", subscribed=True)
-        sim.processes[client.pid] = client
-        until_ms = sim.clock.now_ms + RECOVERY_MS
-        keys: list[str] = []
-        while not keys or not self._read_all(client, keys):
-            if sim.clock.now_ms > until_ms:
-                raise Violation(
-                    "unavailable",
-                    f"the cluster does not serve reads after all faults were healed: {self.describe_cluster()}",
-                )
-            keys = [key for key in self.all_keys() if not sim.is_lost(key)]
-            if not keys:
-                break
-        self._check_healing(client, [key for key in self.workload.keys if key in keys])
-        for part in self.parts.values():
-            part.check_healed()
-        self._check_watchers([key for key in keys if not is_reserved(key)])  # the watchers have no namespace
-        self._check_expired()
-        check_stalls_end(sim, self.wait)
-
-    def _check_silent_failover(self) -> None:
-        """Check that the cluster fails over from a primary that stops responding, without proof of its death.
-
-        A backup also pauses briefly, so that it is suspected at the moment when the primary is marked down. Every shard
-        that has a copy left must be served again.
-        """
-        sim, settings = self.sim, self.sim.settings
-        reader, sets = sim.processes.get("reader"), [shard.replicas for shard in sim.map.shards]
-        pairs = [members for members in sets if len(members) > 1 and all(sim.by_boot[boot].alive for boot in members)]
-        if not pairs or not isinstance(reader, ClientProcess):
-            return
-        # Prefer a primary with few peers, so that few other events prompt the manager to reconsider.
-        sharing = {
-            members: len(set().union(*(replica_set for replica_set in sets if members[0] in replica_set)))
-            for members in pairs
-        }
-        least = min(sharing.values())
-        chosen = self.rng.choice([members for members in pairs if sharing[members] == least])
-        gone, absent = (sim.by_boot[boot] for boot in chosen[:2])
-        early_ms, late_ms = (self.rng.uniform(*bounds) * settings.suspect_ms for bounds in ((1.0, 1.5), (0.1, 0.3)))
-        gone.pause()
-        sim.run(sim.clock.now_ms + settings.dead_ms - early_ms)
-        absent.pause()
-        sim.run(sim.clock.now_ms + early_ms + late_ms)
-        absent.resume()
-        until_ms = sim.clock.now_ms + RECOVERY_MS
-        keys = [key for key in self.all_keys() if not sim.is_lost(key, without=gone)]
-        while keys and not self._read_all(reader, keys):
-            if sim.clock.now_ms > until_ms:
-                raise Violation(
-                    "unavailable",
-                    f"the cluster does not serve reads since {gone.pid} stopped responding: {self.describe_cluster()}",
-                )
-        sim.counters["nodes that stopped responding permanently"] += 1
-
-    def _read_all(self, client: ClientProcess, keys: list[str]) -> bool:
-        """Read all `keys` in one call, and return whether every read succeeded."""
-        now_ms = self.sim.clock.now_ms
-        recorded = [self.sim.history.begin(client.pid, "get", key, None, now_ms) for key in keys]
-        ended: list[bool] = []
-        client.submit(operations.GET, keys, None, 3900.0, (recorded, lambda: ended.append(True)))
-        return self.wait(lambda: bool(ended), 4500.0) and all(operation.outcome == OK for operation in recorded)
-
-    def _write_all(self, client: ClientProcess, keys: list[str]) -> None:
-        """Write all `keys`, which must succeed once every shard has all its replicas.
-
-        With a memory limit, each call has only as many keys as a full node makes room for within its timeout.
-        """
-        wait_ms = room_ms(self.sim)
-        count = max(1, int(WRITE_MS / wait_ms) if wait_ms else len(keys))
-        for start in range(0, len(keys), count):
-            self._write_at_once(client, keys[start : start + count])
-
-    def _write_at_once(self, client: ClientProcess, keys: list[str]) -> None:
-        now_ms = self.sim.clock.now_ms
-        values = [self.new_value(operations.PUT) for _ in keys]
-        recorded = [
-            self.sim.history.begin(client.pid, "put", key, value, now_ms)
-            for key, value in zip(keys, values, strict=True)
-        ]
-        ended: list[bool] = []
-        call = client.submit(operations.PUT, keys, values, WRITE_MS, (recorded, lambda: ended.append(True)))
-        if not self.wait(lambda: bool(ended), 4500.0) or call.failures:
-            raise Violation(
-                "unavailable",
-                f"writes fail although all shards are fully replicated: {call.failures} {self.describe_cluster()}",
-            )
-
-    def _check_expired(self) -> None:
-        """Check that no primary still has entries that expired long ago (SAFETY 28)."""
-        for process in self.sim.nodes.values():
-            local = process.core.state
-            horizon_ms = local.clock.at(process.now_ms()) - STABLE_MS / 2
-            for shard in process.core.primary.active if process.alive else ():
-                for key, entry in local.storage.store.unpacked(shard).items():
-                    is_locked = local.storage.store.locks.is_pinned(shard, key)  # its home may be lost
-                    if 0 < entry[2] < horizon_ms and entry[1] is not None and not is_locked:
-                        raise Violation(
-                            "late-expiry", f"{process.pid} still has {key!r}, which expired long ago: {entry}"
-                        )
-
-    def _check_watchers(self, keys: list[str]) -> None:
-        """Check that every watch catches up with every write, except in lost shards."""
-        history, shards = self.sim.history, self.sim.settings.shards
-        newest: dict[int, int] = {}
-        for key in keys:
-            writes = (
-                operation
-                for operation in history.operations[key]
-                if operation.outcome == "ok" and operation.kind != "get"
-            )
-            versions = [operation.version or 0 for operation in writes]
-            shard = shard_of(key, shards)
-            newest[shard] = max(newest.get(shard, 0), *versions, 0)
-        late = self._lagging_watch(newest)
-        while late is not None and not self.wait(lambda: self._lagging_watch(newest) is None, WATCH_PROGRESS_MS):
-            before, late = late, self._lagging_watch(newest)
-            if late == before:
-                raise Violation("no-convergence", before)
-        for watcher in self.watchers:
-            watcher.stopped = True
-
-    def _lagging_watch(self, newest: dict[int, int]) -> str | None:
-        """Describe a watch that has not reached the newest version of a shard, or return None if all have."""
-        for watcher in self.watchers:
-            for shard, version in newest.items():
-                known = watcher.open[shard].last_token if shard in watcher.open else 0
-                if known < version:
-                    return (
-                        f"the watch of {watcher.client.pid} is stuck at version {known} of shard {shard}, not {version}"
-                    )
-        return None
-
-    def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
-        """Check that surviving shards regain their replicas and accept writes, and that the map stabilises."""
-        sim = self.sim
-        if not self._wait_for_replicas():
-            raise Violation("no-convergence", f"shards do not regain their replicas: {self.describe_cluster()}")
-        check_tombstones_dropped(sim, self.wait)  # before the writes below replace them
-        # If too few nodes are left, a shard cannot have the `min_in_sync` replicas that a write needs.
-        shards, needed = sim.map.shards, sim.settings.min_in_sync
-        self._write_all(client, [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed])
-        if not self.wait_for_manager(lambda: not self._lagging_nodes()):
-            raise Violation(
-                "no-convergence", f"{self._lagging_nodes()} do not follow the manager's map: {self.describe_cluster()}"
-            )
-        changes = sim.changes
-        sim.run(sim.clock.now_ms + self.stable_ms)
-        if sim.changes > changes + MAX_SETTLING_CHANGES:
-            raise Violation(
-                "no-convergence", f"the map does not stabilise: {sim.changes - changes} changes in {self.stable_ms} ms"
-            )
-
     def wait_for_manager(self, is_over: Callable[[], bool]) -> bool:
         """Wait `RECOVERY_MS` for something that the manager must bring about. Return whether `is_over()` became true.
 
@@ -745,63 +561,6 @@ class SimRun:
             return False
         sim.counters["waits for a manager without members"] += not is_over()
         return self.wait(is_over, NO_MEMBERS_WAIT_MS + RECOVERY_MS)
-
-    def _wait_for_replicas(self) -> bool:
-        """Wait until every shard has all its replicas, and return whether that happened in time.
-
-        Followers and watchers keep calling after the last fault. A primary that they keep busy promises only a fraction
-        of the rate limit, so its backfills get the time that they need at that rate.
-        """
-        sim = self.sim
-        rate = sim.settings.fill_bytes_per_s
-        if self.wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms(sim.nodes.values(), rate)):
-            return True
-        busy = [
-            node
-            for node in sim.nodes.values()
-            if node.core.state.stats.busy_until_ms > node.now_ms() - RECENTLY_BUSY_MS
-        ]
-        sim.counters["waits for backfills of busy nodes"] += 1
-        return self.wait(self._is_fully_replicated, self._transfer_ms(busy, rate / MIN_RATE_DIVISOR))
-
-    def _transfer_ms(self, primaries: Collection[NodeProcess], bytes_per_s: float) -> float:
-        """Return how long `primaries` need to backfill the watch history, at this rate or the network's bandwidth.
-
-        The history has a log's whole value for each append, so it can reach megabytes. Other data is negligible.
-        """
-        sim = self.sim
-        bytes_per_ms = bytes_per_s / 1000
-        if isinstance(sim.network, ThrottledNetwork):
-            bytes_per_ms = min(bytes_per_ms, sim.network.bytes_per_ms)
-        total_bytes = 0
-        for shard, entry in enumerate(sim.map.shards):
-            if entry.replicas and (primary := sim.by_boot[entry.primary]).alive and primary in primaries:
-                exported = primary.core.state.storage.history.export([shard])
-                copies = max(len(entry.learners), sim.settings.replicas - len(entry.replicas))
-                total_bytes += copies * sum(size_of(event.value) for rows, _ in exported for _, event in rows)
-        return total_bytes / bytes_per_ms
-
-    def _lagging_nodes(self) -> list[str]:
-        """Return the live nodes that do not follow the manager's current map."""
-        newest = self.sim.map.version
-        living = (process for process in self.sim.nodes.values() if process.alive)
-        return [node.pid for node in living if node.core.manager_link.trouble or node.core.map.version != newest]
-
-    def _is_fully_replicated(self) -> bool:
-        sim = self.sim
-        shard_map = sim.map
-        staying = [
-            process
-            for process in sim.nodes.values()
-            if process.alive and process.boot in shard_map.members and not shard_map.members[process.boot].draining
-        ]
-        wanted = min(sim.settings.replicas, len(staying))
-        for shard in shard_map.shards:
-            alive = sum(sim.by_boot[boot].alive for boot in shard.replicas)
-            # If too few nodes are left, a draining node may have to stay and keep its shards.
-            if alive and (alive < max(wanted, len(shard.replicas)) or shard.learners):
-                return False
-        return True
 
     def describe_cluster(self) -> str:
         """Describe the nodes and shards, for the message of a violation."""

@@ -21,6 +21,7 @@ from zkv.core.node.storage.split_dict import SplitDict
 from zkv.core.quotas import EVICTIONS, NO_POLICY, Policy
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
+from zkv.sim.checks.liveness import STABLE_MS
 from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.checks.one_shard import ShardChecker
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
@@ -30,7 +31,7 @@ from zkv.sim.quotas import needs, step_checks
 from zkv.sim.quotas.cluster import SPREAD, QuotaCluster
 from zkv.sim.quotas.keeping_trial import KeepingTrial
 from zkv.sim.quotas.trial import LONG_TTL_MS, TRIALS
-from zkv.sim.run import STABLE_MS, Part, SimRun
+from zkv.sim.run import Part, SimRun
 from zkv.sim.variants.transaction_run import ClientPart
 
 NAMES: Final = ("cache", "cache.1", "{orders}", "{orders}.1")
