@@ -434,3 +434,23 @@ def test_node_with_a_higher_version_of_an_abandoned_timeline_rejoins():
     node.resume()
     assert cluster.until(lambda: node.core.map.version == cluster.map.version and node.core.primary.active)
     assert cluster.read() == OLD
+
+
+def test_copy_that_was_cleared_under_an_abandoned_map_is_not_offered_after_restarts():
+    cluster = Durable(nodes=2, shards=2, replicas=1, scatter_width=0)
+    base, drained = cluster.durable, cluster.nodes["server1"]
+    cluster.stop_nodes("server2")
+    cluster.start_node("server3")
+    cluster.advance(500)
+    cluster.send_admin("drain", name="server1", force=False)
+    assert cluster.until(lambda: not any(drained.boot in shard.replicas for shard in drained.core.map.shards))
+    cluster.stop_nodes()
+    cluster.replace_manager(base)
+    cluster.manager.wall_ms += 10**9
+    cluster.start_nodes("server2")
+    cluster.advance(15_000)
+    for _ in range(3):
+        cluster.start_nodes("server1")
+        cluster.advance(8000)
+        assert not cluster.served(), "server3 has the only copy of a shard"
+        cluster.stop_nodes("server1")

@@ -116,6 +116,7 @@ class MapInstaller:
         peers, rewriter = self.state.peers, abandoned_timeline.BatchRewriter(self.state.map, new)
         for stream in peers.outgoing.values():
             stream.rewrite(rewriter.rewrite)
+        self.recovered.disown_cleared(self.state, new)
         if self.boot not in new.members and not peers.has_exchanged_batches:
             self.manager_link.forget_membership()  # it was admitted by an abandoned map, and may join again
 

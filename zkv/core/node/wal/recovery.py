@@ -18,6 +18,7 @@ from zkv.core.node.storage.overflow import with_content
 from zkv.core.node.storage.suffixes import expand, join_runs, stored_bases
 from zkv.core.node.storage.wal_records import (
     AT_ONCE,
+    CopiesDiscarded,
     Entries,
     MapChanged,
     MapInstalled,
@@ -69,7 +70,7 @@ class RecoveredShards:
         self.is_incomplete = False
         """Whether the data may lack acknowledged writes. If so, the manager prefers any complete copy."""
         self.discarded: set[tuple[int, int]] = set()
-        """(shard, former boot) of the copies that were cleared because part of them was lost."""
+        """(shard, former boot) of the copies that were cleared, although the map still lists them."""
         self.disk_age = DiskAge()
 
     def has_all_chunks(self, state: NodeState, shard: int) -> bool:
@@ -143,6 +144,21 @@ class RecoveredShards:
     def on_first_map(self, shards: Sequence[Shard]) -> None:
         """Handle the first map that any boot of this node has seen. Shards assigned to a former boot are empty."""
         self.shards = {number: entry for number, entry in enumerate(shards) if self.is_assigned(entry)}
+
+    def disown_cleared(self, state: NodeState, new: ShardMap) -> None:
+        """Log the copies that a map of another timeline lists for a former boot, but that are gone (SAFETY 30).
+
+        Otherwise the next recovery would take them for complete copies without keys.
+        """
+        gone = [
+            (number, boot)
+            for number, entry in enumerate(new.shards)
+            for boot in (*entry.replicas, *entry.learners)
+            if boot in self.former_boots and number not in self.shards
+        ]
+        if gone:
+            self.discarded.update(gone)
+            state.wal.add(CopiesDiscarded(*zip(*gone, strict=True)))
 
     def on_shard_changed(self, shard: int, entry: Shard, boot: int) -> bool:
         """Handle a shard's new map entry. Return whether the recovered copy must be cleared."""
