@@ -94,6 +94,19 @@ async def test_write_that_is_sent_again_after_a_timeout_gets_unknown(part, text)
     assert await second("incr n") in (1, 2)  # only one copy was expected, and the EXEC has ended
 
 
+@holding_all
+async def test_write_gets_unknown_each_time_that_its_pipeline_is_sent_again(part):
+    *earlier, last = await connect(part, 4)
+    async with outage(part):
+        for client in earlier:
+            client.send("incr n", "get a")
+            client.leave_after(0.01)
+            await asyncio.sleep(1.5 * part.timeout_s)
+        last.send("incr n", "get n")
+    assert await last.read() == "UNKNOWN"
+    assert await last.read() in (None, "1")
+
+
 @pytest.mark.parametrize("text", ["multi,sadd rq:queues rq:queue:default,exec", "set celery-task-meta-1 done"])
 @holding_queues
 async def test_write_that_a_task_queue_may_repeat_is_executed_again(part, text):

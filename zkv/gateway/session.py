@@ -122,6 +122,8 @@ class Session:
         """The plan of the latest blocking command."""
         self._open_writes: list[tuple[Plan, list[Request]]] = []
         """The plans that write and have not begun, each with the requests that a client would send again."""
+        self._refused_copies: list[list[Request]] = []
+        """The resent writes of the current pipeline. A client that gives up on it will send them once more."""
 
     @property
     def database(self) -> Database:
@@ -146,6 +148,7 @@ class Session:
 
     async def serve(self) -> None:
         """Execute the requests that have arrived, and send their replies."""
+        self._refused_copies = []
         plan = self._next_plan()
         try:
             while plan is not _NOTHING:
@@ -211,6 +214,7 @@ class Session:
         self._is_next_held = is_held
         requests = self._written_by(command, request) if is_held and not self._is_worker else None
         if requests and self.host.holds.abandoned.expiries and self._is_resent(requests):
+            self._refused_copies.append(requests)
             return CommandError(RESENT)
         plan = command.plan(self, request)
         if requests:
@@ -308,8 +312,8 @@ class Session:
         """Execute plans, and send their replies. `run` has the same plans if they are key commands. Raises Dropped."""
 
         def abandon() -> bool:
-            while writes:
-                self.host.holds.abandoned.add(fingerprint(self._machine, self.database_number, writes.pop()))
+            while left := writes or self._refused_copies:
+                self.host.holds.abandoned.add(fingerprint(self._machine, self.database_number, left.pop()))
             return True
 
         ended = self.peer.ended
