@@ -54,16 +54,25 @@ class LockLease:
     """The requests of a lock object. `LockOperations` adds its public methods, and the order of its callers."""
 
     def __init__(self, client: FullClient, name: str, ttl_s: Duration) -> None:
-        ttl_s = seconds(ttl_s)
         if not isinstance(name, str):
             raise UsageError(f"the name of a lock must be a str, not {name!r}")
-        if not isinstance(ttl_s, int | float) or not ttl_s > 0:
-            raise UsageError(f"ttl_s of a lock must be a positive number of seconds, not {ttl_s!r}")
         self._client = client
         self.name = name
         self.ttl_s = ttl_s
         self._stamp = LockStamp(client, name)
-        self._states = PerProcess(partial(LockState, name, ttl_s))
+        self._states = PerProcess(partial(LockState, name, self.ttl_s))
+
+    @property
+    def ttl_s(self) -> float:
+        """The lifetime that the next acquisition or renewal gives the lock, in seconds."""
+        return self._ttl_s
+
+    @ttl_s.setter
+    def ttl_s(self, ttl_s: Duration) -> None:
+        ttl_s = seconds(ttl_s)
+        if not isinstance(ttl_s, int | float) or not ttl_s > 0:
+            raise UsageError(f"ttl_s of a lock must be a positive number of seconds, not {ttl_s!r}")
+        self._ttl_s = ttl_s
 
     @property
     def _state(self) -> LockState:

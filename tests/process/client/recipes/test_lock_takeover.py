@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from tests.process.support import STEADY, WAIT_S, eventually
-from zkv import LocalCluster, LockLost, TimedOut, ZkvError
+from zkv import LocalCluster, LockLost, TimedOut, UsageError, ZkvError
 from zkv.client.recipes.lock_stamp import STAMP_TTL_MS
 
 pytestmark = pytest.mark.process
@@ -55,6 +55,13 @@ def test_assigned_ttl_is_stored_by_the_next_acquisition_or_renewal(kv):
         write()
         age_stamp(kv, ttl_s / 2)
         assert attempt(kv) is None
+
+
+def test_assigned_ttl_is_checked(kv):
+    lock = kv.lock("job")
+    for ttl_s in (0, -1, float("nan"), "1"):
+        with pytest.raises(UsageError, match="positive number"):
+            getattr(lock, "inner", lock).ttl_s = ttl_s
 
 
 def test_stamp_of_an_earlier_version_frees_nothing(kv):
