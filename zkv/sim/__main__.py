@@ -134,6 +134,10 @@ def main(
         raise click.UsageError("--minutes cannot be combined with --seeds, --seed or --hunt")
     if parts and any(mix.values()):
         raise click.UsageError("--parts cannot be combined with options that select a part, such as --disks")
+    if plants and not hunting:
+        click.echo("warning: --plants has no effect without --hunt; --plant applies one mutation", err=True)
+    if seed is not None and seeds is not None:
+        click.echo("warning: to run several seeds, use --first-seed instead of --seed", err=True)
     if hunting:
         chosen = plants.split(",") if plants else sorted(MUTATIONS)
         _search_mutations(

@@ -53,7 +53,7 @@ def print_summary(figures: dict[str, Any], missing: Sequence[str]) -> None:
         click.echo(f"required event never occurred: {kind}")
     if figures["seeds"] > 1:
         faults = ", ".join(f"{kind} {number:,}" for kind, number in figures["faults"].items() if number)
-        click.echo(f"faults: {faults}")
+        click.echo(f"faults: {faults or 'none in the cluster'}")
         left = figures["rules_not_exercised"]
         but = f" (not exercised: {', '.join(map(str, left))})" if left else ""
         click.echo(f"rules exercised: {len(figures['rules'])} of {len(RULE_COUNTERS)}{but}")
