@@ -143,7 +143,10 @@ class LockOperations(LockLease):
         caller = self._caller()
         self._state.end_interrupted_block()
         if self.held and (self._state.local_owner in (None, caller) or self._has_exited(self._state.local_owner)):
-            raise UsageError(f"the lock {self.name!r} is already held through this object: release() it first")
+            raise UsageError(
+                f"the lock {self.name!r} is already held through this object: its holder must release() it first. "
+                "Tasks that share the object should use acquire(timeout_s=...) instead of asyncio.wait_for"
+            )
         ticket = self._client._shared_state().queues.new_ticket()
         line = LockLine(self._client, self.name, ticket, deadline)
         try:
