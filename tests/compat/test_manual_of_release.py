@@ -3,6 +3,9 @@
 The pages, the programs in `examples/`, the docstrings, and what the release's own tests expected are read from git.
 Only the commands that a page marks as not run are left out. Most need several machines, or take minutes.
 The pages are in the slow tier, and so are the other tests of all releases but the last.
+
+tests/docs runs today's manual in the same way. An example of a release therefore runs here only if its code or its
+expected output differs from today's.
 """
 
 import ast
@@ -10,8 +13,8 @@ import re
 
 import pytest
 
-from tests.compat.releases import LAST, RELEASES, extract, git, is_available
-from tests.docs import docstrings, pages
+from tests.compat.releases import LAST, RELEASES, ROOT, extract, git, is_available
+from tests.docs import docstrings, pages, test_documentation, test_examples
 from tests.docs.runner import errors_of_page, run_example, run_pytest, run_python
 from tests.process.support import STEADY
 from zkv import LocalCluster
@@ -58,16 +61,36 @@ def blocks_by_page(release):
     return {page: pages.blocks_in(text_of(release, page)) for page in found.replace(f"{release}:", "").splitlines()}
 
 
+def is_todays_page(release, page):
+    """Return whether today's page has the same blocks, and runs with the same settings."""
+    if page not in test_documentation.PAGES or SETTINGS[release].get(page) != test_documentation.SETTINGS.get(page):
+        return False
+    return code_in(BLOCKS[release, page]) == code_in(pages.blocks_of(page))
+
+
+def code_in(blocks):
+    return [(block.kind, block.text) for block in blocks if block.kind != "text" and not block.not_run]
+
+
+def is_todays_example(release, name):
+    """Return whether today's program is the same, and must print the same."""
+    file = f"examples/{name}.py"
+    if not (ROOT / file).exists() or SAYS[release].get(name) != test_examples.SAYS.get(name):
+        return False
+    return text_of(release, file) == (ROOT / file).read_text(encoding="utf-8")
+
+
 def case(release, *arguments):
     return pytest.param(release, *arguments, marks=[pytest.mark.slow] * (release != LAST))
 
 
 SAYS = {release: constant(release, "tests/docs/test_examples.py", "SAYS") for release in WITH_MANUAL}
+SETTINGS = {release: constant(release, "tests/docs/test_documentation.py", "SETTINGS") for release in WITH_MANUAL}
 BLOCKS = {(release, page): blocks for release in WITH_MANUAL for page, blocks in blocks_by_page(release).items()}
 PAGES = [
     pytest.param(release, page, marks=pytest.mark.slow)
     for (release, page), blocks in BLOCKS.items()
-    if any(block.kind != "text" and not block.not_run for block in blocks)
+    if code_in(blocks) and not is_todays_page(release, page)
 ]
 RECIPES = [
     case(release, page, block.line)
@@ -76,7 +99,12 @@ RECIPES = [
     if block.kind == "python" and block.not_run
 ]
 """Programs that do not run with their page, because they expect a running cluster."""
-EACH_RELEASE = pytest.mark.parametrize("release", [case(release) for release in WITH_MANUAL])
+EXAMPLES = [
+    case(release, name)
+    for release in WITH_MANUAL
+    for name in [*SAYS[release], test_examples.OF_PYTEST]
+    if not is_todays_example(release, name)
+]
 
 
 @pytest.fixture(scope="module")
@@ -97,8 +125,7 @@ def manual(manuals, release):
 
 @pytest.mark.parametrize(("release", "page"), PAGES)
 def test_page_of_release_works(manual, release, page, tmp_path):
-    settings = constant(release, "tests/docs/test_documentation.py", "SETTINGS")
-    if wrong := errors_of_page(manual, page, tmp_path / "page", settings.get(page)):
+    if wrong := errors_of_page(manual, page, tmp_path / "page", SETTINGS[release].get(page)):
         pytest.fail("\n".join(wrong), pytrace=False)
 
 
@@ -109,19 +136,19 @@ def test_recipe_of_release_works(manual, page, line, tmp_path, monkeypatch):
         run_python(pages.__file__, manual / page, str(line), ZKV_MANAGER=cluster.manager)
 
 
-@pytest.mark.parametrize(("release", "name"), [case(release, name) for release in SAYS for name in SAYS[release]])
+@pytest.mark.parametrize(("release", "name"), EXAMPLES)
 def test_example_of_release_prints_its_results(manual, release, name, tmp_path):
-    lines = run_example(manual / "examples" / f"{name}.py", tmp_path).splitlines()
-    assert not [line for line in SAYS[release][name] if line not in lines]
+    program = manual / "examples" / f"{name}.py"
+    if name == test_examples.OF_PYTEST:
+        assert re.search(r"^\d+ passed in ", run_pytest(program), re.MULTILINE)
+    else:
+        lines = run_example(program, tmp_path).splitlines()
+        assert not [line for line in SAYS[release][name] if line not in lines]
 
 
-@EACH_RELEASE
-def test_pytest_example_of_release_passes(manual):
-    assert re.search(r"^\d+ passed in ", run_pytest(manual / "examples" / "test_with_fixtures.py"), re.MULTILINE)
-
-
-@EACH_RELEASE
+@pytest.mark.parametrize("release", [case(release) for release in WITH_MANUAL])
 def test_docstring_examples_of_release_pass(manual):
     examples = docstrings.with_examples(manual / ".zkv")
     assert len(examples) > 40
-    assert not docstrings.failures(examples)
+    todays = set(docstrings.with_examples(ROOT / "zkv").values())
+    assert not docstrings.failures({name: text for name, text in examples.items() if text not in todays})

@@ -23,7 +23,8 @@ def with_examples(package):
     return {
         f"{file}:{node.lineno}": text
         for file in sorted(package.rglob("*.py"))
-        for node in ast.walk(ast.parse(file.read_bytes()))
+        if b">>> " in (source := file.read_bytes())
+        for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
         if ">>> " in (text := ast.get_docstring(node) or "")
     }
