@@ -309,8 +309,8 @@ def test_interrupted_acquire_leaks_no_lock(shared: Client, alarm: Callable[[floa
             eventually(lambda: False, "the interrupt comes later")
         if lock.token is not None:
             lock.release()
-        shared.lock("job").acquire()
-        shared.delete("zkv:lock:job")
+        with shared.lock("job"):
+            pass
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")

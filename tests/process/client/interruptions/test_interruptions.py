@@ -2,8 +2,8 @@
 
 Blocking procedures get an exception, as from a signal handler. Asynchronous ones are cancelled.
 
-A case that lists several exceptions or ways to cancel uses them in turn, one for each point. The slow tier tries each
-of them at every point.
+A case that lists several exceptions uses them in turn, one for each point. The slow tier tries each of them at every
+point, and adds the points in the lower layers.
 """
 
 import ast
@@ -76,14 +76,6 @@ def check_all(runs):
             run.check()
 
 
-def in_turn(*choices, marks=()):
-    return pytest.param(choices, id="+".join(choice.__name__ for choice in choices), marks=marks)
-
-
-def each_alone(*choices):
-    return [in_turn(choice, marks=pytest.mark.slow) for choice in choices]
-
-
 def throw(error):
     raise error
 
@@ -94,8 +86,8 @@ def throw(error):
     [
         pytest.param(is_signal_point, ERRORS, id="is_signal_point-SoftTimeLimit+KeyboardInterrupt"),
         *(
-            pytest.param(is_point, [error], id=f"{is_point.__name__}-{error.__name__}", marks=pytest.mark.slow)
-            for is_point, error in itertools.product([is_signal_point, is_signal_point_in_any_layer], ERRORS)
+            pytest.param(is_signal_point_in_any_layer, [error], id=error.__name__, marks=pytest.mark.slow)
+            for error in ERRORS
         ),
     ],
 )
@@ -166,12 +158,9 @@ async def cancel_all_tasks(kv, work, points):
     return task.cancelled() or task.result()
 
 
-WAYS = (cancel_task, cancel_scope, cancel_and_close, cancel_all_tasks)
-
-
 @each_procedure
-@pytest.mark.parametrize("ways", [in_turn(*WAYS[::2]), in_turn(*WAYS[1::2]), *each_alone(*WAYS)])
-def test_procedure_keeps_its_promise_after_a_cancellation_at_any_await(cluster, other, procedure, ways):
+@pytest.mark.parametrize("cancel", [cancel_task, cancel_scope, cancel_and_close, cancel_all_tasks])
+def test_procedure_keeps_its_promise_after_a_cancellation_at_any_await(cluster, other, procedure, cancel):
     points, runs = Points(is_cancellation_point), []
 
     async def work(run, kv):
@@ -186,7 +175,7 @@ def test_procedure_keeps_its_promise_after_a_cancellation_at_any_await(cluster, 
     async def main():
         async with AsyncClient(cluster.manager, timeout_s=WAIT_S) as neighbour:  # shares the connection of each `kv`
             await neighbour.get("warm")
-            for cancel in itertools.islice(itertools.cycle(ways), MAX_POINTS):
+            for _ in range(MAX_POINTS):
                 runs.append(run := procedure(other, points, is_blocking=False))
                 run.prepare()
                 async with AsyncClient(cluster.manager, timeout_s=WAIT_S) as kv:
