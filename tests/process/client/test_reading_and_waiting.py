@@ -92,15 +92,6 @@ def test_rule_55_no_wait_reports_that_nothing_has_come_if_its_node_is_silent():
     assert "within 3 s; the last request failed" in str(errors["wait"])
 
 
-def test_acquire_quotes_its_own_timeout_if_its_node_is_silent():
-    with LocalCluster(1, shards=2, **STEADY) as cluster, cluster.client() as kv:
-        kv.get("k")
-        cluster.pause("server1")
-        with pytest.raises(TimedOut, match=r"'job' within 0\.3 s; the last request failed"):
-            kv.lock("job").acquire(timeout_s=0.3)
-        cluster.resume("server1")
-
-
 def test_waits_with_time_left_outlast_an_outage_longer_than_the_timeout_of_the_client():
     waits = {
         "deque": lambda kv: kv.deque("d").popleft(timeout_s=None) == 1,

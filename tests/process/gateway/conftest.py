@@ -1,4 +1,4 @@
-"""A cluster for each module, and a gateway with an empty namespace for each test. Every test runs on both loops."""
+"""A cluster for each module, and a gateway with an empty namespace for each test."""
 
 from contextlib import ExitStack
 from itertools import count
@@ -13,12 +13,32 @@ from zkv.gateway import limits
 
 _NUMBERS = count()
 ALWAYS_ON_BOTH_LOOPS = ("test_access.py", "test_connections.py", "test_limits.py", "test_tls.py")
-"""The files that test the handling of sockets. In the others, the run on asyncio's own loop is a slow test."""
+"""The files that test the handling of sockets."""
+SLOW_ON_ASYNCIO = (
+    "test_blocking.py",
+    "test_fuzz.py",
+    "test_lists.py",
+    "test_logins.py",
+    "test_monitoring.py",
+    "test_outages.py",
+    "test_pubsub.py",
+    "test_scripts.py",
+    "test_shares.py",
+    "test_transactions.py",
+    "test_watch.py",
+)
+"""The files in which connections end, tasks are cancelled or Lua's processes fail, which can depend on the loop.
+
+All other files test what commands do, and run only on uvloop. The simulator runs the gateway on asyncio's loop.
+"""
 
 
 def pytest_generate_tests(metafunc):
-    marks = () if metafunc.definition.path.name in ALWAYS_ON_BOTH_LOOPS else pytest.mark.slow
-    loops = ["uvloop", pytest.param("asyncio", marks=marks)]
+    file, loops = metafunc.definition.path.name, ["uvloop"]
+    if file in ALWAYS_ON_BOTH_LOOPS:
+        loops.append("asyncio")
+    elif file in SLOW_ON_ASYNCIO:
+        loops.append(pytest.param("asyncio", marks=pytest.mark.slow))
     metafunc.parametrize("event_loop_name", loops, indirect=True, scope="module")
 
 
@@ -62,6 +82,13 @@ def ask(gateway):
 
 
 @pytest.fixture
+def other(cluster, namespace, gateway):
+    """A client of a second gateway."""
+    with gateway_in_thread(cluster.manager, namespace=namespace) as second, RawClient(second.port) as client:
+        yield client
+
+
+@pytest.fixture
 def block(gateway):
     """Return a function that sends a command on a new connection, and returns that once it is blocked."""
 
@@ -92,3 +119,10 @@ def redis_port(event_loop_name):
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
         children.start_listening("redis", command, port)
         yield port
+
+
+@pytest.fixture
+def redis(redis_port):
+    with RawClient(redis_port) as client:
+        client("flushall")
+        yield client

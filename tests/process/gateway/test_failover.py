@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from tests.support.gateway import OK, RawClient, gateway_in_thread
+from tests.support.gateway import OK, RawClient
 from zkv.gateway.subscriptions import MESSAGES
 
 pytestmark = pytest.mark.process
@@ -21,13 +21,6 @@ return numbers
 @pytest.fixture
 def cluster(steady_cluster):
     return steady_cluster(3, 2, shards=8)
-
-
-@pytest.fixture
-def other(cluster, namespace, gateway):
-    """A connection to a second gateway."""
-    with gateway_in_thread(cluster.manager, namespace=namespace) as second, RawClient(second.port) as client:
-        yield client
 
 
 def rounds_during_failover(cluster, node):

@@ -21,13 +21,6 @@ TEMPLATES = [
 HEADER_BYTES = 16
 
 
-@pytest.fixture
-def redis(redis_port):
-    with RawClient(redis_port) as client:
-        client("flushall")
-        yield client
-
-
 def test_replies_equal_those_of_redis(ask, redis):
     rng = random.Random(1)
     for client in (ask, redis):

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.gateway import OK, RawClient, Typed, error_of
+from tests.support.gateway import OK, Typed, error_of
 from zkv.client.collections.calls import CollectionCalls
 from zkv.core.limits import MIB
 from zkv.errors import TimedOut
@@ -91,13 +91,6 @@ def contents(client, key):
     return (
         sorted(reply) if kind == b"set" else sorted(zip(*[iter(reply)] * 2, strict=True)) if kind == b"hash" else reply
     )
-
-
-@pytest.fixture
-def redis(redis_port):
-    with RawClient(redis_port) as client:
-        client("flushall")
-        yield client
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.process.gateway.test_transactions import execute
-from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
+from tests.support.gateway import OK, error_of
 from zkv.client.transactions.coordinator import EXTRA_TIME
 from zkv.core.limits import MIB
 from zkv.gateway import limits, pacing
@@ -89,10 +89,3 @@ def test_extra_time_grows_with_the_work_up_to_a_limit_and_ends_when_the_client_l
 
     (usual, more, larger, most), afterwards = asyncio.run(measure())
     assert 0 == usual == afterwards < more < larger < most == 1000 * limits.EXTRA_S
-
-
-def test_watch_in_a_shard_without_writes_ignores_a_write_to_another_key(steady_cluster, monkeypatch):
-    monkeypatch.setattr(limits, "DEADLINE_S", 20.0)
-    with gateway_in_thread(steady_cluster(1, shards=1).manager) as gateway, RawClient(gateway.port) as ask:
-        assert (ask("watch", "a"), ask("set", "b", 1)) == (OK, OK)
-        assert execute(ask, ["set", "a", 1]) == [OK]

@@ -27,12 +27,6 @@ def scanned(client, *request, options=()):
     return sorted(name for page in pages([client], *request, options=options) for name in page)
 
 
-@pytest.fixture
-def other(cluster, namespace, gateway):
-    with gateway_in_thread(cluster.manager, namespace=namespace) as second, RawClient(second.port) as client:
-        yield client
-
-
 def test_keys_that_redis_cannot_name_are_neither_listed_nor_flushed(ask, kv):
     assert error_of(ask("randomkey")) == ""
     assert ask("dbsize") == 0

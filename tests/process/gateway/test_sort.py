@@ -36,13 +36,6 @@ NUMBERS = ["", " 1", "1 ", " ", "+.5", "5.", "0x1F", "0x.8p1", "0x", "-inf", "In
 NUMBERS += ["0e999", "1_0", "2\0x", "1e", "-0"]
 
 
-@pytest.fixture
-def redis(redis_port):
-    with RawClient(redis_port) as client:
-        client("flushall")
-        yield client
-
-
 def test_replies_and_data_equal_those_of_redis(ask, redis):
     rng = random.Random(1)
     assert ask.pipeline(DATA) == redis.pipeline(DATA)

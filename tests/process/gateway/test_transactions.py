@@ -24,13 +24,6 @@ def execute(client, *requests):
     return client.pipeline([["multi"], *requests, ["exec"]])[-1]
 
 
-@pytest.fixture
-def other(cluster, namespace, gateway):
-    """A client of a second gateway."""
-    with gateway_in_thread(cluster.manager, namespace=namespace) as second, RawClient(second.port) as client:
-        yield client
-
-
 @both_ways
 @pytest.mark.parametrize(
     ("before", "change"),
@@ -186,22 +179,6 @@ def test_failover_is_invisible_and_applies_each_write_once(steady_cluster, monke
             killing = killing or pool.submit(cluster.kill, "server1")
         killing.result()
         assert ask("mget", *KEYS) == [b"%d" % number] * len(KEYS)
-
-
-def test_outage_gives_unknown_or_tryagain_and_keeps_the_connection(steady_cluster, monkeypatch):
-    cluster = steady_cluster(1, 1, shards=4)
-    with gateway_in_thread(cluster.manager) as gateway, RawClient(gateway.port) as ask:
-        eventually(lambda: ask("set", "n", 0) == OK, "the first write")
-        cluster.pause("server1")
-        try:
-            monkeypatch.setattr(gateway.accounts.anonymous.database().client, "timeout_s", 0.3)
-            write, read = map(error_of, ask.pipeline([["incr", "n"], ["get", "n"]]))
-        finally:
-            cluster.resume("server1")
-        assert read.startswith("TRYAGAIN")
-        assert write.startswith(("UNKNOWN", "TRYAGAIN"))
-        value = eventually(lambda: (reply := ask("get", "n")) in (b"0", b"1") and reply, "the node answers")
-        assert value == b"0" or write.startswith("UNKNOWN")
 
 
 def test_full_node_refuses_exec_as_a_whole_and_still_deletes(steady_cluster, monkeypatch):

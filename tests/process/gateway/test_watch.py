@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.process.gateway.test_transactions import ABORTED, both_ways, execute, other  # noqa: F401
+from tests.process.gateway.test_transactions import ABORTED, both_ways, execute
 from tests.process.support import WAIT_S, eventually
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from tests.support.processes import free_ports
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.process
     ],
     ids=["deleted", "popped", "emptied", "renamed", "flushed", "expired", "exec", "exec-rename", "lua", "lua-pop"],
 )
-def test_exec_fails_if_a_missing_key_has_existed(ask, other, write, changes):  # noqa: F811
+def test_exec_fails_if_a_missing_key_has_existed(ask, other, write, changes):
     ask("watch", "w")
     for change in changes:
         other(*change)
@@ -56,7 +56,7 @@ def test_exec_without_writes_notices_a_python_client(ask, kv, requests):
 
 
 @pytest.mark.parametrize("changed", [0, 1])
-def test_watched_key_stays_in_its_database(ask, gateway, other, changed):  # noqa: F811
+def test_watched_key_stays_in_its_database(ask, gateway, other, changed):
     assert ask.pipeline([["watch", "w"], ["select", 1]]) == [OK, OK]
     other.pipeline([["select", changed], ["set", "w", 1]])
     assert execute(ask, ["set", "out", 1]) == ([OK] if changed else ABORTED)
@@ -79,7 +79,7 @@ def test_first_write_to_a_shard_fails_only_the_watch_of_its_own_key():
         assert (execute(quiet, ["set", "out", 1]), execute(written, ["set", "out", 2])) == ([OK], ABORTED)
 
 
-def test_script_that_deletes_a_missing_key_or_uses_it_again_behaves_as_in_redis(ask, other):  # noqa: F811
+def test_script_that_deletes_a_missing_key_or_uses_it_again_behaves_as_in_redis(ask, other):
     ask("watch", "w")
     other("eval", "redis.call('del', 'w') redis.call('del', 'w')", 0)
     assert execute(ask, ["set", "out", 1]) == [OK]

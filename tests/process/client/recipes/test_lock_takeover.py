@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from tests.process.support import STEADY, WAIT_S, eventually
-from zkv import LocalCluster, LockLost, TimedOut, UsageError, ZkvError
+from tests.process.support import eventually
+from zkv import LockLost, TimedOut, UsageError
 from zkv.client.recipes.lock_stamp import STAMP_TTL_MS
 
 pytestmark = pytest.mark.process
@@ -97,14 +97,3 @@ def test_lock_key_has_no_expiry_and_release_leaves_no_key(kv):
         assert attempt(kv) is None
         assert kv.ttl(LOCK) == float("inf")  # so `--eviction ttl` never evicts it
     assert kv.keys("zkv:") == []
-
-
-def test_lock_is_not_held_after_a_release_with_an_unknown_outcome():
-    with LocalCluster(nodes=1, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as client:
-        lock = client.lock("report", ttl_s=600)
-        lock.acquire()
-        cluster.pause("server1")
-        client.timeout_s = 0.2
-        with pytest.raises(ZkvError) as raised:
-            lock.release()
-        assert lock.held != raised.value.outcome_unknown

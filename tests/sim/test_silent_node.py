@@ -1,0 +1,61 @@
+"""What locks, and a gateway that holds no commands, report while their node is paused, in virtual time."""
+
+import asyncio
+
+import pytest
+
+from tests.support.hosts import on_host, outage
+from zkv import TimedOut
+from zkv.gateway import limits
+from zkv.gateway.subscriptions import PostponedMessages
+from zkv.sim.gateway.part import GatewayPart
+from zkv.sim.gateway.redis import Redis
+from zkv.sim.recipes.part import RecipePart
+
+holding_nothing = on_host(GatewayPart, hold="never", orders_by_key=False, held_call_s=limits.HELD_CALL_S)
+
+
+@holding_nothing
+async def test_outage_gives_unknown_or_tryagain_and_keeps_the_connection(part):
+    ask = part.connect()
+    await ask("set n 0")
+    async with outage(part):
+        assert await ask.pipeline("incr n", "get n") == ["UNKNOWN", "TRYAGAIN"]
+    assert await ask("get n") in ("0", "1")
+
+
+@holding_nothing
+async def test_message_outlasts_an_outage_that_begins_after_the_commit(part, monkeypatch):
+    node, publish = part.sim.nodes["server1"], PostponedMessages.publish
+
+    async def publish_in_outage(self, account):
+        node.pause()
+        return await publish(self, account)
+
+    monkeypatch.setattr(PostponedMessages, "publish", publish_in_outage)
+    ask, subscriber = map(Redis, part.targets)
+    await subscriber("subscribe result")
+    large = "x" * 300_000  # it is sent alone, and the last message only after its reply
+    await ask("select 1", "multi", "set result 1", f"publish result {large}", "publish result last")
+    assert await ask("exec") == ["OK", 0, 0]
+    await asyncio.sleep(2.5 * part.timeout_s)
+    node.resume()
+    assert [len((await subscriber.read())[-1]) for _ in range(2)] == [len(large), len("last")]
+
+
+@on_host(RecipePart)
+async def test_acquire_quotes_its_own_timeout(part):
+    await part.kv.get("k")
+    async with outage(part):
+        with pytest.raises(TimedOut, match=r"'job' within 0\.2 s; the last request failed"):
+            await part.kv.lock("job").acquire(timeout_s=0.2)
+
+
+@on_host(RecipePart)
+async def test_lock_is_not_held_after_a_release_with_an_unknown_outcome(part):
+    lock = part.kv.lock("report", ttl_s=600)
+    await lock.acquire()
+    async with outage(part):
+        with pytest.raises(TimedOut) as raised:
+            await lock.release()
+        assert (lock.held, raised.value.outcome_unknown) == (False, True)
