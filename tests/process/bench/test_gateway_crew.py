@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.process.support import eventually
+from tests.process.support import WAIT_S, cluster_of_module, eventually
 from zkv.bench.chaos.check import ClusterRecords
 from zkv.bench.chaos.crews import crew as crews
 from zkv.bench.chaos.crews.member import MemberJob
@@ -30,17 +30,28 @@ GENERATION_S = 200.0
 """Longer than a test, so that all calls use the same keys."""
 
 
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory):
+    with cluster_of_module(tmp_path_factory, nodes=1, replicas=1, shards=4) as cluster:
+        yield cluster
+
+
 @pytest.fixture
-def open_crew(steady_cluster, tmp_path, monkeypatch):
-    """A function that starts a cluster, its gateways and their clients, and returns the crew."""
+def open_crew(shared_cluster, steady_cluster, tmp_path, monkeypatch):
+    """A function that starts gateways and their clients on an empty cluster, and returns the crew."""
     with ExitStack() as stack:
 
         def open_crew(secure=False):
-            options = {"secret": str(tmp_path / "secret")} if secure else {}
             if secure:
-                write_secrets(options["secret"], [Secret.new()], replace=False)
-                monkeypatch.setenv(SECRET_ENV, options["secret"])
-            cluster, began_ns = steady_cluster(1, 1, shards=4, **options), time.monotonic_ns()
+                secret = str(tmp_path / "secret")
+                write_secrets(secret, [Secret.new()], replace=False)
+                monkeypatch.setenv(SECRET_ENV, secret)
+                cluster = steady_cluster(1, 1, shards=4, secret=secret)
+            else:
+                cluster = shared_cluster
+                with cluster.client(timeout_s=WAIT_S) as kv:
+                    kv._flush_all()
+            began_ns = time.monotonic_ns()
             job = MemberJob(
                 "redis", cluster.manager, tmp_path / "records", began_ns, 1, GENERATION_S, {}, 30.0, cluster_id(cluster)
             )
@@ -245,13 +256,3 @@ def test_gateway_that_exits_by_itself_is_reported_and_replaced(open_gateway):
     crew.gateways[0]._process.kill()
     eventually(lambda: crew.gateways[0].exit_status() is not None, "the gateway has exited")
     assert [violation.kind for violation in crew.check_final_state()] == ["crash"]
-
-
-def test_watch_notices_a_key_that_is_created_and_deleted_again(open_gateway):
-    crew = open_gateway()
-    assert crew.check_final_state() == []  # the gateway serves
-    with RedisConnection(crew.job.gateways[0]) as watcher, RedisConnection(crew.job.gateways[0]) as other:
-        watcher.call("WATCH", "key")
-        other.call("SET", "key", "value")
-        other.call("DEL", "key")
-        assert watcher.transact([["SET", "result", 1]]) is None

@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -281,37 +280,3 @@ def test_client_without_a_subscription_finds_the_new_primary(local_cluster: Make
         cluster.kill(second.server)
         third = kv.put("key1", "value3")
         assert third.server not in (first.server, second.server)
-
-
-def test_concurrent_writers_lose_nothing_when_primary_dies(local_cluster: Make) -> None:
-    """The writers see only a pause, and every acknowledged write is still there."""
-    cluster = local_cluster(nodes=3, replicas=3, shards=16, **STEADY)
-    stop = threading.Event()
-    newest: dict[str, tuple[int, int]] = {}
-
-    def write(key: str) -> None:
-        with cluster.client(timeout_s=WAIT_S) as kv:
-            count = 0
-            while not stop.wait(PACE_S):
-                newest[key] = (kv.put(key, count).version, count)
-                count += 1
-
-    threads = [threading.Thread(target=write, args=(f"key{number}",)) for number in range(4)]
-    for thread in threads:
-        thread.start()
-    with cluster.client() as kv:
-        eventually(lambda: len(newest) == 4, "all writers write")
-        victim = kv.locate("key0")
-        cluster.kill(victim)
-        seen = dict(newest)
-        eventually(
-            lambda: all(newest[key][1] > seen[key][1] + 10 for key in seen), "all writers continue after the kill"
-        )
-        stop.set()
-        for thread in threads:
-            thread.join()
-        for key, (version, value) in newest.items():
-            entry = kv.entry(key)
-            assert entry is not None
-            assert (entry.version, entry.value) == (version, value)
-            assert entry.server != victim

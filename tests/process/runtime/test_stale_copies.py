@@ -4,7 +4,7 @@ import json
 import re
 import shutil
 import subprocess
-from itertools import permutations, product
+from itertools import product
 
 import pytest
 
@@ -95,7 +95,7 @@ def test_adoption_protects_the_backup_that_has_the_lost_writes(servers, tmp_path
     ("order", "survivor"),
     [
         pytest.param("".join(order), name, marks=() if (order, name) == (NAMES, "b") else pytest.mark.slow)
-        for order, name in product(permutations(NAMES), NAMES)
+        for order, name in product((NAMES, NAMES[::-1]), NAMES)  # the nodes differ only in their names
     ],
 )
 def test_all_data_on_the_surviving_disk_comes_back(servers, order, survivor):
