@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import random
+from itertools import pairwise
 
 import pytest
 
@@ -74,7 +75,7 @@ def run_power_failure(seed: int, durability: str) -> int:
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(8), *(pytest.param(range(first, first + 50), marks=pytest.mark.slow) for first in range(0, 300, 50))],
+    [range(8), *(pytest.param(range(*ends), marks=pytest.mark.slow) for ends in pairwise((8, *range(50, 301, 50))))],
     ids=lambda seeds: f"{seeds[0]}-{seeds[-1]}",
 )
 @pytest.mark.parametrize("durability", UNSYNCED_MS)

@@ -272,24 +272,14 @@ def test_examples_cover_every_writing_operation_and_verb():
         assert set(map(verb_of, ops)) - {None} == {name for name, row in VERBS.items() if row.effect != READS}
 
 
-def run_each_write(trial, *rounds):
-    """Run each write in a form from each of `rounds`. It begins with a random size, which changes in each round."""
-    cases = []
-    for examples in zip(*map(every_write, SIZES.values()), strict=True):
-        sized = trial.rng.sample(list(zip(examples, SIZES, strict=True)), len(rounds))
-        cases += [(*write, trial.rng.choice(forms)) for write, forms in zip(sized, rounds, strict=True)]
-    trial.run_all(cases)
-
-
 @pytest.mark.parametrize(("eviction", "overflow", "replicas"), [("none", "none", 1), ("lru", "none", 2)])
 def test_each_write_works_on_a_full_node(eviction, overflow, replicas):
-    run_each_write(Trial(1, eviction, overflow, replicas), FORMS)
-
-
-@pytest.mark.parametrize("replicas", [1, 2])
-@pytest.mark.parametrize(("eviction", "overflow"), POLICIES)
-def test_under_every_policy_each_write_works_in_both_sizes(eviction, overflow, replicas):
-    run_each_write(Trial(replicas + 1, eviction, overflow, replicas), CALLS, TRANSACTIONS)
+    """Each write has one random size and form. The last test of this file runs all of them under every policy."""
+    trial, cases = Trial(1, eviction, overflow, replicas), []
+    for examples in zip(*map(every_write, SIZES.values()), strict=True):
+        write, size = trial.rng.choice(list(zip(examples, SIZES, strict=True)))
+        cases.append((write, size, trial.rng.choice(FORMS)))
+    trial.run_all(cases)
 
 
 @pytest.mark.parametrize(("kind", "size"), list(product(KINDS, SIZES)))
