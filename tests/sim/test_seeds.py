@@ -10,7 +10,7 @@ import multiprocessing
 import os
 from collections import Counter
 from collections.abc import Sequence
-from itertools import count
+from itertools import chain, count
 
 import pytest
 
@@ -23,104 +23,68 @@ from zkv.sim.seeds import run_seed, run_seeds
 SEEDS = (*range(1, 18), 19, 21, 46, 47, 91, 98, 110, 1004, 1007, 1012)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
-DUMP_SEEDS = (1, 4, 9, 11, 15, 16, 19, 24)
+PART_SEEDS = {
+    "dumps": (1, 4, 9, 11, 15, 16, 19, 24),
+    "disks": (1, 2, 4, 31, 38, 48),
+    "standbys": range(1, 7),
+    "limiters": range(1, 6),
+    "transactions": (1, 2, 4, 10, 14, 23, 32, 41, 2612291099),
+    "watched": (1, 2),
+    "groups": (1, 14, 17),
+    "gateway": range(8, 14),
+    "recipes": range(8, 12),
+    "loads": (1, 2, 3),
+    "users": (120, 121, 128, 129),
+    "quotas": (1, 2, 4, 17, 91),
+}
 """The seeds of each part cover its required counters. `--dumps --cover 5` finds such a set."""
-DISK_SEEDS = (1, 2, 4, 31, 38, 48)
-DISK_RULES = (34, 35, 36, 37, 41, 67)
-"""The safety rules that are fully exercised only when nodes restart from disk."""
-STANDBY_RULES = (39, 40)
-TRANSACTION_SEEDS = (1, 2, 4, 10, 14, 23, 32, 41, 2612291099)
-TRANSACTION_RULES = (*range(42, 49), *range(50, 55), 58, 59)
-DUMP_RULES = (49,)
-USER_SEEDS = (120, 121, 128, 129)
-USER_RULES = (56, 57)
-QUOTA_SEEDS = (1, 2, 4, 17, 91)
-QUOTA_RULES = (60,)
-GROUP_SEEDS = (1, 14, 17)
-GROUP_RULES = (61, 62)
 CACHED_SEEDS = (1, 8)
 """These seeds also have transactions."""
-CACHED_RULES = (63, 64, 65, 66)
+PART_RULES = {
+    "disks": (34, 35, 36, 37, 41, 67),
+    "standbys": (39, 40),
+    "transactions": (*range(42, 49), *range(50, 55), 58, 59),
+}
+"""The safety rules that only the seeds of one part exercise fully."""
+OTHER_RULES = (49, 56, 57, *range(60, 67))
+"""The rules of dumps, users, quotas, groups and cached reads."""
 EXTRA_SEEDS = range(1000, 1200)
-"""Seeds that are run, one batch at a time, while coverage is incomplete."""
-BATCH_SIZE = 8
+"""Seeds that are run while coverage is incomplete."""
 
 
 def run_until_covered(seeds: Sequence[int], required: Sequence[str], **variant: int) -> Counter[str]:
     """Run `seeds`, then extra seeds until all `required` counters are nonzero, and return the totals."""
     counters: Counter[str] = Counter()
-    for batch in (
-        seeds,
-        *(EXTRA_SEEDS[first : first + BATCH_SIZE] for first in range(0, len(EXTRA_SEEDS), BATCH_SIZE)),
-    ):
-        for outcome in run_seeds(batch, os.cpu_count() or 1, **variant):
-            assert outcome.failure is None, (
-                f"seed {outcome.seed}: {outcome.failure}\n"
-                f"replay: python -m zkv.sim{outcome.options} --seed {outcome.seed}"
-            )
-            counters.update(outcome.counters)
-        if not missing_counters(counters, required):
-            return counters
-    raise AssertionError(f"{missing_counters(counters, required)} never occurred: {counters}")
+
+    def is_covered() -> bool:
+        return not missing_counters(counters, required)
+
+    jobs = os.cpu_count() or 1
+    for outcome in chain(run_seeds(seeds, jobs, **variant), run_seeds(EXTRA_SEEDS, jobs, None, is_covered, **variant)):
+        assert outcome.failure is None, (
+            f"seed {outcome.seed}: {outcome.failure}\nreplay: python -m zkv.sim{outcome.options} --seed {outcome.seed}"
+        )
+        counters.update(outcome.counters)
+    assert is_covered(), f"{missing_counters(counters, required)} never occurred: {counters}"
+    return counters
+
+
+def counters_of(rules: Sequence[int]) -> list[str]:
+    return [name for rule in rules for name in RULE_COUNTERS[rule]]
 
 
 def test_default_variant_passes_with_full_coverage() -> None:
-    counters = run_until_covered(SEEDS, REQUIRED_COUNTERS)
+    of_parts = set(OTHER_RULES).union(*PART_RULES.values())
+    rules = [rule for rule in RULE_COUNTERS if rule not in of_parts]
+    counters = run_until_covered(SEEDS, [*REQUIRED_COUNTERS, *counters_of(rules)])
     assert counters["operations"] > 500 * len(SEEDS)
-    of_variants = DISK_RULES + STANDBY_RULES + TRANSACTION_RULES + DUMP_RULES + USER_RULES + QUOTA_RULES + GROUP_RULES
-    assert exercised_rules(counters) == [rule for rule in RULE_COUNTERS if rule not in of_variants + CACHED_RULES]
+    assert exercised_rules(counters) == rules
 
 
-def test_dump_variant_passes_with_full_coverage() -> None:
-    run_until_covered(DUMP_SEEDS, PARTS["dumps"].required_counters, dumps=True)
-
-
-def test_disk_variant_passes_with_full_coverage() -> None:
-    counters = run_until_covered(DISK_SEEDS, PARTS["disks"].required_counters, disks=1)
-    assert set(DISK_RULES) <= set(exercised_rules(counters))
-
-
-def test_standby_variant_passes_with_full_coverage() -> None:
-    assert set(STANDBY_RULES) <= set(
-        exercised_rules(run_until_covered(range(1, 7), PARTS["standbys"].required_counters, standbys=1))
-    )
-
-
-def test_limiter_variant_passes_with_full_coverage() -> None:
-    run_until_covered(range(1, 6), PARTS["limiters"].required_counters, limiters=1)
-
-
-def test_transaction_variant_passes_with_full_coverage() -> None:
-    counters = run_until_covered(TRANSACTION_SEEDS, PARTS["transactions"].required_counters, transactions=1)
-    assert set(TRANSACTION_RULES) <= set(exercised_rules(counters))
-
-
-def test_watched_variant_passes_with_full_coverage() -> None:
-    run_until_covered((1, 2), PARTS["watched"].required_counters, watched=1)
-
-
-def test_group_variant_passes_with_full_coverage() -> None:
-    run_until_covered(GROUP_SEEDS, PARTS["groups"].required_counters, groups=1)
-
-
-def test_gateway_part_passes_with_full_coverage() -> None:
-    run_until_covered(range(8, 14), PARTS["gateway"].required_counters, gateway=1)
-
-
-def test_recipe_part_passes_with_full_coverage() -> None:
-    run_until_covered(range(8, 12), PARTS["recipes"].required_counters, recipes=1)
-
-
-def test_load_variant_passes_with_full_coverage() -> None:
-    run_until_covered((1, 2, 3), PARTS["loads"].required_counters, loads=1)
-
-
-def test_user_variant_passes_with_full_coverage() -> None:
-    run_until_covered(USER_SEEDS, PARTS["users"].required_counters, users=1)
-
-
-def test_quota_variant_passes_with_full_coverage() -> None:
-    run_until_covered(QUOTA_SEEDS, PARTS["quotas"].required_counters, quotas=1)
+@pytest.mark.parametrize("part", PART_SEEDS)
+def test_part_passes_with_full_coverage(part: str) -> None:
+    required = [*PARTS[part].required_counters, *counters_of(PART_RULES.get(part, ()))]
+    run_until_covered(PART_SEEDS[part], required, **{part: 1})
 
 
 def test_cached_reads_pass_with_full_coverage() -> None:
