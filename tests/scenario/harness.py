@@ -252,6 +252,11 @@ class Bench:
         self.decide(s=s, t=t, dead=dead)
         self.tell(*(pid for pid, process in self.processes.items() if process.alive))
 
+    def fail_over(self, pid: str, *, s: str | None = None, t: str | None = None) -> None:
+        """Crash a node, and send every live process a map in which it is dead."""
+        self.crash(pid)
+        self.change(s=s, t=t, dead=pid)
+
     def _to_manager(self, frame: Frame) -> None:
         if frame.kind == "ACTIVE":
             shards, epochs = map(wire.unpack_u64, wire.decode_body(frame.data))

@@ -121,6 +121,12 @@ class ManagedCluster(SimCluster):
     def alive(self) -> set[str]:
         return {name for name, process in self.nodes.items() if process.alive}
 
+    def stop_all(self) -> None:
+        self.crash_manager()
+        for name in sorted(self.alive()):
+            self.crash_node(name)
+        self.advance(100)
+
     def restore_manager(self, stored: StoredState | None, down_ms: float = 1500.0) -> ManagerProcess:
         """Crash the manager and restart it from the state `stored` after `down_ms`.
 

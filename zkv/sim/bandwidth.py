@@ -90,8 +90,3 @@ class ThrottledNetwork(Network):
             self._send_quantum(sender)
 
         self.clock.after(quantum / self.bytes_per_ms, sent)
-
-    def waiting_ms(self, sender: str) -> int:
-        """Return how long a process needs to send all its queued frames."""
-        waiting = (packet[0] for name, flow in self._waiting.items() if name[0] == sender for packet in flow)
-        return int(sum(waiting) / self.bytes_per_ms)

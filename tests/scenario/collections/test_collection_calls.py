@@ -117,8 +117,7 @@ def test_rule_52_retried_pop_gets_its_item_although_other_results_were_dropped(m
         bench.advance(200)
         bench.change(s="PBL")
     if successor != "P":
-        bench.crash("P")
-        bench.change(s="LB" if successor == "L" else "B", dead="P")
+        bench.fail_over("P", s="LB" if successor == "L" else "B")
         bench.advance(1000)
     assert result(bench.again(pop, successor)) == "a" * 500
     assert items(bench) == ["b"]
@@ -137,8 +136,7 @@ def test_rule_52_retried_pop_gets_its_item_although_its_batch_had_lost_results_b
         bench.change(s="PB+L")
         bench.advance(200)
         bench.change(s="PBL")
-        bench.crash("P")
-        bench.change(s="LB", dead="P")
+        bench.fail_over("P", s="LB")
         bench.advance(1000)
     assert result(bench.again(pop, successor)) == "a"
     assert bench.again(earlier, successor).status == "OVERTAKEN"

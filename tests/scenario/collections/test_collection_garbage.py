@@ -55,8 +55,7 @@ def interrupt_collection(bench):
 def test_rule_51_new_primary_continues_the_collection():
     bench = cluster(s="PBD")
     interrupt_collection(bench)
-    bench.crash("P")
-    bench.change(s="BD", dead="P")
+    bench.fail_over("P", s="BD")
     bench.advance(COLLECTED_MS)
     assert not all_members(bench)
 
@@ -70,8 +69,7 @@ def test_rule_51_learner_that_was_backfilled_meanwhile_continues_the_collection(
     bench.advance(300)
     assert members(bench.node("L"))
     bench.change(s="PBL")
-    bench.crash("P")
-    bench.change(s="LB", dead="P")
+    bench.fail_over("P", s="LB")
     bench.advance(COLLECTED_MS)
     assert not all_members(bench)
 

@@ -91,8 +91,7 @@ def test_rule_54_old_format_is_written_until_all_nodes_know_the_new_one(monkeypa
     end_streams(bench, names("wiki", LISTED + 1))
     check()
     bench.features = before  # the next primary has not heard of the feature yet
-    bench.crash("P")
-    bench.change(s="BD", dead="P")
+    bench.fail_over("P", s="BD")
     end_streams(bench, names("mail", LISTED + 1))
     check()
 

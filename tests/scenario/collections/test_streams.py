@@ -77,8 +77,7 @@ def kv(monkeypatch):
 
 
 def fail_over(bench, replicas="BD"):
-    bench.crash("P")
-    bench.change(s=replicas, dead="P")
+    bench.fail_over("P", s=replicas)
 
 
 def values(log):

@@ -440,8 +440,7 @@ def test_rule_24_retried_touch_is_not_reapplied() -> None:
     bench.heal(lost)
     bench.advance(100)
     bench.touch("P", S, 300, client="y")
-    bench.crash("P")
-    bench.change(s="BC", t="CB", dead="P")
+    bench.fail_over("P", s="BC", t="CB")
     bench.advance(50)
     version = bench.held_by("B", S)[0]  # type: ignore[index]
     again = bench.again(first, "B")
@@ -514,8 +513,7 @@ def test_key_sent_to_wrong_shard_does_not_affect_other_keys() -> None:
         bench.delete("P", S2)
         bench.advance(span)
         assert bench.get("P", [T, T2]).results == [None, "u"]
-    bench.crash("P")
-    bench.change(s="BC", t="CB", dead="P")
+    bench.fail_over("P", s="BC", t="CB")
     bench.advance(1000)
     assert bench.put("B", S, "v", ttls=[100]).status == "OK"
     bench.advance(100)

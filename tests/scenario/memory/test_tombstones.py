@@ -54,8 +54,7 @@ def test_backup_drops_tombstone_whose_drop_was_lost_with_the_primary() -> None:
     bench.drop("P", "C", "BATCH")
     bench.advance(2 * REMOVED_MS)
     assert counts(bench, "PBC") == [0, 0, 1]
-    bench.crash("P")
-    bench.change(s="BC", t="BC", dead="P")
+    bench.fail_over("P", s="BC", t="BC")
     bench.advance(REMOVED_AT_BACKUP_MS)
     assert counts(bench, "BC") == [0, 0]
 
@@ -78,8 +77,7 @@ def test_rule_10_backup_keeps_tombstone_until_it_is_committed() -> None:
     bench.delete("P", S)
     bench.advance(1000)
     assert bench.held_by("B", S) is not None
-    bench.crash("P")
-    bench.change(s="CB", t="CB", dead="P")
+    bench.fail_over("P", s="CB", t="CB")
     bench.heal(held)
     bench.advance(1000)
     assert counts(bench, "BC") == [0, 0]

@@ -77,8 +77,7 @@ def marked_cluster():
 
 
 def fail_over_t(bench):
-    bench.crash("Q")
-    bench.change(t="C", dead="Q")
+    bench.fail_over("Q", t="C")
     bench.advance(1000)
 
 

@@ -76,12 +76,6 @@ class Limited(DiskCluster, ManagedCluster):
         assert self.until(lambda: self.is_confirmed() and self.durable.policies.policies == expected)
         assert all(node.core.state.quotas.policies == expected for node in self.nodes.values() if node.alive)
 
-    def stop_all(self):
-        self.crash_manager()
-        for name in sorted(self.alive()):
-            self.crash_node(name)
-        self.advance(100)
-
 
 class WithStandbys(Limited, StandbyCluster):
     """The same with three managers."""

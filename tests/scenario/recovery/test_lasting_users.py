@@ -72,12 +72,6 @@ class Secured(UserCluster, ManagedCluster):
         assert self.until(self.is_confirmed)
         assert {name: user.id for name, user in self.durable.users.users.items()} == {"shop": 12, "blog": 11}
 
-    def stop_all(self):
-        self.crash_manager()
-        for name in sorted(self.alive()):
-            self.crash_node(name)
-        self.advance(100)
-
 
 class WithStandbys(Secured, StandbyCluster):
     """The same with three managers."""

@@ -136,8 +136,7 @@ def test_rule_27_early_write_waits_for_commit_if_recall_is_unanswered() -> None:
 def test_rule_27_below_min_in_sync_writes_fail_and_reads_succeed(ack: str) -> None:
     bench = Bench(s="PB", t="BP", min_in_sync=2)
     assert bench.put("P", S, "one", ack=ack).status == "OK"
-    bench.crash("B")
-    bench.change(s="P", t="P", dead="B")
+    bench.fail_over("B", s="P", t="P")
     bench.advance(50)
     assert bench.get("P", S).value == "one"
     assert bench.put("P", S, "two", ack=ack).status == "THIN"

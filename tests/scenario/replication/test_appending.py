@@ -143,8 +143,7 @@ def test_takeover_completes_an_append_that_reached_one_backup():
     bench.put("P", S, LONG)
     bench.drop("P", "B", "BATCH")
     append(bench, "a")
-    bench.crash("P")
-    bench.change(s="BC", t="B", dead="P")
+    bench.fail_over("P", s="BC", t="B")
     bench.advance(2000)
     assert append(bench, "b", at="B").status == "OK"
     assert bench.held_by("C", S)[1] == LONG + "ab"

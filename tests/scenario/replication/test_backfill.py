@@ -146,8 +146,7 @@ def test_rule_20_tail_from_former_membership_is_discarded() -> None:
     bench.faults.clear()
     bench.change(s="B+L")
     assert filled(bench)
-    bench.crash("B")
-    bench.change(s="L", t="L", dead="B")
+    bench.fail_over("B", s="L", t="L")
     bench.advance(50)
     assert lost.status == "UNANSWERED"
     assert bench.node("L").state.storage.tails.collect((0,), lambda shard: 0)[0] == []

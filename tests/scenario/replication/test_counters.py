@@ -56,8 +56,7 @@ def test_maximum_version_from_faulty_primary_does_not_block_next_epoch() -> None
     assert held is not None
     assert held[0] == 2 * wire.COUNTER_MASK + 1
     assert bench.put("P", S, "two").status == "OK"
-    bench.crash("P")
-    bench.change(s="B", t="B", dead="P")
+    bench.fail_over("P", s="B", t="B")
     bench.advance(50)
     assert bench.put("B", S, "three").status == "OK"
     assert bench.get("B", S).value == "three"

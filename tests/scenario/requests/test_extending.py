@@ -55,8 +55,7 @@ def test_new_write_is_replicated_and_deduplicated_across_a_takeover(add):
     assert (first.status, first.results) == ("OK", ["v"])
     assert bench.node("B").state.storage.store.value(0, S) is None
     assert bench.again(first, "P").results == ["v"]
-    bench.crash("P")
-    bench.change(s="B", t="B", dead="P")
+    bench.fail_over("P", s="B", t="B")
     assert bench.again(first, "B").results == ["v"]
     assert bench.op(getdel, "B", [S], None).status == "UNMET"
 

@@ -34,11 +34,12 @@ APART = frozenset(
 """Attributes in which the paths may differ: counters of rare paths, whether a tick is requested early, data needed only
 to build or time a reply, and the byte budgets of a step and a request, which one small request never exhausts.
 """
+SCALAR = int | float | str | bytes | None
 
 
 def snapshot(item: Any, seen: dict[int, int]) -> Any:
     """Return a snapshot of an object as nested lists and tuples. An object seen before is replaced by a reference."""
-    if item is None or isinstance(item, int | float | str | bytes):
+    if isinstance(item, SCALAR):
         return item
     if isinstance(item, set | frozenset):  # a copy may have another order
         return [snapshot(element, seen) for element in sorted(item, key=repr)]
@@ -56,8 +57,10 @@ def snapshot(item: Any, seen: dict[int, int]) -> Any:
 
 def difference(first: Any, other: Any, where: str = "") -> str | None:
     """Describe the first difference between two snapshots, or return None if they are equal."""
+    if first == other:
+        return None
     if type(first) is not type(other) or not isinstance(first, list | tuple) or len(first) != len(other):
-        return None if first == other else f"{where}: {first!r:.200} and {other!r:.200}"
+        return f"{where}: {first!r:.200} and {other!r:.200}"
     for place, (left, right) in enumerate(zip(first, other, strict=True)):
         name = left[0] if isinstance(left, tuple) and isinstance(left[0], str) else place
         if found := difference(left, right, f"{where}.{name}"):

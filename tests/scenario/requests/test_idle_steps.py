@@ -6,6 +6,7 @@ import pytest
 
 from tests.scenario.harness import CLUSTER, Bench, S
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.scenario.requests.test_quiet_step import held_get
 from tests.support.conditions import redefine, source_of
 from zkv.core.node.events import DiskReport
 from zkv.core.node.frames.from_manager import ManagerFrames
@@ -64,12 +65,6 @@ def idle():
     step(bench, [rest(bench)])
     assert bench.node("P").manager_link.is_idle
     return bench
-
-
-def held_get(bench):
-    fault = bench.hold(kind="REQUEST")
-    bench.get("P", S)
-    return fault.held[0].source, fault.held[0].data
 
 
 def test_repeated_rest_extends_idle_mode_and_needs_only_a_heartbeat(monkeypatch):

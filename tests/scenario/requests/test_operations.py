@@ -114,8 +114,7 @@ def test_retry_returns_values_read_before_applied_write(*, dies: bool) -> None:
     first = bench.mixed("P", bytes(ops), [S] * 4, [None, "never", "new", None])
     bench.heal(lost)
     if dies:
-        bench.crash("P")
-        bench.change(s="BC", t="CB", dead="P")
+        bench.fail_over("P", s="BC", t="CB")
         bench.advance(100)
     retry = bench.again(first, "B" if dies else "P")
     assert retry.statuses == ["OK", "UNMET", "OK", "OK"]
@@ -145,8 +144,7 @@ def test_retry_reevaluates_condition_after_repeated_read() -> None:
 
 def test_operations_on_one_shard_are_refused_together() -> None:
     bench = Bench(s="PB", t="BP", min_in_sync=2)
-    bench.crash("B")
-    bench.change(s="P", t="P", dead="B")
+    bench.fail_over("B", s="P", t="P")
     bench.advance(50)
     assert bench.mixed("P", bytes((operations.PUT, operations.GET)), [S, S], ["v", None]).statuses == ["THIN", "THIN"]
 

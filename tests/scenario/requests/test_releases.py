@@ -56,8 +56,7 @@ def test_rule_24_duplicate_after_a_release_is_not_executed(successor):
     release(bench, pop.batch + 1)
     assert (held(bench), batches(bench, "P"), batches(bench, "B")) == ([0, 0], [], [])
     if successor == "B":
-        bench.crash("P")
-        bench.change(s="B", dead="P")
+        bench.fail_over("P", s="B")
     bench.advance(2000)
     assert bench.again(pop, successor).status == "EXPIRED"
     assert call(bench, *POP, client="y") == 2

@@ -44,8 +44,7 @@ def test_rule_24_a_retry_is_recognised_by_the_next_primary() -> None:
     bench = Bench(s="PBC", t="CBP")
     first = bench.put("P", S, "one", client="x")
     bench.put("P", S, "two", client="y")
-    bench.crash("P")
-    bench.change(s="BC", t="CB", dead="P")
+    bench.fail_over("P", s="BC", t="CB")
     bench.advance(50)
     retry = bench.again(first, "B")
     assert (retry.status, retry.version) == ("OK", first.version)
@@ -106,8 +105,7 @@ def test_rule_24_request_below_watermark_is_not_executed() -> None:
 def test_rule_24_watermark_survives_takeover() -> None:
     bench = Bench(s="PBC", t="CBP")
     bench.put("P", S2, "two", batch=3, watermark=3)
-    bench.crash("P")
-    bench.change(s="BC", t="CB", dead="P")
+    bench.fail_over("P", s="BC", t="CB")
     bench.advance(50)
     assert bench.put("B", S3, "late", batch=2).status == "EXPIRED"
 

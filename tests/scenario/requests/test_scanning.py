@@ -74,8 +74,7 @@ def test_frozen_scan_reports_restart_after_failover() -> None:
     bench.advance(1)
     second = bench.scan("P", mode=wire.SCAN_FROZEN, cursor=first.value[4])
     assert second.version == first.version
-    bench.crash("P")
-    bench.change(s="BC", t="CB", dead="P")
+    bench.fail_over("P", s="BC", t="CB")
     bench.advance(100)
     third = bench.scan("B", mode=wire.SCAN_FROZEN, cursor=second.value[4])
     assert third.version > first.version

@@ -98,8 +98,7 @@ def test_keys_count_once_and_are_found_after_a_takeover():
     assert (before["total"]["keys"], before["is_exact"], top_warnings(before)) == (4, True, [])
     assert (before["largest_keys"][0]["key"], before["largest_keys"][0]["node"]) == (S3, "P")
     assert [(row["key"], row["kind"], row["items"]) for row in before["largest_collections"]] == [(C, "hash", 100)]
-    bench.crash("P")
-    bench.change(s="B", dead="P")
+    bench.fail_over("P", s="B")
     after = top(bench, "BQC")
     assert after["largest_keys"][0] == before["largest_keys"][0] | {"node": "B"}
     assert (after["total"]["bytes"], after["counted_shards"]) == (before["total"]["bytes"], 2)

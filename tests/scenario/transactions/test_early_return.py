@@ -44,9 +44,12 @@ def batch(runner, *ops):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_transaction_takes_three_steps_and_the_home_finishes_it_at_once(layout):
-    bench = cluster(*LAYOUTS[layout])
+@pytest.mark.parametrize("nodes_know_feature", [True, False])
+def test_transaction_takes_three_steps_and_the_home_finishes_it_at_once(layout, nodes_know_feature):
+    bench = cluster(*LAYOUTS[layout], home_finishes=nodes_know_feature)
     runner = Runner(bench)
+    if not nodes_know_feature:
+        runner.core.state.gate.learn(features.SUPPORTED, runner.clock_ms())
     runner.transact(extend_both)
     assert runner.sent == [GET, PREPARE, PREPARE, COMMIT]
     assert [bench.held_by(pid, T)[1] for pid in LAYOUTS[layout][1]] == ["old+"] * len(LAYOUTS[layout][1])
@@ -287,18 +290,6 @@ def test_home_leaves_the_participants_to_the_client_while_some_node_is_older():
     assert not [line for line in bench.trace if line.endswith("RESOLVE")]
     bench.advance(RESOLVED_MS)
     assert values(bench) == NEW
-
-
-@pytest.mark.parametrize("layout", LAYOUTS)
-def test_home_finishes_at_once_if_only_the_client_has_heard_of_the_feature(layout):
-    bench = cluster(*LAYOUTS[layout], home_finishes=False)
-    runner = Runner(bench)
-    runner.core.state.gate.learn(features.SUPPORTED, runner.clock_ms())
-    runner.transact(extend_both)
-    assert runner.sent == [GET, PREPARE, PREPARE, COMMIT]
-    assert [bench.held_by(pid, T)[1] for pid in LAYOUTS[layout][1]] == ["old+"] * len(LAYOUTS[layout][1])
-    bench.advance(SWEEP_MS + 300)
-    assert not leftovers(live_nodes(bench))
 
 
 def test_home_finishes_at_once_while_a_manager_has_forgotten_the_features():

@@ -119,8 +119,7 @@ def test_draft_does_not_keep_a_value_that_the_transaction_has_since_deleted():
 
 
 def take_over(bench):
-    bench.crash("P")
-    bench.change(s="B", dead="P")
+    bench.fail_over("P", s="B")
     bench.tell("c")
     bench.advance(50)
 

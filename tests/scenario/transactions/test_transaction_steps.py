@@ -96,8 +96,7 @@ def test_rule_42_adopted_step_is_whole_and_its_retry_gets_the_result():
     bench = cluster(s="PBD")
     bench.drop("P", "B", "BATCH")
     ask = Steps(bench).atomic("s", Op(operations.INCR, S2, 1), put(S))
-    bench.crash("P")
-    bench.change(s="BD", dead="P")
+    bench.fail_over("P", s="BD")
     bench.advance(50)
     retry = bench.again(ask, "B")
     assert bench.get("B", [S, S2]).results == ["new", 1]

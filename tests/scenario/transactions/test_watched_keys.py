@@ -53,8 +53,7 @@ def expire(bench):
 
 
 def fail_over(bench):
-    bench.crash("P")
-    bench.change(s="B", dead="P")
+    bench.fail_over("P", s="B")
     bench.advance(3000)
 
 

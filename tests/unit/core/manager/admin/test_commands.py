@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import json
 import re
-from collections import Counter
 from itertools import pairwise
 
 import pytest
 
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
+from tests.unit.core.manager.shards.test_scheduler import primaries
 from zkv.core.manager.shards.scheduler import REBALANCE_TICKS
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 
 REBALANCE_MS = 100 * REBALANCE_TICKS
 """Shards that have all their copies change at most once in this time."""
-
-
-def primaries(harness: ManagerHarness) -> Counter[str]:
-    return Counter(harness.names[shard.primary] for shard in harness.manager.map.shards)
 
 
 # --- ADMIN ----------------------------------------------------------------------------------------------------------
