@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import product
 from typing import Any, Final
 
 from zkv import AsyncTransaction
 from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN, Append, Read
+from zkv.core.node.execution.resolver import ABANDONED_MS
 from zkv.errors import ClosedError, ZkvError
 from zkv.sim.hosts.host import current_host
-from zkv.sim.hosts.part import FAILURES, OVERTIME_S, Disturbed, expect
+from zkv.sim.hosts.part import FAILURES, MAX_TIMEOUT_S, OVERTIME_S, Disturbed, expect
 from zkv.sim.recipes.programs import Programs
 
 KEYS: Final = "words1", "words2", "words3"
@@ -126,6 +129,23 @@ class Calls:
         is_cancelled = await self._part.cancel_soon(deque.popleft(timeout_s=self._rng.choice((0, 1))))
         left: Any = await deque.get(slice(None))
         expect(left == (["a", "b"] if is_cancelled else ["b"]), f"a pop has left {left}; cancelled: {is_cancelled}")
+
+    async def stall(self) -> None:
+        """Let both hosts increment some counters, and pause one until the nodes have taken its locks away."""
+        part, paused = self._part, self._rng.choice(self._part.targets)
+        results: list[tuple[str, int]] = []
+
+        async def count(key: str) -> None:
+            for _ in range(6):
+                result = key, await part.kv.update(key, lambda number: number + 1, 0, timeout_s=MAX_TIMEOUT_S)
+                part.require(result not in results, "lost-write", f"two updates have stored {result}")
+                results.append(result)
+                if len(results) == 12:
+                    paused.pause()
+                    part.sim.clock.after(1.5 * ABANDONED_MS, paused.resume)
+
+        for host, key in product(part.targets, [part.unique() for _ in range(4)]):
+            part.once(host, partial(count, key))
 
     async def update_expiring(self) -> None:
         """Update a new key from two connections at once. No update may be lost, and the key must keep its TTL."""

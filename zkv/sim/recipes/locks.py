@@ -111,20 +111,20 @@ class Locks:
     async def lose_reply(self) -> None:
         """Delay the reply to a call on a lock, while a task on the other host waits for that lock."""
         part, host, name = self._part, current_host(), self._part.unique()
-        call = self._rng.choice((None, self._renew, self._release))
-        lock = part.kv.lock(name, 60 if call == self._release else 0.1)
+        call = self._rng.choice((None, self._renew, self._renew, self._release))
+        lock = part.kv.lock(name, 60 if call == self._release else 0.2)
 
         async def compete() -> None:
             await asyncio.sleep(part.moment_s())
-            await self._acquire(part.kv.lock(name, 0.1), 0.3)
+            await self._acquire(part.kv.lock(name, 0.1), 0.4)
 
         if call is not None:
             await self._acquire(lock, part.timeout_s)
-        if part.run.in_fault_phase:
-            part.once(next(other for other in part.targets if other is not host), compete)
-            part.block(host, "replies", 0.35 if call == self._release else 0.09)
-            with suppress(LockLost):
-                await (call(lock) if call else self._acquire(lock, part.timeout_s))
+            await asyncio.sleep(self._rng.choice((0.0, 0.35)))  # a holder may be late
+        part.once(next(other for other in part.targets if other is not host), compete)
+        part.block(host, "replies", 0.35 if call == self._release else 0.09)
+        with suppress(LockLost, *FAILURES):
+            await (call(lock) if call else self._acquire(lock, part.timeout_s))
 
     async def share(self) -> None:
         """Let tasks share an object. They must enter one by one and in order, even if the lock expires."""

@@ -9,6 +9,7 @@ from math import inf
 from typing import Final
 
 from zkv.client.recipes.mirrors import AsyncMirror
+from zkv.core.node.storage.watch_history import SEGMENTS
 from zkv.sim.hosts.host import current_host
 from zkv.sim.hosts.part import FAILURES, expect
 from zkv.sim.recipes.programs import Programs
@@ -80,6 +81,21 @@ class Mirrors:
                     break
                 await asyncio.sleep(self._rng.uniform(0.0, 0.1))
                 self._check(mirror, shown)
+
+    async def fall_behind(self) -> None:
+        """Cut a mirror off during more writes than a small watch history holds. It must then catch up."""
+        part, prefix = self._part, self._part.unique()
+        keys, large = [prefix + name for name in NAMES], "x" * 400
+        await part.kv.mput(dict.fromkeys(keys[:2], ""))
+        async with part.kv.mirror(prefix) as mirror, part.new_client(subscribe=False) as writer:
+            await asyncio.sleep(0.02)  # until the mirror has opened its connection for waits
+            part.block(current_host(), "requests", part.timeout_s)  # the writer connects only afterwards
+            for _ in range(SEGMENTS + 2):
+                await writer.mput(dict.fromkeys(keys, large))
+            await writer.delete(keys[0])
+            await mirror.wait_for(0, timeout_s=3 * part.timeout_s)
+            sizes = {name: len(value) for name, value in mirror.items()}
+        part.require(sizes == dict.fromkeys(NAMES[1:], len(large)), "stale-read", f"a mirror has the sizes {sizes}")
 
     async def follow_unasked(self) -> None:
         """Write a key, which a mirror must soon show without a call of `wait_for`."""

@@ -29,6 +29,9 @@ class RecipePart(Programs):
         private: list[Activity] = [calls.cancel_write, calls.cancel_pop, calls.update_expiring, mirrors.follow_unasked]
         private += locks.take_over, locks.share, locks.cancel
         self._trials = [calls.read_all, calls.update, calls.cancel_write, *self.rng.sample(private, 3)]
+        if self.sim.settings.history_bytes < 2**20:
+            self._trials.append(mirrors.fall_behind)
+        self._trials += *[locks.lose_reply] * 3, calls.stall
         shared: list[list[Activity]] = [
             [calls.single, calls.update, calls.transact, calls.batch, calls.read_all],
             [calls.update, calls.transact],
