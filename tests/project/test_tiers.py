@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.costs import Cost, read_costs, write_costs
-from tests.support.tiers import ESSENTIAL, PIECE_SECONDS, TENTHS, Schedule
+from tests.support.tiers import ESSENTIAL, PIECE_SECONDS, TENTHS, Schedule, store_tenths
 
 ROOT = Path(__file__).parents[2]
 FILE = """
@@ -24,12 +24,19 @@ def test_quick(): ...
 
 
 def test_tenths_have_similar_durations():
-    schedule, totals = Schedule(read_costs(ROOT)), Counter()
+    schedule, totals = Schedule([cost._replace(tenths="") for cost in read_costs(ROOT)]), Counter()
     for (file, tier), seconds in schedule.seconds.items():
         if tier != "default":
             tenths = schedule.tenths_of(file, tier)
             totals.update(dict.fromkeys(tenths, seconds / len(tenths)))
     assert max(totals.values()) - min(totals[tenth] for tenth in TENTHS) < PIECE_SECONDS
+
+
+def test_new_row_moves_no_file_to_another_tenth():
+    costs = read_costs(ROOT)
+    costs = list(map(Schedule(costs).with_tenths, costs))
+    schedule = Schedule([*costs, Cost("test_new.py", True, 3, 170, 1)])
+    assert list(map(schedule.with_tenths, costs)) == costs
 
 
 @pytest.mark.parametrize("name", ESSENTIAL)
@@ -78,6 +85,7 @@ def test_keyword_narrows_a_tenth_without_changing_the_division(selected):
 
 
 def test_recording_replaces_only_the_rows_of_what_has_run(selected, pytester):
+    store_tenths(pytester.path)
     before = read_costs(pytester.path)
     selected("slow", "--record-costs", "test_costly.py")
     *kept, recorded = read_costs(pytester.path)

@@ -26,6 +26,8 @@ class Cost(NamedTuple):
     seconds: float
     cpu_seconds: float | None
     """It includes the child processes that the tests have waited for. None if `seconds` is only an estimate."""
+    tenths: str = ""
+    """A digit for each tenth that runs some of these tests. Stored, so that new costs do not move other files."""
 
     @property
     def file(self):
@@ -47,8 +49,8 @@ def read_costs(root):
     with (root / TABLE).open(newline="") as table:
         _, *rows = csv.reader(table)
     return [
-        Cost(name, is_slow == "True", int(tests), float(seconds), float(cpu_seconds) if cpu_seconds else None)
-        for name, is_slow, tests, seconds, cpu_seconds in rows
+        Cost(name, is_slow == "True", int(tests), float(seconds), float(cpu) if cpu else None, *tenths)
+        for name, is_slow, tests, seconds, cpu, *tenths in rows
         if (root / file_of(name)).exists()
     ]
 

@@ -14,7 +14,7 @@ from collections import Counter
 
 import pytest
 
-from tests.support.costs import file_of, function_of, read_costs
+from tests.support.costs import file_of, function_of, read_costs, write_costs
 
 TIERS = ("default", "extended", "slow")
 TENTHS = range(10)
@@ -38,12 +38,18 @@ class Schedule:
         self._tier_of_row = _choose_tiers(cost for cost in costs if not cost.is_slow)
         self.seconds = Counter()
         """By file and tier."""
-        tests = Counter()
+        tests, stored = Counter(), {}
         for cost in costs:
             group = cost.file, self.tier_of(cost.name, cost.is_slow)
             self.seconds[group] += cost.seconds
             tests[group] += cost.tests
-        self._tenths = _deal(self.seconds, tests)
+            if cost.tenths:
+                stored[group] = list(map(int, cost.tenths))
+        self._tenths = _deal(self.seconds, tests, stored)
+
+    def with_tenths(self, cost):
+        tenths = self._tenths.get((cost.file, self.tier_of(cost.name, cost.is_slow)), ())
+        return cost._replace(tenths="".join(map(str, tenths)))
 
     def tier_of(self, test, is_slow):
         if is_slow:
@@ -65,16 +71,22 @@ def _choose_tiers(costs):
     return tiers
 
 
-def _deal(seconds, tests):
-    """Return the tenths of each pair of a file and a tier. The longest go first, to the tenths that are shortest."""
+def _deal(seconds, tests, stored):
+    """Return the tenths of each pair of a file and a tier. Those without stored ones go to the shortest tenths."""
     totals, tenths = [0.0] * len(TENTHS), {}
-    for (file, tier), duration in seconds.most_common():
+    for file, tier in sorted(seconds, key=lambda group: (group not in stored, -seconds[group])):
         if tier != "default":
+            duration = seconds[file, tier]
             pieces = min(math.ceil(duration / PIECE_SECONDS), tests[file, tier], len(TENTHS)) or 1
-            tenths[file, tier] = sorted(TENTHS, key=totals.__getitem__)[:pieces]
-            for tenth in tenths[file, tier]:
-                totals[tenth] += duration / pieces
+            own = tenths[file, tier] = stored.get((file, tier)) or sorted(TENTHS, key=totals.__getitem__)[:pieces]
+            for tenth in own:
+                totals[tenth] += duration / len(own)
     return tenths
+
+
+def store_tenths(root):
+    costs = read_costs(root)
+    write_costs(root, map(Schedule(costs).with_tenths, costs))
 
 
 class Selection:
@@ -135,3 +147,8 @@ def pytest_configure(config):
     config.option.loadscopereorder = False  # xdist would start with the files that have the most tests
     schedule = Schedule(read_costs(config.rootpath))
     config.pluginmanager.register(Selection(schedule, selected_tiers(), config.getoption("--tenth")))
+
+
+def pytest_unconfigure(config):
+    if config.getoption("--record-costs") and not hasattr(config, "workerinput"):
+        store_tenths(config.rootpath)
