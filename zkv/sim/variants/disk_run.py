@@ -277,6 +277,10 @@ class DiskPart(Part):
                 f"all nodes restarted with their data, but shards {self._lost_shards()} are lost: "
                 f"{self.run.describe_cluster()}",
             )
+        # The earlier boot of a restored node is not proven dead, so the manager awaits it for a while (SAFETY 28).
+        sim = self.sim
+        if sim.restored_pids and not self.run.wait(lambda: sim.manager.core.clock.is_known, NO_MEMBERS_WAIT_MS):
+            raise Violation("unavailable", f"the manager has not recovered cluster time: {self.run.describe_cluster()}")
 
     def check_settled(self) -> None:
         status = self.sim.manager.core.status()
