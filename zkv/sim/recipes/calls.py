@@ -115,9 +115,11 @@ class Calls:
     async def cancel_write(self) -> None:
         """Cancel a write. It must take effect before the next call on its key, or never (SAFETY 24)."""
         part, key = self._part, self._part.unique()
-        if self._rng.random() < 0.5:
+        if is_dropped := self._rng.random() < 0.5:
             part.block(current_host(), "requests", 0.0001, drops=True)  # only a retry could then deliver the write
         await part.cancel_soon(part.kv.put(key, 1) if self._rng.random() < 0.6 else part.kv.mput({key: 1}))
+        if is_dropped and not part.run.in_fault_phase:
+            await asyncio.sleep(0.0002)  # a trial must not drop its own read
         first = await part.kv.get(key)
         await asyncio.sleep(self._rng.choice((0.01, 0.3)))
         part.require(await part.kv.get(key) == first, "out-of-order", f"a cancelled write of {key} came after a read")

@@ -11,7 +11,7 @@ from zkv import AsyncLock
 from zkv.errors import LockLost, TimedOut
 from zkv.runtime.clock import now_s
 from zkv.sim.hosts.host import Host, current_host
-from zkv.sim.hosts.part import FAILURES, Disturbed, expect
+from zkv.sim.hosts.part import FAILURES, MAX_TIMEOUT_S, Disturbed, expect
 from zkv.sim.recipes.programs import Programs
 
 
@@ -129,7 +129,8 @@ class Locks:
     async def share(self) -> None:
         """Let tasks share an object. They must enter one by one and in order, even if the lock expires."""
         part = self._part
-        lock = part.kv.lock(part.unique(), self._rng.choice((0.01, 10)))
+        kv = part.new_client(timeout_s=min(3 * part.timeout_s, MAX_TIMEOUT_S))  # the last task waits for two others
+        lock = kv.lock(part.unique(), self._rng.choice((0.01, 10)))
         events: list[int] = []
 
         async def enter(number: int) -> None:
@@ -140,7 +141,10 @@ class Locks:
                     await asyncio.sleep(0.03)
                     events.append(number)
 
-        await asyncio.gather(*map(enter, range(3)))
+        async with kv:
+            tasks = [asyncio.create_task(enter(number)) for number in range(3)]
+            await asyncio.wait(tasks)
+        await asyncio.gather(*tasks)
         expect(events == sorted(events) or lock.ttl_s < 1, f"tasks have got a lock in the order {events}")
 
     async def cancel(self) -> None:

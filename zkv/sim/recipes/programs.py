@@ -33,7 +33,8 @@ class Programs(HostPart):
 
     def new_client(self, **options: Any) -> AsyncClient:
         """Return another client. With the default options, it shares the connection of its host's client."""
-        return AsyncClient(MANAGER_ADDRESS, self.timeout_s, namespace=self._namespace, secret="", **options)
+        options.setdefault("timeout_s", self.timeout_s)
+        return AsyncClient(MANAGER_ADDRESS, namespace=self._namespace, secret="", **options)
 
     @property
     def kv(self) -> AsyncClient:
