@@ -228,10 +228,11 @@ class Allocator:
         tolerance_bytes = max(0, left_bytes) // (TOLERANCE * len(claims))
         held = [self._primaries[boot].held_bytes(name) for boot in reports]
         free_bytes = max(0, quota_bytes - sum(held))
+        is_exceeded = sum(held) > quota_bytes
         raises_bytes = max(free_bytes, sum(max(0, part - size) for part, size in zip(parts, held, strict=True)), 1)
         for (boot, usage), part, held_bytes in zip(reports.items(), parts, held, strict=True):
             allowed_bytes = min(part, held_bytes) + max(0, part - held_bytes) * free_bytes // raises_bytes
-            if part < usage.used_bytes:  # it may have shrunk since its report, and must not grow back
+            if part < usage.used_bytes or is_exceeded:  # it may have shrunk since its report, and must not grow back
                 allowed_bytes = min(allowed_bytes, self._primaries[boot].allowed_bytes(name))
             others_bytes = total_bytes + assumed_bytes - usage.used_bytes
             self._grant(boot, name, _Grant(allowed_bytes, others_bytes, part < usage.used_bytes), tolerance_bytes)
