@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from zkv.checkers.violations import Violation
-from zkv.core.gateway_keys import is_pubsub, is_script
+from zkv.core.gateway_keys import is_messages, is_pubsub, is_script
 from zkv.core.keys import (
     END,
     MEMBER_PREFIX,
@@ -121,7 +121,10 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
     for anchor in anchors:
         due_ms, implied_ms = registry.trims.due_ms.get(anchor, 0), trims.get(anchor, 0)
         is_postponed = 0 < implied_ms < due_ms <= process.core.state.cluster_ms + POSTPONED_MS
-        _compare(process, f"time to trim {anchor!r}", implied_ms if is_postponed else due_ms, implied_ms)
+        # A publisher that finds no room makes its stream due at once (`hasten_trimmer`).
+        is_hastened = is_messages(anchors[anchor]) and 0 < due_ms <= process.core.state.cluster_ms + POSTPONED_MS
+        is_moved = is_postponed or (is_hastened and anchor in trims)
+        _compare(process, f"time to trim {anchor!r}", implied_ms if is_moved else due_ms, implied_ms)
     for name in set(anchors.values()):
         generations = sorted(anchor for anchor in anchors if anchors[anchor] == name)
         _compare(process, f"generations of {name!r}", sorted(registry.anchors_of(shard, name)), generations)
