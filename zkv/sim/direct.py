@@ -36,6 +36,7 @@ DIRECT_COUNTERS: Final = (
     "direct connections broken",
     "direct frames after the close",
     "direct requests repeated",
+    "direct requests behind unconfirmed ones",
     "streams that changed connection",
 )
 
@@ -99,7 +100,10 @@ class DirectNetwork:
         self.closes_stalled = rng.random() < 0.5
 
     def send(self, opener: SimulatedProcess, node: NodeProcess, address: int, frame: bytes) -> bool:
-        """Send a frame directly if its address asks for that and the connection is ready. Return whether it was."""
+        """Send a frame directly if its address asks for that and the connection is ready.
+
+        Return False if it must take the DEALER instead. As in the runtime, a direct request never does.
+        """
         if not self.is_enabled or frame[wire.KIND_OFFSET] not in (wire.REQUEST, wire.BATCH):
             return False
         connection = self.connections.get((opener.pid, node.pid))
@@ -112,7 +116,7 @@ class DirectNetwork:
             return True
         elif connection.owes_reply and self.closes_stalled:
             self._close(connection)
-        return False
+        return type(address) is DirectPeer and frame[wire.KIND_OFFSET] == wire.REQUEST
 
     def reply(self, route: bytes, frame: bytes) -> None:
         """Send a node's reply on the connection of its request."""

@@ -311,7 +311,7 @@ class SimRun:
     # --- Workload -----------------------------------------------------------------------------------------------------
 
     def _calls_singly(self, client: ClientProcess) -> bool:
-        """Return whether a client makes one call at a time, on one key. Only such calls take a direct connection."""
+        """Return whether a client makes one call at a time, on one key. Only such calls take the fast path."""
         return self.sim.direct.is_enabled and client.pid == "client2"
 
     def _next_call(self, client: ClientProcess) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core.client.calls import Call
-from zkv.core.operations import GET, INCR, PUT
+from zkv.core.operations import GET, GETSET, INCR, PUT
 from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.sim.checks.in_step import CheckedClient, CheckedNode
 from zkv.sim.cluster import SimCluster
@@ -88,7 +88,7 @@ def test_rule_24_read_follows_write_on_stalled_direct_connection(cluster, timeou
 def test_rule_24_read_avoids_direct_connection_after_abandoned_write_on_dealer(cluster):
     """The client cannot tell that the write was lost. It could as well be on its way."""
     cluster.network.partition((cluster.caller.pid, cluster.primary.pid), hold=False)
-    assert cluster.call(PUT, 1, timeout_ms=5.0, fast=False).failures
+    assert cluster.call(GETSET, 1, timeout_ms=5.0, fast=False).failures
     cluster.caller.core.disconnected(cluster.primary.boot)
     cluster.network.heal()
     cluster.caller.wake_in(0.0)
@@ -97,6 +97,26 @@ def test_rule_24_read_avoids_direct_connection_after_abandoned_write_on_dealer(c
     assert not cluster.counters["direct requests"]
     assert cluster.value_of(cluster.call(GET)) == 0
     assert cluster.counters["direct requests"] == 1
+
+
+def test_rule_24_dealer_request_follows_several_direct_ones(cluster):
+    cluster.direct.latency_ms = 5.0, 5.0
+    first = cluster.call(GET, wait_ms=7.0)
+    cluster.direct.latency_ms = 300.0, 300.0
+    cluster.call(PUT, 10, wait_ms=2.0)
+    cluster.call(INCR, 1, wait_ms=4.0)
+    assert first.done
+    assert cluster.counters["direct requests"] == 3
+    assert cluster.value_of(cluster.call(GETSET, 20)) == 11
+    assert cluster.counters["direct requests repeated"] == 2
+    cluster.advance(700.0)
+    assert cluster.value_of(cluster.call(GET)) == 20
+
+
+def test_rule_24_small_request_follows_unconfirmed_one_on_dealer(cluster):
+    cluster.network.latency_ms = 10.0, 10.0
+    cluster.call(GETSET, 1, wait_ms=2.0)
+    assert cluster.value_of(cluster.call(GET)) == 1
 
 
 @pytest.mark.parametrize("fault", ["stall", "break"])
@@ -128,8 +148,9 @@ def test_rule_07_stream_changes_connection_without_gap(cluster, slow):
         cluster.direct.latency_ms, values = (10.0, 10.0), (small, small, large)
     else:
         cluster.network.latency_ms, values = (10.0, 10.0), (large, small, small)
-    calls = [
-        cluster.call(PUT, value, wait_ms=6.0, fast=False, client=by) for value, by in zip(values, clients, strict=True)
+    calls = [  # GETSET keeps the clients themselves on their DEALERs
+        cluster.call(GETSET, value, wait_ms=6.0, fast=False, client=by)
+        for value, by in zip(values, clients, strict=True)
     ]
     for call in calls:
         cluster.value_of(call)

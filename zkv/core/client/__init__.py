@@ -10,6 +10,7 @@ batches             queues small operations and splits large calls, to form batc
 routing             assigns operations to nodes and batches, and releases the results of finished batches
 replica_selection   chooses the replica for a read, and budgets hedged reads
 sending             sends attempts, times them out and retries them
+direct_choice       decides which attempts take the direct connection
 setbacks            records of the attempts that are repeated, for the log
 links               the state of the link to one node
 fast_path           sends a single operation when nothing else is in flight

@@ -456,6 +456,7 @@ class BatchAttempt:
         "batch",
         "hedged",
         "indices",
+        "is_direct",
         "is_urgent",
         "kind",
         "large",
@@ -485,6 +486,8 @@ class BatchAttempt:
         """
         self.hedged = False
         """Whether the read was also sent to another replica."""
+        self.is_direct = False
+        """Whether its reply can come only on the direct connection."""
         self.large = False
         """Whether the request is large, so that the node interleaves it with those of other clients."""
         self.sent_ms = 0.0

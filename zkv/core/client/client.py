@@ -234,7 +234,7 @@ class ClientCore:
             self._open.route()
         if self.releases.due:
             self.releases.send_due()
-        has_more = self.sender.send(len(self.calls) + self.gatherer.count)
+        has_more = self.sender.send()
         if should_tick or state.tick_due or not self.map.version:
             state.due_ms = self._tick()
         if self.gatherer.running:
@@ -300,7 +300,7 @@ class ClientCore:
         if is_up:
             self.state.direct[peer] = DirectPeer(peer)
         else:
-            self.state.direct.pop(peer, None)
+            self.sender.on_direct_closed(peer)
 
     def on_probe_result(self, peer: int, reason: str | None) -> None:
         """Record the runtime's probe of a peer. `reason` says why the peer is gone, or is None if it may be running."""

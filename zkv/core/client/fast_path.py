@@ -244,9 +244,12 @@ class FastPath:
         batch = Batch(call.op, call.ack, *columns, calls=(call,), number=sent.batch)
         batch.attempts = 1
         self.router.register(batch)
-        self.sender.register(sent.link, sent.request, BatchAttempt(batch, call.op, range(1), 1), sent.sent_ms)
+        attempt = BatchAttempt(batch, call.op, range(1), 1)
+        self.sender.register(sent.link, sent.request, attempt, sent.sent_ms)
         if sent.direct_frame is not None:
-            sent.link.direct_request = DirectRequest(sent.direct_frame, sent.sent_ms, sent.repeat_ms)
+            attempt.is_direct = True
+            sent.link.unconfirmed[sent.request] = DirectRequest(sent.direct_frame, sent.sent_ms, sent.repeat_ms)
+            self.state.due_ms = min(self.state.due_ms, sent.repeat_ms)
 
 
 def single_call(single: SingleOp, started_ms: float, deadline_ms: float) -> Call:

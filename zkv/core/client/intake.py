@@ -16,7 +16,6 @@ from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import HelloAck, Refused, Welcome, read, released_watermark
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import UP, ShardMap
-from zkv.core.transport.direct import DIRECT_PAUSE_MS
 from zkv.core.transport.fragments import Fragments
 from zkv.core.transport.retry_policy import BACKOFF_MAX_MS
 
@@ -93,9 +92,7 @@ class Intake:
             self.liveness.pull_map()
             self.sender.drop_link(source, BACKOFF_MAX_MS)
         elif code == wire.TOO_LONG and link is not None:
-            link.direct_after_ms = self.state.now_ms + DIRECT_PAUSE_MS
-            if request == link.last_request:
-                self.sender.repeat_direct(header.sender, link)
+            self.sender.on_too_long(header.sender, link, request)
         elif code == wire.UNSUPPORTED:
             self.fail_all(UNSUPPORTED, text)
         elif code == wire.NO_STATE and source == MANAGER and not self.state.map.version:

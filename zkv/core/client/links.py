@@ -43,10 +43,11 @@ class Link:
     __slots__ = (
         "clock_ms",
         "direct_after_ms",
-        "direct_request",
+        "direct_batches_after_ms",
         "hello_ms",
         "in_flight",
         "is_answered",
+        "is_held",
         "last_large",
         "last_request",
         "late",
@@ -57,6 +58,7 @@ class Link:
         "queue",
         "round_trip",
         "small_ops",
+        "unconfirmed",
     )
 
     def __init__(self) -> None:
@@ -91,10 +93,14 @@ class Link:
         """The number of the last request that was registered as an attempt."""
         self.is_answered = False
         """Whether the last request has been answered, so that a direct one cannot overtake any (SAFETY 24)."""
-        self.direct_request: DirectRequest | None = None
-        """A direct request that is neither answered nor repeated. No other request is sent meanwhile (SAFETY 24)."""
+        self.unconfirmed: dict[int, DirectRequest] = {}
+        """The direct requests that may not have reached the node and were not repeated, by number and oldest first."""
+        self.is_held = False
+        """Whether the first attempt in `queue` needs the DEALER and waits for those. Nothing is sent meanwhile."""
         self.direct_after_ms = float("-inf")
         """The direct connection is avoided until this time, because a reply was too long for it."""
+        self.direct_batches_after_ms = float("-inf")
+        """The same for requests with several operations, whose long replies say nothing about single ones."""
 
     @property
     def broken(self) -> bool:
@@ -119,9 +125,22 @@ class Link:
     def remove_attempt(self, request: int) -> None:
         """Forget an attempt that has received its reply."""
         if request == self.last_request:
-            self.is_answered, self.direct_request = True, None
+            self.is_answered = True
+            self.unconfirmed.clear()
+        elif request in self.unconfirmed:
+            self.confirm(request)
         if self.in_flight.pop(request, None) is None:
             self.late.pop(request, None)
+
+    def confirm(self, request: int) -> None:
+        """Record that the direct requests up to this number have reached the node."""
+        self.unconfirmed = {number: sent for number, sent in self.unconfirmed.items() if number > request}
+
+    def is_dealer_confirmed(self) -> bool:
+        """Return whether no request is still on its way on the DEALER. A large one may arrive after later ones."""
+        return self.is_answered and not (
+            self.in_flight and any(attempt.large and not attempt.is_direct for attempt in self.in_flight.values())
+        )
 
     def mark_late(self, request: int) -> BatchAttempt:
         """Move an attempt from `in_flight` to `late`, and return it."""

@@ -18,6 +18,7 @@ from typing import Final
 
 from zkv.core import operations
 from zkv.core.client.calls import Batch, BatchAttempt, BatchKind, Call
+from zkv.core.client.direct_choice import may_send_direct, suits_direct
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import DirectRequest, Link
 from zkv.core.client.liveness import HELLO_MS, Liveness
@@ -25,10 +26,10 @@ from zkv.core.client.routing import Router
 from zkv.core.client.state import ClientState
 from zkv.core.columns import picker
 from zkv.core.protocol import waits, wire
-from zkv.core.protocol.addresses import MANAGER, DirectPeer
+from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Request, packed
 from zkv.core.shardmap import DEAD, UP
-from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_REPEAT_MS, DIRECT_WAIT_MS
+from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_PAUSE_MS, DIRECT_REPEAT_MS, DIRECT_WAIT_MS
 from zkv.core.transport.fragments import Fragments
 from zkv.core.transport.retry_policy import RetryBudget, backoff_ms
 
@@ -57,11 +58,6 @@ The timeout of a large attempt keeps doubling, because retries slow down a busy 
 """
 MIB_MS: Final = 100.0
 """Additional timeout for each MiB of a request."""
-DIRECT_OPS: Final = operations.PACKED - {operations.LOCK}
-"""Operations for which the general path may use the direct connection, such as a step that goes to several shards.
-
-Their replies are usually short and prompt, whereas a LOCK waits for other transactions.
-"""
 
 
 def held_ms(op: int | bytes) -> float:
@@ -90,27 +86,20 @@ class Sender:
         self._hedging = hedging
         self._requests = 0
         self._retries: list[tuple[float, Batch, Sequence[int], bool]] = []
-        """Scheduled retries: (due time, batch, indices, whether the operations were never sent)."""
+        """Scheduled retries: (due time, batch, indices, whether the retry is exempt from the budget)."""
         self._budget = RetryBudget()
         self._rotation: dict[int, None] = {}
         """The nodes with queued attempts that their windows allow, in the order in which they are served."""
-        self._is_alone = False
-        """Whether the client has a single call. With more, some would have to wait for a direct request's reply."""
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def send(self, calls: int) -> bool:
-        """Send to each node what its window allows. Return whether `STEP_OPS` left some of it for the next step.
-
-        `calls` is the number of the client's unfinished calls.
-        """
-        self._is_alone = calls == 1
+    def send(self) -> bool:
+        """Send to each node what its window allows. Return whether `STEP_OPS` left some of it for the next step."""
         for boot, link in self.state.links.items():
-            if link.direct_request is not None:
-                if self.state.now_ms < self._repeat_ms(boot, link):
-                    self.state.tick_due = True
+            if link.is_held:
+                if link.unconfirmed:
                     continue
-                self.repeat_direct(boot, link)
+                self._send_held(boot, link)
             if link.small_ops or link.queue or link.pinged_ms is not None:
                 self._send_to(boot, link)
         if self._rotation:
@@ -134,28 +123,11 @@ class Sender:
 
     def _may_send_queued(self, link: Link) -> bool:
         """Return whether the link has a queued attempt that its window allows."""
-        if link.direct_request is not None:
+        if link.is_held:
             return False
         return bool(link.queue) and (
             len(link.in_flight) < WINDOW or link.queue[0].is_urgent or self._occupied(link) < WINDOW
         )
-
-    def _repeat_ms(self, boot: int, link: Link) -> float:
-        """Return when the unanswered direct request of a link must be repeated on the DEALER."""
-        if link.direct_request is None:
-            return float("inf")
-        if boot not in self.state.direct or link.broken:
-            return self.state.now_ms
-        _, sent_ms, repeat_ms = link.direct_request
-        return min(repeat_ms, sent_ms + DIRECT_WAIT_MS) if link.waiting else repeat_ms
-
-    def repeat_direct(self, boot: int, link: Link) -> None:
-        """Send the unanswered direct request again on the DEALER, so that later requests follow it (SAFETY 24)."""
-        if link.direct_request is not None:
-            self.state.out.append((boot, link.direct_request.frame))
-            link.direct_request = None
-            if (attempt := link.in_flight.get(link.last_request)) is not None:
-                self.state.record_setback(boot, attempt, "has not replied in time on the direct connection")
 
     def _send_to(self, boot: int, link: Link) -> None:
         """Send small calls and schedule queued attempts, or send only a HELLO if the link is broken."""
@@ -175,10 +147,14 @@ class Sender:
         for kind in list(link.small_ops):
             if self._may_send_shared(link, kind) and (attempt := self.router.gather(link, kind)) is not None:
                 self._send_attempt(boot, link, attempt)
+                if link.is_held:
+                    return
         if self._may_send_queued(link):
             self._rotation[boot] = None
-        if link.small_ops:
-            state.tick_due = True  # they wait for the attempts in flight, for up to `HOLD_MS`
+        if link.small_ops:  # they wait for the attempts in flight, for up to `HOLD_MS`
+            for attempt in link.in_flight.values():
+                if state.now_ms < attempt.sent_ms + HOLD_MS < state.due_ms:
+                    state.due_ms = attempt.sent_ms + HOLD_MS
 
     def _occupied(self, link: Link) -> int:
         """Return the number of attempts that count against the window."""
@@ -191,7 +167,7 @@ class Sender:
         sent_ms = [attempt.sent_ms for attempt in link.in_flight.values() if attempt.kind == kind]
         if len(sent_ms) < SHARED_WINDOW:
             return True
-        return len(sent_ms) < WINDOW and self.state.now_ms - sent_ms[-1] >= HOLD_MS
+        return len(sent_ms) < WINDOW and self.state.now_ms >= sent_ms[-1] + HOLD_MS
 
     def new_number(self) -> int:
         """Allocate the number of the next request."""
@@ -225,9 +201,34 @@ class Sender:
             attempt.indices = [index for index in attempt.indices if index in batch.remaining]
             if not attempt.indices:
                 return
-        deadline_ms = batch.deadline_ms()
-        request, direct = self.new_number(), self._direct_peer(boot, link, attempt)
+        is_suitable = suits_direct(attempt)
+        direct = state.direct.get(boot) if is_suitable and may_send_direct(link, attempt, state.now_ms) else None
+        if direct is None and self._holds(link, attempt):
+            return
+        request, deadline_ms = self.new_number(), batch.deadline_ms()
+        body = self._pack(boot, link, attempt, request, deadline_ms)
+        size_bytes = len(body) + wire.HEADER.size
+        if size_bytes > DIRECT_BYTES:
+            is_suitable, direct = False, None
+            if self._holds(link, attempt):
+                return
         self.register(link, request, attempt, state.now_ms)
+        if size_bytes > wire.SMALL_BYTES:
+            attempt.large = True
+            attempt.timeout_ms = ATTEMPT_MAX_MS * 2 ** min(attempt.number - 1, 8) + len(body) // 2**20 * MIB_MS
+        state.send_packed(direct or boot, wire.REQUEST, body)
+        if direct is not None:
+            repeat_ms = min(state.now_ms + DIRECT_REPEAT_MS, (state.now_ms + deadline_ms) / 2)
+            link.unconfirmed[request] = wire.new_tuple(DirectRequest, (state.out[-1][1], state.now_ms, repeat_ms))
+            attempt.is_direct, state.due_ms = True, min(state.due_ms, repeat_ms)
+        elif not is_suitable:
+            attempt.timeout_ms += held_ms(attempt.op)
+        elif boot not in state.direct:
+            state.missed_direct[boot] = state.out[-1][1]
+
+    def _pack(self, boot: int, link: Link, attempt: BatchAttempt, request: int, deadline_ms: float) -> bytes:
+        """Return the body of the REQUEST for an attempt."""
+        state, batch = self.state, attempt.batch
         assert link.offset_ms is not None
         op: int | bytes = attempt.op
         indices: Sequence[int] | None = None
@@ -239,7 +240,7 @@ class Sender:
             values, operands, ttls = (None if column is None else pick(column) for column in (values, operands, ttls))
         if op in operations.CACHED_READS:
             operands = state.cache.positions(request, boot, keys)
-        body = packed(
+        return packed(
             Request(
                 request,
                 attempt.number,
@@ -256,39 +257,78 @@ class Sender:
                 ttls,
             )
         )
-        if len(body) + wire.HEADER.size > wire.SMALL_BYTES:
-            attempt.large, attempt.timeout_ms = True, ATTEMPT_MAX_MS * 2 ** min(attempt.number - 1, 8)
-        attempt.timeout_ms += held_ms(attempt.op)
-        attempt.timeout_ms += len(body) // 2**20 * MIB_MS
-        if direct is None or len(body) + wire.HEADER.size > DIRECT_BYTES:
-            state.send_packed(boot, wire.REQUEST, body)
-            return
-        state.send_packed(direct, wire.REQUEST, body)
-        repeat_ms = min(state.now_ms + DIRECT_REPEAT_MS, (state.now_ms + deadline_ms) / 2)
-        link.direct_request = DirectRequest(state.out[-1][1], state.now_ms, repeat_ms)
-        state.due_ms = min(state.due_ms, repeat_ms)
 
-    def _direct_peer(self, boot: int, link: Link, attempt: BatchAttempt) -> DirectPeer | None:
-        """Return the address of the direct connection if an attempt may take it (SAFETY 24), and otherwise None."""
-        if (
-            not self._is_alone
-            or attempt.op not in DIRECT_OPS
-            or not link.is_answered
-            or link.in_flight
-            or link.waiting
-            or self.state.now_ms < link.direct_after_ms
-        ):
-            return None
-        return self.state.direct.get(boot)
+    # --- leaving the direct connection (SAFETY 24) --------------------------------------------------------------------
+
+    def _holds(self, link: Link, attempt: BatchAttempt) -> bool:
+        """Queue an attempt for the DEALER again if it could overtake a direct request. Return whether it could."""
+        if not link.unconfirmed:
+            return False
+        link.queue.insert(0, attempt)
+        link.is_held = self.state.tick_due = True
+        return True
+
+    def _send_held(self, boot: int, link: Link) -> None:
+        """Send the attempt that has waited for direct requests, before new ones can make it wait again."""
+        link.is_held = False
+        if link.queue and not link.broken:
+            self._send_attempt(boot, link, link.queue.pop(0))
+
+    def _repeat_ms(self, boot: int, link: Link) -> float:
+        """Return when the unconfirmed requests of a link must be repeated on the DEALER."""
+        if boot not in self.state.direct or link.broken:
+            return self.state.now_ms
+        requests = link.unconfirmed.values()
+        repeat_ms = min(request.repeat_ms for request in requests)
+        return min(repeat_ms, next(reversed(requests)).sent_ms + DIRECT_WAIT_MS) if link.is_held else repeat_ms
+
+    def repeat_direct(self, boot: int, link: Link) -> None:
+        """Send the unconfirmed direct requests again on the DEALER, so that later requests follow them."""
+        for number, request in link.unconfirmed.items():
+            self.state.out.append((boot, request.frame))
+            if (attempt := link.in_flight.get(number)) is not None:
+                attempt.is_direct = False
+                self.state.record_setback(boot, attempt, "has not replied in time on the direct connection")
+        link.unconfirmed.clear()
+
+    def on_too_long(self, boot: int, link: Link, request: int) -> None:
+        """Request a reply again that did not fit the direct connection, and avoid that connection for a while."""
+        attempt = link.attempt_for(request)
+        link.direct_batches_after_ms = self.state.now_ms + DIRECT_PAUSE_MS
+        if attempt is None or len(attempt.indices) == 1:
+            link.direct_after_ms = link.direct_batches_after_ms
+        if request in link.unconfirmed:
+            link.confirm(request - 1)
+            self.repeat_direct(boot, link)
+        else:
+            self._retry_confirmed(boot, link, request)
+
+    def on_direct_closed(self, boot: int) -> None:
+        """Let the next step send everything again whose reply would have come on the direct connection."""
+        self.state.direct.pop(boot, None)
+        self.state.tick_due = True
+        if (link := self.state.links.get(boot)) is not None:
+            for request in [request for request in link.in_flight if request not in link.unconfirmed]:
+                self._retry_confirmed(boot, link, request)
+            self.repeat_direct(boot, link)
+
+    def _retry_confirmed(self, boot: int, link: Link, request: int) -> None:
+        """Retry a direct request whose reply is lost. Its frame may hold writes that have been abandoned since."""
+        if (attempt := link.in_flight.get(request)) is not None and attempt.is_direct:
+            link.mark_late(request).mark_in_doubt()
+            self.state.record_setback(boot, attempt, "could not reply on the direct connection")
+            self._retries.append((self.state.now_ms, attempt.batch, attempt.still_open(), True))
 
     # --- periodic tasks --------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Time out attempts, hedge slow reads, and queue the retries that are due."""
+        """Time out attempts, repeat direct requests, hedge slow reads, and queue the retries that are due."""
         self._time_out()
         if self._hedging:
             self._hedge()
         for boot, link in list(self.state.links.items()):
+            if link.unconfirmed and self.state.now_ms >= self._repeat_ms(boot, link):
+                self.repeat_direct(boot, link)
             silent = link.pinged_ms is not None and link.waiting
             if silent and self.state.now_ms >= self.liveness.silent_ms(link, REPLICA_ATTEMPT_MS):
                 self.router.reroute_replica_reads(boot, link)
@@ -302,7 +342,7 @@ class Sender:
         due_ms = [due_ms for due_ms, *_ in self._retries]
         hedge_delay_ms = selector.hedge_delay_ms if self._hedging else float("inf")
         for boot, link in self.state.links.items():
-            if link.direct_request is not None:
+            if link.unconfirmed:
                 due_ms.append(self._repeat_ms(boot, link))
             if link.waiting and state_of(self.state.map, boot) == DEAD:
                 due_ms.append(self.liveness.follower.pulls.next_ms(MANAGER))
@@ -348,11 +388,11 @@ class Sender:
         if not due:
             return
         self._retries = [item for item in self._retries if item[0] > now_ms]
-        for _, batch, indices, unsent in due:
+        for _, batch, indices, is_free in due:
             still_open = [index for index in indices if batch.remaining is None or index in batch.remaining]
             if not still_open:
                 continue
-            if unsent:
+            if is_free:
                 self.router.retry(batch, still_open)
             elif self._budget.take(now_ms):
                 self.state.counts["retries"] += 1
@@ -400,6 +440,7 @@ class Sender:
         names one.
         """
         link = self.state.links[boot]
+        self.repeat_direct(boot, link)
         for request in list(link.in_flight) if requests is None else requests:
             attempt = link.mark_late(request)
             attempt.mark_in_doubt()

@@ -27,6 +27,8 @@ class ClientState:
         """The link to each node, by boot id."""
         self.direct: dict[int, DirectPeer] = {}
         """The address of each direct connection that is usable, by boot id."""
+        self.missed_direct: dict[int, bytes] = {}
+        """Node -> a request that would have suited a direct connection. The runtime takes these, and may open one."""
         self.gate = FeatureGate()
         self.cache = ReadCache(cache_bytes)
         self.finished: list[Call] = []

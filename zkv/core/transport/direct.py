@@ -1,17 +1,16 @@
 """The rules of the *direct connection*, a second connection to a node for small frames.
 
 ZeroMQ passes every frame through an I/O thread at each end, which costs more than a single operation does. A runtime
-may therefore also keep a TCP connection to a node, which the calling thread reads and writes itself. It carries single
-requests, the steps of transactions, small batches, and their replies. With a secret, it is encrypted with TLS. It is
-only an optimisation: it may be absent, break or stall at any moment, and everything that it loses is sent again on the
-DEALER.
+may therefore also keep a TCP connection to a node, which the calling thread reads and writes itself. It carries small
+requests, small replication batches, and their replies. With a secret, it is encrypted with TLS. It is only an
+optimisation: it may be absent, break or stall at any moment, and everything that it loses is sent again on the DEALER.
 
 The runtime tells its core whether the connection is up, and the core chooses it by addressing a frame to a
 `DirectPeer`. The two connections can overtake each other, so the cores keep these invariants:
 
-- A client sends a request directly only if its last request to that node has been answered. If a direct request stays
-  unanswered, the client repeats the same frame on the DEALER before it sends any other request to that node. No request
-  therefore overtakes an unanswered one (SAFETY 24). The node treats the repetition like any duplicate (SAFETY 25).
+- A request is *confirmed* when the node has answered it or a later one. A client changes the connection only when its
+  requests to that node are confirmed. If direct requests stay unconfirmed, it repeats the same frames on the DEALER
+  before it sends any other request there (SAFETY 24). The node treats a repetition like any duplicate (SAFETY 25).
 - A stream sends a batch on one connection only if no batch is unacknowledged on the other, so that switching causes no
   gap (SAFETY 7). Retransmissions take the DEALER.
 
@@ -44,10 +43,14 @@ DIRECT_BYTES: Final = SHORT_BYTES
 """Maximum size of a frame on a direct connection. Frames of this size are never fragmented."""
 DIRECT_WINDOW_BYTES: Final = 4 * DIRECT_BYTES
 """Maximum size of the unacknowledged batches on a direct connection, which must fit into the socket's buffer."""
+DIRECT_BATCH_OPS: Final = 64
+"""Maximum number of operations in a direct request."""
+DIRECT_REQUESTS: Final = 32
+"""A client that has this many requests in flight to a node sends no further one directly."""
 DIRECT_WAIT_MS: Final = 3.0
 """How long other work waits for the reply to a direct request."""
 DIRECT_REPEAT_MS: Final = 50.0
-"""How long a direct request may stay unanswered if no other request waits for it. A commit can take this long."""
+"""How long a direct request may stay unconfirmed if no other request waits for it. A commit can take this long."""
 DIRECT_PAUSE_MS: Final = 1000.0
 """How long a client avoids the direct connection to a node after a reply was too long for it."""
 DIRECT_HELLO: Final = "direct"

@@ -315,6 +315,8 @@ class BaseConnection:
                         raise
                     continue  # invalid endpoint: treat the peer as unreachable
             self.links.send(address, frame)
+        while core.state.missed_direct:
+            self.links.want_direct(*core.state.missed_direct.popitem())
 
     def close(self) -> None:
         """Close every socket, and empty the cache, because a client keeps the connections that it has replaced."""

@@ -373,10 +373,11 @@ class Links:
     def send(self, address: int, frame: bytes) -> None:
         """Send a frame, or queue it until the link is connected.
 
-        The frame is silently dropped if there is no link to `address` or its outbox is full.
+        The frame is silently dropped if there is no link to `address` or its outbox is full. So is a request whose
+        direct connection is broken, because the core must repeat the earlier ones first (SAFETY 24).
         """
         if type(address) is DirectPeer:
-            if self.direct.send(address, frame):
+            if self.direct.send(address, frame) or frame[wire.KIND_OFFSET] == wire.REQUEST:
                 return
         elif address == MANAGER:
             self.find_leader(frame)

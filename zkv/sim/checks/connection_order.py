@@ -8,7 +8,7 @@ frames that travel in fragments.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from zkv.checkers.violations import Violation
 from zkv.core.protocol import wire
@@ -23,11 +23,11 @@ class Requests:
 
     client: int = 0
     sent: int = 0
-    """The number of the last request."""
+    """The number of the last request on the DEALER."""
     answered: int = 0
     """The highest number whose reply has reached the client."""
-    direct_frame: bytes | None = None
-    """The last request, if it has taken only the direct connection."""
+    direct: dict[int, bytes] = field(default_factory=dict)
+    """The unconfirmed requests that have taken only the direct connection, by number and oldest first."""
 
 
 class OrderChecker:
@@ -54,15 +54,26 @@ class OrderChecker:
         """Check a request that a client sends."""
         client, number = wire.decode_header(frame).sender, wire.first_number(frame)
         requests, is_direct = self._requests[pid, node], type(node) is DirectPeer
-        if frame == requests.direct_frame and not is_direct:
+        if client != requests.client:
+            requests = self._requests[pid, node] = Requests(client)
+        if not is_direct and requests.direct.get(number) == frame:
             self._counters["direct requests repeated"] += 1
-        elif client == requests.client and requests.answered < requests.sent and (is_direct or requests.direct_frame):
+            del requests.direct[number]
+            ahead = [sent for sent in requests.direct if sent < number]
+        else:
+            requests.direct = {sent: kept for sent, kept in requests.direct.items() if sent > requests.answered}
+            ahead = [requests.sent] if is_direct else list(requests.direct)
+        if (earlier := max(ahead, default=0)) > requests.answered:
             raise Violation(
                 "out-of-order",
-                f"request {number} of {pid} can overtake the unanswered request {requests.sent}, "
+                f"request {number} of {pid} can overtake the unconfirmed request {earlier}, "
                 "which took the other connection (SAFETY 24)",
             )
-        requests.client, requests.sent, requests.direct_frame = client, number, frame if is_direct else None
+        if is_direct:
+            self._counters["direct requests behind unconfirmed ones"] += bool(requests.direct)
+            requests.direct[number] = frame
+        else:
+            requests.sent = max(requests.sent, number)
 
     def check_batch(self, process: NodeProcess, peer: int, frame: bytes) -> None:
         """Check a batch that a node sends."""

@@ -855,13 +855,25 @@ def rule_24_direct_request_overtakes(patch: Patch) -> None:
 @mutation
 def rule_24_direct_request_not_repeated(patch: Patch) -> None:
     """A client continues on the DEALER without repeating its unanswered direct request there."""
-    patch.edit(Sender, "repeat_direct", "self.state.out.append((boot, link.direct_request.frame))", "pass")
+    patch.set(Sender, "repeat_direct", lambda self, boot, link: link.unconfirmed.clear())
 
 
 @mutation
 def rule_24_direct_request_not_awaited(patch: Patch) -> None:
     """A client sends other requests on the DEALER while it still waits for the reply to a direct one."""
-    patch.edit(Sender, "send", "continue", "self._send_to(boot, link); continue")
+    patch.set(Sender, "_holds", lambda *_: False)
+
+
+@mutation
+def rule_24_general_path_overtakes_dealer(patch: Patch) -> None:
+    """The general path changes to the direct connection while a request on the DEALER is unconfirmed."""
+    patch.set(Link, "is_dealer_confirmed", lambda self: True)
+
+
+@mutation
+def rule_24_reply_confirms_later_requests(patch: Patch) -> None:
+    """A client takes the reply to one direct request as proof that the later ones have arrived too."""
+    patch.set(Link, "confirm", lambda self, request: self.unconfirmed.clear())
 
 
 @mutation

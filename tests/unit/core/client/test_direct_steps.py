@@ -1,26 +1,15 @@
-"""The general path sends the steps of a lone transaction on the direct connections, and keeps their order."""
+"""The general path sends small requests on the direct connections, and keeps their order."""
 
 import pytest
 
-from tests.support.conditions import conditions_of, remove
-from tests.unit.core.client.harness import A, B, ClientHarness, S, T
+from tests.unit.core.client.harness import S2, A, B, ClientHarness, S, T, failure_of, keys_of
 from zkv.core import features
 from zkv.core import operations as ops
 from zkv.core.client.calls import Call
-from zkv.core.client.sending import Sender
 from zkv.core.keys import internal_key
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import DirectPeer
-from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_REPEAT_MS, DIRECT_WAIT_MS
-
-CASES = {
-    "_is_alone": "other call",
-    "DIRECT_OPS": "lock",
-    "is_answered": "unanswered",
-    "in_flight": "abandoned",
-    "waiting": "queued",
-    "direct_after_ms": "paused",
-}
+from zkv.core.transport.direct import DIRECT_BATCH_OPS, DIRECT_BYTES, DIRECT_REPEAT_MS, DIRECT_REQUESTS, DIRECT_WAIT_MS
 
 
 def connected():
@@ -42,33 +31,86 @@ def send_steps(client, op=ops.PREPARE, value=b"step", shards=(0, 1)):
     return client.requests()
 
 
-def is_direct(case):
-    """Return whether the first step for node A takes the direct connection."""
+def send(client, op, keys=(S,), value=1):
+    """Make a call, and return its only request."""
+    client.call(op, list(keys), [value] * len(keys))
+    return client.request()
+
+
+@pytest.mark.parametrize(
+    ("op", "keys", "connection"),
+    [
+        (ops.GET, keys_of(0, DIRECT_BATCH_OPS), DirectPeer),
+        (ops.GET, keys_of(0, DIRECT_BATCH_OPS + 1), int),
+        (ops.GET_ANY, [S], DirectPeer),
+        (ops.GETSET, [S], int),
+        (ops.LOCK, [S], int),
+        (bytes([ops.INCR, ops.TOUCH]), [S, S], DirectPeer),
+        (bytes([ops.PUT, ops.GET]), [S, S], DirectPeer),
+        (bytes([ops.GET, ops.PUT]), [S, S2], DirectPeer),
+        (bytes([ops.GET, ops.PUT]), [S, S], int),
+        (bytes([ops.PUT, ops.GETSET]), [S, S2], int),
+    ],
+)
+def test_operations_decide_the_connection(op, keys, connection):
+    assert type(send(connected(), op, keys).to) is connection
+
+
+def test_number_of_direct_requests_is_bounded():
     client = connected()
-    link, shards = client.core.state.links[A], (0, 1)
-    if case == "other call":
-        client.put(T)
-    elif case == "unanswered":
-        link.is_answered = False
-    elif case == "abandoned":
-        client.core.abandon(client.put(S))
-        client.requests()
-        link.is_answered = True
-    elif case == "queued":
-        link.small_ops[None] = ()
-        client.core.sender._may_send_shared = lambda *_: False
-    elif case == "paused":
-        link.direct_after_ms = 1e9
-    sent = send_steps(client, ops.LOCK if case == "lock" else ops.PREPARE, shards=shards)
-    return type(next(request.to for request in sent if request.to == A)) is DirectPeer
+    sent = [request for _ in range(2 * DIRECT_REQUESTS) for request in send_steps(client, ops.COMMIT, shards=(0,))]
+    assert [type(request.to) for request in sent] == [DirectPeer] * DIRECT_REQUESTS
 
 
-@pytest.mark.parametrize(("method", "index", "text"), conditions_of(Sender, "_direct_peer"))
-def test_condition_alone_keeps_its_case_on_the_dealer(monkeypatch, method, index, text):
-    (case,) = (case for part, case in CASES.items() if part in text)
-    assert not is_direct(case)
-    remove(monkeypatch, Sender, method, index)
-    assert is_direct(case)
+@pytest.mark.parametrize(("value", "connection"), [(1, DirectPeer), (bytes(DIRECT_BYTES), int)], ids=["small", "large"])
+def test_later_reply_confirms_only_a_small_request_on_the_dealer(value, connection):
+    client = connected()
+    send(client, ops.GETSET, value=value)
+    client.reply(send(client, ops.PUT), [2])
+    assert type(send(client, ops.PUT).to) is connection
+
+
+@pytest.mark.parametrize("cause", ["too long", "closed"])
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_confirmed_request_delays_nothing_and_is_retried_if_its_reply_is_lost(cause, is_abandoned):
+    client = connected()
+    call, slow = client.put(S), client.request()
+    client.reply(send(client, ops.INCR, [S2]), [2])
+    client.wait(2 * DIRECT_REPEAT_MS)
+    assert send(client, ops.GETSET, [S2]).op == ops.GETSET
+    if is_abandoned:
+        client.core.abandon(call)
+    if cause == "closed":
+        client.core.on_direct_changed(A, False)
+        client.step()
+    else:
+        client.refuse(slow, wire.TOO_LONG)
+    retries = [(request.batch, request.attempt, type(request.to)) for request in client.requests()]
+    assert retries == ([] if is_abandoned else [(slow.batch, 2, int)])
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_held_write_is_sent_first_unless_it_is_abandoned(is_abandoned):
+    client = connected()
+    first = send(client, ops.INCR)
+    held = client.call(ops.PUT, [S], [bytes(DIRECT_BYTES)])
+    client.call(ops.GET, [S])
+    assert not client.requests()
+    if is_abandoned:
+        client.core.abandon(held)
+        assert not failure_of(held).unknown
+    client.reply(first, [2])
+    assert [request.op for request in client.requests()] == ([ops.GET] if is_abandoned else [ops.PUT, ops.GET])
+
+
+def test_long_reply_to_several_keys_leaves_single_keys_on_the_direct_connection():
+    client = connected()
+    client.refuse(send(client, ops.GET, [S, S2]), wire.TOO_LONG)
+    client.reply(client.request(), [1, 1])
+    for keys, connection in (([S, S2], int), ([S], DirectPeer)):
+        request = send(client, ops.GET, keys)
+        assert type(request.to) is connection
+        client.reply(request, [1] * len(keys))
 
 
 def test_steps_for_several_nodes_take_their_direct_connections():
@@ -96,9 +138,9 @@ def test_unanswered_step_is_repeated_on_the_dealer_before_any_other_request(caus
     elif cause == "closed":
         client.core.on_direct_changed(A, False)
     elif cause == "next call":
-        client.put(S)
+        client.call(ops.GETSET, [S], [1])
         assert not client.requests()
     client.wait(DIRECT_REPEAT_MS if cause == "silence" else DIRECT_WAIT_MS)
     again, *later = client.requests()
     assert (again, type(again.to)) == (first, int)
-    assert [request.op for request in later] == [ops.PUT] * (cause == "next call")
+    assert [request.op for request in later] == [ops.GETSET] * (cause == "next call")

@@ -1,0 +1,45 @@
+"""Decide which requests of the general path take the direct connection (`zkv.core.transport.direct`)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zkv.core import operations
+from zkv.core.client.calls import BatchAttempt
+from zkv.core.client.links import Link
+from zkv.core.transport.direct import DIRECT_BATCH_OPS, DIRECT_REQUESTS
+
+DIRECT_OPS: Final = frozenset(
+    (*operations.EVALUATIONS, *operations.REPLICA_READS, *operations.CACHED_READS, *operations.PACKED)
+) - {operations.LOCK, *operations.LONG_RESULTS}
+"""Operations whose replies are usually short and prompt. A LOCK waits for other transactions."""
+
+
+def suits_direct(attempt: BatchAttempt) -> bool:
+    """Return whether the reply to an attempt is probably short and prompt, and can be requested again if it is long."""
+    op = attempt.op
+    if len(attempt.indices) > DIRECT_BATCH_OPS:
+        return False
+    if isinstance(op, int):
+        return op in DIRECT_OPS
+    return DIRECT_OPS.issuperset(op) and not (operations.GET in op and _overwrites_read(attempt))
+
+
+def _overwrites_read(attempt: BatchAttempt) -> bool:
+    """Return whether an attempt writes a key after it has read its value, which a node keeps only up to a size."""
+    batch, read = attempt.batch, set()
+    for index in attempt.indices:
+        if (op := batch.op_at(index)) == operations.GET:
+            read.add(batch.keys[index])
+        elif op in operations.WRITES and batch.keys[index] in read:
+            return True
+    return False
+
+
+def may_send_direct(link: Link, attempt: BatchAttempt, now_ms: float) -> bool:
+    """Return whether the state of a link lets a suitable attempt take the direct connection now."""
+    return (
+        now_ms >= (link.direct_after_ms if len(attempt.indices) == 1 else link.direct_batches_after_ms)
+        and len(link.in_flight) < DIRECT_REQUESTS
+        and (bool(link.unconfirmed) or link.is_dealer_confirmed())
+    )
