@@ -96,6 +96,9 @@ class TransactionAttempt:
         """Whether this attempt leaves its participants to the home. Each PREPARE says so, by having `decided`."""
         self._home_share = _NO_SHARE
         self._renewed_ms = 0.0
+        self._is_renewing = False
+        self._lost_version = 0
+        """The version of the record whose renewal was refused. Further reads need not ask again."""
         self._map = ShardMap.empty()
         self._waits = waits
         self._heavy = heavy
@@ -163,9 +166,22 @@ class TransactionAttempt:
         return True
 
     def renew(self) -> Generator[Step, Any, None]:
-        """Write the record again if this attempt holds locks and has not done so recently. Raises `Conflict`."""
-        if self._version and self._clock() >= self._renewed_ms + RENEW_MS:
-            yield from self._lock_home()
+        """Write the record again if this attempt holds locks and has not done so recently. Raises `Conflict`.
+
+        Of concurrent reads, only the first renews. The others would name the version that it replaces, and fail.
+        """
+        if self._version and not self._is_renewing and self._clock() >= self._renewed_ms + RENEW_MS:
+            if self._version == self._lost_version:
+                raise Conflict
+            version = self._version
+            try:
+                self._is_renewing = True
+                yield from self._lock_home()
+            except Conflict:
+                self._lost_version = version
+                raise
+            finally:
+                self._is_renewing = False
 
     def drop_lost_locks(self, new_id: Callable[[], bytes]) -> Generator[Step, Any, None]:
         """Continue as a new attempt without locks if some are lost or were never granted.
@@ -183,6 +199,7 @@ class TransactionAttempt:
         """Abort, and continue as a new attempt without locks. This one must certainly not have committed."""
         yield from self.abort()
         self.transaction, self._home, self._version = new_id(), None, 0
+        self._lost_version = 0
         self._is_locking = self._relies_on_locks = self._home_finishes = self._may_have_committed = False
         self._holding, self.contended = {}, []
 
