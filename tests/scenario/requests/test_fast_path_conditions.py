@@ -11,10 +11,12 @@ import pytest
 
 from tests.scenario.harness import Bench, S, T
 from tests.scenario.parts import CLUSTER, LOW
+from tests.scenario.transaction_calls import Steps, put
 from tests.support.conditions import conditions_of, remove
 from zkv.core import operations as ops
 from zkv.core.keys import internal_key
 from zkv.core.node import fast_path
+from zkv.core.node.execution.order import HeldRequest
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.serving import admission
 from zkv.core.node.storage.watch_history import SYSTEM
@@ -70,8 +72,9 @@ CASES = {
         "admit_single": GET | {"source": ReaderRoute(b"x"), ".state.users.is_current": False},
         "shard_of": {"keys": [T]},
         "admits_all": {".primary.covered_until_ms": 0.0},
-        "_lock_queue": {".admission.lock_queue.places": {0: None}, ".admission.lock_queue._by_shard": {0: {}}},
-        "_order": {".admission.order.by_client": {CLIENT: {}}},
+        "_meets_lock": {"locked": S},
+        "_lock_queue": STEP | {".admission.lock_queue.places": {internal_key(0, b"T"): None}},
+        "_order": {".admission.order.by_client": {CLIENT: {1: HeldRequest(None)}}},
         "is_behind": {".state.storage.store.expiry.count": 1, ".expiration.is_behind": True},
         "not is_served": {"ack": wire.ACK_PRIMARY},
     },
@@ -80,7 +83,6 @@ CASES = {
         "routed_by": {".primary.newest_term_start": 2},
         "active": {".primary.active": set()},
         "REPLIES_LIMIT": {".primary.waiting": dict.fromkeys(range(admission.REPLIES_LIMIT))},
-        "any_in": {".state.storage.store.locks.by_shard": {0: {}}},
         "is_under_replicated": {".primary._under_replicated": {0}},
         "uses_clock": {"ttls": wire.pack_u64([5]), ".state.cluster_ms": 0},
     },
@@ -106,6 +108,7 @@ CASES = {
     "try_step": {
         "uses_clock": STEP | {".state.cluster_ms": 0},
         "spilled_bytes": STEP | {".state.storage.store.spilled_bytes": 1},
+        "_find_blocker": STEP | {"op": ops.ATOMIC, "locked": S},
         "cache_leases": STEP | HELD,
         "is_backlogged": STEP | BACKLOGGED,
     },
@@ -155,6 +158,8 @@ def prepare(monkeypatch, case):
     bench, base, before = Bench(s="PB", t="PB"), case.get("base"), case.get("before")
     bench.put("P", S, case.get("stored", "old"), batch=5, watermark=3)
     node = bench.node("B" if base == "BATCH" else "P")
+    if "locked" in case:
+        assert Steps(bench).lock("s", put(case["locked"])).status == "OK"
     if before in ("hash", "uncommitted call"):
         bench.delete("P", S, batch=6, watermark=3)
         if before == "uncommitted call":
@@ -214,8 +219,8 @@ def test_fast_path_declines_malformed_call(monkeypatch, case, values):
 
 
 @pytest.mark.parametrize(("op", "is_taken"), [(ops.PREPARE, True), (ops.ATOMIC, False), (ops.LOCK, False)])
-def test_step_that_may_wait_is_declined_in_a_shard_with_locks(monkeypatch, op, is_taken):
-    node, source, frame = prepare(monkeypatch, STEP | {"op": op, ".state.storage.store.locks.by_shard": {0: {}}})
+def test_step_that_may_wait_is_declined_if_its_key_is_locked(monkeypatch, op, is_taken):
+    node, source, frame = prepare(monkeypatch, STEP | {"op": op, "locked": S})
     assert node.fast_path.try_handle(source, frame) == is_taken
 
 

@@ -40,7 +40,9 @@ _HEAD: Final = Struct("<QQ")
 VALUE_OFFSET: Final = _HEAD.size
 _NIL: Final = 0xC0
 _PACKED_NIL: Final = bytes((_NIL,))
-_NEVER: Final = bytes(8)
+EXPIRY_PART: Final = slice(8, VALUE_OFFSET)
+NO_EXPIRY: Final = bytes(8)
+"""The `EXPIRY_PART` of a packed entry that never expires. That of a tuple is empty, and so differs from it."""
 _HEADER_OFFSET: Final = VALUE_OFFSET + len(PACKED_HEADER_START)
 
 _BIN: Final = 0xC4
@@ -246,7 +248,7 @@ def expires_ms_of(entry: StoredEntry) -> int:
     if isinstance(entry, tuple):
         return entry[2]
     until = entry[8:VALUE_OFFSET]
-    return 0 if until == _NEVER else int.from_bytes(until, "little")
+    return 0 if until == NO_EXPIRY else int.from_bytes(until, "little")
 
 
 def is_tombstone(entry: StoredEntry) -> bool:

@@ -33,11 +33,11 @@ from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply, single_get_body
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.dispatcher import Dispatcher
-from zkv.core.node.serving.handlers.steps import NEVER_WAITING, logged_key
+from zkv.core.node.serving.handlers.steps import logged_key
 from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.sessions import admission_status
 from zkv.core.node.storage.watch_history import SYSTEM
-from zkv.core.operations import CACHED_GET, COLLECTION, EVALUATE, GET, PUT, STEPS, WRITES, Arguments
+from zkv.core.operations import CACHED_GET, COLLECTION, EVALUATE, GET, LOCK, PUT, STEPS, WRITES, Arguments
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import Address, ClientRoute
 from zkv.core.protocol.collections import READS, VERBS, Header, is_header, read_call
@@ -85,7 +85,8 @@ class FastPath:
         self.guard = dispatcher.guard
         self._cache_grants = dispatcher.cache_grants
         self._dumps = dispatcher.scans.dumps
-        self._validate_step = dispatcher.handlers["step"].validate
+        self._validate_step = dispatcher.step_handler.validate
+        self._find_blocker = dispatcher.step_handler.find_blocker
         self.fragments = fragments
         self.backup = backup
         self.expiration = expiration
@@ -152,11 +153,10 @@ class FastPath:
             or client in state.map.members
             or (isinstance(source, ClientRoute) and not (client := self.guard.admit_single(source, client, op, key)))
             or shard_of(key, state.settings.shards) != shards[0]
-            or not self.admission.admits_all(
-                shards, state.map.version, op in WRITES, ttls is not None, op in NEVER_WAITING
-            )
-            or (self._lock_queue.places and self._lock_queue.concerns(client, shards[0]))
-            or (self._order.by_client and self._order.holds_any(client))
+            or not self.admission.admits_all(shards, state.map.version, op in WRITES, ttls is not None)
+            or (shards[0] in storage.store.locks.by_shard and self._meets_lock(op, shards[0], key))
+            or (self._lock_queue.places and self._lock_queue.concerns(client, shards[0], key))
+            or (self._order.by_client and self._order.holds_any(client, key))
             or (storage.store.expiry.count and self.expiration.is_behind)
         ):
             return False
@@ -181,6 +181,12 @@ class FastPath:
                 sampler.take(key, op)
         self.admission.deferred.record_request(client)
         return True
+
+    def _meets_lock(self, op: int, shard: int, key: Any) -> bool:
+        """Return whether an operation is left to the general path for the locks in its shard (SAFETY 44, 45)."""
+        if op in STEPS:
+            return op == LOCK  # it would probably wait; `try_step` checks the others when it has unpacked them
+        return self.state.storage.store.locks.blocks(shard, key, writes=op in WRITES)
 
     def try_get(self, source: Address, request: int, shard: int, key: Any) -> bool:
         """Reply to an admitted get if its entry is small, in memory and committed."""
@@ -368,6 +374,7 @@ class FastPath:
         if (
             (request.uses_clock and not state.cluster_ms)
             or state.storage.store.spilled_bytes
+            or ((state.storage.store.locks.by_shard or self._lock_queue.places) and self._find_blocker(request))
             or (state.cache_leases.is_active and any(map(state.cache_leases.concerns, written_keys(request))))
             or self.fragments.is_backlogged(source, state.now_ms)
         ):

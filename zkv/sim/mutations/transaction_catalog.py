@@ -16,11 +16,11 @@ from zkv.core.node.execution.resolve_routes import ResolveRoutes
 from zkv.core.node.execution.resolver import Resolver
 from zkv.core.node.execution.staging import Staging
 from zkv.core.node.execution.step_executor import StepExecutor
+from zkv.core.node.fast_path import FastPath
 from zkv.core.node.memory.evictor import Evictor
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.read_leases import ReadLeases
-from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.ranges import RangeHandler
 from zkv.core.node.storage.locks import Claim, Locks
@@ -184,14 +184,14 @@ def rule_43_accepted_calls_not_binding(patch: Patch) -> None:
 
 @transaction_mutation
 def rule_44_fast_path_ignores_locks(patch: Patch) -> None:
-    """The fast path executes operations on a shard with locks."""
-    patch.edit(Admission, "admits_all", "state.storage.store.locks.any_in(shards)", "False")
+    """The fast path executes operations on locked keys."""
+    patch.set(FastPath, "_meets_lock", lambda *_: False)
 
 
 @transaction_mutation
 def rule_44_bulk_writes_ignore_locks(patch: Patch) -> None:
     """A batch of puts is executed in bulk when its wait for a lock ends."""
-    patch.edit(Executor, "execute", " and not state.storage.store.locks.any_in(shards)", "")
+    patch.edit(Executor, "execute", " and not meets_locks", "")
 
 
 @transaction_mutation

@@ -54,7 +54,7 @@ def blocker_of_keys(primary: Primary, request: ClientRequest) -> Blocker | None:
     its keys while it waits for that transaction's lock on another.
     """
     locks, active = primary.state.storage.store.locks, primary.active
-    if not locks.any_in(request.shards):
+    if not locks.may_block(request.distinct_shards, request.keys):
         return None
     blocked: dict[Key, tuple[int, bool]] = {}
     free_keys = []

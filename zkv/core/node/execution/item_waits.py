@@ -169,10 +169,9 @@ class ItemWaits:
 
     def on_writes(self, keys: Iterable[Key]) -> None:
         """Have the lines that depend on these keys checked, beginning at the end of this step."""
-        for key in keys:
-            if key in self.by_key:
-                self._written[key] = None
-                self.state.timer.request()
+        for key in filter(self.by_key.__contains__, keys):
+            self._written[key] = None
+            self.state.timer.request()
 
     def tick(self) -> float:
         """Wake the waiters that have an item, have timed out or are at the wrong node. Return the next due time."""

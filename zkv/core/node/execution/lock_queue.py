@@ -93,6 +93,8 @@ class LockQueue:
         """The places by name, in order. Read-only for other classes."""
         self._by_shard: dict[int, dict[Place, None]] = {}
         self._by_client: dict[int, dict[Place, None]] = {}
+        self._lockless = 0
+        """The number of places whose requests are not LOCK steps."""
         self._numbers = count()
         self._bytes = 0
         self._place_shares, self._byte_shares = Shares(), Shares()
@@ -103,9 +105,17 @@ class LockQueue:
         """The requests that wait, in order."""
         return [place.waiter for place in self.places.values() if place.waiter is not None]
 
-    def concerns(self, client: int, shard: int) -> bool:
-        """Return whether a request of this client, or for this shard, could overtake one that has a place."""
-        return client in self._by_client or shard in self._by_shard
+    def concerns(self, client: int, shard: int, key: Key) -> bool:
+        """Return whether a request that nothing blocks could overtake one that has a place.
+
+        A LOCK step may wait all day, and concerns only the steps of its own transaction, whose key names its place.
+        """
+        return key in self.places or (self._lockless > 0 and (client in self._by_client or shard in self._by_shard))
+
+    def after_step(self) -> None:
+        """Request a tick if a step that was just applied or committed may have ended a wait."""
+        if self._lockless or not self._by_shard.keys().isdisjoint(self.state.storage.store.locks.released):
+            self.state.timer.request()
 
     # --- what blocks a step -------------------------------------------------------------------------------------------
 
@@ -193,6 +203,7 @@ class LockQueue:
                 raise QueueFull
             place = self.places[name] = Place(name, next(self._numbers), request.client, request.op == operations.LOCK)
             self._by_client.setdefault(place.client, {})[place] = None
+            self._lockless += not place.takes_locks
             place.user = user_of(reply.route)
             self._place_shares.add(place.user)
         self._bytes += size - place.size
@@ -307,6 +318,7 @@ class LockQueue:
     def _remove(self, place: Place) -> None:
         if self.places.get(place.name) is place:
             del self.places[place.name]
+            self._lockless -= not place.takes_locks
             self._bytes -= place.size
             self._place_shares.add(place.user, -1)
             self._byte_shares.add(place.user, -place.size)

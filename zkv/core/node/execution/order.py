@@ -70,9 +70,10 @@ class RequestOrder:
         held = self.by_client.get(arrival.header.sender, {}).get(arrival.number)
         return held is not None and held.end_wait is None
 
-    def holds_any(self, client: int) -> bool:
-        """Return whether a request of this client is held."""
-        return client in self.by_client
+    def holds_any(self, client: int, key: Key) -> bool:
+        """Return whether a request of this client is held, other than a LOCK step whose transaction is not `key`."""
+        requests = self.by_client.get(client, {}).values()
+        return any(not held.only_locks or key in (held.keys or ()) for held in requests)
 
     def writes_to_wait_for(self, request: ClientRequest) -> list[QueuedFrame]:
         """Return the earlier writes behind which a request must wait.

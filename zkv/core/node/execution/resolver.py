@@ -80,7 +80,7 @@ class Resolver:
             for shard, key in ready:
                 home = unreported.pop((shard, key))
                 if self.steps.lock_queue.places:
-                    self.state.timer.request()
+                    self.steps.lock_queue.after_step()
                 if not self._finishes_at_once:
                     continue
                 if home != shard:  # report it also if a client has finished the intent

@@ -449,5 +449,5 @@ class StepExecutor:
         if self.item_waits.by_key:
             self.item_waits.on_writes(keys)
         if self.lock_queue.places:
-            self.state.timer.request()
+            self.lock_queue.after_step()
         return result

@@ -393,17 +393,23 @@ class MemoryLimit:
         if state.now_ms >= self._wanted_until_ms:
             state.storage.wanted_bytes = 0
         if not state.storage.limit_bytes or not self.policies.evicts:
+            state.storage.tick_above_bytes = inf
             return inf
-        state.timer.request()  # any write may need room
         wanted = state.storage.wanted_bytes
+        spare_bytes = SPARE_THRESHOLD * state.storage.limit_bytes - state.storage.used_bytes
+        state.storage.tick_above_bytes = state.storage.store.bytes + spare_bytes
+        if wanted or spare_bytes <= 0 or state.storage.has_seen_eviction:
+            state.timer.request()  # any write may need room
         most_bytes = EVICT_AHEAD_THRESHOLD * state.storage.limit_bytes - wanted
         excess = self._lasting_excess(most_bytes) if wanted else self._excess_ahead()
         excess = max(excess, self._share.take_bytes_to_give(self.max_bytes))
         if excess <= 0:
             self.evictor.sweep.restart()
-        elif not wanted and state.peers.is_backlogged:
+            return inf
+        state.timer.request()
+        if not wanted and state.peers.is_backlogged:
             return inf  # other writes would wait behind the evictions; an acknowledgement causes the next tick
-        elif self.policies.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:
+        if self.policies.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:
             self._evict(excess, EVICTED_PER_TICK, self._kept if wanted else (), include_recent=wanted > 0)
             return state.now_ms if self.policies.has_victims else inf
         return inf

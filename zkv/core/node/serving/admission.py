@@ -131,14 +131,11 @@ class Admission:
         """Return whether all shards of a request are served here now and it was routed by a recent enough map."""
         return self.primary.covers(request.shards) and request.routed_by >= self.primary.newest_term_start
 
-    def admits_all(
-        self, shards: Collection[int], routed_by: int, writes: bool, uses_clock: bool, checks_locks: bool = False
-    ) -> bool:
-        """Return whether this node may execute new operations on all of `shards` now (SAFETY 11, 19, 27, 28, 44).
+    def admits_all(self, shards: Collection[int], routed_by: int, writes: bool, uses_clock: bool) -> bool:
+        """Return whether this node may execute new operations on all of `shards` now (SAFETY 11, 19, 27, 28).
 
         This is the admission check of both the fast and the general path. If it fails, the general path decides for
-        each operation. `routed_by` is the version of the client's map. `checks_locks` means that the execution looks
-        at the locks itself, and never waits for them.
+        each operation. `routed_by` is the version of the client's map. The caller must check the locks.
         """
         state, primary = self.state, self.primary
         return (
@@ -146,9 +143,6 @@ class Admission:
             and routed_by >= primary.newest_term_start
             and primary.active.issuperset(shards)
             and len(primary.waiting) < REPLIES_LIMIT
-            and not (
-                state.storage.store.locks.by_shard and state.storage.store.locks.any_in(shards) and not checks_locks
-            )
             and not (writes and (primary.is_under_replicated(shards) or primary.is_full))
             and not ((uses_clock or state.storage.store.expiry.count > 0) and not state.cluster_ms)
         )

@@ -84,6 +84,7 @@ class Dispatcher:
         self.cache_grants = CacheGrants(primary)
         executor = Executor(primary, expiration, memory, admission.deduplicator)
         keys = KeyHandler(admission, executor, read_leases)
+        self.step_handler = StepHandler(admission, self.steps)
         self.handlers: dict[operations.Kind, RequestHandler] = {
             "key": keys,
             "replica read": ReplicaReadHandler(admission, keys, read_leases),
@@ -95,7 +96,7 @@ class Dispatcher:
             "watch": WatchHandler(admission, watches, self.steps),
             "wait": WaitHandler(admission, self.steps.item_waits),
             "poll": PollHandler(admission, self.subscriptions),
-            "step": StepHandler(admission, self.steps),
+            "step": self.step_handler,
             "collection": CollectionHandler(admission, self.collections),
             "queue list": QueueListHandler(admission),
             "usage": UsageHandler(admission, usage),

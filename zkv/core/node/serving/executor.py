@@ -99,7 +99,8 @@ class Executor:
         """
         state, shards = self.state, reply.shards
         waits: dict[ReplicaGroup, int] = {}
-        whole = len(chosen) == len(shards) and not state.storage.store.locks.any_in(shards)
+        meets_locks = state.storage.store.locks.may_block(request.distinct_shards, request.keys)
+        whole = len(chosen) == len(shards) and not meets_locks
         if self.expiration.is_behind and not self.expiration.expire_on_access(shards, request.keys):
             whole = False
         has_room = True
@@ -108,7 +109,7 @@ class Executor:
             has_room = make_room(self.memory, request, chosen)
         if not (whole and self._try_bulk(waits, reply, request, has_room=has_room)):
             state.timer.request()
-            self._execute_each(waits, reply, request, chosen)
+            self._execute_each(waits, reply, request, chosen, meets_locks=meets_locks)
         if request.early_ack:
             state.counters["early acknowledgements"] += 1
             for group, counter in waits.items():
@@ -202,7 +203,13 @@ class Executor:
     # --- one at a time ------------------------------------------------------------------------------------------------
 
     def _execute_each(
-        self, waits: dict[ReplicaGroup, int], reply: PendingReply, request: ClientRequest, chosen: Iterable[int]
+        self,
+        waits: dict[ReplicaGroup, int],
+        reply: PendingReply,
+        request: ClientRequest,
+        chosen: Iterable[int],
+        *,
+        meets_locks: bool,
     ) -> None:
         """Execute the chosen operations one at a time. Each sees the effects of those before it."""
         (versions, values), shards, keys = reply.columns(), reply.shards, request.keys
@@ -214,9 +221,7 @@ class Executor:
         failed: list[tuple[int, int]] = []
         for position in chosen:
             shard = shards[position]
-            if self.state.storage.store.locks.by_shard and (
-                keys[position] in locked or self._is_locked(request, position)
-            ):
+            if meets_locks and (keys[position] in locked or self._is_locked(request, position)):
                 locked.add(keys[position])
                 reply.set_status(position, wire.BUSY)
                 continue

@@ -148,14 +148,15 @@ class KeyIndex:
                 del self._by_key[key]
 
     def find(self, keys: Iterable[Key]) -> Iterator[OpenTransaction]:
-        """Yield the transactions that lock one of `keys`, or any range. Some may be yielded several times."""
+        """Return the transactions that lock one of `keys`, or any range. Some may occur several times."""
         while self._unindexed:
             lock = next(iter(self._unindexed))
             for key in self._keys_of(lock):
                 self._by_key.setdefault(key, {})[lock] = None
             del self._unindexed[lock]
-        for key in (None, *keys):
-            yield from self._by_key.get(key, ())
+        if type(keys) is set and len(keys) > len(self._by_key):  # a batch has the keys of all its shards
+            keys = keys.intersection(self._by_key)
+        return chain.from_iterable(filter(None, map(self._by_key.get, (None, *keys))))
 
     @staticmethod
     def _keys_of(lock: OpenTransaction) -> set[Key | None]:
@@ -260,9 +261,20 @@ class Locks:
         """Return the transaction with this internal key, or None."""
         return self.by_shard[shard].get(key) if shard in self.by_shard else None
 
-    def any_in(self, shards: Iterable[int]) -> bool:
-        """Return whether any of `shards` has an open transaction."""
-        return bool(self.by_shard) and not self.by_shard.keys().isdisjoint(shards)
+    def may_block(self, shards: Iterable[int], keys: Iterable[Key]) -> bool:
+        """Return False if no transaction in `shards` has locked any of `keys`, so that none of them needs `blocks`."""
+        if not (self.by_shard and (with_locks := self.by_shard.keys() & shards)):
+            return False
+        distinct, ranges = set(keys), []  # no loop over the keys runs in Python
+        for shard in with_locks:
+            for lock in self._candidates(shard, distinct):
+                if not (lock.claim.reads.isdisjoint(distinct) and lock.claim.writes.isdisjoint(distinct)):
+                    return True
+                ranges += lock.claim.ranges
+        if not ranges:
+            return False
+        ordered = sorted(filter(bytes.__instancecheck__, distinct))
+        return any(bisect_left(ordered, low) < bisect_left(ordered, high) for low, high in ranges)
 
     def prepared(self, shard: int) -> Iterator[tuple[bytes, Claim]]:
         """Yield the internal key and the locks of each prepared transaction of a shard."""
@@ -278,9 +290,10 @@ class Locks:
         """Return whether a lock keeps a plain operation from reading or writing `key`."""
         if shard not in self.by_shard:
             return False
-        if writes:
-            return any(lock.claim.covers(key) for lock in self._candidates(shard, (key,)))
-        return any(key in lock.claim.writes and lock.is_prepared for lock in self._candidates(shard, (key,)))
+        for lock in self._candidates(shard, (key,)):
+            if lock.claim.covers(key) if writes else (key in lock.claim.writes and lock.is_prepared):
+                return True
+        return False
 
     def blocks_range(self, shard: int, low: bytes, high: bytes) -> bool:
         """Return whether a transaction has prepared a write into a range."""

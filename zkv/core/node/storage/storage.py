@@ -82,6 +82,8 @@ class Storage:
         """Whether another primary has evicted entries of this node's backups since `Share` last looked."""
         self.wanted_bytes = 0
         """The growth of the largest write that waits for room. `MemoryLimit` sets it."""
+        self.tick_above_bytes = inf
+        """A write that leaves the store larger than this requests a tick, which may evict. `MemoryLimit` sets it."""
         self.limit_bytes = 0
         """Memory limit for entries, or 0 for none. It restricts this node only as a primary; a backup accepts
         everything that it is sent.
@@ -138,6 +140,7 @@ class Storage:
                 self._track_removals(part.shards, part.versions, part.keys)
                 if part.batch == wire.EVICT_EVENT and part.watermark != wire.FOR_QUOTA:
                     self.has_seen_eviction |= not self._is_primary_of(part.shards[0])
+                    self._timer.request()
             else:
                 self._track_deletes(part.shards, part.versions, part.keys, part.values)
         if part.client != SYSTEM:
@@ -152,6 +155,8 @@ class Storage:
                 part.results,
             )
         self.history.add(part, size)
+        if store.bytes > self.tick_above_bytes:
+            self._timer.request()
 
     def apply_appends(self, part: WritesPart, short: SuffixesPart) -> None:
         """Do what `apply` does, but log `short`, the short form of `part`, if the WAL allows it (SAFETY 41)."""

@@ -11,6 +11,8 @@ from zkv.core.gateway_keys import is_script
 from zkv.core.keys import PREFIX, anchor_of, any_special, is_internal, is_member, is_tuple
 from zkv.core.node.entries import (
     ABSENT,
+    EXPIRY_PART,
+    NO_EXPIRY,
     StoredEntry,
     expires_ms_of,
     is_tombstone,
@@ -147,7 +149,8 @@ class Store(StoreContents):
                     fresh.append(key)
                 else:
                     former.append(known)
-                    self._forget_expiry(shard, key, expires_ms_of(known))
+                    if known[EXPIRY_PART] != NO_EXPIRY:  # a TTL on some other key must not cost two calls here
+                        self._forget_expiry(shard, key, expires_ms_of(known))
                 if expires_ms:
                     self.expiry.add(shard, key, expires_ms)
                     self.bytes += EXPIRY_BYTES

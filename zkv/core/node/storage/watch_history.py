@@ -21,11 +21,13 @@ from itertools import compress, islice, repeat
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from zkv.core.columns import has_none
 from zkv.core.keys import INTERNAL_PREFIX
 from zkv.core.node.sizes import size_of
 from zkv.core.operations import RENEWED
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
+from zkv.core.protocol.wire import new_tuple
 
 SEGMENTS: Final = 8
 FREED_AT_ONCE: Final = 2048
@@ -306,12 +308,23 @@ def _in_portions(rows: Iterator[tuple[int, Event]]) -> Iterator[tuple[list[tuple
 
 
 def _events(part: WritesPart, shards: Container[int]) -> Iterator[tuple[int, Event]]:
-    removal = part.batch if part.client == SYSTEM else wire.DELETE_EVENT
     expiries = part.expiries or (0,) * len(part.shards)
+    if len(part.shards) > 1 and not part.results and not has_none(part.values):  # a batch of puts needs no loop here
+        wanted = list(map(shards.__contains__, part.shards))
+        puts = compress(zip(part.versions, repeat(wire.PUT_EVENT), part.keys, part.values, expiries), wanted)
+        return zip(compress(part.shards, wanted), map(new_tuple, repeat(Event), puts), strict=True)
+    return _mixed_events(part, shards, expiries)
+
+
+def _mixed_events(part: WritesPart, shards: Container[int], expiries: Iterable[int]) -> Iterator[tuple[int, Event]]:
+    removal = part.batch if part.client == SYSTEM else wire.DELETE_EVENT
     results = part.results or (None,) * len(part.shards)
     rows = zip(part.shards, part.versions, part.keys, part.values, expiries, results, strict=True)
     for shard, version, key, value, expires_ms, result in compress(rows, map(shards.__contains__, part.shards)):
         if result == RENEWED:  # no watch selects this key, but the version may become a token
             yield shard, Event(version, wire.DELETE_EVENT, INTERNAL_PREFIX, None, 0)
         else:
-            yield shard, Event(version, removal if value is None else wire.PUT_EVENT, key, value, expires_ms)
+            yield (
+                shard,
+                new_tuple(Event, (version, removal if value is None else wire.PUT_EVENT, key, value, expires_ms)),
+            )
