@@ -591,6 +591,7 @@ class ClientProcess(SimulatedProcess):
         if changes or len(frames) != 1 or not core.receive_fast(frames[0][1]):
             for address, frame in core.step(frames, self.now_ms()):
                 self.sim.from_client(self, address, frame)
+                self.sim.counters["requests of fast batches"] += core.fast_batches.call is not None
         for peer in core.pending_peers.to_probe:
             self.sim.probe_for_client(self, peer)
         core.pending_peers.to_probe.clear()

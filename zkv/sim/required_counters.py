@@ -16,6 +16,7 @@ from zkv.sim.variants import limiter_run, transaction_run
 
 REQUIRED_COUNTERS: Final = (
     "calls on the fast path",
+    "requests of fast batches",
     *FAST_PATH_COUNTERS.values(),
     *DIRECT_COUNTERS,
     "overtaken operations",

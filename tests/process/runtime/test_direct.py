@@ -8,6 +8,7 @@ import select
 import signal
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
@@ -187,6 +188,20 @@ def test_calls_come_to_use_it(counter, monkeypatch):
     counter.add_until(lambda: sent.count(wire.REQUEST) >= CALLS)
 
 
+def test_small_batches_alone_come_to_use_it(counter, monkeypatch):
+    sent, send = [], Stream.send
+    monkeypatch.setattr(Stream, "send", lambda self, frame: sent.append(frame[wire.KIND_OFFSET]) or send(self, frame))
+    values = {f"{counter.key}{n}": n for n in range(5)}
+
+    def is_used():
+        for _ in range(CALLS):
+            counter.wait(counter.kv.mput(values))
+            assert counter.wait(counter.kv.mget(list(values))) == list(values.values())
+        return sent.count(wire.REQUEST) >= CALLS
+
+    eventually(is_used, "direct requests")
+
+
 def test_replication_comes_to_use_it(cluster, monkeypatch):
     monkeypatch.setattr(DirectLinks, "connect", lambda *_: None)  # so only the nodes connect
     ports = [offer_of(node["endpoint"], keys_of(cluster)).port for node in cluster.status()["nodes"]]
@@ -284,6 +299,30 @@ def test_each_call_counts_once_despite_a_fault(proxy, counter, fault, is_ready):
     while not proxy.faults:
         counter.add()
     counter.add(2)
+
+
+@pytest.mark.parametrize("fault", [*list(FAULTS)[:4], "partial send"])
+def test_pipelines_of_several_threads_count_once_despite_a_fault(proxy, cluster, fault, monkeypatch):
+    def send_part(stream, frame):
+        proxy.faults += 1
+        stream.socket.send(b"\0")
+        return False
+
+    def add(_):
+        with counter.kv.pipeline() as pipeline:
+            pipeline.incr(counter.key)
+            pipeline.touch(counter.key, 600)
+
+    with cluster.client() as kv, ThreadPoolExecutor(4) as pool:
+        counter = Counter(kv, lambda result: result)
+        counter.go_direct()
+        if fault in FAULTS:
+            proxy.fault = FAULTS[fault]
+        else:
+            monkeypatch.setattr(Stream, "send", send_part)
+        while not proxy.faults:
+            counter.count += len(list(pool.map(add, range(CALLS))))
+        counter.add()
 
 
 # --- bad input for the listener --------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ direct_choice       decides which attempts take the direct connection
 setbacks            records of the attempts that are repeated, for the log
 links               the state of the link to one node
 fast_path           sends a single operation when nothing else is in flight
+fast_batches        does the same for a call with a few operations
 gathering           runs the single operations of many coroutines as one call
 waits/              the waits that share one long poll to each node
 read_cache          the results of cached reads, and their leases

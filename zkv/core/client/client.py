@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from zkv.core import operations
 from zkv.core.client.calls import ABSENT, DENIED, GONE, TIMED_OUT, Call, Failure
+from zkv.core.client.fast_batches import FastBatches
 from zkv.core.client.fast_path import FastPath
 from zkv.core.client.gathering import Gatherer
 from zkv.core.client.intake import Intake
@@ -70,6 +71,7 @@ class ClientCore:
         self.calls = self._open.calls
         self.fast_path = FastPath(self.state, self.router, self.sender, self.calls)
         self.send_fast, self.receive_fast = self.fast_path.send_call, self.fast_path.receive_call
+        self.fast_batches = FastBatches(self.sender)
         self.gatherer = Gatherer(self.state, self.router, self.calls, self._admit, self.submit)
         self.waits = Waits(self.state, self.submit, self.abandon)
         replies = ReplyHandler(self.state, self.router, self.sender, self.liveness, self.unanswered, self.releases)
@@ -145,14 +147,18 @@ class ClientCore:
 
     def _admit(self, call: Call) -> None:
         """Add a call to the unfinished calls."""
-        if self.fast_path.in_flight is not None:
+        if self.fast_path.in_flight is not None or self.fast_batches.call is not None:
             self._leave_fast_path()
         self.calls[call] = None
         if call.deadline_ms < self._open.deadline_ms:
             self._open.deadline_ms = call.deadline_ms
 
     def _leave_fast_path(self) -> None:
-        """Move the call that is on the fast path to the general path."""
+        """Move the call that is on a fast path to the general path."""
+        if self.fast_batches.call is not None:
+            for source, frame in self.fast_batches.hand_over().items():
+                self._intake.receive(source, frame)
+            return
         for call in self.calls:
             self._open.deadline_ms = min(self._open.deadline_ms, call.deadline_ms)
         self.fast_path.hand_over()
@@ -164,13 +170,13 @@ class ClientCore:
         """
         if is_final:
             return self.releases.release_all(self.router.next_number)
-        if self.fast_path.in_flight is not None:
+        if self.fast_path.in_flight is not None or self.fast_batches.call is not None:
             self._leave_fast_path()
         return self.releases.release_all(self.router.watermark)
 
     def abandon(self, call: Call) -> None:
         """Fail a call whose caller was interrupted, and retry none of its operations."""
-        if self.fast_path.in_flight is not None:
+        if self.fast_path.in_flight is not None or self.fast_batches.call is not None:
             self._leave_fast_path()
         if call in self.waits.calls:
             self.waits.fail([call], Failure(TIMED_OUT, "abandoned by the caller", unknown=False))
@@ -182,7 +188,7 @@ class ClientCore:
 
     def fail_all(self, kind: str, reason: str) -> None:
         """Fail all calls, because no reply can be expected."""
-        if self.fast_path.in_flight is not None:
+        if self.fast_path.in_flight is not None or self.fast_batches.call is not None:
             self._leave_fast_path()
         self.gatherer.split_expiring(float("inf"))
         for call in [call for call in self.calls if not call.done]:
@@ -204,7 +210,7 @@ class ClientCore:
 
     # --- the step -----------------------------------------------------------------------------------------------------
 
-    def step(self, frames: Iterable[tuple[Address, bytes]], now_ms: float) -> list[tuple[Address, bytes]]:
+    def step(self, frames: Sequence[tuple[Address, bytes]], now_ms: float) -> list[tuple[Address, bytes]]:
         """Handle `frames`, then timers, and return the (destination, frame) pairs to send.
 
         The source of each frame is MANAGER or a boot id.
@@ -214,6 +220,8 @@ class ClientCore:
         state = self.state
         self._open.paused_ms, state.now_ms = now_ms - state.now_ms, now_ms
         state.finished = []
+        if self.fast_batches.call is not None and self._step_fast_batches(frames):
+            return []
         # A client that resumes after a pause must check its deadlines before anything else (SAFETY 24).
         if now_ms >= self._open.deadline_ms:
             self._open.expire(self.gatherer)
@@ -231,6 +239,9 @@ class ClientCore:
         if has_waits := self.waits.is_active:
             self.waits.step()
         if self._open.unrouted:
+            if len(self.calls) == 1 and not (should_tick or has_waits) and self._send_fast_batches():
+                out, state.out = state.out, []
+                return out
             self._open.route()
         if self.releases.due:
             self.releases.send_due()
@@ -248,6 +259,29 @@ class ClientCore:
             deadline_ms = min(deadline_ms, self.waits.next_ms())
         self._next_wake_ms = now_ms if has_more else max(now_ms + 1.0, min(state.due_ms, deadline_ms))
         return self._fragments.outgoing(out, now_ms)
+
+    def _send_fast_batches(self) -> bool:
+        """Send the only call with `fast_batches` if the step has nothing else to do. Return whether it was sent."""
+        state, unrouted = self.state, self._open.unrouted
+        if state.finished or state.out or self.releases.due or self.gatherer.running or self._fragments.is_sending:
+            return False
+        if not self.fast_batches.send(unrouted[0]):
+            return False
+        unrouted.clear()
+        self._next_wake_ms = min(state.due_ms, self.fast_batches.repeat_ms)
+        return True
+
+    def _step_fast_batches(self, frames: Sequence[tuple[Address, bytes]]) -> bool:
+        """Do a step that only receives replies for `fast_batches`. Otherwise leave that path, and return False."""
+        state = self.state
+        is_quiet = state.now_ms < self._next_wake_ms and not (state.tick_due or self.waits.is_active)
+        if not (is_quiet and self.fast_batches.receive(frames)):
+            self._leave_fast_path()
+            return False
+        if state.finished:
+            self.calls.clear()
+            self._next_wake_ms = state.due_ms
+        return True
 
     def _tick(self) -> float:
         """Check on peers that owe a reply while calls are pending. Return the time at which the next task is due."""

@@ -126,7 +126,7 @@ class FastPath:
             or op in operations.REPLICA_READS
             or op in state.gate.closed_ops
             or (state.gate.holds_keys and state.gate.missing_for_keys((single.key,)))
-            or (value is not None and _is_long(value))
+            or (value is not None and is_long(value))
         ):
             return None
         shard = shard_of(single.key, len(primaries))
@@ -242,14 +242,8 @@ class FastPath:
         assert sent is not None and isinstance(call.op, int)
         columns = (0,), (sent.shard,), call.keys, call.values, call.operands, call.ttls
         batch = Batch(call.op, call.ack, *columns, calls=(call,), number=sent.batch)
-        batch.attempts = 1
-        self.router.register(batch)
-        attempt = BatchAttempt(batch, call.op, range(1), 1)
-        self.sender.register(sent.link, sent.request, attempt, sent.sent_ms)
-        if sent.direct_frame is not None:
-            attempt.is_direct = True
-            sent.link.unconfirmed[sent.request] = DirectRequest(sent.direct_frame, sent.sent_ms, sent.repeat_ms)
-            self.state.due_ms = min(self.state.due_ms, sent.repeat_ms)
+        direct = None if sent.direct_frame is None else DirectRequest(sent.direct_frame, sent.sent_ms, sent.repeat_ms)
+        self.sender.adopt(sent.link, sent.request, BatchAttempt(batch, call.op, range(1), 1), sent.sent_ms, direct)
 
 
 def single_call(single: SingleOp, started_ms: float, deadline_ms: float) -> Call:
@@ -270,7 +264,8 @@ def single_call(single: SingleOp, started_ms: float, deadline_ms: float) -> Call
     )
 
 
-def _is_long(value: object) -> bool:
+def is_long(value: object) -> bool:
+    """Return whether an encoded value is too long for the fast path."""
     if type(value) is ExtType:
         value = value.data  # type: ignore[attr-defined]
     return type(value) in (bytes, str) and len(value) > MAX_FAST_VALUE_BYTES  # type: ignore[arg-type]

@@ -192,6 +192,17 @@ class Sender:
             if attempt.batch.any_replica:
                 self.router.selector.earn_hedges(len(attempt.indices))
 
+    def adopt(
+        self, link: Link, request: int, attempt: BatchAttempt, sent_ms: float, direct: DirectRequest | None
+    ) -> None:
+        """Register a batch and its first attempt, which a fast path has sent."""
+        attempt.batch.attempts = 1
+        self.router.register(attempt.batch)
+        self.register(link, request, attempt, sent_ms)
+        if direct is not None:
+            attempt.is_direct, link.unconfirmed[request] = True, direct
+            self.state.due_ms = min(self.state.due_ms, direct.repeat_ms)
+
     def _send_attempt(self, boot: int, link: Link, attempt: BatchAttempt) -> None:
         state, batch = self.state, attempt.batch
         if batch.done:

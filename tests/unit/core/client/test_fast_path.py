@@ -32,7 +32,7 @@ CASES = {
         "REPLICA_READS": {"op": ops.GET_ANY},
         "closed_ops": {"state.gate.closed_ops": {ops.PUT}},
         "holds_keys": {"keys": [pack_tuple((S, 1))]},
-        "_is_long": {"value": "x" * (MAX_FAST_VALUE_BYTES + 1)},
+        "is_long": {"value": "x" * (MAX_FAST_VALUE_BYTES + 1)},
         "link is None": {"state.links": {}},
         "offset_ms": {"link.offset_ms": None},
         "pinged_ms": {"link.pinged_ms": 0.0},
