@@ -229,7 +229,9 @@ class Sender:
             attempt.timeout_ms = ATTEMPT_MAX_MS * 2 ** min(attempt.number - 1, 8) + len(body) // 2**20 * MIB_MS
         state.send_packed(direct or boot, wire.REQUEST, body)
         if direct is not None:
-            repeat_ms = min(state.now_ms + DIRECT_REPEAT_MS, (state.now_ms + deadline_ms) / 2)
+            # A request that queues behind others gets more time, because repetitions slow down a busy node further.
+            wait_ms = min(DIRECT_REPEAT_MS * len(link.in_flight), ATTEMPT_MS / 2)
+            repeat_ms = min(state.now_ms + wait_ms, (state.now_ms + deadline_ms) / 2)
             link.unconfirmed[request] = wire.new_tuple(DirectRequest, (state.out[-1][1], state.now_ms, repeat_ms))
             attempt.is_direct, state.due_ms = True, min(state.due_ms, repeat_ms)
         elif not is_suitable:

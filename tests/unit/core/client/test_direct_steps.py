@@ -103,6 +103,16 @@ def test_held_write_is_sent_first_unless_it_is_abandoned(is_abandoned):
     assert [request.op for request in client.requests()] == ([ops.GET] if is_abandoned else [ops.PUT, ops.GET])
 
 
+def test_request_behind_another_is_repeated_later():
+    client = connected()
+    first, second = send(client, ops.INCR), send(client, ops.PUT)
+    client.reply(first, [2])
+    client.wait(DIRECT_REPEAT_MS)
+    assert not client.requests()
+    client.wait(DIRECT_REPEAT_MS)
+    assert client.request() == second
+
+
 def test_long_reply_to_several_keys_leaves_single_keys_on_the_direct_connection():
     client = connected()
     client.refuse(send(client, ops.GET, [S, S2]), wire.TOO_LONG)
