@@ -39,6 +39,7 @@ RARE_MESSAGES: Final = (
     messages.Fenced([0], [1]),
     messages.ReadRecall(1),
     *(messages.Resolve(verb, b"id", 0, 1) for verb in range(5)),
+    messages.Resolve(messages.APPLY, b"id", 0, 1, [1]),
     messages.Admin("drain", {"name": "server2", "force": True}),
     messages.Admin("reset", {"shards": [0]}),
     messages.Admin("events", {"after": 0, "limit": 5}),

@@ -71,12 +71,15 @@ REPLACEMENTS: Final = "replacements"
 """Nodes execute the operations REPLACE and ROOM."""
 STREAM_FLOORS: Final = "stream-floors"
 """Primaries remember the ids of ended streams by namespace (`zkv.core.node.collections.stream_ends`)."""
+DIRECT_OUTCOMES: Final = "direct-outcomes"
+"""Nodes accept RESOLVE on a direct connection, and a RESOLVE may name several participants."""
 
 SUPPORTED: Final = frozenset(
     (
         APPEND_SUFFIX,
         CACHED_READS,
         COLLECTIONS,
+        DIRECT_OUTCOMES,
         DRAFTS,
         FULL_COLLECTIONS,
         GATEWAY_CALLS,

@@ -18,6 +18,7 @@ The first element is the *partition*. It alone determines the shard, which is th
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cache
 from numbers import Integral
 from struct import Struct, error
 from typing import Any, Final
@@ -220,11 +221,13 @@ def internal_key(shard: int, transaction: bytes = b"") -> bytes:
     return INTERNAL_PREFIX + shard.to_bytes(_SHARD_BYTES) + transaction
 
 
+@cache
 def mark_key(shard: int) -> bytes:
     """Return the internal key whose version tells a dump whether a transaction has entered `shard` (SAFETY 49)."""
     return internal_key(shard, b"mark")
 
 
+@cache
 def ended_streams_key(shard: int) -> bytes:
     """Return the internal key under which `shard` remembers the streams that no longer exist (SAFETY 54)."""
     return internal_key(shard, b"ended")

@@ -104,6 +104,8 @@ class DirectNetwork:
 
         Return False if it must take the DEALER instead. As in the runtime, a direct request never does.
         """
+        if frame[wire.KIND_OFFSET] == wire.RESOLVE and type(address) is DirectPeer:
+            return self._send_outcome(opener, node, frame)
         if not self.is_enabled or frame[wire.KIND_OFFSET] not in (wire.REQUEST, wire.BATCH):
             return False
         connection = self.connections.get((opener.pid, node.pid))
@@ -117,6 +119,15 @@ class DirectNetwork:
         elif connection.owes_reply and self.closes_stalled:
             self._close(connection)
         return type(address) is DirectPeer and frame[wire.KIND_OFFSET] == wire.REQUEST
+
+    def _send_outcome(self, opener: SimulatedProcess, node: NodeProcess, frame: bytes) -> bool:
+        """Do what `send` does for a RESOLVE, which opens no connection and gets no reply on it."""
+        connection = self.connections.get((opener.pid, node.pid))
+        if connection is None or not connection.is_ready:
+            return False
+        self._sim.counters["direct outcomes"] += 1
+        self._transmit(connection, node, frame)
+        return True
 
     def reply(self, route: bytes, frame: bytes) -> None:
         """Send a node's reply on the connection of its request."""

@@ -68,11 +68,11 @@ def test_records_of_finished_transactions_are_deleted_in_one_batch():
     assert (open_transactions(bench, "B"), bench.trace.count("P -> B BATCH")) == (0, batches + 1)
 
 
-def test_busy_home_keeps_few_records():
+def test_busy_home_keeps_few_records_and_deletes_them_together():
     bench = cluster()
     for number in range(3 * KEPT_RECORDS):
         Steps(bench, f"t{number}").run(3)
-    assert open_transactions(bench, "P") == KEPT_RECORDS
+        assert open_transactions(bench, "P") == (number + 1) % (KEPT_RECORDS + 1)
 
 
 def test_lost_message_to_the_participant_is_repeated_soon():

@@ -166,6 +166,11 @@ CODECS.factories[TransactionStep] = lambda record: with_optional_fields(record, 
 CODECS.factories[Op] = as_array
 
 
+def has_state(packed: bytes, state: int) -> bool:
+    """Return whether a packed `Intent` has this state, without unpacking it. One byte for the array precedes it."""
+    return len(packed) > 1 and packed[1] == state
+
+
 def wait_limit_ms(op: int | bytes, operands: Sequence[int] | None) -> int:
     """Return how long the steps of a request want to wait for locks, or 0 if they leave that to the node.
 

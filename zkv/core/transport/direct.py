@@ -28,9 +28,9 @@ token. The listener first sends `zkv tls` and a newline. Perform a TLS 1.3 hands
 send the token as one record, and wait for the greeting inside TLS. The token is valid once, for 5 seconds, and gives
 the connection the DEALER's role. The handshake may take 5 seconds and 4 KiB.
 
-The listener accepts HELLO, REQUEST and BATCH, in single frames of at most 16 KiB. It closes the connection on any other
-message, if replies are not read, and after 10 to 20 seconds without a frame. It closes a connection beyond its
-limit (`zkv.core.limits`) at once. It replies with TOO_LONG if the values do not fit, so send GETSET on the DEALER.
+The listener accepts HELLO, REQUEST, BATCH and RESOLVE, in single frames of at most 16 KiB. It closes the connection on
+any other message, if replies are not read, and after 10 to 20 seconds without a frame. It closes a connection beyond
+its limit (`zkv.core.limits`) at once. It replies with TOO_LONG if the values do not fit, so send GETSET on the DEALER.
 """
 
 from __future__ import annotations

@@ -35,7 +35,8 @@ ACCEPTS: Final = 16
 """Maximum number of connections accepted in a step."""
 PAUSE_MS: Final = 1000.0
 """How long the listener is not polled after `accept` has failed, for example for lack of descriptors."""
-_PREFIXES: Final = tuple(wire.MAGIC + bytes((wire.PROTOCOL, kind)) for kind in (wire.REQUEST, wire.BATCH, wire.HELLO))
+_KINDS: Final = wire.REQUEST, wire.BATCH, wire.RESOLVE, wire.HELLO
+_PREFIXES: Final = tuple(wire.MAGIC + bytes((wire.PROTOCOL, kind)) for kind in _KINDS)
 """The first bytes of the frames that a direct connection may deliver."""
 
 

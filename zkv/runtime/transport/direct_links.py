@@ -132,7 +132,7 @@ class DirectLinks:
         link = self.ready.get(peer)
         if link is None:
             return False
-        link.owes_reply = True
+        link.owes_reply |= frame[wire.KIND_OFFSET] != wire.RESOLVE
         if link.send(frame):
             return True
         self.close(peer)

@@ -390,7 +390,16 @@ def test_operation_of_a_step_with_one_arbitrary_field_is_harmless(formed: Bench,
 
 @pytest.mark.parametrize(
     "body",
-    [[5, b"t", 0, 1], [0, "t", 0, 1], [0, b"t" * 65, 0, 1], [2, b"t", 0, 0], [2, b"t", 2, 0], [2, b"t", 1, -2], [2]],
+    [
+        [5, b"t", 0, 1],
+        [0, "t", 0, 1],
+        [0, b"t" * 65, 0, 1],
+        [2, b"t", 0, 0],
+        [2, b"t", 2, 0],
+        [2, b"t", 1, -2],
+        [2],
+        *([1, b"t", 1, 0, others] for others in ([1], [2], [-1], "x", [0] * 256)),
+    ],
 )
 def test_invalid_resolve_is_dropped(body: list[Any]) -> None:
     bench = cluster()

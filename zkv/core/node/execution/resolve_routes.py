@@ -3,11 +3,15 @@
 Two nodes that share no shard can stay partitioned for any time, because no failover separates them. A message that is
 repeated therefore also goes to two *relays*, the manager and another member, which pass it on. An answer returns by the
 way on which its question came. Every RESOLVE states a committed fact or asks for one, so its way does not matter.
+
+The first report of an outcome is part of every commit. It takes the direct connection, as one message for all the
+participants at a node, so that these also finish in one batch. Repetitions take the DEALER.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from zkv.core import features
 from zkv.core.node.manager_link import ManagerLink
@@ -15,6 +19,9 @@ from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Resolve
+
+MAX_PARTICIPANTS: Final = 256
+"""The most participants that one message names."""
 
 
 class ResolveRoutes:
@@ -25,6 +32,8 @@ class ResolveRoutes:
         self._manager_link = manager_link
         self._receive = receive
         self._rounds = 0
+        self._collected: dict[tuple[int, int, bytes, int], list[int]] | None = None
+        """(receiver, verb, transaction, home) -> participants, from `collect` until `send_collected`."""
 
     @property
     def is_enabled(self) -> bool:
@@ -45,10 +54,27 @@ class ResolveRoutes:
         primary, living = state.map.shards[message.shard].primary, state.map.living
         if primary == state.boot:
             self._receive(message)
+        elif primary in living and self._collected is not None:
+            self._collected.setdefault((primary, *message[:3]), []).append(message.participant)
         elif primary in living:
             for address in dict.fromkeys((primary, *(relays or ()))):
                 if address == MANAGER or address in living:
                     state.outbox.send(address, message)
+
+    def collect(self) -> None:
+        """Let `send` keep the messages for other nodes until `send_collected`, if the cluster has that feature."""
+        if features.DIRECT_OUTCOMES in self._manager_link.features:
+            self._collected = {}
+
+    def send_collected(self) -> None:
+        """Send the messages since `collect`. Those that differ only in their participant are combined."""
+        collected, self._collected = self._collected or {}, None
+        for (peer, verb, transaction, home), participants in collected.items():
+            stream = self.state.peers.outgoing.get(peer)
+            address = peer if stream is None else stream.direct or peer
+            for start in range(0, len(participants), MAX_PARTICIPANTS):
+                first, *others = participants[start : start + MAX_PARTICIPANTS]
+                self.state.outbox.send(address, Resolve(verb, transaction, home, first, others or None))
 
     def relay(self, message: Resolve, header: wire.Header) -> bool:
         """Pass on a member's message if its sender knows that another node is the primary. Return whether it was.

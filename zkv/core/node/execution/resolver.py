@@ -25,7 +25,7 @@ from typing import Final
 from zkv.core import features
 from zkv.core.keys import internal_key, split_internal
 from zkv.core.node.entries import version_of
-from zkv.core.node.execution.resolve_routes import ResolveRoutes
+from zkv.core.node.execution.resolve_routes import MAX_PARTICIPANTS, ResolveRoutes
 from zkv.core.node.execution.step_executor import RESOLVER, StepExecutor
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.storage.locks import OpenTransaction
@@ -45,7 +45,7 @@ RETRY_MAX_MS: Final = 1000.0
 SWEEP_MS: Final = 100.0
 """How long the record of a finished transaction is kept, so that several deletions share a batch."""
 KEPT_RECORDS: Final = 8
-"""A shard with more open transactions deletes such a record at once, because each lock check visits all of them."""
+"""A shard with more such records deletes them at once, because they count among its open transactions."""
 
 
 class Resolver:
@@ -62,6 +62,8 @@ class Resolver:
         steps.on_wait_for_room = self.keep_alive
         self._retry_ms = -inf
         self._sweep_ms = inf
+        self._finished: dict[int, list[bytes]] = {}
+        """Shard -> the keys of the records that the next sweep deletes."""
         self._rotate_ms = -inf
 
     @property
@@ -77,6 +79,7 @@ class Resolver:
         """Report the decisions and finished intents that have become committed. `tick` repeats what gets lost."""
         unreported, locks = self.steps.unreported, self.state.storage.store.locks
         while ready := [row for row in unreported if row[0] not in self.primary.active or self._is_committed(*row)]:
+            self._routes.collect()
             for shard, key in ready:
                 home = unreported.pop((shard, key))
                 if self.steps.lock_queue.places:
@@ -87,6 +90,7 @@ class Resolver:
                     self.on_message(Resolve(APPLY, split_internal(key)[1], home, shard))
                 elif (record := locks.find(shard, key)) and record.intent.state == COMMITTED:
                     self._resolve(shard, key, record)
+            self._routes.send_collected()
 
     def tick(self) -> float:
         """Delete finished records and resolve abandoned transactions, if due. Return the time of the next tick."""
@@ -106,11 +110,15 @@ class Resolver:
     def _sweep(self) -> None:
         """Delete the records whose participants have all finished. One that is missed counts as abandoned later."""
         self._sweep_ms = inf
-        by_shard = self.state.storage.store.locks.by_shard
-        for shard in sorted(by_shard.keys() & self.primary.active):
-            for key, own in list(by_shard[shard].items()):
-                if own.is_finished:
-                    self._resolve(shard, key, own)
+        for shard in list(self._finished):
+            self._delete_finished(shard)
+
+    def _delete_finished(self, shard: int) -> None:
+        """Delete the finished records of a shard with one write."""
+        keys, locks = dict.fromkeys(self._finished.pop(shard)), self.state.storage.store.locks
+        if self._may_act(shard):
+            finished = [key for key in keys if (record := locks.find(shard, key)) and record.is_finished]
+            self.steps.delete_records(shard, finished)
 
     def _timeout_ms(self, own: OpenTransaction) -> float:
         """Return how long a record or intent may stay unchanged before its primary acts."""
@@ -170,10 +178,15 @@ class Resolver:
 
     def on_frame(self, message: Resolve, header: wire.Header, *, is_from_manager: bool) -> None:
         """Handle or relay a RESOLVE from another process."""
-        if max(message.home, message.participant) >= self.state.settings.shards or message.home == message.participant:
-            raise Malformed("invalid RESOLVE: it must name two different shards")
-        if is_from_manager or not self._routes.relay(message, header):
-            self.on_message(message, [MANAGER if is_from_manager else header.sender])
+        participants = [message.participant, *(message.others or ())]
+        if max(message.home, *participants) >= self.state.settings.shards or message.home in participants:
+            raise Malformed("invalid RESOLVE: its home and its participants must be different shards")
+        if len(participants) > MAX_PARTICIPANTS:
+            raise Malformed(f"invalid RESOLVE: it may name at most {MAX_PARTICIPANTS} participants")
+        for participant in participants:
+            single = Resolve(*message[:3], participant)
+            if is_from_manager or not self._routes.relay(single, header):
+                self.on_message(single, [MANAGER if is_from_manager else header.sender])
 
     def keep_alive(self, shard: int, key: bytes, home: int) -> None:
         """Keep a transaction from being taken for abandoned, because its step in `shard` has been told to wait."""
@@ -189,7 +202,7 @@ class Resolver:
 
     def on_message(self, message: Resolve, way_back: list[int] | None = None) -> None:
         """Handle a RESOLVE from the primary of another shard, which may be this node."""
-        (verb, transaction, home, participant), shard = message, message.shard
+        (verb, transaction, home, participant, _), shard = message, message.shard
         self._on_activity()
         if not self._may_act(shard):
             return
@@ -221,8 +234,9 @@ class Resolver:
         """Delete a record now or in the next sweep, if all its participants have finished."""
         if len(record.finished) < len(record.intent.participants):
             return
-        if record.is_finished and len(self.state.storage.store.locks.by_shard[shard]) > KEPT_RECORDS:
-            self._resolve(shard, key, record)
+        self._finished.setdefault(shard, []).append(key)
+        if len(self._finished[shard]) > KEPT_RECORDS:
+            self._delete_finished(shard)
         else:
             self._sweep_ms = min(self._sweep_ms, self.state.now_ms + SWEEP_MS)
             self.state.timer.advance(self._sweep_ms)

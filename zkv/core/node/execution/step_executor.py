@@ -400,6 +400,10 @@ class StepExecutor:
         self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)
         return version
 
+    def delete_records(self, shard: int, keys: Sequence[bytes]) -> None:
+        """Delete committed records whose participants have all finished (SAFETY 46)."""
+        self.apply(RESOLVER, shard, [(key, None, 0) for key in keys])
+
     def blocker_of_events(self, prefixes: Sequence[Any], shards: Sequence[int]) -> Blocker:
         """Return the present transactions whose writes under the prefixes may not be committed yet (SAFETY 45)."""
         primary, unreported = self.primary, self.unreported

@@ -13,12 +13,13 @@ from contextlib import suppress
 from functools import cached_property
 from itertools import chain
 from math import inf
+from operator import attrgetter
 from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.keys import ended_streams_key, is_tuple, mark_key
 from zkv.core.protocol import wire
-from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent, TransactionStep
+from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent, TransactionStep, has_state
 
 Key = str | bytes
 MAX_FINISHED: Final = 32_768
@@ -27,6 +28,7 @@ LASTING_FINISHED: Final = 4096
 """So many `FinishedIntents` do not expire, because a client may be paused before it asks for its versions."""
 MAX_UNINDEXED: Final = 16
 """The most open transactions of a shard that a check visits one by one."""
+_HAS_LOCKS: Final = attrgetter("has_locks")
 
 
 class Claim:
@@ -89,6 +91,7 @@ class OpenTransaction:
     def __init__(self, version: int, packed: bytes) -> None:
         self.version = version
         self.packed = packed
+        self.has_locks = not has_state(packed, COMMITTED)
         self.seen_ms: float | None = None
         """When the `Resolver` first saw this version."""
         self.grace_ms = 0
@@ -224,7 +227,9 @@ class Locks:
         """Record the new entry of an internal key."""
         if (former := self.find(shard, key)) is not None:
             self.size -= len(former.packed)
-            self.released.add(shard)
+            # A PREPARE seldom gives up a lock, and the step that gives up all follows soon.
+            if former.has_locks and not (type(value) is bytes and has_state(value, PREPARED)):
+                self.released.add(shard)
             if shard in self._indexes:
                 self._indexes[shard].remove(former)
         if key == mark_key(shard):
@@ -241,7 +246,8 @@ class Locks:
             if not self.by_shard[shard]:
                 del self.by_shard[shard]
                 self._indexes.pop(shard, None)
-            self._record_finish(shard, key, former, version)
+            if former.has_locks:
+                self._record_finish(shard, key, former, version)
 
     def _record_finish(self, shard: int, key: bytes, former: OpenTransaction, version: int) -> None:
         """Remember the first version of an intent's writes, which immediately precede its deletion (SAFETY 42)."""
@@ -322,7 +328,7 @@ class Locks:
         """Return the transactions of a shard that may lock one of `keys`, each of them once."""
         transactions = self.by_shard.get(shard, {}).values()
         if len(transactions) <= MAX_UNINDEXED:
-            return transactions
+            return filter(_HAS_LOCKS, transactions)
         if shard not in self._indexes:
             self._indexes[shard] = KeyIndex(transactions)
         return dict.fromkeys(self._indexes[shard].find(keys))

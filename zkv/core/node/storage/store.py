@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from zkv.core.columns import has_none
 from zkv.core.gateway_keys import is_script
-from zkv.core.keys import PREFIX, anchor_of, any_special, is_internal, is_member, is_tuple
+from zkv.core.keys import INTERNAL_PREFIX, PREFIX, anchor_of, any_special, is_internal, is_member, is_tuple
 from zkv.core.node.entries import (
     ABSENT,
     EXPIRY_PART,
@@ -37,6 +37,8 @@ from zkv.core.protocol.messages import Row
 
 FREED_BYTES_PER_COST: Final = 2048
 """Freeing this many bytes of entries counts as much as copying one entry (see `chores`)."""
+FEW_ROWS: Final = 3
+"""So many writes of a transaction's step are applied faster one by one than as columns."""
 _KEY_OVERHEAD_BYTES: Final = ENTRY_BYTES + BYTES_HEAD
 """The memory of a bytes key and its table slot, besides its length."""
 _TOMBSTONE_BYTES: Final = ENTRY_BYTES + size_of_stored(ABSENT)
@@ -44,6 +46,11 @@ _TOMBSTONE_BYTES: Final = ENTRY_BYTES + size_of_stored(ABSENT)
 
 OnFreed = Callable[[Sequence[Any], Sequence[StoredEntry], int], None]
 """Takes some keys of a cleared table, their entries, and the memory that these have used."""
+
+
+def _is_record(key: Any) -> bool:
+    """Return whether a key is internal and not that of a member, like the key of a record or intent."""
+    return type(key) is bytes and key.startswith(INTERNAL_PREFIX)
 
 
 class Store(StoreContents):
@@ -67,6 +74,11 @@ class Store(StoreContents):
             )
         if is_member(keys[0]) and not (self.spilled_bytes or (expiries and any(expiries[:-1]))):
             return self._apply_call(shards, keys, versions, values, expiries)
+        if _is_record(keys[-1]) and (len(keys) <= FEW_ROWS or _is_record(keys[0])):
+            until = expiries or [0] * len(keys)
+            return sum(
+                map(self._apply_one, shards, keys, versions, values, until, map(pack_entry, versions, values, until))
+            )
         self.positions.update(zip(shards, versions, strict=True))
         return self.replace(shards, keys, versions, values, expiries)
 
@@ -199,6 +211,8 @@ class Store(StoreContents):
         table = self.tables[shard]
         known, table[key] = table.get(key), entry
         self.positions[shard] = version
+        if type(key) is bytes and key.startswith(INTERNAL_PREFIX) and not expires_ms and type(entry) is bytes:
+            return self._record_internal(shard, key, version, value, entry, known)
         if self.collections.anchors:
             self.collections.record_writes((shard,), (key,))
         was_tombstone = shard in self.tombstone_bytes and known is not None and is_tombstone(known)
@@ -223,6 +237,21 @@ class Store(StoreContents):
             self.bytes += EXPIRY_BYTES
         if self.ledger.accounts:
             self.ledger.measure(shard, key)
+        return size
+
+    def _record_internal(
+        self, shard: int, key: bytes, version: int, value: Any, entry: StoredEntry, known: StoredEntry | None
+    ) -> int:
+        """Conclude `_apply_one` for a small record or intent, which is in no namespace and in no index."""
+        size, key_bytes = size_of_stored(entry), _KEY_OVERHEAD_BYTES + len(key)
+        self.bytes += size + key_bytes if known is None else size - size_of_stored(known)
+        if self.spilled_bytes and known is not None:
+            self.spilled_bytes -= spilled_length(known)
+        if self.expiry.count and known is not None:
+            self._forget_expiry(shard, key, expires_ms_of(known))
+        if tombstones := (value is None) - (known is not None and is_tombstone(known)):
+            add_to(self.tombstone_bytes, shard, tombstones * (_TOMBSTONE_BYTES + size_of(key)))
+        self.locks.update(shard, key, version, value)
         return size
 
     def _derive(self, shard: int, key: Any, former: StoredEntry | None) -> None:

@@ -10,6 +10,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import (
     FieldCodec,
     Number,
+    Numbers,
     Real,
     U64s,
     array_of,
@@ -149,7 +150,7 @@ KEEP: Final = 4
 """To the home: a step of the transaction waits for room, so its client has not left it."""
 
 
-@body_of(wire.RESOLVE)
+@body_of(wire.RESOLVE, with_optional_last)
 class Resolve(NamedTuple):
     """A question or a fact about a transaction, between its home and a participant."""
 
@@ -157,6 +158,8 @@ class Resolve(NamedTuple):
     transaction: _TransactionId
     home: Number
     participant: Number
+    others: Numbers | None = None
+    """Further participants, for each of which the same message is meant. It needs the feature `direct-outcomes`."""
 
     @property
     def shard(self) -> int:
