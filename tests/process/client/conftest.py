@@ -20,7 +20,7 @@ from tests.process.client.front_ends import FRONT_ENDS, FrontEnd
 from tests.process.support import STEADY, WAIT_S, gone, marked_processes, own_listeners
 from zkv import Client, LocalCluster
 from zkv.client.recipes import ephemeral, lock_lease, lock_line
-from zkv.client.transactions import commit
+from zkv.client.transactions import commit, contender
 from zkv.runtime.client import cleanups
 
 PATIENT_NODES = Path(__file__).parents[2] / "support" / "patient_nodes"
@@ -99,6 +99,7 @@ def patient_client(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (lock_lease, lock_line):
         monkeypatch.setattr(module, "MIN_STEP_S", WAIT_S)
     monkeypatch.setattr(cleanups, "GRACE_S", WAIT_S)
+    monkeypatch.setattr(contender, "LATE_CLEANUP_S", WAIT_S)
     for module in (commit, ephemeral, lock_lease):
         monkeypatch.setattr(module, "CLEANUP_S", WAIT_S)
 

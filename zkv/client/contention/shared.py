@@ -38,6 +38,11 @@ class SharedState:
         """Return whether the cluster is known to have enabled a feature."""
         return self._state.gate.has(name)
 
+    def round_trip_bound_ms(self) -> float:
+        """Return the time within which the nearest node replies, or 0 if none has replied yet."""
+        bounds_ms = [link.round_trip.bound_ms for link in list(self._state.links.values())]
+        return min(filter(None, bounds_ms), default=0.0)
+
     def is_silent(self, shard: int) -> bool:
         """Return whether the primary of a shard is down, or has not answered this connection for some time."""
         state = self._state

@@ -72,6 +72,7 @@ class TransactionAttempt:
         waits: bool = True,
         heavy: set[int] | None = None,
         has_quotas: bool = False,
+        cleanup_s: Callable[[], float] = lambda: CLEANUP_S,
     ) -> None:
         """`left_s` returns the time until the transaction's deadline, and `clock` the time in milliseconds.
 
@@ -79,12 +80,14 @@ class TransactionAttempt:
 
         `heavy` collects, over all attempts, the shards that have refused a step as too much work for one request. It is
         None if the cluster cannot execute a large transaction. `has_quotas` says whether it has the feature `quotas`.
+        `cleanup_s` may shorten the timeout of ABORT and FINISH.
         """
         self.transaction = transaction
         self._pid = os.getpid()
         self._manager = manager
         self._decided = decided
         self._left_s = left_s
+        self._cleanup_s = cleanup_s
         self._clock = clock
         self._home: int | None = None
         self._version = 0
@@ -330,11 +333,11 @@ class TransactionAttempt:
             return (yield from self._finish_participants(writing)) if writing else {}
         finished = yield from self._finish_participants(list(others))
         if len(finished) == len(others):
-            yield from self._send(operations.FINISH, [home], None, CLEANUP_S)
+            yield from self._clean_up(operations.FINISH, [home])
         return finished
 
     def _finish_participants(self, shards: Sequence[int]) -> Generator[Step, Any, dict[int, int | None]]:
-        replies = zip(shards, (yield from self._send(operations.FINISH, shards, None, CLEANUP_S)), strict=True)
+        replies = zip(shards, (yield from self._clean_up(operations.FINISH, shards)), strict=True)
         return {shard: reply.value for shard, reply in replies if isinstance(reply, OpResult) and not reply.status}
 
     def repeat_rejected(self, shares: Mapping[int, Share], shard: int) -> Generator[Step, Any, None]:
@@ -368,9 +371,13 @@ class TransactionAttempt:
         # A prepared participant asks the home, which has an answer once it has aborted.
         asking = [shard for shard, op in holding.items() if op == operations.PREPARE and shard != self._home]
         first = [shard for shard in holding if shard not in asking]
-        replies = yield from self._send(operations.ABORT, first, None, CLEANUP_S)
-        if asking and isinstance(replies[0], OpResult):
-            yield from self._send(operations.ABORT, asking, None, CLEANUP_S)
+        replies = yield from self._clean_up(operations.ABORT, first)
+        # A home whose backups are far away may have aborted without replying within a short timeout.
+        if asking and (isinstance(replies[0], OpResult) or self._cleanup_s() < CLEANUP_S):
+            yield from self._clean_up(operations.ABORT, asking)
+
+    def _clean_up(self, op: int, shards: Sequence[int]) -> Generator[Step, Any, list[OpResult | ZkvError]]:
+        return self._send(op, shards, None, min(CLEANUP_S, self._cleanup_s()))
 
     # --- sending ------------------------------------------------------------------------------------------------------
 

@@ -28,6 +28,8 @@ from zkv.values.codes import short
 RESERVE_MS: Final = 200.0
 RESERVE_TURNS: Final = 3
 """A transaction stops waiting when it has this time left, or that of so many turns, but not before half of its time."""
+LATE_CLEANUP_S: Final = 0.25
+"""The timeout of an ABORT or FINISH after the deadline, besides the round trip to the cluster."""
 MAX_REMEMBERED_FUNCTIONS: Final = 1024
 NAMES_SHOWN: Final = 3
 
@@ -72,6 +74,11 @@ class Contender:
             remedy = "see `zkv status`"
         text = f"{failure} {self._limit_ms / 1000:g} s ({cause}): raise timeout_s, or {remedy}"
         return TimedOut(text, outcome_unknown=False)
+
+    def cleanup_s(self) -> float:
+        """Return how long an ABORT or FINISH may take. After the deadline, that is only a short grace."""
+        left_s = (self.deadline_ms - self._shared.clock()) / 1000
+        return max(left_s, LATE_CLEANUP_S + self._shared.round_trip_bound_ms() / 1000)
 
     # --- in the process -----------------------------------------------------------------------------------------------
 
@@ -158,8 +165,14 @@ class Contender:
             self._remember_hot_keys(shares, attempt)
 
     def home_of(self, shares: Mapping[int, Share]) -> int | None:
-        """Return the first shard with a hot key. If that is the home, a conflict there leaves nothing to abort."""
-        return next(iter(self._hot_shares(shares)), None) if self._shared.hot_keys else None
+        """Return the first shard with a hot key, or else the first that is both read and written.
+
+        A conflict at the home leaves nothing to abort. Its keys are also released first, so that the next transaction
+        can read them without a wait.
+        """
+        hot = self._hot_shares(shares) if self._shared.hot_keys else {}
+        updated = (shard for shard, share in shares.items() if share.reads and share.writes)
+        return next(iter(hot) if hot else updated, None)
 
     def _hot_shares(self, shares: Mapping[int, Share]) -> dict[int, Share]:
         return {shard: share for shard, share in shares.items() if self._shared.hot_keys.any_of(share.keys)}

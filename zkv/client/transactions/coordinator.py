@@ -155,6 +155,7 @@ class Coordinator:
                 waits=self._waits,
                 heavy=self._heavy,
                 has_quotas=self._shared.has_feature(features.QUOTAS),
+                cleanup_s=contender.cleanup_s,
             )
             try:
                 yield from contender.begin_attempt(footprint, attempt, locks_everything=failures >= OPTIMISTIC_ATTEMPTS)

@@ -11,7 +11,6 @@ from zkv.gateway import limits
 from zkv.gateway.resends import RESENT
 from zkv.sim.gateway.redis import CLOSED, Redis, outcome_of
 from zkv.sim.gateway.servers import Servers
-from zkv.sim.hosts.part import OVERTIME_S
 
 STRINGS: Final = "text1", "text2", "rq:text"
 LISTS: Final = "list1", "rq:list"
@@ -87,7 +86,7 @@ class Appends:
             if reply == "UNKNOWN" and "the result is lost" not in reply.text and part.has_steady_time:
                 part.require(taken_s > 0.9 * limits.HELD_CALL_S, "unexpected-error", problem)
         elif part.has_served_since(redis.server, began_ms):
-            overtime_s = 0.05 if is_single else limits.DEADLINE_S + OVERTIME_S
+            overtime_s = 0.05 if is_single else limits.DEADLINE_S + part.overtime_s
             part.require(taken_s < limits.DEADLINE_S + overtime_s, "stuck-call", problem)
 
     async def pipeline(self, commands: list[Command] | None = None) -> None:

@@ -19,6 +19,7 @@ from zkv.checkers import serializability
 from zkv.checkers.serializability import Transaction
 from zkv.checkers.violations import Violation
 from zkv.client.transactions.commit import CLEANUP_S
+from zkv.client.transactions.contender import LATE_CLEANUP_S
 from zkv.core.settings import ClusterSettings
 from zkv.errors import OutOfMemory, TimedOut, Unavailable
 from zkv.sim.bandwidth import ThrottledNetwork
@@ -34,8 +35,6 @@ Activity = Callable[[], Coroutine[Any, Any, object]]
 ATTEMPTS: Final = 5
 PAUSES: Final = 35
 """How many pauses between two activities would fill the fault phase. This bounds the work of a long run."""
-OVERTIME_S: Final = 2 * CLEANUP_S + 0.1
-"""How long after its timeout a transaction may return. It releases its locks in two steps."""
 LIMIT_MS: Final = 90_000.0
 """Time limit after healing for the activities in progress, and then for the trials."""
 MAX_TIMEOUT_S: Final = 3.9
@@ -79,6 +78,10 @@ class HostPart(Part):
         """Enough for a call in a healthy cluster, but so short that many outages last longer."""
         if has_high_latency(sim.seed) or isinstance(sim.network, ThrottledNetwork):
             self.timeout_s = 3.0
+        self.overtime_s = 2 * min(LATE_CLEANUP_S + self.timeout_s / 4, CLEANUP_S) + 0.1
+        """How long after its timeout a transaction may return. It releases its locks in two steps, and allows each a
+        bound of the round trip, which is less than a quarter of `timeout_s`.
+        """
         self._latency_ms = sim.network.latency_ms
         self._is_full = bool(sim.settings.memory_limit_bytes) and sim.settings.overflow != "disk"
         run.workload.extra_pause_ms = 250.0

@@ -14,7 +14,7 @@ from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN, Append, Read
 from zkv.core.node.execution.resolver import ABANDONED_MS
 from zkv.errors import ClosedError, ZkvError
 from zkv.sim.hosts.host import current_host
-from zkv.sim.hosts.part import FAILURES, MAX_TIMEOUT_S, OVERTIME_S, Disturbed, expect
+from zkv.sim.hosts.part import FAILURES, MAX_TIMEOUT_S, Disturbed, expect
 from zkv.sim.recipes.programs import Programs
 
 KEYS: Final = "words1", "words2", "words3"
@@ -27,7 +27,7 @@ class Calls:
         self._part, self._rng = part, part.rng
 
     @contextmanager
-    def _recorded(self, name: str, overtime_s: float = OVERTIME_S) -> Iterator[list[Append | Read]]:
+    def _recorded(self, name: str, overtime_s: float | None = None) -> Iterator[list[Append | Read]]:
         """Add the call in the block to the history, and check that it ends in time. Yield the list of its steps."""
         part, host = self._part, current_host()
         transaction = part.begin(f"{name} of {host.pid}")
@@ -40,7 +40,7 @@ class Calls:
             part.finish(transaction, OK)
             part.sim.counters[f"calls of {name}"] += 1
         finally:
-            is_late = part.now_ms - transaction.start_ms > 1000 * (part.timeout_s + overtime_s)
+            is_late = part.now_ms - transaction.start_ms > 1000 * (part.timeout_s + (overtime_s or part.overtime_s))
             if is_late and host.has_run_since(transaction.start_ms):
                 part.require(False, "stuck-call", f"a call has outlasted its timeout: {transaction}")
 
