@@ -133,6 +133,16 @@ def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None
     assert not {"get", "put", "incr", "delete", "BATCH", "ACK"} - {what for what in compared if compared[what] >= 3}
 
 
+@pytest.mark.parametrize("limit_bytes", [0, 2**26])
+def test_gets_on_fast_path_match_general_path(monkeypatch: pytest.MonkeyPatch, limit_bytes) -> None:
+    bench = Bench(s="PB", t="PB", memory_limit_bytes=limit_bytes, eviction="lru")
+    bench.put("P", S, "v" * 1500)
+    compared = compare_paths(monkeypatch, ENOUGH)
+    for keys in ([S, T], [T, T], [T, S, S]):
+        bench.op(operations.GET, "P", keys, None)
+    assert compared["get"] == 3
+
+
 @pytest.mark.parametrize("layout", [("PB", "QC"), ("P", "P")], ids=["apart", "unreplicated"])
 @pytest.mark.parametrize("limit_bytes", [0, 2**26])
 def test_steps_on_fast_path_match_general_path(monkeypatch: pytest.MonkeyPatch, layout, limit_bytes) -> None:

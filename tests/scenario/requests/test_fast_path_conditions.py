@@ -29,6 +29,7 @@ from zkv.core.shardmap import shard_of
 
 CLIENT = LOW + ord("x")
 GET = {"op": ops.GET, "batch": 0, "values": None}
+GETS = GET | {"keys": [T, S], "shards": wire.pack_u16([1, 0])}
 CACHED = GET | {"op": ops.CACHED_GET, "operands": wire.pack_u64([0])}
 HELD = {".state.cache_leases.is_active": True, ".state.cache_leases.held": {S: 0.0}}
 FIELD = wire.pack(["hash.get", b"f"])
@@ -87,6 +88,29 @@ CASES = {
         "uses_clock": {"ttls": wire.pack_u64([5]), ".state.cluster_ms": 0},
     },
     "try_get": {"committed": GET | {"before": "uncommitted"}, "single_get_body": GET | {"stored": "x" * 100_000}},
+    "try_gets": {
+        "type(keys)": GETS | {"keys": {T: 0, S: 0}},
+        "_MAX_GETS": GETS | {"keys": [S] * 17, "shards": bytes(34)},
+        "type(request)": GETS | {"request": "1"},
+        "attempt != 1": GETS | {"attempt": 2},
+        "indices": GETS | {"indices": wire.pack_u16([3, 4])},
+        "deadline_ms": GETS | {"deadline_ms": 0},
+        "SYSTEM": GETS | {"sender": SYSTEM},
+        "members": GETS | {"sender": LOW + ord("B")},
+        "admits_all": GETS | {".primary.covered_until_ms": 0.0},
+        "is_behind": GETS | {".state.storage.store.expiry.count": 1, ".expiration.is_behind": True},
+        "spilled_bytes": GETS | {".state.storage.store.spilled_bytes": 1},
+        "type(key) not": GETS | {"keys": [T, []]},
+        "len(key)": GETS | {".fast_path._max_key_chars": 1},
+        "INTERNAL_PREFIX": GETS | {"keys": [T, internal_key(0, b"T")]},
+        "admit_single": GETS | {"source": ReaderRoute(b"x"), ".state.users.is_current": False},
+        "shard_of": GETS | {"keys": [T, T]},
+        "_meets_lock": GETS | {"locked": S, ".fast_path._meets_lock": lambda op, shard, key: key == S},
+        "_lock_queue": GETS | {".admission.lock_queue.places": {S: None}},
+        "_order": GETS | {".admission.order.by_client": {CLIENT: {1: HeldRequest(None)}}},
+        "committed": GETS | {"before": "uncommitted"},
+        "size_of_all_stored": GETS | {"stored": "x" * wire.SMALL_BYTES},
+    },
     "try_cached_get": {
         "SPILLED": CACHED | {"before": "spilled"},
         "size_of": CACHED | {"stored": "x" * 3000},
@@ -203,8 +227,8 @@ def prepare(monkeypatch, case):
 
 @pytest.mark.parametrize(
     "case",
-    [{}, GET, CACHED, reading(), CALL, STEP, BATCH, ACK],
-    ids=["put", "get", "cached", "read", "call", "step", "batch", "ack"],
+    [{}, GET, GETS, CACHED, reading(), CALL, STEP, BATCH, ACK],
+    ids=["put", "get", "gets", "cached", "read", "call", "step", "batch", "ack"],
 )
 def test_fast_path_accepts_unchanged_frame(monkeypatch, case):
     node, source, frame = prepare(monkeypatch, case)

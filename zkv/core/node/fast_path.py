@@ -1,4 +1,4 @@
-"""Handle frames that carry a single operation without the overhead of the general path.
+"""Handle frames that carry a single operation, or a few gets, without the overhead of the general path.
 
 A client that issues one `get` or `put` at a time would spend most of the node's time in the general path's handling of
 columns, retries, deferral and refusals. This module uses a few comparisons to establish that none of that is needed for
@@ -22,7 +22,16 @@ from zkv.core import operations
 from zkv.core.keys import INTERNAL_PREFIXES
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.node.collections.collection import CallFailed, Collection
-from zkv.core.node.entries import ABSENT, SPILLED, header_in, is_tombstone, unpack_entry, version_of
+from zkv.core.node.entries import (
+    ABSENT,
+    SPILLED,
+    header_in,
+    is_tombstone,
+    packed_values,
+    size_of_all_stored,
+    unpack_entry,
+    version_of,
+)
 from zkv.core.node.execution.order import written_keys
 from zkv.core.node.execution.staging import FUNCTIONS, MAX_WORK_BYTES
 from zkv.core.node.manager_link import ManagerLink
@@ -51,6 +60,8 @@ _HEADER_BYTES: Final = HEADER.size
 _ID_LIMIT: Final = 2**63
 _MAX_CACHED_BYTES: Final = wire.SMALL_BYTES // 2
 """The largest value of a cached get. The rest of a small reply is left for the recalled keys."""
+_MAX_GETS: Final = 16
+"""The most keys of a GET. For more, the general path is faster, because its loops run in C."""
 _EXECUTED: Final = STEPS | {COLLECTION}
 """The writes that are only admitted here, and passed to the executors of the general path."""
 _PLAIN: Final = None, False, False, False, *ClientRequest._field_defaults.values()
@@ -134,6 +145,8 @@ class FastPath:
         try:
             body = wire.unpack_short(frame[_HEADER_BYTES:])
             request, attempt, _, _, deadline_ms, op, indices, packed_shard, keys, values, _, operands, ttls = body
+            if len(keys) > 1 and op == GET:
+                return self.try_gets(source, client, body)
             (key,), shards = keys, ONE_U16.unpack(packed_shard)
             is_eligible = (
                 type(request) is type(attempt) is type(op) is int
@@ -200,6 +213,60 @@ class FastPath:
             return False
         state.outbox.send_packed(source, wire.REPLY, body)
         state.stats.latency.replied.append((GET, 1, key, state.now_ms, state.now_ms, None, source))
+        return True
+
+    def try_gets(self, source: Address, client: int, body: list[Any]) -> bool:
+        """Reply to a GET of several keys if each alone would qualify. Raises one of `wire.UNPARSABLE`."""
+        state, primary, store = self.state, self.primary, self.state.storage.store
+        request, attempt, _, _, deadline_ms, op, indices, packed_shards, keys, _, _, _, _ = body
+        if type(keys) is not list or len(keys) > _MAX_GETS:
+            return False
+        now_ms, shards, claimed = state.now_ms, wire.unpack_u16(packed_shards), client
+        if (
+            not (type(request) is type(attempt) is type(op) is int)
+            or attempt != 1
+            or indices is not None
+            or not now_ms <= deadline_ms <= now_ms + self._max_timeout_ms
+            or client == SYSTEM
+            or client in state.map.members
+            or not self.admission.admits_all(shards, state.map.version, False, False)
+            or (store.expiry.count and self.expiration.is_behind)
+            or store.spilled_bytes
+        ):
+            return False
+        entries, versions = [], []
+        for shard, key in zip(shards, keys, strict=True):
+            if (
+                type(key) not in (str, bytes)
+                or len(key) > self._max_key_chars
+                or (type(key) is bytes and key.startswith(INTERNAL_PREFIXES))
+                or (
+                    isinstance(source, ClientRoute)
+                    and not (client := self.guard.admit_single(source, claimed, GET, key))
+                )
+                or shard_of(key, state.settings.shards) != shard
+                or (shard in store.locks.by_shard and self._meets_lock(GET, shard, key))
+                or (self._lock_queue.places and self._lock_queue.concerns(client, shard, key))
+                or (self._order.by_client and self._order.holds_any(client, key))
+            ):
+                return False
+            entry, group = store.tables[shard].get(key, ABSENT), primary.group_of[shard]
+            assert group is not None, "an active shard has a group"
+            if (version := version_of(entry)) > primary.bases[shard] + group.committed:
+                return False
+            entries.append(entry)
+            versions.append(version)
+        if size_of_all_stored(entries) > wire.SMALL_BYTES:
+            return False
+        reply = wire.pack((request, 1, int(now_ms), None, wire.pack_u64(versions), None))
+        state.outbox.send_packed(source, wire.REPLY, reply[:-1] + packed_values(entries))  # in place of the last nil
+        state.stats.latency.replied.append((GET, len(keys), keys[0], now_ms, now_ms, None, source))
+        if state.storage.limit_bytes or self._policies.quotas:
+            self.memory.record_access(shards, keys)
+        self.manager_link.last_request_ms = now_ms
+        state.stats.operations += len(keys)
+        state.stats.traffic.add(GET, keys, None)
+        self.admission.deferred.record_request(client)
         return True
 
     def try_cached_get(self, source: Address, request: int, shard: int, key: Any, operands: Any) -> bool:

@@ -75,7 +75,8 @@ class RandomFastPath(FastPath):
             header, request = wire.decode_header(frame), read(Request, frame)
             self.node.record_request(source, header, frame)
             client = self.guard.client_id(source, header.sender) if isinstance(source, ClientRoute) else header.sender
-            self.node.execution_order.record_fast(client, request.keys[0], self.node.arrivals)
+            for key in request.keys:
+                self.node.execution_order.record_fast(client, key, self.node.arrivals)
             if counter := FAST_CALL_COUNTERS.get(request.op):
                 self.state.counters[counter] += 1
         return True
