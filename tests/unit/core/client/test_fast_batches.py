@@ -80,3 +80,14 @@ def test_call_follows_an_abandoned_write_on_the_dealer():
     client.step()
     client.call(ops.GET, [S, S2])
     assert [type(request.to) for request in client.requests()] == [int, int]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("is_answered", False), ("pinged_ms", 0.0), ("clock_ms", -1e9), ("direct_batches_after_ms", 1e9)],
+)
+def test_nothing_is_sent_unless_all_links_qualify(name, value):
+    core = idle_client().core
+    setattr(core.state.links[B], name, value)
+    assert not core.fast_batches.send(Call(ops.GET, [S, T], None, 0.0, 400.0))
+    assert not core.state.out

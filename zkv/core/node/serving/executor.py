@@ -108,7 +108,8 @@ class Executor:
             self.memory.record_access(shards, request.keys)
             has_room = make_room(self.memory, request, chosen)
         if not (whole and self._try_bulk(waits, reply, request, has_room=has_room)):
-            state.timer.request()
+            if not whole or self.memory.is_active:  # otherwise the tick that follows every write is soon enough
+                state.timer.request()
             self._execute_each(waits, reply, request, chosen, meets_locks=meets_locks)
         if request.early_ack:
             state.counters["early acknowledgements"] += 1
