@@ -89,8 +89,9 @@ CASES = {
     },
     "try_get": {"committed": GET | {"before": "uncommitted"}, "single_get_body": GET | {"stored": "x" * 100_000}},
     "try_gets": {
-        "type(keys)": GETS | {"keys": {T: 0, S: 0}},
-        "_MAX_GETS": GETS | {"keys": [S] * 17, "shards": bytes(34)},
+        "type(packed_shards)": GETS | {"shards": "abcd"},
+        "len(packed_shards)": GETS | {"shards": wire.pack_u16([1])},
+        "type(deadline_ms)": GETS | {"deadline_ms": "1"},
         "type(request)": GETS | {"request": "1"},
         "attempt != 1": GETS | {"attempt": 2},
         "indices": GETS | {"indices": wire.pack_u16([3, 4])},

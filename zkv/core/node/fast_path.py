@@ -60,8 +60,6 @@ _HEADER_BYTES: Final = HEADER.size
 _ID_LIMIT: Final = 2**63
 _MAX_CACHED_BYTES: Final = wire.SMALL_BYTES // 2
 """The largest value of a cached get. The rest of a small reply is left for the recalled keys."""
-_MAX_GETS: Final = 16
-"""The most keys of a GET. For more, the general path is faster, because its loops run in C."""
 _EXECUTED: Final = STEPS | {COLLECTION}
 """The writes that are only admitted here, and passed to the executors of the general path."""
 _PLAIN: Final = None, False, False, False, *ClientRequest._field_defaults.values()
@@ -145,8 +143,11 @@ class FastPath:
         try:
             body = wire.unpack_short(frame[_HEADER_BYTES:])
             request, attempt, _, _, deadline_ms, op, indices, packed_shard, keys, values, _, operands, ttls = body
-            if len(keys) > 1 and op == GET:
-                return self.try_gets(source, client, body)
+        except wire.UNPARSABLE:
+            return False
+        if op == GET and type(keys) is list and len(keys) > 1:
+            return self.try_gets(source, client, body)
+        try:
             (key,), shards = keys, ONE_U16.unpack(packed_shard)
             is_eligible = (
                 type(request) is type(attempt) is type(op) is int
@@ -216,16 +217,17 @@ class FastPath:
         return True
 
     def try_gets(self, source: Address, client: int, body: list[Any]) -> bool:
-        """Reply to a GET of several keys if each alone would qualify. Raises one of `wire.UNPARSABLE`."""
+        """Reply to a GET of several keys if each alone would qualify. `wire.unpack_short` limits their number."""
         state, primary, store = self.state, self.primary, self.state.storage.store
         request, attempt, _, _, deadline_ms, op, indices, packed_shards, keys, _, _, _, _ = body
-        if type(keys) is not list or len(keys) > _MAX_GETS:
+        if type(packed_shards) is not bytes or len(packed_shards) != 2 * len(keys):
             return False
         now_ms, shards, claimed = state.now_ms, wire.unpack_u16(packed_shards), client
         if (
             not (type(request) is type(attempt) is type(op) is int)
             or attempt != 1
             or indices is not None
+            or type(deadline_ms) not in (int, float)
             or not now_ms <= deadline_ms <= now_ms + self._max_timeout_ms
             or client == SYSTEM
             or client in state.map.members
@@ -247,7 +249,6 @@ class FastPath:
                 or shard_of(key, state.settings.shards) != shard
                 or (shard in store.locks.by_shard and self._meets_lock(GET, shard, key))
                 or (self._lock_queue.places and self._lock_queue.concerns(client, shard, key))
-                or (self._order.by_client and self._order.holds_any(client, key))
             ):
                 return False
             entry, group = store.tables[shard].get(key, ABSENT), primary.group_of[shard]
@@ -256,6 +257,8 @@ class FastPath:
                 return False
             entries.append(entry)
             versions.append(version)
+        if self._order.by_client and self._order.holds_any(client, keys[0]):  # no key names a transaction
+            return False
         if size_of_all_stored(entries) > wire.SMALL_BYTES:
             return False
         reply = wire.pack((request, 1, int(now_ms), None, wire.pack_u64(versions), None))
