@@ -18,7 +18,7 @@ DIRECT_OPS: Final = frozenset(
 def suits_direct(attempt: BatchAttempt) -> bool:
     """Return whether the reply to an attempt is probably short and prompt, and can be requested again if it is long."""
     op = attempt.op
-    if len(attempt.indices) > DIRECT_BATCH_OPS:
+    if len(attempt.indices) > DIRECT_BATCH_OPS or attempt.number > 1:  # a node lets a retry wait long for a lock
         return False
     if isinstance(op, int):
         return op in DIRECT_OPS

@@ -113,6 +113,13 @@ def test_request_behind_another_is_repeated_later():
     assert client.request() == second
 
 
+def test_retry_takes_the_dealer():
+    client = connected()
+    client.reply(send(client, ops.INCR), [1], [wire.BUSY])
+    client.wait(400.0)
+    assert type(client.request().to) is int
+
+
 def test_long_reply_to_several_keys_leaves_single_keys_on_the_direct_connection():
     client = connected()
     client.refuse(send(client, ops.GET, [S, S2]), wire.TOO_LONG)
