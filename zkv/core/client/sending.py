@@ -29,7 +29,7 @@ from zkv.core.protocol import waits, wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Request, packed
 from zkv.core.shardmap import DEAD, UP
-from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_PAUSE_MS, DIRECT_REPEAT_MS, DIRECT_WAIT_MS
+from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_HOLD_MS, DIRECT_PAUSE_MS, DIRECT_REPEAT_MS
 from zkv.core.transport.fragments import Fragments
 from zkv.core.transport.retry_policy import RetryBudget, backoff_ms
 
@@ -277,6 +277,9 @@ class Sender:
         """Queue an attempt for the DEALER again if it could overtake a direct request. Return whether it could."""
         if not link.unconfirmed:
             return False
+        number, last = next(reversed(link.unconfirmed.items()))
+        until_ms = min(last.sent_ms + DIRECT_HOLD_MS, (self.state.now_ms + attempt.batch.deadline_ms()) / 2)
+        link.unconfirmed[number] = last._replace(repeat_ms=min(last.repeat_ms, until_ms))
         link.queue.insert(0, attempt)
         link.is_held = self.state.tick_due = True
         return True
@@ -291,9 +294,7 @@ class Sender:
         """Return when the unconfirmed requests of a link must be repeated on the DEALER."""
         if boot not in self.state.direct or link.broken:
             return self.state.now_ms
-        requests = link.unconfirmed.values()
-        repeat_ms = min(request.repeat_ms for request in requests)
-        return min(repeat_ms, next(reversed(requests)).sent_ms + DIRECT_WAIT_MS) if link.is_held else repeat_ms
+        return min(request.repeat_ms for request in link.unconfirmed.values())
 
     def repeat_direct(self, boot: int, link: Link) -> None:
         """Send the unconfirmed direct requests again on the DEALER, so that later requests follow them."""

@@ -49,6 +49,11 @@ DIRECT_REQUESTS: Final = 32
 """A client that has this many requests in flight to a node sends no further one directly."""
 DIRECT_WAIT_MS: Final = 3.0
 """How long other work waits for the reply to a direct request."""
+DIRECT_HOLD_MS: Final = 30.0
+"""How long after a direct request one for the DEALER waits for its reply.
+
+This outlasts a first attempt's wait for a lock, during which a repetition would leave the write in doubt.
+"""
 DIRECT_REPEAT_MS: Final = 50.0
 """How long a direct request may stay unconfirmed if no other request waits for it. A commit can take this long."""
 DIRECT_PAUSE_MS: Final = 1000.0

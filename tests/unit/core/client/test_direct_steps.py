@@ -7,9 +7,10 @@ from zkv.core import features
 from zkv.core import operations as ops
 from zkv.core.client.calls import Call
 from zkv.core.keys import internal_key
+from zkv.core.node.execution.blockers import BRIEF_WAIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import DirectPeer
-from zkv.core.transport.direct import DIRECT_BATCH_OPS, DIRECT_BYTES, DIRECT_REPEAT_MS, DIRECT_REQUESTS, DIRECT_WAIT_MS
+from zkv.core.transport.direct import DIRECT_BATCH_OPS, DIRECT_BYTES, DIRECT_HOLD_MS, DIRECT_REPEAT_MS, DIRECT_REQUESTS
 
 
 def connected():
@@ -120,6 +121,15 @@ def test_retry_takes_the_dealer():
     assert type(client.request().to) is int
 
 
+@pytest.mark.parametrize(("timeout_ms", "sent"), [(5000.0, []), (2 * BRIEF_WAIT_MS, [ops.INCR, ops.GETSET])])
+def test_held_request_outlasts_a_brief_wait_for_a_lock_if_its_deadline_allows(timeout_ms, sent):
+    client = connected()
+    send(client, ops.INCR)
+    client.call(ops.GETSET, [S2], [1], timeout_ms)
+    client.wait(BRIEF_WAIT_MS + 1)
+    assert [request.op for request in client.requests()] == sent
+
+
 def test_long_reply_to_several_keys_leaves_single_keys_on_the_direct_connection():
     client = connected()
     client.refuse(send(client, ops.GET, [S, S2]), wire.TOO_LONG)
@@ -157,7 +167,7 @@ def test_unanswered_step_is_repeated_on_the_dealer_before_any_other_request(caus
     elif cause == "next call":
         client.call(ops.GETSET, [S], [1])
         assert not client.requests()
-    client.wait(DIRECT_REPEAT_MS if cause == "silence" else DIRECT_WAIT_MS)
+    client.wait(DIRECT_REPEAT_MS if cause == "silence" else DIRECT_HOLD_MS if cause == "next call" else 0.0)
     again, *later = client.requests()
     assert (again, type(again.to)) == (first, int)
     assert [request.op for request in later] == [ops.GETSET] * (cause == "next call")
