@@ -9,9 +9,11 @@ from zkv.core.settings import ClusterSettings
 from zkv.sim.cluster import SimCluster
 from zkv.sim.run import SimRun
 
+ONE_NODE = ClusterSettings(nodes=1, replicas=1, shards=2)
 
-def on_host(part_class, **attributes):
-    """Decorate a test whose first argument is a part with these attributes, on a healthy cluster of one node."""
+
+def on_host(part_class, settings=ONE_NODE, **attributes):
+    """Decorate a test whose first argument is a part with these attributes, on a healthy cluster."""
 
     def decorate(test):
         @wraps(test)
@@ -19,7 +21,7 @@ def on_host(part_class, **attributes):
             run = SimRun(1, {"hosts": part_class})
             part = run.parts["hosts"]
             run.in_fault_phase = False
-            run.sim = part.sim = SimCluster(1, ClusterSettings(nodes=1, replicas=1, shards=2))
+            run.sim = part.sim = SimCluster(1, settings)
             part.prepare()
             vars(part).update(attributes)
             with part.overrides():

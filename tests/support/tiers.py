@@ -27,6 +27,7 @@ ESSENTIAL = (
     "tests/docs/test_references.py",
     "tests/process/gateway/test_failover.py",
     "tests/project/test_layering.py",
+    "tests/sim/test_call_costs.py",
 )
 """Tests that run for every commit, whatever they cost."""
 
