@@ -110,8 +110,9 @@ def check_history(lines: list[dict[str, Any]]) -> None:
     for line in lines:
         assert f"`{line['kind']}`" in described
         assert f"`{line['outcome']}`" in described
-        if line["outcome"] == "ok" and line["kind"] != "get stale":
+        if line["outcome"] == "ok" and line["kind"] != "get stale" and line["version"] is not None:
             by_key[line["key"]].append(line)
+    assert by_key
     for key, done in by_key.items():
         for line in done:
             ended = [write["version"] for write in done if write["end_ms"] < line["begin_ms"]]

@@ -64,7 +64,11 @@ class LockLease:
 
     @property
     def ttl_s(self) -> float:
-        """The lifetime that the next acquisition or renewal gives the lock, in seconds."""
+        """The lifetime that the next acquisition or renewal gives the lock, in seconds.
+
+        >>> kv.lock("report", ttl_s=5).ttl_s
+        5
+        """
         return self._ttl_s
 
     @ttl_s.setter
