@@ -187,6 +187,17 @@ def test_bystander_adds_little_to_calls_on_other_keys(bystander, limit_bytes):
     assert {name: factor for name, factor in factors.items() if factor > MAX_FACTOR} == {}
 
 
+def test_get_from_a_full_cache_causes_no_tick(monkeypatch):
+    bench = waiting_cluster(s="PB", t="BP", memory_limit_bytes=100_000, eviction="lru")
+    for at, key in zip("PB" * 100, MANY, strict=False):
+        bench.put(at, key, "x" * 1000)
+        bench.advance(1)
+    assert all(node.state.storage.used_bytes > 80_000 for node in live_nodes(bench))
+    bench.get("P", MANY[198])
+    monkeypatch.setattr(type(bench.node("P")), "_tick", lambda node: pytest.fail("the node has ticked"))
+    assert bench.get("P", MANY[198]).status == "OK"
+
+
 @pytest.mark.parametrize("is_indexed", [False, True])
 @pytest.mark.parametrize("locked", [OTHER, ROW1], ids=["key", "range"])
 def test_rule_44_large_batch_does_not_write_its_one_locked_key(locked, is_indexed):

@@ -50,10 +50,15 @@ class Share:
         self._update()
         return self._of_shards
 
+    @property
+    def due_ms(self) -> float:
+        """When `take_bytes_to_give` should be called next, or infinity if no other primary has evicted."""
+        return self._updated_ms + UPDATE_MS if self._state.storage.has_seen_eviction else inf
+
     def take_bytes_to_give(self, max_bytes: float) -> float:
         """Return how much this node should evict now for the sake of others, if all shards may use `max_bytes`."""
         storage = self._state.storage
-        if not storage.has_seen_eviction or self._state.now_ms < self._updated_ms + UPDATE_MS:
+        if self._state.now_ms < self.due_ms:
             return 0
         storage.has_seen_eviction = False
         self._update()

@@ -396,16 +396,16 @@ class MemoryLimit:
             state.storage.tick_above_bytes = inf
             return inf
         wanted = state.storage.wanted_bytes
-        spare_bytes = SPARE_THRESHOLD * state.storage.limit_bytes - state.storage.used_bytes
+        spare_bytes = EVICT_AHEAD_THRESHOLD * state.storage.limit_bytes - state.storage.used_bytes
         state.storage.tick_above_bytes = state.storage.store.bytes + spare_bytes
-        if wanted or spare_bytes <= 0 or state.storage.has_seen_eviction:
-            state.timer.request()  # any write may need room
+        if wanted:
+            state.timer.request()  # any step may change the room for the write that waits
         most_bytes = EVICT_AHEAD_THRESHOLD * state.storage.limit_bytes - wanted
         excess = self._lasting_excess(most_bytes) if wanted else self._excess_ahead()
         excess = max(excess, self._share.take_bytes_to_give(self.max_bytes))
         if excess <= 0:
             self.evictor.sweep.restart()
-            return inf
+            return self._share.due_ms
         state.timer.request()
         if not wanted and state.peers.is_backlogged:
             return inf  # other writes would wait behind the evictions; an acknowledgement causes the next tick
