@@ -173,6 +173,21 @@ def test_a_node_that_missed_a_removal_does_not_bring_the_policy_back(cluster):
     cluster.check_policies({})
 
 
+def test_a_policy_that_a_restored_manager_and_node_lack_returns_with_the_other_nodes(cluster):
+    stale, backup = cluster.durable, cluster.drives["server1"].backup()
+    cluster.change("shop", eviction="ttl")
+    cluster.stop_all()
+    cluster.drives["server1"], backup.is_restored = backup, True
+    cluster.restart_manager_on(stale)
+    cluster.start_node("server1")
+    assert cluster.until(lambda: cluster.manager.core.state.policies.is_decided)
+    assert not cluster.primaries()
+    for name in NODES[1:]:
+        cluster.start_node(name)
+    cluster.check_policies({"shop": Policy(QUOTA, "ttl")})
+    cluster.check_divided()
+
+
 def test_a_standby_manager_continues_with_the_policies():
     cluster = WithStandbys(shards=6).start()
     leader = cluster.manager

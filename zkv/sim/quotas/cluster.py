@@ -31,6 +31,7 @@ class QuotaCluster(OperatedCluster):
         self._confirmed: dict[str, Policy] = {}
         self._requested: dict[str, Policy] = {}
         """By namespace, the last policy that was confirmed, and the last that the operator has asked for."""
+        self._confirmed_version = 0
         self._uninformed: dict[str, set[NodeProcess]] = {}
         """Namespace -> the nodes that were not up when its policy was confirmed, and lacked it."""
         super().__init__(*args, **kwargs)
@@ -48,7 +49,7 @@ class QuotaCluster(OperatedCluster):
             def has_change(node: NodeProcess) -> bool:
                 return bool(node.core.state.quotas.table.version == progress["version"])
 
-            self._confirmed[name] = policy
+            self._confirmed[name], self._confirmed_version = policy, progress["version"]
             absent = [node for node in self.nodes.values() if not has_change(node)]
             self._uninformed[name] = {node for node in absent if node.name in progress["silent"] or not is_member(node)}
             self.record_witnesses("policies", has_change)
@@ -60,6 +61,15 @@ class QuotaCluster(OperatedCluster):
 
         self._requested[name] = policy
         self.command("namespace-set", {"name": name, **policy._asdict()}, on_confirmed)
+
+    def start_node(self, name: str) -> NodeProcess:
+        """Start a node. It is no longer a witness of a change that a restore or a power failure took from its WAL."""
+        drive = (self.drives or {}).get(name)
+        is_damaged = name in self.torn or (drive is not None and drive.is_restored)
+        node = super().start_node(name)
+        if is_damaged and node.core.state.quotas.table.version < self._confirmed_version:
+            self.witnesses["policies"].discard(name)
+        return node
 
     def _expected_policies(self, name: str) -> set[Policy]:
         return {self._confirmed.get(name, NO_POLICY), self._requested.get(name, NO_POLICY)}
