@@ -227,7 +227,8 @@ class HostPart(Part):
         copies = min(sum(sim.by_boot[boot].alive for boot in shard.replicas) for shard in sim.map.shards)
         if copies >= sim.settings.min_in_sync and not self._is_full:
             host, trials = self.trials()
-            with whole_transactions_if_far(self._latency_ms[0]):
+            direct_ms = sim.direct.latency_ms[1] if sim.direct.is_enabled else 0.0  # `timeout_s` does not allow for it
+            with whole_transactions_if_far(max(self._latency_ms[0], direct_ms)):
                 self._wait_for_tasks()
                 self.complete(host, self.attempt_all(trials))
             sim.counters[f"{self.noun} that passed their trials"] += 1
