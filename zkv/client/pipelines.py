@@ -138,18 +138,19 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
         queued, self._queued, self._undos = self._queued, [], {}
         if self._is_atomic:
             return self._run_atomically(queued)
-        if any(plan.op == operations.COLLECTION for plan, _ in queued):
+        plans = [plan for plan, _ in queued]
+        ops = bytes([plan.op for plan in plans])
+        if operations.COLLECTION in ops:
             return self._run_in_series(queued)
 
         def finish(call: Call, shard_map: ShardMap) -> list[Any]:
             self._deliver(replies_of(call, self._client.manager), shard_map, queued)
             return self._results_of(queued)
 
-        plans = [plan for plan, _ in queued]
         ttls = [plan.ttl_ms for plan in plans]
-        conditions = any(plan.operand is not None for plan in plans)
+        conditions = [plan for plan in plans if plan.operand is not None]
         return Many(
-            bytes(plan.op for plan in plans),
+            ops,
             [plan.key for plan in plans],
             finish,
             values=[plan.value for plan in plans],
