@@ -4,6 +4,7 @@ import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core.clock_accuracy import FAST_MS, PATIENCE_MS
+from zkv.core.manager import cluster_clock
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.outbox import Outbox
 from zkv.core.protocol import wire
@@ -129,3 +130,18 @@ def test_rule_28_welcome_that_announces_features_has_no_time():
     cluster.network.send = record
     cluster.form()
     assert {welcome.cluster_ms for welcome in welcomes if welcome.echo is None} == {0}
+
+
+@pytest.mark.parametrize("running_ms", [0, 5000])
+def test_rule_28_wall_clock_that_is_set_back_in_a_full_stop_takes_little_from_cluster_time(monkeypatch, running_ms):
+    monkeypatch.setattr(cluster_clock, "MAX_ANCHOR_AGE_MS", 1000)
+    cluster = formed(dead_ms=2000)
+    cluster.advance(running_ms)
+    stopped_ms = time_at(cluster.manager)
+    cluster.stop_all()
+    manager = cluster.start_manager()
+    manager.wall_ms = stopped_ms - 10**7
+    for name in list(cluster.nodes):
+        cluster.start_node(name)
+    assert cluster.until(lambda: time_at(manager))
+    assert abs(time_at(manager) - stopped_ms) < 2000

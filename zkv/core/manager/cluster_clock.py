@@ -27,6 +27,10 @@ from zkv.core.settings import ClusterSettings
 
 TOLERANCE_MS: Final = 1000
 """The anchor is renewed when the time derived from it is off by more than this."""
+MAX_ANCHOR_AGE_MS: Final = 60_000
+"""The anchor is also renewed at this age. If the wall clock is set back during a full stop, cluster time resumes at the
+anchor, so this limits how far it goes back.
+"""
 
 
 class Anchor(NamedTuple):
@@ -151,14 +155,15 @@ class ClusterClock:
         return clock_accuracy.describe_slow_link("the members", self._highest_ms - self._best_ms)
 
     def renew_anchor(self, now_ms: float, wall_ms: int) -> Anchor | None:
-        """Return a new anchor if the stored one no longer gives cluster time; the caller must make it durable."""
+        """Return a new anchor if the stored one is old or no longer gives cluster time. The caller stores it."""
         cluster_ms = self.at(now_ms)
         if not cluster_ms or not wall_ms:
             return None
         estimates: list[float] = [self.anchor.by_wall_clock(wall_ms)]
         if self._clock_id:
             estimates.append(self.anchor.by_boot_clock(now_ms, self._clock_id) or 0)
-        if all(abs(estimate - cluster_ms) <= TOLERANCE_MS for estimate in estimates):
+        is_recent = cluster_ms - self.anchor.cluster_ms < MAX_ANCHOR_AGE_MS
+        if is_recent and all(abs(estimate - cluster_ms) <= TOLERANCE_MS for estimate in estimates):
             return None
         self.anchor = Anchor(cluster_ms, wall_ms, int(now_ms), self._clock_id)
         return self.anchor

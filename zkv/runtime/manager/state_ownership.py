@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple
 
-from zkv.core.manager.effects import Effect, StoredState
+from zkv.core.manager.effects import Effect, OperatorEvent, Persist, StoredState
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.election import StoreRead
 from zkv.core.manager.state.leadership import Leadership
@@ -47,6 +47,13 @@ class StateUnwritable(ZkvError):
     """The state of an existing cluster cannot be written, most likely because the disk is full."""
 
 
+def _must_be_stored(effect: Effect) -> bool:
+    """Return whether the manager must stop if it cannot store an effect. No message depends on the clock's anchor."""
+    if isinstance(effect, Persist):
+        return effect != Persist(None, anchor=effect.anchor)
+    return isinstance(effect, OperatorEvent)
+
+
 class SoleOwnership:
     """State ownership of a single manager, which holds the lock on an SQLite file. Raises the same errors as
     `Sqlite`.
@@ -81,7 +88,12 @@ class SoleOwnership:
         self.core.slow_disk_ms = self._watchdog.slow_ms
         effects = self.core.step(*inputs)
         if pages := self._pages.write(effects):
-            self._write(pages)
+            try:
+                self._write(pages)
+            except StateUnwritable as error:
+                if any(map(_must_be_stored, effects)):
+                    raise
+                logger.warning("%s", error)
         return effects
 
     def _write(self, pages: Pages) -> None:
