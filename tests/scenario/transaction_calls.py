@@ -11,7 +11,7 @@ from collections.abc import Generator
 
 from tests.scenario.harness import Bench, S, T
 from tests.scenario.parts import SHARDS
-from zkv.client.contention.key_queues import Park
+from zkv.client.contention.parking import Park
 from zkv.client.contention.shared import SharedState
 from zkv.client.plans import FetchMap, Invoke, Pause
 from zkv.client.transactions.arguments import BoundFunction

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Self, overload
 from zkv.client.arguments import checked_prefix
 from zkv.client.cached_reads import bind_cached_reads
 from zkv.client.collections.factories import AwaitingCollections
-from zkv.client.contention.key_queues import Park
+from zkv.client.contention.parking import Park
 from zkv.client.contention.shared import SharedState, shared_state_of
 from zkv.client.namespaces import in_namespace, stored_key
 from zkv.client.operations import Operations
@@ -27,6 +27,7 @@ from zkv.client.plans import (
     Awaiting,
     Begin,
     Cancel,
+    Detach,
     FetchMap,
     Invoke,
     Many,
@@ -477,6 +478,10 @@ class AsyncClient(
             return await timers.sleep(plan.seconds)
         if kind is Park:
             return await self._park(plan)
+        if kind is Detach:
+            other = self._stand_in()
+            self._cleanups.start(other._run(plan.steps)).add_done_callback(lambda _: other._disconnect())
+            return True
         if kind is WaitAny:
             return await self._wait_any(plan)
         if kind is Begin:
@@ -505,7 +510,7 @@ class AsyncClient(
             if not (woken.done() or loop.is_closed()):
                 woken.set_result(None)
 
-        plan.ticket.wake = wake
+        plan.sleeper.wake = wake
         timer = timers.call_later(loop, plan.seconds, wake)
         try:
             await woken

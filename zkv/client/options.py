@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from textwrap import dedent
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from zkv.client.arguments import ack_level, read_op
 from zkv.client.namespaces import in_namespace
@@ -220,6 +220,12 @@ class ClientBase:
     def _seed_for_waits(self, main: BaseConnection) -> ClientCore | None:
         """Return the core from which a new connection for waits takes its map, unless the cluster was gone."""
         return None if self._waiting is not None and self._waiting[1].core.gone else main.core
+
+    def _stand_in(self) -> Self:
+        """Return a client on the same connection that neither keeps it open nor is closed with this one."""
+        other = object.__new__(type(self))
+        vars(other).update(vars(self), _handle=ClientHandle())
+        return other
 
     def _disconnect(self) -> None:
         self._handle.leave()

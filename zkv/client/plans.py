@@ -16,7 +16,7 @@ from functools import wraps
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
-from zkv.client.contention.key_queues import Park
+from zkv.client.contention.parking import Park
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.errors import UsageError
@@ -184,6 +184,18 @@ class Protected:
         self.undo = undo
 
 
+class Detach:
+    """A procedure step that starts a procedure in a thread or task of its own, and returns whether it could.
+
+    That procedure must handle its own errors. It can use the connection for as long as any client of it is open.
+    """
+
+    __slots__ = ("steps",)
+
+    def __init__(self, steps: Procedure[None]) -> None:
+        self.steps = steps
+
+
 class Begin:
     """A procedure step that starts a call without waiting.
 
@@ -226,6 +238,7 @@ Step = (
     | Park
     | Invoke
     | Protected
+    | Detach
     | Begin
     | WaitAny
     | Cancel

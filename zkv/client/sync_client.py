@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, overload
 from zkv.client.arguments import checked_prefix
 from zkv.client.cached_reads import bind_cached_reads
 from zkv.client.collections.factories import BlockingCollections
-from zkv.client.contention.key_queues import Park
+from zkv.client.contention.parking import Park
 from zkv.client.contention.shared import SharedState, shared_state_of
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
@@ -30,6 +31,7 @@ from zkv.client.plans import (
     Begin,
     Blocking,
     Cancel,
+    Detach,
     FetchMap,
     Invoke,
     Many,
@@ -484,6 +486,8 @@ class Client(
             return time.sleep(plan.seconds)
         if kind is Park:
             return self._park(plan)
+        if kind is Detach:
+            return self._stand_in()._start_thread(plan.steps)
         if kind is WaitAny:
             return self._wait_any(plan)
         if kind is Begin:
@@ -504,6 +508,21 @@ class Client(
     def _clean_up(self, steps: Procedure[None]) -> None:
         self._run(steps)
 
+    def _start_thread(self, steps: Procedure[None]) -> bool:
+        def run() -> None:
+            try:
+                self._run(steps)
+            finally:
+                self._disconnect()
+
+        try:
+            threading.Thread(target=copy_context().run, args=(run,), name="zkv", daemon=True).start()
+        except RuntimeError as error:
+            if "new thread" not in str(error):  # a signal handler has raised it
+                raise
+            return False  # the process has too many threads, or is exiting
+        return True
+
     def _park(self, plan: Park) -> None:
         signal = threading.Lock()
         signal.acquire()
@@ -512,8 +531,8 @@ class Client(
             with suppress(RuntimeError):  # it has been woken already
                 signal.release()
 
-        plan.ticket.wake = wake
-        if not plan.ticket.has_turn:
+        plan.sleeper.wake = wake
+        if not plan.sleeper.is_ready:
             signal.acquire(timeout=plan.seconds)
         if self._handle.closed:
             raise ClosedError("the client was closed during this call")

@@ -24,9 +24,10 @@ from collections.abc import Callable, Collection, Generator, Hashable
 from itertools import count
 from math import inf
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from zkv.client.contention.commit_limit import CommitLimit
+from zkv.client.contention.parking import Park, do_nothing
 
 LAPSE_MS: Final = 1000.0
 """How long a turn lasts unless it is renewed."""
@@ -35,17 +36,6 @@ COMMITTING: Final = object()
 
 _LAST: Final = 2**62
 _NUMBER: Final = attrgetter("number")
-
-
-def _do_nothing() -> None:
-    pass
-
-
-class Park(NamedTuple):
-    """A procedure step that sleeps until `ticket.wake` is called, the ticket has its turn, or `seconds` have passed."""
-
-    ticket: Ticket
-    seconds: float
 
 
 class Ticket:
@@ -61,8 +51,13 @@ class Ticket:
         self.queued_for: dict[Hashable, None] = {}
         self.has_turn = False
         self.granted_ms = self.lapses_ms = 0.0
-        self.wake: Callable[[], object] = _do_nothing
+        self.wake: Callable[[], object] = do_nothing
         """Ends the `Park` step of its owner."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether its owner need not park."""
+        return self.has_turn
 
     def try_take(self, reads: Collection[Hashable], writes: Collection[Hashable]) -> bool:
         """Want these keys in addition to any earlier ones. Return whether it has its turn, and otherwise queue it."""
@@ -148,6 +143,10 @@ class KeyQueues:
     def any_busy(self, keys: Collection[Hashable]) -> bool:
         """Return whether a ticket has its turn to write one of `keys`, or waits for one."""
         return any(key in self._writers or key in self._queues for key in keys)
+
+    def any_awaited(self, keys: Collection[Hashable]) -> bool:
+        """Return whether a ticket waits for one of `keys`."""
+        return not self._queues.keys().isdisjoint(keys)
 
     # --- what a ticket does -------------------------------------------------------------------------------------------
 

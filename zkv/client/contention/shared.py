@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 from zkv.client.contention.hot_keys import HotKeys
 from zkv.client.contention.key_queues import KeyQueues
 from zkv.client.transactions.decided import DecidedTransactions
+from zkv.client.transactions.group_commit.groups import CommitGroups
 from zkv.core import features
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.state import ClientState
@@ -27,6 +28,7 @@ class SharedState:
         self.clock = clock
         """Returns the time in milliseconds."""
         self.queues = KeyQueues(clock)
+        self.groups = CommitGroups(clock)
         self.hot_keys = HotKeys(clock)
         self.updating_functions: set[Hashable] = set()
         """The functions of transactions that have met others, and whose last run wrote the keys that it read first."""

@@ -7,6 +7,7 @@
     footprint          what one attempt has read and wants to write, and its division into steps
     coordinator        runs attempts until one commits, and takes locks first after several conflicts
     contender          waits for the other transactions that use the same keys
+    group_commit       commits the transactions that wait for the same keys together
     commit             the steps of one attempt: two-phase commit with the home's record as the commit point
     portions           divides the commit of a large transaction into steps that are executed quickly
     least_size         the room that the writes take at least, so that a cache can refuse them before it evicts

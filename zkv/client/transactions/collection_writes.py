@@ -44,7 +44,7 @@ class CollectionWrites:
         self._footprint, self._attempt, self._left_s = footprint, attempt, left_s
         self.has_calls = False
         """Whether any write is a call on a collection."""
-        self._rows: list[tuple[int, Any, int]] = []
+        self.rows: list[tuple[int, Any, int]] = []
         self._bytes = 0
         self._drafted = 0
         """The number of writes that the primary's draft has."""
@@ -53,11 +53,11 @@ class CollectionWrites:
         """False once the cluster has turned out to lack the feature."""
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self.rows)
 
     def append(self, write: Op) -> None:
         """Add a write that the footprint has accepted."""
-        self._rows.append(_row(write))
+        self.rows.append(_row(write))
         self.has_calls |= write.op == operations.COLLECTION
         self._bytes += WRITE_BYTES + size_on_wire(write.value)
 
@@ -65,10 +65,10 @@ class CollectionWrites:
         """Return the result that `op` has after the writes, and record the read. Raises the error of `op`."""
         while self._has_drafts and self._bytes >= DRAFT_FROM_BYTES:
             start, end = self._drafted, self._end_of_part()
-            wanted = op if (is_last := end == len(self._rows)) else Op(operations.EXISTS, op.key)
+            wanted = op if (is_last := end == len(self.rows)) else Op(operations.EXISTS, op.key)
             try:
                 reply, shard_map = yield self._plan(
-                    operations.DRAFT, op, (self._attempt.transaction, start, [*self._rows[start:end], _row(wanted)])
+                    operations.DRAFT, op, (self._attempt.transaction, start, [*self.rows[start:end], _row(wanted)])
                 )
             except Unsupported:  # nothing was sent
                 self._has_drafts = False
@@ -80,14 +80,14 @@ class CollectionWrites:
             result = result_of(reply, split(self.key)[1], shard_map)
             if is_last:
                 return result
-        reply, shard_map = yield self._plan(operations.EVALUATE, op, [*self._rows, _row(op)])
+        reply, shard_map = yield self._plan(operations.EVALUATE, op, [*self.rows, _row(op)])
         return result_of(reply, split(self.key)[1], shard_map)
 
     def _end_of_part(self) -> int:
         """Return the number of writes that the draft has after the next request."""
         end, size = self._drafted, 0
-        while end < len(self._rows) and size < DRAFT_PART_BYTES:
-            end, size = end + 1, size + WRITE_BYTES + size_on_wire(self._rows[end][1])
+        while end < len(self.rows) and size < DRAFT_PART_BYTES:
+            end, size = end + 1, size + WRITE_BYTES + size_on_wire(self.rows[end][1])
         return end
 
     def _on_lost_draft(self) -> None:

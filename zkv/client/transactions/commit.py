@@ -15,8 +15,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from math import ceil
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zkv.client.collections.calls import call_failure, step_replies
 from zkv.client.namespaces import user_key
@@ -56,6 +57,17 @@ class Conflict(Exception):
 
 class StillLocked(Conflict):
     """Other transactions have held the locks that an attempt needs for as long as it could wait."""
+
+
+class Prepared(NamedTuple):
+    """The outcome of the first phase of a commit."""
+
+    home: int
+    shares: Mapping[int, Share]
+    others: Mapping[int, Share]
+    """The shares without that of the home."""
+    replies: list[OpResult]
+    """The reply of the home, and then those of the others."""
 
 
 class TransactionAttempt:
@@ -134,6 +146,13 @@ class TransactionAttempt:
         """Raise ClosedError in a forked child, whose steps could commit twice, or abort half of the parent's writes."""
         if os.getpid() != self._pid:
             raise ClosedError("the process has forked inside a transaction, which only the parent can commit")
+
+    def hand_over(self, left_s: Callable[[], float], cleanup_s: Callable[[], float]) -> TransactionAttempt:
+        """Return an attempt that continues this one with other timeouts. This one then has nothing to abort."""
+        other = copy(self)
+        other._left_s, other._cleanup_s, other._heavy, other.contended = left_s, cleanup_s, None, []
+        self._holding = {}
+        return other
 
     # --- locking first ------------------------------------------------------------------------------------------------
 
@@ -222,16 +241,28 @@ class TransactionAttempt:
 
         Raises `Conflict`, or a ZkvError whose `outcome_unknown` says whether the writes may have been applied.
         """
+        # Unlike PREPARE, ATOMIC does not require the record.
+        if len(shares.keys() | self._holding) != 1 or self._relies_on_locks:
+            prepared = yield from self.prepare(shares, home)
+            return (yield from self.decide(prepared, writes=writes, needs_versions=needs_versions))
+        shares, is_large = self._begin_commit(shares)
+        staged = (yield from self._stage(*next(iter(shares.items())))) if is_large else None
+        (reply,) = yield from self._send_checked(operations.ATOMIC, shares, decides=writes, staged=staged)
+        self._holding.clear()
+        return _results(next(iter(shares.values())), reply, None)
+
+    def _begin_commit(self, shares: Mapping[int, Share]) -> tuple[dict[int, Share], bool]:
+        """Return the shares of all shards that take part, and whether the commit is large."""
         shares = dict.fromkeys(self._holding, _NO_SHARE) | dict(shares)
         is_large = self._is_large(shares)
         self._grace_ms = GRACE_MS if is_large else None
         if self._has_quotas and (is_large or len(shares) > 1):
             self._put_bytes = least_size.put_bytes(shares)
-        if len(shares) == 1 and not self._relies_on_locks:  # unlike PREPARE, ATOMIC does not require the record
-            staged = (yield from self._stage(*next(iter(shares.items())))) if is_large else None
-            (reply,) = yield from self._send_checked(operations.ATOMIC, shares, decides=writes, staged=staged)
-            self._holding.clear()
-            return _results(next(iter(shares.values())), reply, None)
+        return shares, is_large
+
+    def prepare(self, shares: Mapping[int, Share], home: int | None) -> Generator[Step, Any, Prepared]:
+        """Do the first phase of `commit`, after which all reads are valid and all keys are locked."""
+        shares, is_large = self._begin_commit(shares)
         if self._home is None:
             self._home = next(iter(shares)) if home is None else home
         home = self._home
@@ -243,11 +274,18 @@ class TransactionAttempt:
             prepared = yield from self._send_checked(operations.PREPARE, {home: shares[home]}, participants=[*others])
             self._version = prepared[0].version
             prepared += yield from self._send_checked(operations.PREPARE, others)
+        return Prepared(home, shares, others, prepared)
+
+    def decide(
+        self, prepared: Prepared, *, writes: bool, needs_versions: bool
+    ) -> Generator[Step, Any, dict[int, OpResult]]:
+        """Do the second phase of `commit`."""
+        home, shares, others, replies = prepared
         (committed,) = yield from self._send_checked(operations.COMMIT, {home: _NO_SHARE}, decides=writes)
         self._holding.clear()
         first_versions = {home: committed.value} | (yield from self._finish(home, others, needs_versions))
         results: dict[int, OpResult] = {}
-        for shard, reply in zip([home, *others], prepared, strict=True):
+        for shard, reply in zip([home, *others], replies, strict=True):
             if len(results) % YIELD_OPS + len(shares[shard].ops) >= YIELD_OPS:
                 yield Pause(0)
             results |= _results(shares[shard], reply, first_versions.get(shard))

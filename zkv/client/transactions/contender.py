@@ -6,12 +6,13 @@ it read first, it already waits before this read, which saves a run.
 
 It then locks those of the keys that other processes are known to be changing, which makes it wait at their nodes.
 
-Invariant: a transaction never waits for its turn while it holds a lock.
+Invariant: a transaction never waits for its turn or for a commit group while it holds a lock.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Generator, Hashable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from zkv.client.contention.key_queues import COMMITTING
@@ -21,7 +22,7 @@ from zkv.client.plans import Pause, Step
 from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import StillLocked, TransactionAttempt
 from zkv.client.transactions.footprint import Footprint, Share
-from zkv.core import operations
+from zkv.client.transactions.group_commit.groups import CommitGroup, written_keys
 from zkv.errors import AccessDenied, TimedOut
 from zkv.values.codes import short
 
@@ -57,6 +58,8 @@ class Contender:
         """The keys whose versions the caller has fixed. A wait for one of them could only make it fail later."""
         self.may_lock = True
         """False once the nodes have denied it a lock. It can then still commit if it only reads."""
+        self.may_join = False
+        """Whether it may read the pending writes of a commit group, and join one."""
         self._first_read: Sequence[StoredKey] | None = None
         self._reads_in_turn = False
 
@@ -91,6 +94,29 @@ class Contender:
         """
         if not self.ticket.try_take(reads, writes):
             yield from self._wait()
+        yield from self._follow_groups(())
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether it has its turn to write keys for which other callers are waiting."""
+        return self.ticket.has_turn and self._shared.queues.any_awaited(self.ticket.writes)
+
+    def await_groups(self, groups: Sequence[CommitGroup]) -> Generator[Step, Any, None]:
+        """Seal commit groups, and wait until they have ended or are overdue."""
+        if groups and not self._waits:
+            raise self.timed_out()
+        for group in groups:
+            group.sealed.set()
+        for group in groups:
+            yield from group.ended.wait(partial(min, group.overdue_ms, self.deadline_ms))
+
+    def _follow_groups(self, reads: Collection[StoredKey]) -> Generator[Step, Any, bool]:
+        """Wait for the groups on the keys of its turn that it cannot join. Return whether any group writes `reads`."""
+        if not (self._shared.groups.recent and self.ticket.has_turn):
+            return False
+        groups = self._shared.groups.conflicting(self.ticket.reads, self.ticket.writes)
+        yield from self.await_groups([group for group in groups if group.sealed.is_set or not self.may_join])
+        return not all(group.writes.keys().isdisjoint(reads) for group in groups)
 
     def _wait(self) -> Generator[Step, Any, None]:
         if self._waits and (
@@ -119,20 +145,20 @@ class Contender:
         """Take the turn that a footprint needs. Return whether another caller has probably made its reads stale."""
         if not footprint.ops:
             return False
-        keys, shards = [*footprint.reads, *(step_op.key for step_op in footprint.ops)], footprint.shares(self.shards)
+        keys, shards = footprint.keys, footprint.shares(self.shards)
         spans_shards = len(shards) > 1
         if not spans_shards and (self.expected_keys or self.is_watching_batch or not footprint.requests):
             return False  # a single step that is not run again needs no turn, and those of many callers share a request
         if self.is_watching_batch and any(map(self._shared.is_silent, shards)):
             return False
-        writes = [step_op.key for step_op in footprint.ops if step_op.op in operations.WRITES]
+        writes = written_keys(footprint.ops)
         if self.expected_keys:
             keys, writes = ([key for key in named if key not in self.expected_keys] for named in (keys, writes))
         # A transaction for a silent node would only wait in its room, and keep out those for other nodes.
         needs_room = spans_shards and not (self._shared.queues and any(map(self._shared.is_silent, shards)))
         reads: list[Hashable] = [*(keys if writes else ()), *[COMMITTING] * needs_room]
         if self.ticket.try_take(reads, writes):
-            return False
+            return (yield from self._follow_groups(footprint.reads))
         is_stale = not self.ticket.queued_for.keys().isdisjoint(footprint.reads)
         self._remember_function(footprint)
         yield from self._wait()
@@ -140,7 +166,7 @@ class Contender:
             self.ticket.give_up(COMMITTING)
             if self.is_watching_batch:
                 self.ticket.release()
-        return is_stale
+        return (yield from self._follow_groups(footprint.reads)) or is_stale
 
     # --- at the nodes -------------------------------------------------------------------------------------------------
 
@@ -155,6 +181,11 @@ class Contender:
         shares = shares if everything else self._hot_shares(shares)
         if shares and not self._waits:
             raise self.timed_out()
+        if shares and (groups := self._shared.groups.conflicting(footprint.keys, written_keys(footprint.ops))):
+            taken = groups[0].writes.keys() | groups[0].reads.keys()
+            if self.may_join and not self._shared.hot_keys.any_of(set(footprint.keys) - taken):
+                return  # the first member of that group has locked them
+            yield from self.await_groups(groups)
         try:
             yield from attempt.lock(shares, self._last_start_ms())
         except StillLocked:
@@ -194,19 +225,19 @@ class Contender:
         self._reads_in_turn = self.ticket.has_turn
 
     def before_read(self, keys: Sequence[StoredKey], attempt: TransactionAttempt) -> Generator[Step, Any, None]:
-        """Wait for the keys of a run's first read, if they are busy and the function is expected to write them."""
+        """Wait for the keys of a run's first read, if the function is expected to write them."""
         if self._first_read is not None:
             return
         self._first_read, shared = keys, self._shared
         if self.function not in shared.updating_functions or self._reads_in_turn or attempt.has_locks:
             return
-        if shared.queues.any_busy(keys) or shared.hot_keys.any_of(keys):
-            try:
-                yield from self.take_turn((), keys)
-            except BaseException:  # the function may go on without this read
-                self.ticket.release()
-                raise
-            self._reads_in_turn = True
+        try:
+            yield from self.take_turn((), keys)
+        except BaseException:  # the function may go on without this read
+            self.ticket.release()
+            raise
+        self._reads_in_turn = True
+        if shared.hot_keys:
             yield from self.lock(Footprint.updating(keys), attempt, everything=False)
 
     def after_run(self, footprint: Footprint) -> None:
@@ -234,5 +265,5 @@ class Contender:
             functions.add(self.function)
 
     def _writes_first_read(self, footprint: Footprint) -> bool:
-        written = {step_op.key for step_op in footprint.ops if step_op.op in operations.WRITES}
+        written = set(written_keys(footprint.ops))
         return bool(self._first_read) and written.issuperset(self._first_read or ())

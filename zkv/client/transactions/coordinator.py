@@ -22,6 +22,9 @@ from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.contender import Contender
 from zkv.client.transactions.footprint import YIELD_OPS, Footprint, Share
+from zkv.client.transactions.group_commit.groups import Rerun
+from zkv.client.transactions.group_commit.membership import Membership
+from zkv.client.transactions.group_commit.pending_reads import PendingReads
 from zkv.client.transactions.lockless_reads import only_read, read_without_locks
 from zkv.client.transactions.watched_keys import (
     UNWATCHED,
@@ -51,6 +54,8 @@ from zkv.errors import (
 from zkv.runtime.client.debug_log import debug
 
 OPTIMISTIC_ATTEMPTS: Final = 2
+GROUP_ATTEMPTS: Final = 3
+"""After this many runs that no commit group has committed, a transaction commits alone."""
 FIRST_BACKOFF_MS: Final = 1.0
 MAX_BACKOFF_MS: Final = 32.0
 """After a conflict, the client sleeps for a random time up to the backoff, which doubles between these bounds."""
@@ -77,6 +82,9 @@ class Committed(NamedTuple):
 
 class Coordinator:
     """Runs one transaction. Its time begins when it is created."""
+
+    pending: PendingReads
+    """What the current run has read of the writes of commit groups."""
 
     def __init__(
         self, client: Committer, limit_ms: float, rng: random.Random = _SYSTEM_RANDOM, *, waits: bool = True
@@ -144,8 +152,12 @@ class Coordinator:
 
     def _run_attempts(self, body: Body, shards: int) -> Generator[Step, Any, tuple[Any, dict[int, OpResult]]]:
         contender, footprint = self.contender, self._declared
-        result, must_run, failures = None, True, 0
+        result, must_run, failures, reruns = None, True, 0, 0
+        has_fixed_reads = bool(self.watched or contender.expected_keys) or contender.updated_key is not None
+        contender.may_join = self._waits and self._heavy is not None and not has_fixed_reads
         while True:
+            is_in_doubt = self._was_refused or self._rejected_in is not None
+            contender.may_join &= failures < OPTIMISTIC_ATTEMPTS and reruns < GROUP_ATTEMPTS and not is_in_doubt
             attempt = TransactionAttempt(
                 self._new_id(),
                 self.manager,
@@ -161,6 +173,7 @@ class Coordinator:
                 yield from contender.begin_attempt(footprint, attempt, locks_everything=failures >= OPTIMISTIC_ATTEMPTS)
                 if must_run:
                     footprint = self._footprint = Footprint(may_be_large=self._heavy is not None)
+                    self.pending = PendingReads(self._shared, contender, footprint, attempt)
                     result = yield from self._run_body(body, footprint, attempt, shards)
                     must_run = footprint.requests > 0
                     if footprint.ops and not attempt.has_locks:
@@ -172,6 +185,11 @@ class Coordinator:
                             debug("retrying a transaction after conflict %s", self.conflicts)
                             continue
                 return result, (yield from self._commit_run(footprint, attempt, shards))
+            except Rerun:
+                yield from self._abort(attempt)
+                self.conflicts, reruns = self.conflicts + 1, reruns + 1
+                debug("retrying a transaction after conflict %s", self.conflicts)
+                continue
             except Conflict:
                 contender.after_conflict(footprint, attempt)
                 self._busy_shard = attempt.contended[-1] if attempt.contended else None
@@ -294,7 +312,12 @@ class Coordinator:
     def _commit(
         self, footprint: Footprint, ops: Sequence[Op], attempt: TransactionAttempt, shards: int
     ) -> Generator[Step, Any, dict[int, OpResult]]:
-        """Validate the reads of a footprint and execute `ops`. Raises `Conflict`."""
+        """Validate the reads of a footprint and execute `ops`. Raises `Conflict` or `Rerun`."""
+        contender = self.contender
+        if self.pending.reads or (contender.ticket.has_turn and self._shared.groups.recent) or contender.is_awaited:
+            membership = Membership(self._shared, contender, attempt, self._new_id)
+            if (shared := (yield from membership.commit(footprint, ops, self.pending, self.left_s))) is not None:
+                return dict(enumerate(shared))
         if footprint.is_stale:
             raise Conflict
         yield from attempt.drop_lost_locks(self._new_id)

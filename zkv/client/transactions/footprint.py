@@ -95,6 +95,7 @@ class Footprint:
         """Record a read of a key (SAFETY 43). Raises TooLarge."""
         self.requests += 1
         self.work += key in self.reads
+        self._shares = None
         if key not in self.reads:
             self._grow(1, size_on_wire(key))
         self.is_stale |= self.reads.setdefault(key, version) != version
@@ -150,8 +151,13 @@ class Footprint:
         """Whether any operation may change an entry."""
         return any(step_op.op in operations.WRITES for step_op in self.ops)
 
+    @property
+    def keys(self) -> list[StoredKey]:
+        """The keys that it reads or writes, without ranges."""
+        return [*self.reads, *(step_op.key for step_op in self.ops)]
+
     def shares(self, shards: int) -> dict[int, Share]:
-        """Return `by_shard` for all operations. It is computed once, so the footprint must be complete."""
+        """Return `by_shard` for all operations. It is computed once, so no operation or range may follow."""
         if self._shares is None:
             self._shares = self.by_shard(shards, self.ops)
         return self._shares

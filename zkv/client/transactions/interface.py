@@ -73,6 +73,7 @@ class TransactionOperations(KeyOperations, TransactionView):
 
         >>> kv.transact(lambda tx: tx.entry("no such key"))
         """
+        self._commit_alone()
         entry = yield from self._steps(KeyOperations.entry.plan(self, key))
         return entry if entry is None or entry.version else entry._replace(server="")
 
@@ -86,6 +87,7 @@ class TransactionOperations(KeyOperations, TransactionView):
         >>> kv.transact(lambda tx: tx.version("no such key"))
         0
         """
+        self._commit_alone()
         return self._read_version(checked_key(key))
 
     def evaluate_writes(self) -> None:
@@ -121,7 +123,9 @@ class TransactionOperations(KeyOperations, TransactionView):
         interval, count = checked_interval(prefix, start, stop), checked_limit(limit)
         partition: Any = self._stored(interval.partition)
         low, high = partition + interval.low, partition + interval.high
+        self._commit_alone()
         yield from self._before_read()
+        yield from self._pending.await_turn_commits()
         written: list[Any] = [key for key in self._written if is_tuple(key) and low <= key < high]
         values = yield from self._read_values([interval.partition + key[len(partition) :] for key in written])
         own = {key: RangeRow(key, value, 0, "") for key, value in zip(written, values, strict=True)}

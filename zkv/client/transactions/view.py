@@ -6,7 +6,7 @@ import threading
 from collections import Counter
 from collections.abc import Generator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from zkv.client.namespaces import stored_key, user_key
 from zkv.client.plans import Many, One, PlanRunner, Procedure, Step
@@ -17,6 +17,7 @@ from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.completeness import Completeness
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.footprint import YIELD_OPS, Footprint
+from zkv.client.transactions.group_commit.pending_reads import NOT_PENDING
 from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
@@ -53,12 +54,13 @@ class TransactionView:
         self._coordinator = coordinator
         self._footprint = footprint
         self._attempt = attempt
+        self._pending = coordinator.pending
         self._seen: dict[StoredKey, Any] = {}
         """Stored key -> its encoded value as the function must see it, or None if it is missing."""
         self._written: dict[StoredKey, int] = {}
         """Stored key -> the index of its last write in the footprint. Only `_calls` and `_kept_puts` have more."""
         self._sources: dict[StoredKey, tuple[int, ShardMap]] = {}
-        """Stored key whose value was fetched -> the node that replied, and the map that has its name."""
+        """Stored key that was read -> the node that replied, and the map that has its name."""
         self._calls: dict[StoredKey, CollectionWrites] = {}
         """Stored key that this attempt has written and used as a collection -> all its writes."""
         self._write_counts: Counter[StoredKey] = Counter()
@@ -87,6 +89,8 @@ class TransactionView:
             return plan.finish(OpResult(wire.OK, 0, result, 0), _NO_SOURCE[1])
         if op in operations.WRITES:
             self._check_writable(stored)
+        if op in (operations.PUT_IF_VERSION, operations.DELETE_IF_VERSION):
+            self._commit_alone()
         (value,) = (yield from self._read_values([key])) if needs_value(op) else (_UNFETCHED,)
         version = yield from self._read_version(key)
         if value is _UNFETCHED and version == 0:
@@ -203,7 +207,29 @@ class TransactionView:
     def _evaluate(self, key: StoredKey, op: Op) -> Generator[Step, Any, Any]:
         """Return the result that an operation has after the buffered writes to its key, and record the read."""
         yield from self._before_read([op.key])
-        return (yield from self._writes_to(key).evaluate(op))
+        result = yield from self._evaluate_pending(key, self._writes_to(key).rows, op)
+        return (yield from self._writes_to(key).evaluate(op)) if result is NOT_PENDING else result
+
+    def _evaluate_pending(self, key: StoredKey, own: Sequence[Any], op: Op) -> Generator[Step, Any, Any]:
+        if not self._pending.are_possible:
+            return NOT_PENDING
+        result = yield from self._pending.evaluate(key, own, op, self._coordinator._new_id, self._coordinator.left_s)
+        self._check_open()
+        return result
+
+    def _take_pending_values(self, stored: Sequence[StoredKey]) -> Generator[Step, Any, list[StoredKey]]:
+        """See the values that a commit group has given to these keys, and return the keys that must be fetched."""
+        for name in stored:
+            is_unknown = name not in self._seen and name not in self._calls
+            if is_unknown and (value := self._pending.value(name)) is not NOT_PENDING:
+                self._seen[name] = value
+        if rest := [name for name in stored if name not in self._seen]:
+            yield from self._pending.await_commits(rest)
+        return rest
+
+    def _commit_alone(self) -> None:
+        """Read only what is committed from now on, because a pending write has no version, and is in no range."""
+        self._coordinator.contender.may_join = False
 
     def _evaluate_headers(self, stored: Sequence[StoredKey]) -> Generator[Step, Any, None]:
         """Find the values of those keys that buffered calls have changed, again if another task changes them."""
@@ -242,6 +268,8 @@ class TransactionView:
             names = list(lacking)
             for start in range(0, len(names), YIELD_OPS):
                 yield from self._before_read(portion := names[start : start + YIELD_OPS])
+                if self._pending.are_possible and not (portion := (yield from self._take_pending_values(portion))):
+                    continue
                 found, shard_map = yield self._read_plan([lacking[name] for name in portion])
                 self._check_open()
                 for name, (version, value, source) in zip(portion, found, strict=True):
@@ -253,14 +281,18 @@ class TransactionView:
         return [self._seen[name] for name in stored]
 
     def _read_version(self, key: StoredKey) -> Generator[Step, Any, int | None]:
-        """Return the version of a checked key, 0 if it is missing, or else None if this attempt has written it.
+        """Return the version of a checked key, 0 if it is missing, or else None if its last write is uncommitted.
 
         No value is fetched. The result holds until the caller next waits, even if other tasks write to the key.
         """
         self._check_open()
         stored, reads = self._stored(key), self._footprint.reads
         if stored not in reads and stored not in self._written:
-            yield from self._read_metadata(operations.EXISTS, key)
+            if stored in self._seen and self._coordinator.contender.may_join:  # its value is pending
+                return 0 if self._seen[stored] is None else None
+            exists = yield from self._read_metadata(operations.EXISTS, key)
+            if stored not in reads and stored not in self._written:
+                return None if exists else 0
         if stored not in self._written:
             return reads[stored]
         yield from self._evaluate_headers([stored])
@@ -278,6 +310,8 @@ class TransactionView:
         named = {self._stored(key): key for key in keys}
         if unknown := [name for name in named if name not in self._footprint.reads and name not in self._written]:
             yield from self._before_read(unknown)
+            unknown = self._pending.without_pending(unknown)
+        if unknown:
             found = yield Many(operations.EXISTS, unknown, finish, timeout_s=self._coordinator.left_s(), stored=True)
             self._check_open()
             for name, version in zip(unknown, found, strict=True):
@@ -313,12 +347,16 @@ class TransactionView:
         return operations.NO_EXPIRY if left_ms is None else left_ms
 
     def _read_metadata(self, op: int, key: StoredKey) -> Generator[Step, Any, int | None]:
-        """Return the result of EXISTS, KIND or TTL on a key as it is stored, and record the read."""
+        """Return the result of EXISTS, KIND or TTL on a key without the buffered writes, and record the read."""
         stored = self._stored(key)
         yield from self._before_read([stored])
-        reply = yield One(op, key, lambda reply, _: reply, timeout_s=self._coordinator.left_s())
+        result: int | None = yield from self._evaluate_pending(key, (), Op(op, stored))
+        if result is not NOT_PENDING:
+            return result
+        reply, shard_map = yield One(op, key, lambda *both: both, timeout_s=self._coordinator.left_s())
         self._check_open()
-        result: int | None = reply.value
+        result = cast("int | None", reply.value)
+        self._sources.setdefault(stored, (reply.source, shard_map))
         self._footprint.add_read(stored, 0 if result is None or result is False else reply.version)
         if not self._footprint.reads[stored] and stored not in self._written:
             self._seen.setdefault(stored, None)  # a missing key has no value to fetch

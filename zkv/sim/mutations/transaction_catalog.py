@@ -293,7 +293,7 @@ def rule_45_scans_executed_after_their_wait(patch: Patch) -> None:
 @transaction_mutation
 def rule_46_participants_prepared_with_the_home(patch: Patch) -> None:
     """The client prepares the participants without waiting for the record."""
-    patch.edit(TransactionAttempt, "commit", "{home: shares[home]}", "shares")
+    patch.edit(TransactionAttempt, "prepare", "{home: shares[home]}", "shares")
 
 
 @transaction_mutation
@@ -471,7 +471,7 @@ def rule_48_unknown_outcome_repeated(patch: Patch) -> None:
 def rule_48_undecided_transaction_named(patch: Patch) -> None:
     """The client's next PREPARE has a participant finish a transaction whose COMMIT was only sent."""
     step = "(committed,) = yield from"
-    patch.edit(TransactionAttempt, "commit", step, f"self._decided.add(self.transaction, others); {step}")
+    patch.edit(TransactionAttempt, "decide", step, f"self._decided.add(self.transaction, others); {step}")
 
 
 @transaction_mutation

@@ -7,9 +7,9 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
-from zkv.client.contention.key_queues import Park
+from zkv.client.contention.parking import Park
 from zkv.client.namespaces import in_namespace
-from zkv.client.plans import Begin, Cancel, FetchMap, Many, One, Pause, Procedure, Protected, WaitAny
+from zkv.client.plans import Begin, Cancel, Detach, FetchMap, Many, One, Pause, Procedure, Protected, WaitAny
 from zkv.client.translate import call_of, outcome_of
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
@@ -113,6 +113,11 @@ class Interpreter:
             self.client.sim.clock.after(1000 * step.seconds / self.client.rate, self.start)
         elif isinstance(step, Park):
             self._park(step)
+        elif isinstance(step, Detach):
+            self.client.sim.clock.after(
+                0.0, Interpreter(self.client, step.steps, lambda: None, self._before_call).start
+            )
+            self._advance(lambda: True)
         elif isinstance(step, Protected):
             self._procedures.append(step.steps)
             self._advance(lambda: None)
@@ -178,7 +183,7 @@ class Interpreter:
                 is_parked = False
                 clock.after(0.0, self.start)
 
-        step.ticket.wake = wake
+        step.sleeper.wake = wake
         self.client.sim.counters["waits for a turn"] += 1
         clock.after(max(1000 * step.seconds / self.client.rate, MIN_PARK_MS), wake)
 

@@ -1,0 +1,101 @@
+"""Commit a group in a thread or task of its own, which no member's deadline or interruption can stop (SAFETY 68)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from zkv.client.contention.shared import SharedState
+from zkv.client.plans import Procedure
+from zkv.client.transactions.commit import Conflict, TransactionAttempt
+from zkv.client.transactions.contender import LATE_CLEANUP_S
+from zkv.client.transactions.footprint import Footprint
+from zkv.client.transactions.group_commit.groups import CommitGroup
+from zkv.core import operations
+from zkv.core.client.calls import OpResult
+from zkv.errors import ZkvError
+
+IDLE_MS: Final = 15.0
+GATHER_MS: Final = 60.0
+"""A group is sealed when no member has joined for the first time, or when it has been open for the second."""
+
+
+class GroupCommitter:
+    """The commit of one group."""
+
+    def __init__(
+        self, group: CommitGroup, shared: SharedState, attempt: TransactionAttempt, new_id: Callable[[], bytes]
+    ) -> None:
+        """It takes over the id and the locks of `attempt`, which belongs to the first member."""
+        self.group, self._shared, self._new_id = group, shared, new_id
+        self._is_deciding = False
+        self._attempt = attempt.hand_over(self._left_s, self._cleanup_s)
+
+    def run(self, shards: int) -> Procedure[None]:
+        """Wait until the group is sealed, commit it, and give each member its outcome."""
+        group = self.group
+        try:
+            try:
+                yield from group.sealed.wait(lambda: min(group.joined_ms + IDLE_MS, group.opened_ms + GATHER_MS))
+                self._shared.groups.seal(group)
+                self._deliver((yield from self._commit(shards)))
+            except Conflict:
+                self._fail(None)
+            except ZkvError as error:
+                self._fail(error)
+            yield from self._attempt.abort()  # before the members try again
+        finally:
+            self._shared.groups.end(group)
+
+    def _commit(self, shards: int) -> Procedure[dict[int, OpResult]]:
+        """Commit in two phases even in one shard, so that the keys are locked before the members are bound."""
+        group, attempt, whole = self.group, self._attempt, Footprint()
+        for member in group.members:
+            whole.ops += member.ops
+            whole.needs_versions |= member.footprint.needs_versions
+            for key, version in member.reads.items():
+                whole.add_read(key, version)
+        if whole.is_stale or group.is_abandoned:
+            raise Conflict
+        shares = whole.shares(shards)
+        yield from attempt.drop_lost_locks(self._new_id)
+        try:
+            # The home's keys are free first, and most members depend on its node anyway.
+            prepared = yield from attempt.prepare(shares, max(shares, key=lambda shard: len(shares[shard].ops)))
+        except Conflict:
+            for shard in shares.keys() & attempt.contended:
+                self._shared.hot_keys.add(shares[shard].keys)
+            raise
+        self._is_deciding = self._shared.groups.bind(group)
+        if not self._is_deciding:
+            raise Conflict
+        needs_versions = whole.needs_versions or group.has_outside_readers
+        return (yield from attempt.decide(prepared, writes=True, needs_versions=needs_versions))
+
+    def _deliver(self, replies: Mapping[int, OpResult]) -> None:
+        first, versions = 0, {}
+        for member in self.group.members:
+            member.replies = [replies[place] for place in range(first, first + len(member.ops))]
+            first += len(member.ops)
+            for op, reply in zip(member.ops, member.replies, strict=True):
+                versions[op.key] = 0 if op.op == operations.DELETE else reply.version
+        for key, writes in self.group.writes.items():
+            writes.version = versions[key]
+
+    def _fail(self, error: ZkvError | None) -> None:
+        for member in self.group.members:
+            member.error = error
+            member.is_bound &= error is not None and error.outcome_unknown
+
+    def _left_s(self) -> float:
+        """Return the timeout of the next step. Raises `Conflict` if it must not be sent."""
+        group = self.group
+        until_ms = max(member.deadline_ms for member in group.members) if self._is_deciding else group.prepare_by_ms
+        if (left_ms := until_ms - self._shared.clock()) <= 0 or group.is_abandoned:
+            raise Conflict
+        return left_ms / 1000
+
+    def _cleanup_s(self) -> float:
+        """Return the timeout of an ABORT or FINISH, for which all members wait."""
+        left_s = (self.group.prepare_by_ms - self._shared.clock()) / 1000
+        return max(left_s, LATE_CLEANUP_S + self._shared.round_trip_bound_ms() / 1000)

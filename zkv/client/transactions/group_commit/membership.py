@@ -1,0 +1,117 @@
+"""Commit one run of a transaction as the member of a group, if that is possible and useful (SAFETY 68).
+
+Invariant: the only error that a member takes from its group is an unknown outcome. After any other error, it commits
+alone, and so gets only an error of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import copy
+from typing import Final
+
+from zkv.client.contention.key_queues import LAPSE_MS
+from zkv.client.contention.parking import Flag
+from zkv.client.contention.shared import SharedState
+from zkv.client.plans import Detach, Procedure
+from zkv.client.transactions.commit import TransactionAttempt
+from zkv.client.transactions.contender import Contender
+from zkv.client.transactions.footprint import Footprint
+from zkv.client.transactions.group_commit.committer import GroupCommitter
+from zkv.client.transactions.group_commit.groups import OVERDUE_MS, Member, Rerun, fits_group, written_keys
+from zkv.client.transactions.group_commit.pending_reads import PendingReads, is_predictable
+from zkv.client.transactions.lockless_reads import only_read
+from zkv.core.client.calls import OpResult
+from zkv.core.protocol.steps import Op
+from zkv.errors import ClosedError, TimedOut
+
+MIN_LEFT_MS: Final = 180.0
+"""A transaction with less time commits alone. Any other gives its group half of its time to prepare."""
+PREPARE_ROUND_TRIPS: Final = 4
+"""Each of the two rounds of PREPARE goes to primaries and from there to their backups."""
+
+
+class Membership:
+    """The attempt of one run to commit with a group."""
+
+    def __init__(
+        self, shared: SharedState, contender: Contender, attempt: TransactionAttempt, new_id: Callable[[], bytes]
+    ) -> None:
+        self._shared, self._contender, self._attempt, self._new_id = shared, contender, attempt, new_id
+
+    def commit(
+        self, footprint: Footprint, ops: Sequence[Op], pending: PendingReads, left_s: Callable[[], float]
+    ) -> Procedure[list[OpResult] | None]:
+        """Validate the reads of a run, execute `ops`, and return their results. Raises `Rerun`.
+
+        Return None if the run must commit alone. Its footprint then has all its reads.
+        """
+        self._attempt.check_process()
+        for _ in range(2):  # if the present groups cannot take it, it may open the next one
+            pending.settle()
+            member = self._new_member(footprint, ops, 1000 * left_s()) if ops or pending.reads else None
+            if member is not None and (replies := (yield from self._commit_as(member, pending))) is not None:
+                return replies
+            groups = [read.writes.group for read in pending.reads]
+            if ops and self._contender.ticket.has_turn and not self._attempt.has_locks:
+                groups += self._shared.groups.conflicting(footprint.keys, written_keys(ops))
+            if not groups:
+                break
+            yield from self._contender.await_groups(groups)
+        pending.settle()
+        if pending.reads:
+            raise Rerun
+        return None
+
+    def _new_member(self, footprint: Footprint, ops: Sequence[Op], left_ms: float) -> Member | None:
+        shared, contender = self._shared, self._contender
+        if not (contender.may_join and fits_group(footprint)) or footprint.ranges or footprint.is_stale:
+            return None
+        if left_ms < MIN_LEFT_MS or any(map(shared.is_silent, footprint.shares(contender.shards))):
+            return None
+        prepare_ms = min(left_ms / 2, LAPSE_MS + PREPARE_ROUND_TRIPS * shared.round_trip_bound_ms())
+        now_ms = shared.clock()
+        return Member(footprint, ops, now_ms + prepare_ms, now_ms + left_ms, Flag(shared.clock))
+
+    def _is_worth_a_group(self, member: Member) -> bool:
+        """Return whether others wait for the run's keys, and could join if they read what it has read."""
+        return (
+            self._contender.is_awaited
+            and not only_read(member.ops)
+            and all(is_predictable(op) for op in member.ops if op.key in member.reads)
+        )
+
+    def _commit_as(self, member: Member, pending: PendingReads) -> Procedure[list[OpResult] | None]:
+        """Join a group, and return the results of the member's operations, or None if no group can take it."""
+        shared, groups, attempt = self._shared, self._shared.groups, self._attempt
+        try:
+            may_open = self._is_worth_a_group(member)
+            if new := groups.join(member, pending.reads, may_open=may_open, has_locks=attempt.has_locks):
+                committer = GroupCommitter(new, shared, attempt, self._new_id)
+                if not (yield Detach(committer.run(self._contender.shards))):
+                    self._contender.may_join = False
+                    groups.leave(member)
+            if (group := member.group) is None:
+                return None
+            self._contender.ticket.release()
+            if not shared.queues.any_busy(list(group.writes)):
+                group.sealed.set()
+            yield from member.ended.wait(lambda: min(member.prepare_by_ms + OVERDUE_MS, member.deadline_ms))
+            if member.replies is None and not groups.leave(member):
+                yield from member.ended.wait(lambda: member.deadline_ms)
+        except ClosedError as error:
+            error.outcome_unknown = not groups.leave(member) and not only_read(member.ops)
+            raise
+        except BaseException:
+            groups.leave(member)
+            raise
+        return self._outcome_of(member)
+
+    def _outcome_of(self, member: Member) -> list[OpResult]:
+        if member.replies is not None:
+            return member.replies
+        if member.is_bound and not only_read(member.ops):
+            text = "no reply came in time to the commit of the transaction: see `zkv status`, or raise timeout_s"
+            raise copy(member.error) or TimedOut(text, outcome_unknown=True)
+        self._contender.may_join &= member.error is None
+        raise Rerun
