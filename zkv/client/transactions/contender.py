@@ -29,6 +29,8 @@ from zkv.values.codes import short
 RESERVE_MS: Final = 200.0
 RESERVE_TURNS: Final = 3
 """A transaction stops waiting when it has this time left, or that of so many turns, but not before half of its time."""
+GROUP_TURN_MS: Final = 150.0
+"""The turn of a commit group's member ends before the commit, so it counts as at least this long."""
 LATE_CLEANUP_S: Final = 0.25
 """The timeout of an ABORT or FINISH after the deadline, besides the round trip to the cluster."""
 MAX_REMEMBERED_FUNCTIONS: Final = 1024
@@ -119,8 +121,11 @@ class Contender:
         return not all(group.writes.keys().isdisjoint(reads) for group in groups)
 
     def _wait(self) -> Generator[Step, Any, None]:
+        def usual_end_ms(turn_ms: float) -> float:
+            return self._last_start_ms(max(turn_ms, GROUP_TURN_MS) if self._shared.groups.recent else turn_ms)
+
         if self._waits and (
-            (yield from self.ticket.wait(self._last_start_ms))
+            (yield from self.ticket.wait(usual_end_ms))
             # The next turn may be shorter than the last, so it still takes one that nobody else wants.
             or (self._shared.clock() < self._last_start_ms() and self.ticket.give_way())
             or (yield from self.ticket.wait(lambda _: self._last_start_ms()))

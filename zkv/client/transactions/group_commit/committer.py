@@ -16,8 +16,9 @@ from zkv.core.client.calls import OpResult
 from zkv.errors import ZkvError
 
 IDLE_MS: Final = 15.0
+"""A group is sealed when no member has joined for this long."""
 GATHER_MS: Final = 60.0
-"""A group is sealed when no member has joined for the first time, or when it has been open for the second."""
+"""The longest time for which a group is open."""
 
 
 class GroupCommitter:
@@ -36,7 +37,7 @@ class GroupCommitter:
         group = self.group
         try:
             try:
-                yield from group.sealed.wait(lambda: min(group.joined_ms + IDLE_MS, group.opened_ms + GATHER_MS))
+                yield from group.sealed.wait(self._seal_ms)
                 self._shared.groups.seal(group)
                 self._deliver((yield from self._commit(shards)))
             except Conflict:
@@ -46,6 +47,12 @@ class GroupCommitter:
             yield from self._attempt.abort()  # before the members try again
         finally:
             self._shared.groups.end(group)
+
+    def _seal_ms(self) -> float:
+        """Return the time at which the group is sealed. Most of its time must be left for its PREPAREs."""
+        group = self.group
+        gather_ms = min(GATHER_MS, (group.prepare_by_ms - group.opened_ms) / 4)
+        return min(group.joined_ms + IDLE_MS, group.opened_ms + gather_ms)
 
     def _commit(self, shards: int) -> Procedure[dict[int, OpResult]]:
         """Commit in two phases even in one shard, so that the keys are locked before the members are bound."""
