@@ -7,6 +7,7 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,6 +18,7 @@ from zkv.client.contention import hot_keys, key_queues
 from zkv.client.namespaces import stored_key
 from zkv.client.recipes.lock_record import LOCK_PREFIX
 from zkv.client.transactions.commit import TransactionAttempt
+from zkv.client.transactions.group_commit.groups import CommitGroups
 from zkv.core import operations
 from zkv.core.limits import OLD_TRANSACTION_BYTES
 
@@ -334,3 +336,36 @@ def test_update_of_a_hot_key_has_the_same_effect(cluster, size, ttl_s):
         with pytest.raises(ZeroDivisionError):
             kv.update("missing", lambda _: 1 / 0)
         assert kv.delete("missing").existed
+
+
+@pytest.mark.parametrize("mishap", ["first client closed", "no thread"])
+def test_rule_68_members_commit_whatever_happens_to_the_first(cluster, monkeypatch, mishap):
+    def bind_and_close(*arguments):
+        is_bound = bind(*arguments)
+        first.close()
+        return is_bound
+
+    def refuse(_):
+        raise RuntimeError("can't start new thread")
+
+    for name in ("committer.IDLE_MS", "committer.GATHER_MS", "membership.LAPSE_MS"):
+        monkeypatch.setattr(f"zkv.client.transactions.group_commit.{name}", 1000 * WAIT_S)
+    bind, options = CommitGroups.bind, {"timeout_s": WAIT_S, "namespace": mishap.split()[0]}
+    with cluster.client(**options) as first, cluster.client(**options) as kv, ThreadPoolExecutor(3) as pool:
+        counter(kv, "own")
+        blocker, futures = kv._shared_state().queues.new_ticket(), []
+        blocker.try_take((), [_stored(kv, "total")])
+        for client in (first, kv, kv):
+            futures.append(pool.submit(counter, client, f"own{len(futures)}"))
+            eventually(lambda: waiting_in(kv) == len(futures), "the thread waits")
+        if mishap == "no thread":
+            threads = SimpleNamespace(
+                Lock=threading.Lock, Thread=type("Refused", (threading.Thread,), {"start": refuse})
+            )
+            monkeypatch.setattr("zkv.client.sync_client.threading", threads)
+        else:
+            monkeypatch.setattr(CommitGroups, "bind", bind_and_close)
+        blocker.release()
+        errors = [future.exception() for future in futures]
+        assert (errors[1:], kv.get("total")) == ([None, None], 4)
+        assert errors[0] is None or (mishap != "no thread" and errors[0].outcome_unknown)

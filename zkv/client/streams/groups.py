@@ -329,7 +329,7 @@ class TransactionGroupOperations:
 
         If one of them has been completed, released or taken by another worker, or if the group no longer exists,
         `transact` raises LockLost and writes nothing. The writes of the transaction therefore take effect at most once
-        for each entry. The transactions that complete entries of one stream commit one at a time.
+        for each entry. The transactions that complete entries of one stream take turns.
 
         >>> billing = kv.stream("orders").group("billing")
         >>> added = kv.stream("orders").add(30)
