@@ -89,6 +89,15 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     65: ("generations of cache leases ended", "takeovers that waited for caches"),
     66: ("reads served from a cache", "writes of caching clients with an unknown outcome"),
     67: ("copies set aside", "disks lost", "stale copies loaded"),
+    68: (
+        "commit groups of several members",
+        "commit groups merged",
+        "commit groups that took over locks",
+        "commit groups that a member has left",
+        "commit groups with an error",
+        "commit groups with drafts",
+        "commit groups with a member that only reads",
+    ),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

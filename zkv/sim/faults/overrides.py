@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from zkv.client.transactions import collection_writes, commit, portions
+from zkv.client.transactions.group_commit import committer
+from zkv.client.transactions.group_commit import groups as commit_groups
 from zkv.core import features, shardmap
 from zkv.core.client import replica_selection, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
@@ -94,6 +96,8 @@ def random_limits(rng: random.Random) -> Iterator[None]:
     ]
     if copy.random() < 0.25:  # like a very busy node, which forgets versions before a slow client asks for them
         chosen.append((locks.FinishedIntents, "add", lambda *_: None))
+    chosen.append((committer, "IDLE_MS", copy.choice((committer.IDLE_MS, committer.GATHER_MS))))  # for slow links
+    chosen.append((commit_groups, "MAX_MEMBERS", copy.choice((3, *[commit_groups.MAX_MEMBERS] * 3))))
     with overridden(chosen):
         yield
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zkv.checkers.serializability import NOT_DONE, OK, Append, Read, Transaction
@@ -11,6 +12,7 @@ from zkv.gateway import limits
 from zkv.gateway.resends import RESENT
 from zkv.sim.gateway.redis import CLOSED, Redis, outcome_of
 from zkv.sim.gateway.servers import Servers
+from zkv.sim.hosts.host import Host
 
 STRINGS: Final = "text1", "text2", "rq:text"
 LISTS: Final = "list1", "rq:list"
@@ -118,12 +120,20 @@ class Appends:
         key = self._rng.choice(KEYS)
         await self.pipeline([Command(key, self._part.unique()) for _ in range(self._rng.choice((1, 3)))])
 
-    async def transaction(self) -> None:
+    async def crowd(self) -> None:
+        """Send several EXECs that write the same key to one gateway."""
+        with self._part.connect() as redis:
+            await self._part.crowd([partial(self.transaction, redis.server, self._rng.choice(KEYS))])
+
+    async def transaction(self, server: Host | None = None, hot_key: str = "") -> None:
         """Run an EXEC, often after reading watched keys. Those reads then count as a part of it."""
         part, rng = self._part, self._rng
         commands = self._commands(rng.choice((1, 2, 4)))
         watched = [Command(key) for key in rng.sample(KEYS, rng.choice((0, 1, 1, 2)))]
-        with part.connect() as redis:
+        if hot_key:
+            commands.insert(0, Command(hot_key, part.unique()))
+            watched *= rng.random() < 0.2
+        with part.connect() if server is None else Redis(server) as redis:
             seen = []
             for read in watched:
                 await redis.pipeline(f"WATCH {read.key}")  # if this fails, the EXEC must fail too

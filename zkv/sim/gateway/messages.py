@@ -56,7 +56,8 @@ class Messages:
         with part.connect() as redis:
             await redis(f"SELECT {database}")
             if rng.random() < 0.15:
-                await redis("WATCH sent", f"SET sent {word}", "MULTI", f"PUBLISH news1 never-{word}", "EXEC")
+                await redis("WATCH sent", f"SET sent {word}")  # if the SET fails, the EXEC would rightly commit
+                await redis("MULTI", f"PUBLISH news1 never-{word}", "EXEC")
             if is_exec := rng.random() < 0.5:
                 commands = ["MULTI", *commands, f"SETRANGE sent 0 {word}", "EXEC"]
             *_, reply = await redis.pipeline(*commands)

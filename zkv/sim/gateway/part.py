@@ -22,6 +22,7 @@ class GatewayPart(Servers):
         *(f"gateways {what}" for what in ("killed", "stopped", "paused", "cut off", "that passed their trials")),
         *(f"Redis commands with the outcome {outcome}" for outcome in ("ok", "not done", "unknown")),
         "commands held beyond their deadline",
+        "commit groups of gateways",
         "resent writes refused",
         "EXECs that a WATCH has stopped",
         "items of blocking pops",
@@ -46,12 +47,12 @@ class GatewayPart(Servers):
             pops.wait_in_line,
             *self.rng.sample(private, 3),
         ]
-        self._trials += self._outage, appends.read_all, pops.count_items
+        self._trials += appends.crowd, self._outage, appends.read_all, pops.count_items
         shared: list[Activity] = [appends.pipeline, appends.transaction]
         self._in_outages = [*shared, *[appends.append_to_one_key] * 3, appends.resend, pops.pop, messages.publish]
         roles: list[list[Activity]] = [
             shared,
-            [*shared, appends.resend, appends.read_strings],
+            [*shared, appends.resend, appends.read_strings, appends.crowd],
             [appends.resend, appends.pipeline],
             [pops.push, pops.pop],
             [messages.publish, messages.subscribe],

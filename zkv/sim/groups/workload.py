@@ -82,6 +82,8 @@ class GroupWorkload(ClientWorkload):
         def add() -> Procedure[None]:
             yield Pause(self.rng.expovariate(1 / self.pause_s))
             if self.rng.random() < 0.2:
+                for _ in range(self.rng.choice((0, 0, 3))):  # these may form a commit group
+                    self._run(owner.process, self.actors.add_in_transaction(owner, self.streams))
                 yield from self.actors.add_in_transaction(owner, self.streams)
             else:
                 yield from self.actors.add(owner, self.rng.choice(self.streams), self.rng.choice(self.batches))

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import count, product
 from typing import Any, ClassVar, Final
@@ -20,15 +20,18 @@ from zkv.checkers.serializability import Transaction
 from zkv.checkers.violations import Violation
 from zkv.client.transactions.commit import CLEANUP_S
 from zkv.client.transactions.contender import LATE_CLEANUP_S
+from zkv.client.transactions.group_commit.committer import GroupCommitter
+from zkv.client.transactions.group_commit.groups import CommitGroup
 from zkv.core.settings import ClusterSettings
 from zkv.errors import OutOfMemory, TimedOut, Unavailable
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.faults.overrides import whole_transactions_if_far
 from zkv.sim.faults.rare_schedules import has_high_latency
-from zkv.sim.hosts.host import Host
+from zkv.sim.hosts.host import Host, current_host
 from zkv.sim.hosts.substitutes import simulated
 from zkv.sim.mutations.patch import Patch
 from zkv.sim.run import Part
+from zkv.sim.transactions.commit_groups import has_committed_several
 from zkv.sim.variants.transaction_run import ClientPart, end_excess_latency
 
 Activity = Callable[[], Coroutine[Any, Any, object]]
@@ -73,6 +76,7 @@ class HostPart(Part):
         """The two hosts that suffer faults. One that has ended is replaced."""
         self.history: list[Transaction] = []
         self._tasks: list[tuple[Host, asyncio.Task[None]]] = []
+        self._commit_groups: list[tuple[Host, CommitGroup]] = []
         self._numbers = count(10_000)
         self.timeout_s = min(max(0.3, 0.06 * sim.network.latency_ms[1], 0.3 * sim.work_ms), 3.0)
         """Enough for a call in a healthy cluster, but so short that many outages last longer."""
@@ -91,8 +95,16 @@ class HostPart(Part):
         run.stable_ms = 100.0
         run.checks_silent_failover = False
 
-    def overrides(self) -> AbstractContextManager[Patch]:
-        return simulated(self.sim.seed, self.hosts)
+    @contextmanager
+    def overrides(self) -> Iterator[Patch]:
+        def record(committer: GroupCommitter, shards: int) -> Any:
+            if Host.current is not None and Host.current in self.hosts:
+                self._commit_groups.append((Host.current, committer.group))
+            return run(committer, shards)
+
+        with simulated(self.sim.seed, self.hosts) as patch:
+            run = patch.set(GroupCommitter, "run", record)
+            yield patch
 
     def start(self) -> None:
         self.targets += self.start_target(), self.start_target()
@@ -129,6 +141,11 @@ class HostPart(Part):
         return task
 
     # --- For activities -----------------------------------------------------------------------------------------------
+
+    async def crowd(self, activities: Sequence[Activity]) -> None:
+        """Run some of these activities at once, so that their transactions form commit groups (SAFETY 68)."""
+        chosen = self.rng.choices(activities, k=self.rng.randint(4, 7))
+        await asyncio.gather(*(self.once(current_host(), activity) for activity in chosen))
 
     @property
     def now_ms(self) -> float:
@@ -232,8 +249,15 @@ class HostPart(Part):
                 self._wait_for_tasks()
                 self.complete(host, self.attempt_all(trials))
             sim.counters[f"{self.noun} that passed their trials"] += 1
+            self._check_commit_groups()
         for host in self.hosts:
             host.kill()
+
+    def _check_commit_groups(self) -> None:
+        groups = self._commit_groups
+        if not self.run.wait(lambda: all(group.ended.is_set for host, group in groups if host.alive), LIMIT_MS):
+            raise Violation("no-convergence", f"a commit group of the {self.noun} does not end after healing")
+        self.sim.counters[f"commit groups of {self.noun}"] += sum(has_committed_several(group) for _, group in groups)
 
     def complete(self, host: Host, work: Coroutine[Any, Any, None]) -> None:
         """Run the simulation until a coroutine has ended."""

@@ -20,6 +20,7 @@ class RecipePart(Programs):
         *(f"programs {what}" for what in ("killed", "paused", "cut off", "that passed their trials")),
         *(f"calls of {name}" for name in ("one operation", "update", "transact", "an atomic pipeline")),
         *(f"locks {what}" for what in ("acquired", "renewed", "lost")),
+        "commit groups of programs",
         "tasks cancelled",
         "mirrors checked",
     )
@@ -28,7 +29,9 @@ class RecipePart(Programs):
         calls, locks, mirrors = Calls(self), Locks(self), Mirrors(self)
         private: list[Activity] = [calls.cancel_write, calls.cancel_pop, calls.update_expiring, mirrors.follow_unasked]
         private += locks.take_over, locks.share, locks.cancel
-        self._trials = [calls.read_all, calls.update, calls.cancel_write, *self.rng.sample(private, 3)]
+        members: list[Activity] = [*[calls.transact] * 4, calls.batch, calls.update]
+        crowd = partial(self.crowd, [partial(self.interrupt, work) for work in members])
+        self._trials = [crowd, calls.read_all, calls.update, calls.cancel_write, *self.rng.sample(private, 3)]
         if self.sim.settings.history_bytes < 2**20:
             self._trials.append(mirrors.fall_behind)
         self._trials += *[locks.lose_reply] * 3, calls.stall
@@ -39,7 +42,7 @@ class RecipePart(Programs):
             [mirrors.write, mirrors.follow],
         ]
         self._roles: list[list[Activity]] = [[partial(self.interrupt, work) for work in role] for role in shared]
-        self._roles.append([*private, *[calls.gather, calls.cancel_write] * 3])
+        self._roles.append([*private, *[calls.gather, calls.cancel_write, crowd] * 3])
         self._roles.append(self.rng.choice(self._roles))
         super().start()
 

@@ -11,7 +11,8 @@
 - `scans`: listing, counting and deleting the keys that have a prefix, with the production client's code.
 - `followers`: producers and followers of streams, and the check of every delivery.
 - `waiters`: every way to wait, and the check that each waiter is woken promptly.
-- `crowds`: more callers of one client on one key than any window has room for, and the check that they take turns.
+- `crowds`: many callers of one client on the same keys, which take turns and form commit groups.
+- `commit_groups`: records the members of each commit group.
 - `stopped_jobs`: workers that are always stopped, and the check that their job becomes a dead letter.
 - `namespace`: puts all these clients into one namespace.
 - `committers`: what the production coordinator needs of a simulated client.

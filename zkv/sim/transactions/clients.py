@@ -124,7 +124,8 @@ class ClientWorkload(ABC):
         """Sometimes kill or pause a client before it sends a step, or while the step is in flight."""
         rng = self.rng
         # With nodes of zkv 0.3, which have no namespaces in braces, a client locks and prepares missing watched keys.
-        if plan.op == operations.PREPARE and is_one_shard(InNamespace.namespace) and not self.actions.has_old_nodes:
+        needs_one_step = is_one_shard(InNamespace.namespace) and not self.actions.has_old_nodes
+        if plan.op == operations.PREPARE and needs_one_step and plan is not self.actions.groups.last_step:
             raise Violation("wrong-shard", f"a transaction in {InNamespace.namespace} does not commit in one step")
         if plan.op in operations.STEPS and plan.op != operations.ABORT and self._in_fault_phase():
             self._abort_at_random(client, plan)
@@ -228,7 +229,13 @@ class ClientWorkload(ABC):
         }
 
     def _leftovers(self) -> Iterator[str]:
-        """Describe each record and intent on a replica whose resolution needs only writable shards."""
+        """Describe each record and intent on a replica whose resolution needs only writable shards.
+
+        A commit group that has not ended counts too.
+        """
+        for client in self._clients:
+            if client.alive and self.actions.has_commit_group(client):
+                yield f"{client.pid} has a commit group"
         writable = self._writable_shards()
         for shard in sorted(writable):
             for process in map(self.sim.by_boot.__getitem__, self.sim.map.shards[shard].replicas):

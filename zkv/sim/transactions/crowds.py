@@ -1,18 +1,24 @@
-"""Start more transactions on one key in one client than any window on their path has room for (SAFETY 58)."""
+"""Start many transactions on the same keys in one client.
+
+A large crowd has more callers than any window on their path has room for (SAFETY 58). A small one mixes all kinds of
+transactions, so that they meet in commit groups (SAFETY 68).
+"""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from zkv.checkers.violations import Violation
 from zkv.client.contention.key_queues import LAPSE_MS
-from zkv.client.plans import Procedure
+from zkv.client.plans import Pause, Procedure
 from zkv.core.client.sending import WINDOW
 from zkv.errors import ZkvError
 from zkv.sim.processes import ClientProcess
-from zkv.sim.transactions.functions import Actions, RecordingTransaction
+from zkv.sim.transactions.collection_actions import CollectionActions, Name
+from zkv.sim.transactions.functions import Action, Actions, Function, RecordingTransaction
 
 SHARE_OF_RUNS: Final = 0.3
 CALLERS: Final = 3 * WINDOW
@@ -22,7 +28,7 @@ MAX_RUNS: Final = 2.5
 
 
 class Crowds:
-    """The crowds of one run. Their transactions are part of its history."""
+    """The large crowds of one run. Their transactions are part of its history."""
 
     def __init__(self, actions: Actions, run: Callable[[ClientProcess, Procedure[None]], None]) -> None:
         self._actions, self._run, self._sim = actions, run, actions.sim
@@ -69,3 +75,52 @@ class Crowds:
         if runs > MAX_RUNS * CALLERS and longest_gap_ms < LAPSE_MS:  # over slower links, turns lapse
             raise Violation("unavailable", f"{CALLERS} transactions on one key ran {runs} times: {outcomes}")
         self._sim.counters["crowds checked"] += 1
+
+
+class SmallCrowds:
+    """The small crowds of one run. Most of their functions update one of two cells, or both, and then do more."""
+
+    def __init__(
+        self,
+        actions: Actions,
+        collections: CollectionActions,
+        run: Callable[[ClientProcess, Procedure[None]], None],
+        others: Sequence[Action] = (),
+    ) -> None:
+        """`others` are further actions that may be part of a crowd."""
+        self._actions, self._collections, self._run, self._rng = actions, collections, run, actions.rng
+        self._others = [*actions.transactions, *[actions._pipeline, collections._atomic_pipeline] * 3]
+        self._others += collections._blind, collections._short, *others
+
+    def gather(self, client: ClientProcess) -> Procedure[None]:
+        """Start the callers of one crowd."""
+        actions, rng = self._actions, self._rng
+        calls = partial(self._call_model, rng.choice(self._collections.names))
+        functions: list[Function] = [actions._append, actions._transfer, actions.count, actions._swap, *[calls] * 5]
+        rests, other = rng.sample(functions, rng.choice((0, 1, 1, 2))), rng.choice(self._others)
+        other_share = rng.choice((0.0, 0.0, 0.2, 0.2, 0.8))
+        hot = actions.cells[: rng.choice((1, 2))]
+        for _ in range(rng.randint(5, 10)):
+            cells = rng.sample(hot, rng.choice((1, 1, len(hot))))
+            action = other if rng.random() < other_share else self._updating(cells, rests)
+            self._run(client, action(client))
+            yield Pause(rng.choice((0.0, 0.0, 0.0, 0.001)))
+
+    def _updating(self, cells: Sequence[bytes], rests: Sequence[Function]) -> Action:
+        actions, rng = self._actions, self._rng
+
+        def function(tx: RecordingTransaction) -> Procedure[None]:
+            yield from tx.get(*cells)
+            for key in cells if rng.random() < 0.9 else ():
+                tx.put(key, actions._new_value(), actions._ttl_ms())
+            if rests:
+                yield from rng.choice(rests)(tx)
+
+        def action(client: ClientProcess) -> Procedure[None]:
+            yield from actions.transact(client, function, 1.5)
+
+        return actions._transaction_of(function) if rng.random() < 0.4 else action
+
+    def _call_model(self, name: Name, tx: RecordingTransaction) -> Procedure[None]:
+        for _ in range(self._rng.choice((1, 2, 3))):
+            yield from self._collections._call(tx, self._collections._any_call(name, is_plain=False))

@@ -30,6 +30,7 @@ from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import ConditionFailed, LockLost, OutOfMemory, TimedOut, Unavailable, UsageError, WrongType, ZkvError
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess
+from zkv.sim.transactions.commit_groups import GroupRecorder
 from zkv.sim.transactions.committers import SimCommitter
 from zkv.sim.transactions.history import LIST, Observation, SeenRange
 from zkv.sim.transactions.interruptions import INTERRUPTIONS, ProcedureSupervisor
@@ -135,7 +136,8 @@ class Actions:
         """`expires` says whether keys may get a TTL."""
         self.sim, self.rng, self.timeline = sim, rng, timeline
         self.observations: list[Observation] = []
-        self.supervisor = ProcedureSupervisor(rng, sim.counters)
+        self.groups = GroupRecorder(timeline.members, sim.counters)
+        self.supervisor = ProcedureSupervisor(rng, sim.counters, self.groups.follow)
         self.size = rng.choice((2, 3, 3, 6))
         """The number of keys in a family, which determines the contention."""
         self.accounts = [b"account%d" % number for number in range(self.size)]
@@ -189,7 +191,7 @@ class Actions:
         return self.rng.choice(self.ttls_ms)
 
     def _timeout_s(self) -> float:
-        return self.rng.choice((0.15, 0.6, 1.5, 3.0))
+        return self.rng.choice((0.15, 0.2, 0.6, 1.5, 1.5, 3.0))
 
     def _bounds(self) -> Bounds:
         rng = self.rng
@@ -206,6 +208,7 @@ class Actions:
 
     def end(self, seen: Observation, outcome: str) -> None:
         """Record an outcome, unless a shard was reset: that voids transactions and their records (SAFETY 33)."""
+        seen.returned_moment = self.timeline.moment
         if outcome != UNKNOWN and not self.sim.counters["shards reset"]:
             seen.lists.outcome, seen.lists.end_ms = outcome, self.sim.clock.now_ms
             seen.last_moment = self.timeline.moment
@@ -231,6 +234,11 @@ class Actions:
                 self._committers[client.pid].ignore_features()
         return self._committers[client.pid]
 
+    def has_commit_group(self, client: ClientProcess) -> bool:
+        """Return whether a client has a commit group that has not ended."""
+        committer = self._committers.get(client.pid)
+        return committer is not None and not all(group.ended.is_set for group in committer.shared.groups.recent)
+
     def transact(
         self,
         client: ClientProcess,
@@ -250,7 +258,7 @@ class Actions:
         def body(footprint: Footprint, attempt: TransactionAttempt) -> Procedure[Any]:
             self.end(attempts[-1], NOT_DONE)  # so a function that commits twice fails the check (SAFETY 48)
             attempts.append(self.begin(client))
-            footprints[:] = [footprint]
+            footprints[:], self.groups.runs[footprint] = [footprint], attempts[-1]
             counters["attempts after a conflict"] += coordinator.conflicts > 0
             counters["attempts that locked first"] += attempt.has_locks
             return (yield from function(RecordingTransaction(attempts[-1], coordinator, footprint, attempt)))
@@ -258,7 +266,8 @@ class Actions:
         try:
             committed = yield from self.supervisor.run(coordinator.run(body), attempts)
         except INTERRUPTIONS:
-            return None  # its outcome stays unknown
+            self.end(attempts[-1], UNKNOWN)
+            return None
         except GaveUp:
             counters["functions that raised"] += 1
             attempts[-1].discard_writes()
@@ -410,7 +419,7 @@ class Actions:
             ops[:] = [Op(operations.GET, key) for key in self._some(self._lists()) if rng.random() < 0.5]
             for key in rng.choices(self._lists(), k=rng.randint(0 if ops else 1, 3)):
                 ops.append(Op(operations.APPEND, key, self._new_element(tx.seen, key)))
-                tx.seen.appended.append(ops[-1].value.strip())
+                tx.seen.appended.append((key, ops[-1].value))
             if rng.random() < 0.3:
                 key = rng.choice(self.cells)
                 ops.append(Op(operations.PUT_IF_ABSENT, key, self._new_value(), 0, self._ttl_ms()))
@@ -475,7 +484,7 @@ class Actions:
             plan.op = operations.INCR_WITH_TTL if plan.ttl_ms else operations.INCR
         elif key.startswith(LIST):
             plan.op, plan.value = operations.APPEND, self._new_element(seen, key)
-            seen.appended.append(plan.value.strip())
+            seen.appended.append((key, plan.value))
         elif rng.random() < 0.6:
             plan.op, plan.value, plan.ttl_ms = operations.PUT, self._new_value(), self._ttl_ms()
             seen.buffered[key] = plan.value

@@ -61,6 +61,8 @@ class Observation:
     first_moment: int
     last_moment: float = inf
     """The moments of the `Timeline` at which it began and ended."""
+    returned_moment: float = inf
+    """The moment at which its caller could go on, even without knowing the outcome."""
     reads: dict[bytes, Any] = field(default_factory=dict)
     watched: dict[bytes, int] = field(default_factory=dict)
     """Key -> a moment after which it must not have been written."""
@@ -68,8 +70,8 @@ class Observation:
     scan: SeenScan | None = None
     buffered: dict[bytes, Any] = field(default_factory=dict)
     """The values that it has put, or None for a delete."""
-    appended: list[str] = field(default_factory=list)
-    """The tokens that it has written with APPEND."""
+    appended: list[tuple[bytes, str]] = field(default_factory=list)
+    """The key and the value of each APPEND."""
     versions: dict[str, int] = field(default_factory=dict)
     """Token -> the version that the client was given for the write."""
     calls: list[ModelCall] = field(default_factory=list)
@@ -88,7 +90,7 @@ class Observation:
     @property
     def tokens(self) -> list[str]:
         """The last token of each of its writes."""
-        return [*filter(None, map(token_of, self.buffered.values())), *self.appended]
+        return [*filter(None, (token_of(value) for _, value in (*self.buffered.items(), *self.appended)))]
 
     def record_read(self, key: bytes, value: Any) -> None:
         """Record a value that was read, which is the attempt's own if it has written the key."""
@@ -114,6 +116,14 @@ class Observation:
             f"{self.last_moment}: read {self.reads} {self.ranges}, wrote {self.buffered} {self.appended}"
             f"{f', called {self.calls}' if self.calls else ''}"
         )
+
+
+class GroupMember(NamedTuple):
+    """An attempt as a part of a commit."""
+
+    seen: Observation
+    writes: bool
+    """False if the commit only reads for it, or validates its reads."""
 
 
 def token_of(value: Any) -> str | None:

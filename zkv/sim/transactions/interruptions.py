@@ -18,7 +18,9 @@ from inspect import CO_GENERATOR
 from types import FrameType
 from typing import Any, Final, TypeVar
 
-from zkv.client.plans import Many, One, Procedure
+from zkv.client.contention.key_queues import Ticket
+from zkv.client.contention.parking import Park
+from zkv.client.plans import Detach, Many, One, Procedure
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
@@ -82,8 +84,9 @@ def raising_at(point: int, error: BaseException, procedure: Procedure[Any]) -> I
 class ProcedureSupervisor:
     """Runs the procedures of one run."""
 
-    def __init__(self, rng: random.Random, counters: Counter[str]) -> None:
-        self._rng, self._counters = rng, counters
+    def __init__(self, rng: random.Random, counters: Counter[str], follow: Callable[[Procedure[None]], Procedure[None]]) -> None:
+        """`follow` runs the steps of a commit group, which no exception reaches."""
+        self._rng, self._counters, self._follow = rng, counters, follow
         self.rate: Callable[[], float] = float
         """Returns the probability of an exception at a step."""
         self._calls: dict[Call, Observation] = {}
@@ -111,6 +114,10 @@ class ProcedureSupervisor:
                 if isinstance(step, One | Many):
                     max_wait_ms = rng.choice((0.0, 0.3, 1.0)) if is_waiting else None
                     step = Watched(step, partial(self._record, attempts[-1]), max_wait_ms)
+                elif isinstance(step, Detach):
+                    step = Detach(self._follow(step.steps))
+                elif isinstance(step, Park) and is_waiting:
+                    step = step._replace(seconds=min(step.seconds, rng.uniform(0.0, rng.choice((0.002, 0.02)))))
                 try:
                     result = yield step
                 except ZkvError as error:
@@ -146,5 +153,7 @@ class ProcedureSupervisor:
 
 
 def _weight(step: Any) -> int:
+    if isinstance(step, Park) and not isinstance(step.sleeper, Ticket):  # it waits for a commit group
+        return 2 * STEP_FACTOR
     op = getattr(step, "op", None)
     return STEP_FACTOR**2 if op == operations.COMMIT else STEP_FACTOR if op in operations.STEPS else 1

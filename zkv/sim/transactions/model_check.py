@@ -3,11 +3,14 @@
 An attempt that wrote is replayed at its moment, with the cluster time at which its primaries evaluated it. The model
 must then return what the client got, and hold what the nodes stored, including the expiry. An attempt that wrote
 nothing must agree with the model at one moment of its call, and so must an error.
+
+The members of a commit group are replayed in their order. One that wrote nothing may have seen the state at its place.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -60,6 +63,8 @@ class ModelCheck:
         self._moments = [0]
         self._states = [dict.fromkeys(keys.values(), ModelEntry())]
         """The entries from each of `_moments` on."""
+        self._states_in_groups: dict[Observation, list[dict[Key, ModelEntry]]] = defaultdict(list)
+        self._writers: set[Observation] = set()
         self._claims: set[tuple[bytes, int]] = set()
         self._last_ids: dict[Key, bytes] = {}
         self.ids = 0
@@ -71,24 +76,26 @@ class ModelCheck:
         self, effects: Iterable[WriteSet], authors: Mapping[Identity, Observation], observations: Iterable[Observation]
     ) -> None:
         """Raise `Violation` unless the model explains all effects and all observations."""
-        writers: set[Observation] = set()
         for effect in effects:
             stored = {self._keys[write.key]: write for write in effect.writes if write.key in self._keys}
-            if not stored:
+            if not (stored or effect.members):
                 continue
-            entries, seen = self._states[-1].copy(), authors.get(effect.author)
+            entries = self._states[-1].copy()
+            seen = effect.members[-1].seen if effect.members else authors.get(effect.author)
             is_series = bool(seen and seen.series)
             if seen and is_series:
                 seen = _executed_series(seen, stored, effect)
             if effect.author[0] == SYSTEM:
                 self._remove(entries, effect, stored)
-            elif seen is None or seen.is_discarded or seen.lists.outcome == NOT_DONE:
-                raise Violation("failed-write-applied", f"an attempt that was not done wrote {stored}: {seen}")
-            elif seen in writers:
-                raise Violation("duplicate-write", f"an attempt took effect again as {stored}: {seen}")
+            elif seen is None:
+                raise Violation("failed-write-applied", f"no attempt has written {stored}")
             else:
-                writers.add(seen)
-                self._replay_writer(entries, effect, seen, is_series=is_series)
+                for member, writes in effect.members or [(seen, True)]:
+                    if writes:
+                        self._replay_writer(entries, effect, member, is_series=is_series)
+                    elif effect.moment <= member.last_moment:
+                        self._states_in_groups[member].append(entries.copy())
+                _compare_jobs(entries.values(), _jobs_in(effect), seen)
                 self._compare_stored(entries, stored, seen)
                 self._compare_ids(effect, stored)
             self._moments.append(effect.moment)
@@ -96,7 +103,7 @@ class ModelCheck:
         for seen in observations:
             if seen.calls and seen.error is not None and seen.lists.outcome != UNKNOWN:  # unknown after a reset
                 self._check_error(seen)
-            elif seen.calls and seen.lists.outcome == OK and seen not in writers:
+            elif seen.calls and seen.lists.outcome == OK and seen not in self._writers:
                 self._check_reader(seen)
 
     # --- Attempts that wrote ------------------------------------------------------------------------------------------
@@ -112,6 +119,11 @@ class ModelCheck:
     def _replay_writer(
         self, entries: dict[Key, ModelEntry], effect: WriteSet, seen: Observation, *, is_series: bool
     ) -> None:
+        if seen.is_discarded or seen.lists.outcome == NOT_DONE:
+            raise Violation("failed-write-applied", f"an attempt that was not done wrote {effect.writes}: {seen}")
+        if seen in self._writers:
+            raise Violation("duplicate-write", f"an attempt took effect again as {effect.writes}: {seen}")
+        self._writers.add(seen)
         if effect.moment > seen.last_moment:
             raise Violation("lost-write", f"an attempt was acknowledged before moment {effect.moment}: {seen}")
         jobs, used, claims = _jobs_in(effect), set(), set()
@@ -136,7 +148,6 @@ class ModelCheck:
                     f"{call} should give {expected!r} on {before} at moment {effect.moment}, time {now_ms}: {seen}",
                 )
             self.results += call.result is not NO_RESULT
-        _compare_jobs(entries.values(), jobs, seen)
         if repeated := claims & self._claims:
             raise Violation("wrong-lock", f"the claims {repeated} were given out before: {seen}")
         self._claims |= claims
@@ -173,7 +184,7 @@ class ModelCheck:
 
     def _states_during(self, seen: Observation) -> list[dict[Key, ModelEntry]]:
         first, end = (bisect_right(self._moments, moment) for moment in (seen.first_moment, seen.last_moment))
-        return self._states[first - 1 : end]
+        return self._states[first - 1 : end] + self._states_in_groups.get(seen, [])
 
     def _check_reader(self, seen: Observation) -> None:
         differences = []

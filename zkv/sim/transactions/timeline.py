@@ -7,13 +7,16 @@ An attempt that wrote must have read the state just before its moment. One that 
 one moment between its start and its end. Its watched keys must not have been written up to that moment. Unlike
 `zkv.checkers.serializability`, this needs the simulator's global knowledge, and in return it covers deletes, ranges,
 expiries and evictions.
+
+The members of a commit group share a moment, and are replayed in their order (SAFETY 68). Each has seen the writes of
+those before it. No other attempt may have seen a state between two members.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from zkv.checkers.serializability import NOT_DONE, OK
@@ -25,7 +28,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import COMMITTED, LOCKED, PREPARED, Intent
 from zkv.sim.checks.committed_state import CommitChecker
-from zkv.sim.transactions.history import Observation, SeenRange, SeenScan, token_of
+from zkv.sim.transactions.history import GroupMember, Observation, SeenRange, SeenScan, token_of
 from zkv.sim.transactions.namespace import as_named
 
 Identity = tuple[int, int, int]
@@ -54,6 +57,8 @@ class WriteSet(NamedTuple):
     """Shard -> the cluster time at which its primary evaluated the writes."""
     result: Any = None
     """The result of a write in one shard, as its session keeps it."""
+    members: Sequence[GroupMember] = ()
+    """Empty unless it is the commit of a group."""
 
 
 class Timeline:
@@ -74,6 +79,13 @@ class Timeline:
         self._by_token: dict[str, Write] = {}
         self._prepared_versions: dict[tuple[int, int], int] = {}
         """(shard, version) of a participant's write -> the version of its intent."""
+        self.members: dict[bytes, list[GroupMember]] = {}
+        """The transaction id of a commit group -> its members."""
+        self._prepared: dict[bytes, int] = {}
+        self._decided: dict[bytes, int] = {}
+        """Transaction id -> the moment of its last PREPARE, and that of its COMMIT."""
+        self._replayed: dict[Observation, int] = {}
+        """The members whose reads match their place in a committed group -> the moment of that group."""
 
     @property
     def moment(self) -> int:
@@ -95,8 +107,18 @@ class Timeline:
                     self.evicted.add(rows[0][2])
 
     def committed_steps(self) -> Iterator[list[Write]]:
-        """Yield the writes of each committed step, in the order in which they were applied."""
-        return (step for step in self._steps if self._commits.is_committed(step[-1].shard, step[-1].version))
+        """Yield the writes of each committed step, in the order in which they were applied.
+
+        The step of a commit group is divided into its operations, each of which ends with the write of its key.
+        """
+        for step in self._steps:
+            last, start = step[-1], 0
+            if self._commits.is_committed(last.shard, last.version):
+                is_of_group = is_internal(last.key) and split_internal(last.key)[1] in self.members
+                for end, write in enumerate(step, 1):
+                    if write is last or (is_of_group and not is_internal(write.key)):
+                        yield step[start:end]
+                        start = end
 
     def check(self, observations: Iterable[Observation], *, is_complete: bool) -> None:
         """Check all attempts. `is_complete` means that no shard was lost, so that every transaction has finished."""
@@ -107,6 +129,8 @@ class Timeline:
             earlier.append(write)
             if (token := token_of(write.value)) and self._by_token.setdefault(token, write) is not write:
                 raise Violation("duplicate-write", f"{self._by_token[token]} was applied again as {write}")
+        for transaction in filter(self.members.__contains__, self._decided):
+            self._check_group(transaction, is_complete=is_complete)
         for observation in observations:
             writes = [self._by_token[token] for token in observation.tokens if token in self._by_token]
             if observation.scan is not None and observation.lists.outcome == OK:
@@ -124,9 +148,7 @@ class Timeline:
 
     def _effective_writes(self) -> Iterator[Write]:
         """Yield the committed writes of clients' keys in the order of their versions, with their moments."""
-        decided: dict[bytes, int] = {}
-        """Transaction id -> the moment of its COMMIT."""
-        prepared: set[bytes] = set()
+        prepared, decided = self._prepared, self._decided
         intent_versions: dict[bytes, int] = {}
         for step in self._steps:
             committed = {self._commits.is_committed(write.shard, write.version) for write in step}
@@ -145,7 +167,7 @@ class Timeline:
             is_intent = last.value is not None and not is_member(last.key)  # a load writes members on their own
             state = Intent(*wire.unpack(last.value)).state if is_intent else None
             if state == PREPARED:
-                prepared.add(transaction)
+                prepared[transaction] = last.moment
                 intent_versions[last.key] = last.version
             elif state == COMMITTED:
                 decided[transaction] = last.moment
@@ -178,7 +200,8 @@ class Timeline:
             if state == PREPARED:
                 prepared_ms[transaction][last.shard] = evaluated_ms
             elif state == COMMITTED:
-                effects.append(WriteSet(last.moment, author, [*step], prepared_ms[transaction]))
+                members = self.members.get(transaction, ())
+                effects.append(WriteSet(last.moment, author, [*step], prepared_ms[transaction], members=members))
                 decided[transaction] = effects[-1]
             elif transaction in decided:
                 decided[transaction].writes.extend(step)
@@ -186,8 +209,30 @@ class Timeline:
                 effects.append(WriteSet(last.moment, author, step, {last.shard: evaluated_ms}, applied.result))
         return effects
 
+    def _check_group(self, transaction: bytes, *, is_complete: bool) -> None:
+        moment, pending = self._decided[transaction], dict[bytes, Any]()
+        for seen, writes in self.members[transaction]:
+            difference = self._difference(seen, moment - 1, pending)
+            if not difference and moment <= seen.last_moment:
+                self._replayed[seen] = moment
+            if not writes:  # after an unknown outcome, it may have got its results from another commit
+                continue
+            if seen.lists.outcome == NOT_DONE or seen.is_discarded:
+                raise Violation("failed-write-applied", f"a member that was not done committed at {moment}: {seen}")
+            if seen.returned_moment < self._prepared[transaction]:
+                raise Violation("out-of-order", f"a member returned before its group had locked its keys: {seen}")
+            if difference:
+                raise Violation("dependency-cycle", f"a member committed at moment {moment}, when {difference}: {seen}")
+            pending |= seen.buffered
+            for key, suffix in seen.appended:
+                pending[key] = (pending.get(key, self._value_at(key, moment - 1)) or "") + suffix
+        if is_complete and any(self._value_at(key, moment) != value for key, value in pending.items()):
+            raise Violation("partial-transaction", f"a commit group has not left {pending} at moment {moment}")
+
     def _check_writer(self, observation: Observation, writes: Sequence[Write], *, is_complete: bool) -> None:
         moment = writes[0].moment
+        is_replayed = self._replayed.get(observation) == moment
+        lasting = {} if is_replayed else observation.buffered
         if observation.lists.outcome == NOT_DONE:
             raise Violation(
                 "failed-write-applied", f"an attempt that was not done took effect as {writes}: {observation}"
@@ -196,7 +241,7 @@ class Timeline:
             is_complete
             and (
                 len(writes) < len(observation.tokens)
-                or any(self._value_at(key, moment) != value for key, value in observation.buffered.items())
+                or any(self._value_at(key, moment) != value for key, value in lasting.items())
             )
         ):
             raise Violation("partial-transaction", f"only {writes} of a transaction took effect: {observation}")
@@ -209,15 +254,15 @@ class Timeline:
                 raise Violation(
                     "wrong-result", f"a client got version {version} for {self._by_token[token]}: {observation}"
                 )
-        if difference := self._difference(observation, moment - 1):
+        if not is_replayed and (difference := self._difference(observation, moment - 1, {})):
             raise Violation(
                 "dependency-cycle", f"a transaction committed at moment {moment}, when {difference}: {observation}"
             )
 
     def _check_reader(self, observation: Observation) -> None:
         moments = range(int(observation.last_moment), observation.first_moment - 1, -1)
-        if all(self._difference(observation, moment) for moment in moments):
-            difference = self._difference(observation, observation.first_moment)
+        if observation not in self._replayed and all(self._difference(observation, moment, {}) for moment in moments):
+            difference = self._difference(observation, observation.first_moment, {})
             raise Violation(
                 "stale-read", f"reads match no moment of their call, at whose start {difference}: {observation}"
             )
@@ -247,16 +292,18 @@ class Timeline:
         may_be_missing = not first or any(write.expires_ms for write in during)
         return [write.value for write in during] + [None] * may_be_missing
 
-    def _difference(self, observation: Observation, moment: int) -> str:
-        """Describe a read of an attempt that differs from the state at `moment`, or return ""."""
+    def _difference(self, observation: Observation, moment: int, pending: Mapping[bytes, Any]) -> str:
+        """Describe a read of an attempt that differs from the state at `moment` with `pending`, or return ""."""
         for key, value in observation.reads.items():
-            if (actual := self._value_at(key, moment)) != value:
+            if (actual := pending.get(key, self._value_at(key, moment))) != value:
                 return f"{key!r} was {actual!r}"
         for key, since in observation.watched.items():
+            if key in pending:
+                return f"an earlier member had written the watched key {key!r}"
             if written := [write for write in self._by_key.get(key, ()) if since < write.moment <= moment]:
                 return f"a key that was watched from moment {since} had had {written[0]}"
         for seen in observation.ranges:
-            if (rows := self._range_at(seen, moment)) != seen.rows:
+            if (rows := self._range_at(seen._replace(own={**pending, **seen.own}), moment)) != seen.rows:
                 return f"a range was {rows}"
         return ""
 

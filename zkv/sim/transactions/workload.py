@@ -19,7 +19,7 @@ from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.clients import HESITATION_MS, SETTLE_MS, ClientWorkload, Wait
 from zkv.sim.transactions.collection_actions import CollectionActions
-from zkv.sim.transactions.crowds import Crowds
+from zkv.sim.transactions.crowds import Crowds, SmallCrowds
 from zkv.sim.transactions.followers import StreamFollowers
 from zkv.sim.transactions.functions import Action
 from zkv.sim.transactions.history import check_lists
@@ -36,6 +36,8 @@ MAX_RUNNING: Final = 5
 """The most actions that one client runs at a time."""
 CALM_RANGES: Final = 6
 """The number of ranges that are read after healing."""
+CALM_CROWDS: Final = 3
+"""The number of small crowds after healing."""
 
 
 class TransactionWorkload(ClientWorkload):
@@ -53,6 +55,9 @@ class TransactionWorkload(ClientWorkload):
         self._following_clients = rng.choice((0, 1, 2))
         self._mix += [self.streams.produce] * (len(self._mix) // 4 if self._following_clients else 0)
         self.crowds = Crowds(self.actions, self._run)
+        producers = [self.streams._add_in_transaction] * self._following_clients
+        self.small_crowds = SmallCrowds(self.actions, self.collections, self._run, producers)
+        self._mix += [self.small_crowds.gather] * (1 + len(self._mix) // 25)
         self.waiters = Waiters(self.actions)
         self.pause_ms = rng.choice((15.0, 25.0, 40.0)) * (3 if isinstance(sim.network, ThrottledNetwork) else 1)
         """Mean pause between two actions of one client."""
@@ -131,6 +136,9 @@ class TransactionWorkload(ClientWorkload):
                 self.streams.check_healed(client, wait)
             self.waiters.check_healed(wait)
             self.crowds.check_healed(client, wait)
+            for _ in range(CALM_CROWDS):
+                self._run(client, self.small_crowds.gather(client))
+                wait(lambda: not self._running, SETTLE_MS)
             self._run(client, self.collections.read_all(client))
             wait(lambda: not self._running, SETTLE_MS)
             for procedure in (*self.collections.exercise(client), *(action(client) for action in self._exercises)):

@@ -18,6 +18,7 @@ COUNTERS: Final = (
     *RULE_COUNTERS[61],
     *RULE_COUNTERS[62],
     "clients killed in a transaction",
+    "commit groups of several members",
     "dead letters of groups",
     "dead letters of groups revived",
     "causes delivered by groups",

@@ -35,7 +35,7 @@ NAMESPACES: Final = {"{shop}": 15, "{shop}.1": 10, "shop": 5, None: 70}
 """The namespaces of the transactions' clients, and the percentage of runs with each."""
 COUNTERS: Final = (
     *FAST_CALL_COUNTERS.values(),
-    *(name for rule in (*range(42, 49), *range(50, 55), 58, 59) for name in RULE_COUNTERS[rule]),
+    *(name for rule in (*range(42, 49), *range(50, 55), 58, 59, 68) for name in RULE_COUNTERS[rule]),
     *map(op_counter, OPS),
     "clients killed in a transaction",
     "clients paused in a transaction",
