@@ -4,6 +4,7 @@
 - `transaction_catalog`, `collection_catalog`: mutations that break the safety rules of transactions and collections.
 - `wait_catalog`, `user_catalog`: mutations that break the safety rules of shared waits and of users.
 - `group_catalog`: mutations that break the safety rules of consumer groups.
+- `group_commit_catalog`: mutations that break the safety rule of group commit.
 - `host_catalog`: mutations of the gateway, and of the locks and mirrors of `AsyncClient`.
 - `dump_catalog`: mutations that let a dump show a state that the cluster has never had.
 - `load_catalog`: mutations with which a load leaves a key missing or incomplete.

@@ -37,6 +37,7 @@ from zkv.sim.mutations import (  # noqa: F401
     collection_catalog,
     dump_catalog,
     group_catalog,
+    group_commit_catalog,
     health_catalog,
     host_catalog,
     load_catalog,

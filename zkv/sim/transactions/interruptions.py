@@ -84,7 +84,9 @@ def raising_at(point: int, error: BaseException, procedure: Procedure[Any]) -> I
 class ProcedureSupervisor:
     """Runs the procedures of one run."""
 
-    def __init__(self, rng: random.Random, counters: Counter[str], follow: Callable[[Procedure[None]], Procedure[None]]) -> None:
+    def __init__(
+        self, rng: random.Random, counters: Counter[str], follow: Callable[[Procedure[None]], Procedure[None]]
+    ) -> None:
         """`follow` runs the steps of a commit group, which no exception reaches."""
         self._rng, self._counters, self._follow = rng, counters, follow
         self.rate: Callable[[], float] = float
