@@ -94,7 +94,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
         "commit groups merged",
         "commit groups that took over locks",
         "commit groups that a member has left",
-        "commit groups with an error",
+        "members of commit groups with an error",
         "commit groups with drafts",
         "commit groups with a member that only reads",
     ),

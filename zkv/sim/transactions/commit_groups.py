@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from inspect import getgeneratorlocals
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from zkv.client.plans import One, Procedure
 from zkv.client.transactions.footprint import Footprint
@@ -19,6 +19,8 @@ from zkv.core import operations
 from zkv.core.keys import split_internal
 from zkv.errors import ZkvError
 from zkv.sim.transactions.history import GroupMember, Observation
+
+REFUSED_MEMBERS: Final = "members of commit groups with an error"
 
 
 class GroupRecorder:
@@ -54,7 +56,7 @@ class GroupRecorder:
     def _count(self, group: CommitGroup) -> None:
         counters, members = self._counters, group.members
         counters["commit groups merged"] += not members
-        counters["commit groups with an error"] += any(member.error for member in members)
+        counters[REFUSED_MEMBERS] += sum(member.error is not None for member in members)
         counters["commit groups that a member has left"] += any(member.has_left for member in members)
         if has_committed_several(group):
             counters["commit groups of several members"] += 1

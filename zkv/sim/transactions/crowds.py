@@ -18,6 +18,7 @@ from zkv.core.client.sending import WINDOW
 from zkv.errors import ZkvError
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.collection_actions import CollectionActions, Name
+from zkv.sim.transactions.commit_groups import REFUSED_MEMBERS
 from zkv.sim.transactions.functions import Action, Actions, Function, RecordingTransaction
 
 SHARE_OF_RUNS: Final = 0.3
@@ -54,6 +55,7 @@ class Crowds:
             return
         outcomes: list[ZkvError | None] = []
         runs, last_end_ms, longest_gap_ms = 0, self._sim.clock.now_ms, 0.0
+        refused_before = self._sim.counters[REFUSED_MEMBERS]
 
         def function(tx: RecordingTransaction) -> Procedure[None]:
             nonlocal runs
@@ -72,6 +74,7 @@ class Crowds:
             raise Violation("stuck-call", f"only {len(outcomes)} of {CALLERS} transactions on one key have ended")
         if len(self._actions.committer_of(client).shared.queues):
             raise Violation("no-convergence", "the transactions of a client have ended, and have left turns behind")
+        runs -= self._sim.counters[REFUSED_MEMBERS] - refused_before  # each must run once more, alone (SAFETY 68)
         if runs > MAX_RUNS * CALLERS and longest_gap_ms < LAPSE_MS:  # over slower links, turns lapse
             raise Violation("unavailable", f"{CALLERS} transactions on one key ran {runs} times: {outcomes}")
         self._sim.counters["crowds checked"] += 1
