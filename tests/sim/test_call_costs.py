@@ -55,6 +55,11 @@ async def count_order(tx):
     await tx.incr("total")
 
 
+async def put_forty(tx):
+    for key in KEYS[:40]:
+        await tx.put(key, 1)
+
+
 OPERATIONS = {
     "get": lambda kv: kv.get("key0"),
     "put": lambda kv: kv.put("key0", 1),
@@ -69,6 +74,7 @@ OPERATIONS = {
     "lock": hold_lock,
     "transaction in one shard": lambda kv: kv.transact(copy, "key0", "key0"),
     "transaction in two shards": lambda kv: kv.transact(count_order),
+    "transaction of 40 puts": lambda kv: kv.transact(put_forty),
 }
 
 
@@ -104,8 +110,9 @@ class Meter:
         elif event == "call":
             name, module, caller = frame.f_code.co_name, module_of(frame), frame.f_back
             is_product = module.startswith("zkv.") and not module.startswith("zkv.sim")
-            # The simulator's subclasses pass the real work on to the method of the same name.
-            is_check = is_product and module_of(caller).startswith("zkv.sim") and caller.f_code.co_name != name
+            # The simulator's subclasses pass the real work on to the method of the same name, or to `execute`.
+            is_passed_on = name in ("execute", caller.f_code.co_name)
+            is_check = is_product and module_of(caller).startswith("zkv.sim") and not is_passed_on
             self._in_check.append(is_check or self._in_check[-1])
             if is_product and not self._in_check[-1] and name.isidentifier():  # Python 3.12 inlines comprehensions
                 self.counts[self._column] += 1

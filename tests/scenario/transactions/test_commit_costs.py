@@ -7,13 +7,16 @@ from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.transaction_calls import NEW, OLD, Runner, Steps, cluster, values, write_both
 from tests.scenario.transactions.test_resolve_routes import has_locks
 from tests.scenario.transactions.test_transaction_client import ManagedRunner, at_call
+from tests.scenario.transactions.test_turns import lock
 from zkv.client.transactions.contender import LATE_CLEANUP_S
 from zkv.core import features
+from zkv.core.keys import internal_key
 from zkv.core.node.execution import resolve_routes
 from zkv.core.node.execution.resolver import RETRY_MS, SWEEP_MS
 from zkv.core.node.outbox import Outbox
+from zkv.core.node.replication.joined_steps import join_steps
 from zkv.core.protocol.addresses import DirectPeer
-from zkv.core.protocol.messages import APPLY, FINISHED, Resolve
+from zkv.core.protocol.messages import APPLY, FINISHED, Resolve, WritesPart
 from zkv.errors import TimedOut
 
 
@@ -43,6 +46,33 @@ def test_participants_at_one_node_share_their_messages(monkeypatch, outcomes, ha
     for verb in (APPLY, FINISHED):
         assert [1 + len(message.others or ()) for _, message in outcomes if message.verb == verb] == sizes
     assert not has_locks(managed)
+
+
+def step_part(shard, batch=1, **columns):
+    keys = [f"key{shard}", internal_key(shard, b"t")]
+    return WritesPart(7, batch, 1, [shard] * 2, [shard] * 2, [2 * shard, 2 * shard + 1], keys, ["new", None], **columns)
+
+
+def test_joined_steps_keep_their_rows_results_and_expiries():
+    parts = [step_part(1, results=[None, 5]), step_part(2), step_part(3, expiries=[9, 0])]
+    (joined,) = join_steps(parts)
+    assert joined[:3] == (7, 1, 1)
+    assert list(zip(*joined[3:8], strict=True)) == [row for part in parts for row in zip(*part[3:8], strict=True)]
+    assert (joined.results, joined.expiries) == ([None, 5, None, None, None, None], [0, 0, 0, 0, 9, 0])
+
+
+@pytest.mark.parametrize("between", [step_part(2, batch=2), step_part(2)._replace(keys=["a", "b"])])
+def test_steps_are_not_joined_across_another_write(between):
+    parts = [step_part(1), between, step_part(3)]
+    assert join_steps(parts) == parts
+
+
+def test_lock_passes_to_the_next_transaction_without_a_tick(monkeypatch):
+    bench = cluster()
+    asks = [lock(bench, name) for name in "tuv"]
+    monkeypatch.setattr(bench.node("P"), "_tick", lambda: pytest.fail("the node has run a tick"))
+    Steps(bench, "t").abort("s")
+    assert [ask.status for ask in asks] == ["OK", "OK", "UNANSWERED"]
 
 
 def test_outcome_that_the_direct_connection_loses_is_repeated_on_the_dealer(outcomes):

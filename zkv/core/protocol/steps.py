@@ -7,6 +7,7 @@ entry.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Annotated, Any, Final, NamedTuple
 
 import xxhash
@@ -39,6 +40,9 @@ STEP_OPS: Final = 4096
 """Maximum number of operations that one step, EVALUATE or DRAFT evaluates, besides the one whose result is wanted."""
 SERIES_OPS: Final = 256
 """Maximum number of operations in the value of a SERIES."""
+_KEY: Final = attrgetter("key")
+_LOW: Final = attrgetter("low")
+_LENGTH: Final = attrgetter("length")
 
 _Key = Annotated[str | bytes, FieldCodec(test="type({0}) in (str, bytes)")]
 
@@ -192,7 +196,7 @@ def read_step(packed: Any, shard: int, shards: int) -> TransactionStep:
         raise Malformed(f"invalid step: expected at most {STEP_BYTES} bytes")
     step: TransactionStep = CODECS[TransactionStep].decode(wire.unpack_foreign(packed))
     reads, ranges, ops = step[:3]
-    room = SHARE_KEYS - len(reads) - sum(span.length for span in ranges)
+    room = SHARE_KEYS - len(reads) - sum(map(_LENGTH, ranges))
     has_room = len(ops) <= room or (len(ops) <= STEP_OPS and len({step_op.key for step_op in ops}) <= room)
     if len(ranges) > TRANSACTION_RANGES or not has_room:
         raise Malformed(f"invalid step: at most {SHARE_KEYS} keys and {TRANSACTION_RANGES} ranges are allowed")
@@ -206,12 +210,12 @@ def read_step(packed: Any, shard: int, shards: int) -> TransactionStep:
         raise Malformed(f"invalid step: the id of a transaction has 1 to {TRANSACTION_ID_BYTES} bytes")
     if step.home in step.participants:
         raise Malformed(f"invalid step: its home, shard {step.home}, must not be listed as a participant")
-    for key in [read.key for read in reads] + [step_op.key for step_op in ops] + [span.low for span in ranges]:
+    for key in (*map(_KEY, reads), *map(_KEY, ops), *map(_LOW, ranges)):
         if is_internal(key) or shard_of(key, shards) != shard:
             raise Malformed("invalid step: a key is internal, or belongs to another shard")
-    if not all(is_tuple(span.low) and span.high.startswith(partition_prefix(span.low)) for span in ranges):
+    if ranges and not all(is_tuple(span.low) and span.high.startswith(partition_prefix(span.low)) for span in ranges):
         raise Malformed("invalid step: a range must lie within one partition")
-    return step._replace(ops=list(map(_checked, ops)))
+    return TransactionStep(reads, ranges, list(map(_checked, ops)), *step[3:])
 
 
 def features_within(op: int, packed: bytes, ttl_ms: int = 0) -> set[str]:

@@ -16,12 +16,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Set
+from itertools import groupby
 from typing import Any, NamedTuple
 
 from zkv.checkers.violations import Violation
 from zkv.core.keys import is_internal
 from zkv.core.node.entries import ABSENT, is_tombstone, unpack_entry, version_of
 from zkv.core.node.node import Node
+from zkv.core.node.storage.store import is_record
 from zkv.core.node.storage.tails import ADOPTED
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
@@ -130,13 +132,14 @@ class CommitChecker:
 
     @staticmethod
     def steps_in(part: WritesPart) -> list[list[int]]:
-        """Return the positions of the entries of each write in a primary's part. Only a step has several."""
+        """Return the positions of the entries of each write in a part. Only a step has several."""
         positions = range(len(part.versions))
         has_only_deletes = all(value is None for value in part.values)  # a stream's expiry also writes its state
         is_removal = part.client == SYSTEM and part.batch != wire.DELETE_EVENT and has_only_deletes
-        if part.indices is None or is_removal or len(set(part.indices)) > 1:
+        if part.indices is None or is_removal or (len(set(part.indices)) > 1 and not is_record(part.keys[-1])):
             return [[at] for at in positions]
-        return [list(positions)]
+        names = list(zip(part.indices, part.shards, strict=True))  # a backup may get several steps in one part
+        return [list(step) for _, step in groupby(positions, names.__getitem__)]
 
     def is_committed(self, shard: int, version: int) -> bool:
         """Return whether a version is committed, or may have been by a primary that has no successor."""

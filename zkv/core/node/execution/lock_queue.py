@@ -112,10 +112,17 @@ class LockQueue:
         """
         return key in self.places or (self._lockless > 0 and (client in self._by_client or shard in self._by_shard))
 
+    @property
+    def has_released(self) -> bool:
+        """Whether `serve`, which ends each general step of the node, has places to look at."""
+        return not self._by_shard.keys().isdisjoint(self.state.storage.store.locks.released)
+
     def after_step(self) -> None:
-        """Request a tick if a step that was just applied or committed may have ended a wait."""
-        if self._lockless or not self._by_shard.keys().isdisjoint(self.state.storage.store.locks.released):
+        """Have the places looked at if a step that was just applied or committed may have ended a wait."""
+        if self._lockless:  # only a tick looks at places without claims
             self.state.timer.request()
+        elif self.has_released:
+            self.state.timer.end_quiet()
 
     # --- what blocks a step -------------------------------------------------------------------------------------------
 
@@ -173,8 +180,9 @@ class LockQueue:
         if blocker is not None and blocker.claims:
             self._keep_for_retry(place, request, reply, blocker)
         elif place.takes_locks:
-            place.until_ms = -inf  # the step needs its place while it is executed, so the next tick removes it
-            self.state.timer.request()
+            place.until_ms = -inf  # the step needs its place while it is executed
+            if request.may_wait_for_lock:  # otherwise `_release` removes the place
+                self.state.timer.request()
         elif not self.keep_for_next_write(place, request):
             self._remove(place)
         return False
@@ -330,7 +338,7 @@ class LockQueue:
             _discard(self._by_shard, shard, place)
             if shard in self._by_shard and not (claims and place.takes_locks):  # those behind it may be next
                 self.state.storage.store.locks.released.add(shard)
-                self.state.timer.request()
+                self.state.timer.end_quiet()
         place.claims = claims
         for shard, _ in claims:
             self._by_shard.setdefault(shard, {})[place] = None

@@ -51,12 +51,12 @@ class ResolveRoutes:
     def send(self, message: Resolve, relays: list[int] | None = None) -> None:
         """Send a message to the primary of its shard, both directly and through `relays`."""
         state = self.state
-        primary, living = state.map.shards[message.shard].primary, state.map.living
+        primary = state.map.shards[message.shard].primary
         if primary == state.boot:
             self._receive(message)
-        elif primary in living and self._collected is not None:
+        elif self._collected is not None:
             self._collected.setdefault((primary, *message[:3]), []).append(message.participant)
-        elif primary in living:
+        elif primary in (living := state.map.living):
             for address in dict.fromkeys((primary, *(relays or ()))):
                 if address == MANAGER or address in living:
                     state.outbox.send(address, message)
@@ -70,6 +70,8 @@ class ResolveRoutes:
         """Send the messages since `collect`. Those that differ only in their participant are combined."""
         collected, self._collected = self._collected or {}, None
         for (peer, verb, transaction, home), participants in collected.items():
+            if peer not in self.state.map.living:
+                continue
             stream = self.state.peers.outgoing.get(peer)
             address = peer if stream is None else stream.direct or peer
             for start in range(0, len(participants), MAX_PARTICIPANTS):

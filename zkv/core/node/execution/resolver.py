@@ -228,7 +228,7 @@ class Resolver:
                 self.state.counters["intents applied by nodes"] += 1
                 self.steps.finish(RESOLVER, shard, key)
         elif verb == APPLY and self._is_committed(shard, key):
-            self._routes.send(message._replace(verb=FINISHED), way_back)
+            self._routes.send(Resolve(FINISHED, transaction, home, participant), way_back)
 
     def _delete_if_finished(self, shard: int, key: bytes, record: OpenTransaction) -> None:
         """Delete a record now or in the next sweep, if all its participants have finished."""

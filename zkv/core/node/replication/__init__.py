@@ -4,6 +4,7 @@
 - `backup`: applies and acknowledges batches, and fences off old primaries.
 - `acks`: handles the backups' acknowledgements at the primary, and retransmits lost batches.
 - `groups`: the shards that share their backups, and therefore their batches and commit point.
+- `joined_steps`: joins the small steps of a transaction in a batch.
 - `lease_renewal`: requests and grants the leases that allow a primary to serve (`peers.leases`).
 - `read_leases`: the leases that allow a backup to serve reads.
 - `takeover`: how a primary activates a shard after its epoch has changed.

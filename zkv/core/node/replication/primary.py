@@ -22,6 +22,7 @@ from typing import Any, Final
 from zkv.core.columns import picker
 from zkv.core.epochs import COUNTER_LIMIT, first_counter
 from zkv.core.node.replication.groups import ReplicaGroup
+from zkv.core.node.replication.joined_steps import join_steps
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
@@ -246,7 +247,7 @@ class Primary:
             if group.suffixes:
                 packed = packed_parts([group.suffixes.get(at, part) for at, part in enumerate(group.parts)])
             else:
-                packed = packed_parts(group.parts)
+                packed = packed_parts(join_steps(group.parts) if len(group.parts) > 1 else group.parts)
             if not group.pending:
                 self._uncommitted_groups += 1
             group.pending.append(
@@ -360,7 +361,7 @@ class Primary:
     def has_full_stream(self, group: ReplicaGroup) -> bool:
         """Return whether the stream to one of the group's own backups or learners is full."""
         outgoing = self.state.peers.outgoing
-        return any(outgoing[peer].full for peer in group.receivers if peer in outgoing)
+        return any(map(_FULL, filter(None, map(outgoing.get, group.receivers))))
 
     def is_covered(self, shard: int, group: ReplicaGroup) -> bool:
         """Return whether leases cover `shard` now (SAFETY 11, 12)."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from functools import cached_property
 from itertools import chain
 from math import inf
@@ -29,6 +28,8 @@ LASTING_FINISHED: Final = 4096
 MAX_UNINDEXED: Final = 16
 """The most open transactions of a shard that a check visits one by one."""
 _HAS_LOCKS: Final = attrgetter("has_locks")
+_KEY: Final = attrgetter("key")
+_BOUNDS: Final = attrgetter("low", "high")
 
 
 class Claim:
@@ -43,11 +44,11 @@ class Claim:
     @classmethod
     def of(cls, step: TransactionStep) -> Claim:
         """Return the locks that a step needs."""
-        writes = [step_op.key for step_op in step.ops if step_op.op in operations.WRITES]
-        reads = [read.key for read in step.reads] + [
-            step_op.key for step_op in step.ops if step_op.op not in operations.WRITES
-        ]
-        return cls(reads, writes, [span[:2] for span in step.ranges])
+        reads: list[Key] = list(map(_KEY, step.reads))
+        writes: list[Key] = []
+        for step_op in step.ops:
+            (writes if step_op.op in operations.WRITES else reads).append(step_op.key)
+        return cls(reads, writes, map(_BOUNDS, step.ranges))
 
     @cached_property
     def _tuple_writes(self) -> list[Any]:
@@ -91,6 +92,7 @@ class OpenTransaction:
     def __init__(self, version: int, packed: bytes) -> None:
         self.version = version
         self.packed = packed
+        self._intent: Intent | None = None
         self.has_locks = not has_state(packed, COMMITTED)
         self.seen_ms: float | None = None
         """When the `Resolver` first saw this version."""
@@ -107,10 +109,12 @@ class OpenTransaction:
         self.is_postponed = False
         """Whether that growth is yet to be admitted (see `execution.room`)."""
 
-    @cached_property
+    @property
     def intent(self) -> Intent:
         """The unpacked record or intent."""
-        return Intent(*wire.unpack(self.packed))
+        if self._intent is None:  # `cached_property` costs more than the unpacking
+            self._intent = Intent(*wire.unpack(self.packed))
+        return self._intent
 
     @property
     def is_prepared(self) -> bool:
@@ -251,9 +255,12 @@ class Locks:
 
     def _record_finish(self, shard: int, key: bytes, former: OpenTransaction, version: int) -> None:
         """Remember the first version of an intent's writes, which immediately precede its deletion (SAFETY 42)."""
-        with suppress(*wire.UNPARSABLE):  # the entry comes from a faulty peer
-            if former.intent.state == PREPARED and former.intent.home != shard:
-                self.finished.add(shard, key, version - len(former.intent.rows))
+        try:
+            intent = former.intent
+            if intent.state == PREPARED and intent.home != shard:
+                self.finished.add(shard, key, version - len(intent.rows))
+        except wire.UNPARSABLE:
+            pass  # the entry comes from a faulty peer
 
     def clear(self, shard: int) -> None:
         """Forget the transactions of a shard whose copy is cleared."""

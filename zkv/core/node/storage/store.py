@@ -38,7 +38,7 @@ from zkv.core.protocol.messages import Row
 FREED_BYTES_PER_COST: Final = 2048
 """Freeing this many bytes of entries counts as much as copying one entry (see `chores`)."""
 FEW_ROWS: Final = 3
-"""So many writes of a transaction's step are applied faster one by one than as columns."""
+"""So many writes of a transaction's step are applied faster one by one than as columns, also in joined steps."""
 _KEY_OVERHEAD_BYTES: Final = ENTRY_BYTES + BYTES_HEAD
 """The memory of a bytes key and its table slot, besides its length."""
 _TOMBSTONE_BYTES: Final = ENTRY_BYTES + size_of_stored(ABSENT)
@@ -48,7 +48,7 @@ OnFreed = Callable[[Sequence[Any], Sequence[StoredEntry], int], None]
 """Takes some keys of a cleared table, their entries, and the memory that these have used."""
 
 
-def _is_record(key: Any) -> bool:
+def is_record(key: Any) -> bool:
     """Return whether a key is internal and not that of a member, like the key of a record or intent."""
     return type(key) is bytes and key.startswith(INTERNAL_PREFIX)
 
@@ -74,7 +74,7 @@ class Store(StoreContents):
             )
         if is_member(keys[0]) and not (self.spilled_bytes or (expiries and any(expiries[:-1]))):
             return self._apply_call(shards, keys, versions, values, expiries)
-        if _is_record(keys[-1]) and (len(keys) <= FEW_ROWS or _is_record(keys[0])):
+        if is_record(keys[-1]) and (len(keys) <= FEW_ROWS or is_record(keys[0]) or shards[0] != shards[-1]):
             until = expiries or [0] * len(keys)
             return sum(
                 map(self._apply_one, shards, keys, versions, values, until, map(pack_entry, versions, values, until))
@@ -250,7 +250,7 @@ class Store(StoreContents):
         if self.expiry.count and known is not None:
             self._forget_expiry(shard, key, expires_ms_of(known))
         if tombstones := (value is None) - (known is not None and is_tombstone(known)):
-            add_to(self.tombstone_bytes, shard, tombstones * (_TOMBSTONE_BYTES + size_of(key)))
+            add_to(self.tombstone_bytes, shard, tombstones * (_TOMBSTONE_BYTES + BYTES_HEAD + len(key)))
         self.locks.update(shard, key, version, value)
         return size
 

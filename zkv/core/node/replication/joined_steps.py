@@ -1,0 +1,42 @@
+"""Send the small steps of a transaction in many shards as one part, because each part has a fixed cost at a backup.
+
+The rows keep their order, their identities and their results, so the backup stores the same (SAFETY 42).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import chain, groupby
+from typing import Any
+
+from zkv.core.node.storage.store import FEW_ROWS, is_record
+from zkv.core.protocol.messages import Part, WritesPart
+
+
+def join_steps(parts: Iterable[Part]) -> list[Part]:
+    """Return `parts` with each run of small steps of one writer as a single part."""
+    joined: list[Part] = []
+    for writer, same in groupby(parts, _writer_of_small_step):
+        run: list[Any] = list(same)
+        joined += run if writer is None or len(run) == 1 else [_concatenated(run)]
+    return joined
+
+
+def _writer_of_small_step(part: Part) -> tuple[int, int, int] | None:
+    if type(part) is WritesPart and part.indices and len(part.keys) <= FEW_ROWS and is_record(part.keys[-1]):
+        return part[:3]
+    return None
+
+
+def _concatenated(parts: Sequence[WritesPart]) -> WritesPart:
+    _, _, _, *columns, results, expiries = zip(*parts, strict=True)
+    indices, shards, versions, keys, values = map(list, map(chain.from_iterable, columns))
+    optional = _filled(parts, results, None), _filled(parts, expiries, 0)
+    return WritesPart(*parts[0][:3], indices, shards, versions, keys, values, *optional)
+
+
+def _filled(parts: Sequence[WritesPart], columns: Sequence[Any], default: Any) -> list[Any] | None:
+    """Concatenate an optional column of `parts`, with `default` for the rows of those that lack it."""
+    if not any(columns):
+        return None
+    return [item for part, column in zip(parts, columns, strict=True) for item in column or [default] * len(part.keys)]
