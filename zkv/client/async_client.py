@@ -479,8 +479,7 @@ class AsyncClient(
         if kind is Park:
             return await self._park(plan)
         if kind is Detach:
-            other = self._stand_in()
-            self._cleanups.start(other._run(plan.steps)).add_done_callback(lambda _: other._disconnect())
+            self._start_task(plan.steps)
             return True
         if kind is WaitAny:
             return await self._wait_any(plan)
@@ -501,6 +500,22 @@ class AsyncClient(
         except RuntimeError:
             return None  # the event loop has stopped before the caller finished
         return self._cleanups.start(self._run(steps))
+
+    def _start_task(self, steps: Procedure[None]) -> None:
+        def forget(_: object) -> None:
+            stand_ins.remove(other._handle)
+            other._disconnect()
+
+        stand_ins, other = self._shared_state().stand_ins, self._stand_in()
+        stand_ins.append(other._handle)
+        self._cleanups.start(other._run(steps)).add_done_callback(forget)
+
+    def _disconnect(self) -> None:
+        super()._disconnect()
+        if (connection := self._connection) is not None and not connection.handles:
+            for handle in shared_state_of(connection).stand_ins:
+                handle.leave()
+                connection.detach(handle)
 
     async def _park(self, plan: Park) -> None:
         loop = asyncio.get_running_loop()

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.hosts import on_host
-from zkv import ConditionFailed, TimedOut, WrongType
+from zkv import ClosedError, ConditionFailed, LockLost, TimedOut, WrongType
 from zkv.client.namespaces import stored_key
 from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.group_commit import groups
@@ -221,3 +221,75 @@ async def test_rule_68_silent_node_of_one_member_does_not_fail_the_others(part, 
     at(monkeypatch, "seal", node_of(part, far).pause)
     tasks = await line_up(part.kv, [transact(part.kv, count, own, timeout_s=3.9) for own in (None, far, None)])
     assert (await outcomes(tasks), tasks[1].exception().outcome_unknown) == ([1, TimedOut, 2], False)
+
+
+@in_cluster
+async def test_rule_68_hurried_member_does_not_wait_for_the_abort_at_a_silent_node(part, monkeypatch):
+    far = next(key for key in "abcdefgh" if node_of(part, key) is not node_of(part, "n"))
+    at(monkeypatch, "seal", node_of(part, far).pause)
+    tasks = await line_up(part.kv, [transact(part.kv, count, own, timeout_s=0.5) for own in (None, far)])
+    assert await outcomes(tasks) == [1, TimedOut]
+
+
+@in_cluster
+async def test_rule_68_tasks_of_one_function_lose_no_increment_of_a_pending_value(part):
+    async def twice(tx):
+        await tx.get("n")
+        await tx.version("other")
+        return sorted(await asyncio.gather(count(tx), count(tx)))
+
+    assert await together(part.kv, count, twice) == [1, [2, 3]]
+
+
+@pytest.mark.parametrize("keep_ttl", [False, True])
+@in_cluster
+async def test_rule_68_version_still_matches_after_a_pending_write_without_effect(part, keep_ttl):
+    await part.kv.hash("n").put("field", 1)
+    version = await part.kv.version("n")
+    assert await together(
+        part.kv,
+        lambda tx: tx.hash("n").setdefault("field", 2),
+        lambda tx: tx.put("n", 1, if_version=version, keep_ttl=keep_ttl),
+    ) == [1, True]
+
+
+@in_cluster
+async def test_rule_68_members_share_a_commit_after_replies_have_become_slow(part, sizes):
+    await part.kv.mget(list("abcdefgh"))
+    part.sim.network.latency_ms = part.sim.direct.latency_ms = (10, 10)
+    assert (await together(part.kv, *[lambda tx: tx.hash("n").incr("field")] * 3), sizes) == ([1, 2, 3], [3])
+
+
+@in_cluster
+async def test_rule_68_members_that_read_over_a_slow_link_share_a_commit(part, sizes):
+    part.sim.network.latency_ms = part.sim.direct.latency_ms = (20, 20)
+    assert (await together(part.kv, *[lambda tx: tx.hash("n").incr("field")] * 5), sizes) == ([1, 2, 3, 4, 5], [5])
+
+
+@pytest.mark.parametrize("kind", ["queue", "group"])
+@in_cluster
+async def test_rule_68_only_one_member_completes_a_job(part, kind):
+    def source(client):
+        return client.queue("jobs") if kind == "queue" else client.stream("jobs").group("workers")
+
+    async def complete(tx):
+        await source(tx).done(job)
+        return await count(tx)
+
+    await source(part.kv).take(timeout_s=0)  # this creates the group
+    await (part.kv.queue("jobs").put(1) if kind == "queue" else part.kv.stream("jobs").add(1))
+    job = await source(part.kv).take()
+    assert await together(part.kv, complete, complete, count) == [1, LockLost, 2]
+
+
+@in_cluster
+async def test_rule_68_commit_ends_when_the_last_client_is_closed(part, monkeypatch):
+    kv = part.new_client(hedge=False, timeout_s=10)
+    at(monkeypatch, "bind", node_of(part, "n").pause)
+    tasks = await line_up(kv, [transact(kv, count) for _ in range(2)])
+    await asyncio.sleep(0.1)
+    await kv.close()
+    assert await outcomes(tasks) == [ClosedError] * 2
+    assert all(task.exception().outcome_unknown for task in tasks)
+    await asyncio.sleep(0.01)
+    assert not kv._cleanups._running

@@ -14,7 +14,7 @@ from zkv.core import features
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.state import ClientState
 from zkv.core.shardmap import UP
-from zkv.runtime.client.shared_connections import BaseConnection
+from zkv.runtime.client.shared_connections import BaseConnection, ClientHandle
 from zkv.runtime.clock import now_ms
 
 SILENT_MS: Final = 250.0
@@ -29,6 +29,8 @@ class SharedState:
         """Returns the time in milliseconds."""
         self.queues = KeyQueues(clock)
         self.groups = CommitGroups(clock)
+        self.stand_ins: list[ClientHandle] = []
+        """The handles of the tasks that `Detach` has started, which must end when the connection is closed."""
         self.hot_keys = HotKeys(clock)
         self.updating_functions: set[Hashable] = set()
         """The functions of transactions that have met others, and whose last run wrote the keys that it read first."""

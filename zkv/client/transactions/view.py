@@ -89,11 +89,13 @@ class TransactionView:
             return plan.finish(OpResult(wire.OK, 0, result, 0), _NO_SOURCE[1])
         if op in operations.WRITES:
             self._check_writable(stored)
-        if op in (operations.PUT_IF_VERSION, operations.DELETE_IF_VERSION):
+        if op in (operations.PUT_IF_VERSION, operations.PUT_KEEPING_TTL, operations.DELETE_IF_VERSION):
             self._commit_alone()
         (value,) = (yield from self._read_values([key])) if needs_value(op) else (_UNFETCHED,)
         version = yield from self._read_version(key)
-        if value is _UNFETCHED and version == 0:
+        if value is not _UNFETCHED:  # another task may have written the key during a wait for its version
+            value = self._seen[stored]
+        elif version == 0:
             value = None
         outcome = operations.EVALUATIONS[op](
             _UNCOMMITTED_VERSION if version is None else version,

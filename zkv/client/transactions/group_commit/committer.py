@@ -16,9 +16,11 @@ from zkv.core.client.calls import OpResult
 from zkv.errors import ZkvError
 
 IDLE_MS: Final = 15.0
-"""A group is sealed when no member has joined for this long."""
+"""A group is sealed when it has been idle for this long."""
 GATHER_MS: Final = 60.0
 """The longest time for which a group is open."""
+GATHER_ROUND_TRIPS: Final = 8
+"""A member may have to read before it joins, so `IDLE_MS` grows by one round trip, and `GATHER_MS` by this many."""
 
 
 class GroupCommitter:
@@ -50,9 +52,9 @@ class GroupCommitter:
 
     def _seal_ms(self) -> float:
         """Return the time at which the group is sealed. Most of its time must be left for its PREPAREs."""
-        group = self.group
-        gather_ms = min(GATHER_MS, (group.prepare_by_ms - group.opened_ms) / 4)
-        return min(group.joined_ms + IDLE_MS, group.opened_ms + gather_ms)
+        group, trip_ms = self.group, self._shared.round_trip_bound_ms()
+        gather_ms = min(GATHER_MS + GATHER_ROUND_TRIPS * trip_ms, (group.prepare_by_ms - group.opened_ms) / 4)
+        return min(group.idle_from_ms + IDLE_MS + trip_ms, group.opened_ms + gather_ms)
 
     def _commit(self, shards: int) -> Procedure[dict[int, OpResult]]:
         """Commit in two phases even in one shard, so that the keys are locked before the members are bound."""

@@ -70,6 +70,8 @@ class Member:
         self.reads = dict(footprint.reads)
         """The versions that the commit must validate."""
         self.prepare_by_ms, self.deadline_ms = prepare_by_ms, deadline_ms
+        self.overdue_ms = prepare_by_ms + min(OVERDUE_MS, (deadline_ms - prepare_by_ms) / 4)
+        """The time at which it leaves unless it is bound, while it can still commit alone."""
         self.group: CommitGroup | None = None
         self.ended = ended
         self.has_left = self.is_bound = False
@@ -88,18 +90,16 @@ class CommitGroup:
         self.writes: dict[StoredKey, PendingWrites] = {}
         self.has_locks = has_locks
         self.work = self.size = 0
-        self.opened_ms = self.joined_ms = clock()
+        self.opened_ms = self.idle_from_ms = clock()
+        """It is idle from the last join, unless a run has since asked a primary to evaluate its writes."""
         self.prepare_by_ms = inf
         """The group fails unless it is prepared by then, so that its members have time to commit alone."""
+        self.overdue_ms = inf
+        """The time from which other callers ignore the group."""
         self.is_intact = True
         self.has_outside_readers = False
         """Whether a run has read its writes since the last member joined. That run will need their versions."""
         self.sealed, self.ended = Flag(clock), Flag(clock)
-
-    @property
-    def overdue_ms(self) -> float:
-        """The time from which other callers ignore the group, and its members leave unless they are bound."""
-        return self.prepare_by_ms + OVERDUE_MS
 
     @property
     def is_abandoned(self) -> bool:
@@ -140,6 +140,7 @@ class CommitGroup:
         self.work += member.footprint.work
         self.size += member.footprint.size
         self.prepare_by_ms = min(self.prepare_by_ms, member.prepare_by_ms)
+        self.overdue_ms = min(self.overdue_ms, member.overdue_ms)
 
     def end(self) -> None:
         """Wake its members, and the callers that wait for its keys."""
@@ -184,7 +185,7 @@ class CommitGroups:
                 if not has_locks and _can_merge(groups):
                     first, *others = sorted(groups, key=lambda group: not group.has_locks)
                     first.add(member, others)
-                    first.joined_ms = self._clock()
+                    first.idle_from_ms = self._clock()
             elif may_open and len(in_progress := self._in_progress()) < MAX_GROUPS:
                 group = CommitGroup(self._clock, has_locks=has_locks)
                 group.add(member, ())

@@ -18,7 +18,7 @@ from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.contender import Contender
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.transactions.group_commit.committer import GroupCommitter
-from zkv.client.transactions.group_commit.groups import OVERDUE_MS, Member, Rerun, fits_group, written_keys
+from zkv.client.transactions.group_commit.groups import Member, Rerun, fits_group, written_keys
 from zkv.client.transactions.group_commit.pending_reads import PendingReads, is_predictable
 from zkv.client.transactions.lockless_reads import only_read
 from zkv.core.client.calls import OpResult
@@ -96,7 +96,7 @@ class Membership:
             self._contender.ticket.release()
             if not shared.queues.any_busy(list(group.writes)):
                 group.sealed.set()
-            yield from member.ended.wait(lambda: min(member.prepare_by_ms + OVERDUE_MS, member.deadline_ms))
+            yield from member.ended.wait(lambda: member.overdue_ms)
             if member.replies is None and not groups.leave(member):
                 yield from member.ended.wait(lambda: member.deadline_ms)
         except ClosedError as error:

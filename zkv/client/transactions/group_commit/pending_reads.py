@@ -7,6 +7,7 @@ writes. If neither is possible, the run waits for the group's commit, and then r
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any, Final
 
 from zkv.client.collections.calls import result_of
@@ -63,6 +64,7 @@ class PendingReads:
             rows = [*map(_row, earlier), *own]
             name, drafted = _take_draft(writes, rows) or (new_id(), 0)
             value = wire.pack((name, drafted, [*rows[drafted:], _row(op)]))
+            writes.group.idle_from_ms = inf  # sealing would waste this request, which a busy node answers late
             reply, shard_map = yield One(operations.DRAFT, key, lambda *both: both, value=value, timeout_s=left_s())
             # An error may be that of another member. A sealed group may have been applied before the evaluation.
             if not (reply.status or writes.group.sealed.is_set):
