@@ -6,6 +6,8 @@ from collections import Counter
 import pytest
 
 from tests.sim.test_transactions import formed_cluster, open_transactions
+from zkv.client.plans import Pause
+from zkv.client.transactions.group_commit import groups
 from zkv.core.shardmap import shard_of
 from zkv.errors import TimedOut
 from zkv.sim.processes import ClientProcess
@@ -71,6 +73,17 @@ def counting(tx, name):
     tx.put(name, "value")
 
 
+def slow(tx, name):
+    yield from counting(tx, name)
+    yield Pause(0.004)
+
+
+@pytest.fixture
+def without_groups(monkeypatch):
+    """Let each caller commit in its own turn, as those do that cannot join a commit group."""
+    monkeypatch.setattr(groups, "MAX_GROUPS", 0)
+
+
 def test_rule_58_crowd_commits_with_few_runs():
     crowd = Crowd(1)
     crowds = Crowds(crowd.actions, crowd.run)
@@ -81,6 +94,7 @@ def test_rule_58_crowd_commits_with_few_runs():
 
 @pytest.mark.parametrize("function", [blind, counting])
 @pytest.mark.parametrize(("clients", "callers"), [(1, 64), (40, 1), (4, 16)])
+@pytest.mark.usefixtures("without_groups")
 def test_rule_58_callers_take_turns_at_half_the_rate_of_one_or_more(function, clients, callers):
     alone, crowd = Crowd(1), Crowd(clients)
     rate_alone = alone.keep_calling(1, function, lasting_ms=300)
@@ -92,10 +106,28 @@ def test_rule_58_callers_take_turns_at_half_the_rate_of_one_or_more(function, cl
 
 @pytest.mark.parametrize("function", [blind, counting])
 @pytest.mark.parametrize(("clients", "callers"), [(1, 200), (40, 1)])
+@pytest.mark.usefixtures("without_groups")
 def test_rule_58_excess_fails_without_doubt_and_the_rate_stays(function, clients, callers):
     normal, overloaded = Crowd(min(clients, 8)), Crowd(clients)
     rate = normal.keep_calling(min(callers, 8), function, lasting_ms=500)
     assert overloaded.keep_calling(callers, function, lasting_ms=1500, timeout_s=0.3) >= 0.8 * rate
+    assert {(type(error), error.outcome_unknown) for error in overloaded.errors} == {(TimedOut, False)}
+
+
+@pytest.mark.parametrize("function", [blind, counting])
+@pytest.mark.parametrize("clients", [1, 4])
+def test_rule_68_groups_are_fair_and_exceed_the_rate_of_one_caller(function, clients):
+    alone, crowd = Crowd(1), Crowd(clients)
+    crowd.sim.clock.after(300.0, crowd.commits.clear)  # until all clients know the hot keys, one gets ahead
+    assert crowd.keep_calling(16, function, lasting_ms=900) >= 3 * alone.keep_calling(1, function, lasting_ms=200)
+    assert not crowd.errors
+    assert len(crowd.commits) == 16 * clients
+    assert max(crowd.commits.values()) - min(crowd.commits.values()) <= 2
+
+
+def test_rule_68_excess_fails_without_doubt_and_the_rate_of_groups_stays():
+    rate, overloaded = Crowd(1).keep_calling(8, slow, lasting_ms=500), Crowd(1)
+    assert overloaded.keep_calling(200, slow, lasting_ms=2000, timeout_s=0.6) >= 0.8 * rate
     assert {(type(error), error.outcome_unknown) for error in overloaded.errors} == {(TimedOut, False)}
 
 
