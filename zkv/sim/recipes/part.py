@@ -30,7 +30,7 @@ class RecipePart(Programs):
         private: list[Activity] = [calls.cancel_write, calls.cancel_pop, calls.update_expiring, mirrors.follow_unasked]
         private += locks.take_over, locks.share, locks.cancel
         members: list[Activity] = [*[calls.transact] * 4, calls.batch, calls.update]
-        crowd = partial(self.crowd, [partial(self.interrupt, work) for work in members])
+        crowd: Activity = partial(self.crowd, [partial(self.interrupt, work) for work in members])
         self._trials = [crowd, calls.read_all, calls.update, calls.cancel_write, *self.rng.sample(private, 3)]
         if self.sim.settings.history_bytes < 2**20:
             self._trials.append(mirrors.fall_behind)

@@ -25,7 +25,7 @@ from zkv.core.protocol.collections import JOB_FIELDS, JOB_STATE, KIND_NAMES, LAS
 from zkv.core.protocol.steps import StepResult
 from zkv.core.protocol.streams import ENTRY
 from zkv.errors import LockLost, WrongType
-from zkv.sim.transactions.history import Observation
+from zkv.sim.transactions.history import GroupMember, Observation
 from zkv.sim.transactions.model import (
     ERRORS,
     FAILURES,
@@ -90,7 +90,7 @@ class ModelCheck:
             elif seen is None:
                 raise Violation("failed-write-applied", f"no attempt has written {stored}")
             else:
-                for member, writes in effect.members or [(seen, True)]:
+                for member, writes in effect.members or [GroupMember(seen, writes=True)]:
                     if writes:
                         self._replay_writer(entries, effect, member, is_series=is_series)
                     elif effect.moment <= member.last_moment:
