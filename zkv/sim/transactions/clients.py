@@ -49,7 +49,8 @@ class ClientWorkload(ABC):
     def __init__(self, sim: SimCluster, in_fault_phase: Callable[[], bool], *, expires: bool = True) -> None:
         """`expires` says whether keys may get a TTL."""
         self.sim, self._in_fault_phase = sim, in_fault_phase
-        rng = self.rng = random.Random(f"{sim.seed} transactions")
+        # Two workloads with the same generator would draw the same transaction ids.
+        rng = self.rng = random.Random(f"{sim.seed}{' transactions' * next(sim.serials['workloads'])}")
         self.timeline = Timeline(sim.commit_checker, sim.separate_namespaces)
         self.actions = Actions(sim, rng, self.timeline, expires=expires)
         self._fault_rate = 0.0
