@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from zkv.checkers.violations import Violation
 from zkv.client.contention.key_queues import LAPSE_MS
@@ -20,6 +20,7 @@ from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.collection_actions import CollectionActions, Name
 from zkv.sim.transactions.commit_groups import REFUSED_MEMBERS
 from zkv.sim.transactions.functions import Action, Actions, Function, RecordingTransaction
+from zkv.sim.transactions.random_calls import BLIND
 
 SHARE_OF_RUNS: Final = 0.3
 CALLERS: Final = 3 * WINDOW
@@ -98,7 +99,7 @@ class SmallCrowds:
     def gather(self, client: ClientProcess) -> Procedure[None]:
         """Start the callers of one crowd."""
         actions, rng = self._actions, self._rng
-        calls = partial(self._call_model, rng.choice(self._collections.names))
+        calls = partial(self._call_model, client, rng.choice(self._collections.names))
         functions: list[Function] = [actions._append, actions._transfer, actions.count, actions._swap, *[calls] * 5]
         rests, other = rng.sample(functions, rng.choice((0, 1, 1, 2))), rng.choice(self._others)
         other_share = rng.choice((0.0, 0.0, 0.2, 0.2, 0.8))
@@ -124,6 +125,11 @@ class SmallCrowds:
 
         return actions._transaction_of(function) if rng.random() < 0.4 else action
 
-    def _call_model(self, name: Name, tx: RecordingTransaction) -> Procedure[None]:
+    def _call_model(self, client: ClientProcess, name: Name, tx: RecordingTransaction) -> Procedure[None]:
+        """Make a few calls on a modelled key, which a plain call sometimes changes before the commit."""
+        collections = self._collections
         for _ in range(self._rng.choice((1, 2, 3))):
-            yield from self._collections._call(tx, self._collections._any_call(name, is_plain=False))
+            yield from collections._call(tx, collections._any_call(name, is_plain=False))
+        if self._rng.random() < 0.15:
+            rival = collections._plain(client, [collections._draw(name, BLIND[name.kind])])
+            self._actions.sim.clock.after(0.0, partial(self._run, client, cast("Procedure[None]", rival)))
