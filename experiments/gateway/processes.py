@@ -36,6 +36,12 @@ def start_gateway(children: Children, name: str, manager: str, port: int, *optio
     return children.start_listening(name, command, port)
 
 
+def password_of(secret: str) -> str | None:
+    """Return the password for the gateway of a cluster with this secret file, or None if there is none."""
+    command = [sys.executable, "-m", "zkv", "admin", "secret", "text", secret]
+    return subprocess.check_output(command, text=True).strip() if secret else None
+
+
 def start_gateway_of(children: Children, name: str, checkout: Path) -> int:
     """Start a cluster of one node and a gateway, all with the code of a checkout. Return the gateway's port."""
     _, url = children.start_ready(name, [sys.executable, "-c", _SERVE, str(checkout)])

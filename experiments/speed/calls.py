@@ -23,7 +23,6 @@ The exit status is 1 if a call fails.
 from __future__ import annotations
 
 import asyncio
-import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext
@@ -35,6 +34,7 @@ import click
 import redis.asyncio
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.gateway.processes import password_of
 from experiments.shared import redis_servers
 from experiments.shared.record import experiment, record
 from experiments.shared.turns import Turn, interleave
@@ -72,8 +72,7 @@ class Stores:
         async_kv = AsyncClient(cluster.manager, timeout_s=TIMEOUT_S, secret=cluster.secret)
         stack.callback(lambda: self._runner.run(async_kv.close()))
         self.zkv, self.redis = Clients([kv] * THREADS, async_kv), self._connect(self._redis_options)
-        command = [sys.executable, "-m", "zkv", "admin", "secret", "text", cluster.secret]
-        password = subprocess.check_output(command, text=True).strip() if secret else None
+        password = password_of(cluster.secret)
         self.gateway = self._connect({**redis.asyncio.connection.parse_url(cluster.gateway_url), "password": password})
         workloads.fill(kv)
         workloads.fill_redis(self.redis.of_threads[0])

@@ -179,6 +179,7 @@ POSITIVE: Final = click.FloatRange(min=0, min_open=True)
 @click.option("--timeout", "timeout_s", type=POSITIVE, default=1.0, show_default=True, help="Under overload, in s.")
 @click.option("--pause", "pause_s", type=click.FloatRange(min=0), default=0.5, show_default=True, help="Likewise.")
 @click.option("--redis/--no-redis", "with_redis", default=True, help="Measure Redis too, if it is installed.")
+@click.option("--secret", is_flag=True, help="Give zkv a secret and a WAL, and Redis a log. Use it with --no-record.")
 def main(
     *,
     parts: Sequence[str],
@@ -190,6 +191,7 @@ def main(
     timeout_s: float,
     pause_s: float,
     with_redis: bool,
+    secret: bool,
 ) -> None:
     if with_redis and (missing := redis_servers.missing()):
         click.echo(f"Redis is left out: it needs {missing}")
@@ -200,7 +202,7 @@ def main(
         "namespaces": ([NAMESPACE_WORKLOAD], NAMESPACE_MODES, NAMESPACE_CALLERS),
     }
     with ExitStack() as stack:
-        bed = Testbed(stack, with_redis=with_redis)
+        bed = Testbed(stack, with_redis=with_redis, secret=secret)
         for part, (usual_workloads, usual_modes, usual_callers) in defaults.items():
             for workload in (workloads or usual_workloads) if part in parts else ():
                 chosen = modes or usual_modes, callers or usual_callers

@@ -34,6 +34,8 @@ class Store(NamedTuple):
     """How many replicas WAIT waits for. With 0, it is not sent."""
     namespace: str | None = None
     """The namespace of zkv's client."""
+    secret: str | None = None
+    """The secret of zkv's client, or the password of a gateway."""
 
     def workload(self, name: str) -> Workload:
         return (zkv_workloads.WORKLOADS if self.manager else redis_workloads.WORKLOADS)[name]
@@ -111,11 +113,13 @@ class Clients:
     async def _open(self, store: Store, *, is_async: bool) -> Any:
         if store.manager:
             options: dict[str, Any] = {} if store.timeout_s is None else {"timeout_s": store.timeout_s}
-            kv = (AsyncClient if is_async else Client)(store.manager, namespace=store.namespace, **options)
+            kv = (AsyncClient if is_async else Client)(
+                store.manager, namespace=store.namespace, secret=store.secret, **options
+            )
             self._stack.callback(lambda: self._runner.run(result(kv.close())))
             await result(kv.mget([f"key{number}" for number in range(100)], timeout_s=30))  # connects to every node
             return kv
-        link = Link(store.port, store.replicas, is_async=is_async)
+        link = Link(store.port, store.replicas, store.secret, is_async=is_async)
         close = link.client.aclose if is_async else link.client.close
         self._stack.callback(lambda: self._runner.run(result(close())))
         await result(link.client.ping())

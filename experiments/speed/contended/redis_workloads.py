@@ -42,10 +42,12 @@ class GaveUp(Exception):
 class Link:
     """One caller's connection. It never repeats a command by itself, because that could apply it twice."""
 
-    def __init__(self, port: int, replicas: int, *, is_async: bool = False) -> None:
+    def __init__(self, port: int, replicas: int, password: str | None = None, *, is_async: bool = False) -> None:
         library = redis.asyncio if is_async else redis
         retry = library.retry.Retry(redis.backoff.NoBackoff(), 0)
-        self.client = library.Redis(host=HOST, port=port, socket_timeout=SOCKET_TIMEOUT_S, retry=retry)
+        self.client = library.Redis(
+            host=HOST, port=port, password=password, socket_timeout=SOCKET_TIMEOUT_S, retry=retry
+        )
         self._wait: list[Command] = [("WAIT", replicas, 0)] if replicas else []
 
     async def write(self, *commands: Command) -> list[Any]:

@@ -12,7 +12,7 @@ from multiprocessing.connection import Connection
 from statistics import median, median_low
 from typing import Any, Final, NamedTuple
 
-from experiments.gateway.processes import start_gateway
+from experiments.gateway.processes import password_of, start_gateway
 from experiments.shared.redis_servers import start_redis
 from experiments.speed.contended.callers import Store, Tally, Turn, serve
 from experiments.speed.contended.redis_workloads import Link
@@ -85,15 +85,19 @@ def summary(outcomes: Sequence[Outcome]) -> dict[str, Any]:
 class Testbed:
     """A cluster with a gateway, and Redis if `with_redis` is set. They run until `stack` is closed."""
 
-    def __init__(self, stack: ExitStack, *, with_redis: bool) -> None:
+    def __init__(self, stack: ExitStack, *, with_redis: bool, secret: bool = False) -> None:
+        """With `secret`, the cluster has a secret and a WAL, and Redis has an append-only file."""
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(OPEN_FILES, hard)), hard))
-        cluster = self._cluster = stack.enter_context(LocalCluster(NODES, NODES))
         self._children = stack.enter_context(Children())
-        self.zkv, self.gateway = Store(cluster.manager), self._start_gateway("redis")
-        self.redis = Store(port=start_redis(self._children, NODES - 1), replicas=NODES - 1) if with_redis else None
+        options: dict[str, Any] = {"data_dir": self._children.directory / "data", "secure": True} if secret else {}
+        cluster = self._cluster = stack.enter_context(LocalCluster(NODES, NODES, **options))
+        self.zkv, self.gateway = Store(cluster.manager, secret=cluster.secret or None), self._start_gateway("redis")
+        self.redis = None
+        if with_redis:
+            self.redis = Store(port=start_redis(self._children, NODES - 1, append_only=secret), replicas=NODES - 1)
         self._checkers: dict[Store, Any] = {}
-        self._admin = stack.enter_context(AdminLink(cluster.manager))
+        self._admin = stack.enter_context(AdminLink(cluster.manager, secret=cluster.secret))
         self._stack = stack
         self._processes: list[Connection] = []
         self._turns = count()
@@ -125,7 +129,7 @@ class Testbed:
     def _start_gateway(self, namespace: str) -> Store:
         (port,) = free_ports(1)
         start_gateway(self._children, f"gateway{port}", self._cluster.manager, port, "--namespace", namespace)
-        return Store(port=port)
+        return Store(port=port, secret=password_of(self._cluster.secret))
 
     def _checker(self, store: Store) -> Any:
         """Return the client that prepares and checks the data of a store."""
@@ -134,7 +138,7 @@ class Testbed:
                 client = self._cluster.client(timeout_s=CHECK_TIMEOUT_S, namespace=store.namespace)
                 self._checkers[store] = self._stack.enter_context(client)
             else:
-                link = self._checkers[store] = Link(store.port, 0)
+                link = self._checkers[store] = Link(store.port, 0, store.secret)
                 self._stack.callback(link.client.close)
         return self._checkers[store]
 
