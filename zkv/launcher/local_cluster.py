@@ -55,7 +55,8 @@ class LocalCluster:
         manager: the manager's endpoint, which stays the same when the manager is restarted.
         secret: the path of the cluster's secret file, or "" if the cluster has no secret.
         dashboard: the URL of the web page, or None if the cluster was started without `web`.
-        gateway_url: the URL for Redis clients, or None if the cluster was started without `gateway`.
+        gateway_url: the URL for Redis clients, or None if the cluster was started without `gateway`. It has no
+            password, which a `secure` cluster needs (docs/reference/gateway.md).
     """
 
     def __init__(
