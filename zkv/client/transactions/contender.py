@@ -188,8 +188,8 @@ class Contender:
             raise self.timed_out()
         if shares and (groups := self._shared.groups.conflicting(footprint.keys, written_keys(footprint.ops))):
             taken = groups[0].writes.keys() | groups[0].reads.keys()
-            if self.may_join and not self._shared.hot_keys.any_of(set(footprint.keys) - taken):
-                return  # the first member of that group has locked them
+            if self.may_join and all(share.keys & taken for share in shares.values()):
+                return  # its first member has locked those keys; others may be hot only for being in the same shard
             yield from self.await_groups(groups)
         try:
             yield from attempt.lock(shares, self._last_start_ms())
