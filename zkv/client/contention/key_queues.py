@@ -69,12 +69,13 @@ class Ticket:
         `until_ms` returns the end of the wait, given how long the last turn on the ticket's keys has taken.
         """
         queues, turn_ms = self._queues, 0.0
-        while True:
+        while not self.has_turn:
             wait_ms, turn_ms = queues.check(self), queues.last_turn_ms(self) or turn_ms
             left_ms = until_ms(turn_ms) - queues.clock()
-            if self.has_turn or left_ms <= 0:
-                return self.has_turn
+            if self.is_ready or left_ms <= 0:
+                break
             yield Park(self, min(wait_ms, left_ms) / 1000)
+        return self.has_turn
 
     def renew(self, at_most_ms: float = inf) -> None:
         """Let the turn last for `LAPSE_MS` from now, or for `at_most_ms` if that is shorter."""
@@ -114,8 +115,8 @@ class _Queue:
 
     def is_ahead_of(self, ticket: Ticket, *, writes: bool) -> bool:
         """Return whether an older ticket waits here, unless both only read."""
-        firsts = self.writers[:1] + (self.readers[:1] if writes else [])
-        return any(first.number < ticket.number for first in firsts)
+        firsts = self.writers[:1] + self.readers[:1] if writes else self.writers[:1]
+        return min(map(_NUMBER, firsts), default=inf) < ticket.number
 
 
 class KeyQueues:
@@ -142,7 +143,7 @@ class KeyQueues:
 
     def any_busy(self, keys: Collection[Hashable]) -> bool:
         """Return whether a ticket has its turn to write one of `keys`, or waits for one."""
-        return any(key in self._writers or key in self._queues for key in keys)
+        return self.any_awaited(keys) or not self._writers.keys().isdisjoint(keys)
 
     def any_awaited(self, keys: Collection[Hashable]) -> bool:
         """Return whether a ticket waits for one of `keys`."""
@@ -204,7 +205,7 @@ class KeyQueues:
                         self._advance(self._end_turn(holder), holder)
                 if ticket.queued_for and key not in self._writers and key is not COMMITTING:
                     self._advance_writer(key)  # in case an interrupted release has not done so
-            if not ticket.has_turn:
+            if not ticket.has_turn and self._writers.keys().isdisjoint(ticket.queued_for):
                 self._try_grant(ticket)
             return wait_ms
 
