@@ -148,11 +148,12 @@ async def test_rule_68_neither_results_nor_exceptions_come_from_a_group_that_fai
 
 
 @in_cluster
-async def test_rule_68_rejected_operation_fails_only_its_own_member(part):
+async def test_rule_68_rejected_operation_fails_only_its_own_member(part, sizes):
     async def wrong(tx):
         await tx.deque("connected").append(await count(tx))
 
-    assert await together(part.kv, count, wrong, count) == [1, WrongType, 2]
+    assert await together(part.kv, count, count, count, wrong, count, count) == [1, 2, 3, WrongType, 4, 5]
+    assert sum(sizes) >= 4, "the others still share their commits"
 
 
 @pytest.mark.parametrize("keys", ["abc", "aab"])

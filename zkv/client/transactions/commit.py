@@ -131,6 +131,8 @@ class TransactionAttempt:
         """The shards in which it has waited for a lock or has had a conflict."""
         self.rejected_in: int | None = None
         """The shard in which the last step has failed, if it was a PREPARE and the cause is what a key holds."""
+        self.rejected_place: int | None = None
+        """The index in the footprint of the operation that has failed there, unless it has exceeded a limit."""
 
     @property
     def has_locks(self) -> bool:
@@ -459,6 +461,8 @@ class TransactionAttempt:
                     raise Conflict
                 if (op == operations.PREPARE or staged is not None) and reply.status != wire.NO_ROOM:
                     self.rejected_in = shard
+                    if share.places and reply.status != wire.TOO_LARGE:
+                        self.rejected_place = share.places[reply.value[0]]
                 raise self._rejection(share, reply)
         return replies  # type: ignore[return-value]
 

@@ -92,8 +92,12 @@ class GroupCommitter:
             writes.version = versions[key]
 
     def _fail(self, error: ZkvError | None) -> None:
+        """Give an error to the member whose operation has caused it, or else to all."""
+        first, place = 0, self._attempt.rejected_place
         for member in self.group.members:
-            member.error = error
+            if place is None or first <= place < first + len(member.ops):
+                member.error = error
+            first += len(member.ops)
             member.is_bound &= error is not None and error.outcome_unknown
 
     def _left_s(self) -> float:

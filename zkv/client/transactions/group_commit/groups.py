@@ -78,7 +78,7 @@ class Member:
         self.replies: list[OpResult] | None = None
         """The result of each operation, if the group has committed."""
         self.error: ZkvError | None = None
-        """The error of the group, if a conflict or a member that left is not the cause of its failure."""
+        """The error with which the group has failed, unless a conflict or another member is known to be the cause."""
 
 
 class CommitGroup:

@@ -1,7 +1,7 @@
 """Commit one run of a transaction as the member of a group, if that is possible and useful (SAFETY 68).
 
-Invariant: the only error that a member takes from its group is an unknown outcome. After any other error, it commits
-alone, and so gets only an error of its own.
+Invariant: the only error that a member takes from its group is an unknown outcome. If it may have caused any other
+error, it commits alone, and so gets only an error of its own.
 """
 
 from __future__ import annotations
