@@ -209,11 +209,11 @@ async def test_rule_68_cancelled_member_commits_only_if_it_is_bound(part, monkey
 async def test_rule_68_decision_outlasts_the_deadline_of_the_first_member(part, monkeypatch):
     home = node_of(part, "n")
     at(monkeypatch, "bind", home.pause)
-    hurried, patient = await line_up(part.kv, [transact(part.kv, count, timeout_s=limit) for limit in (0.4, 3)])
+    hurried, unhurried = await line_up(part.kv, [transact(part.kv, count, timeout_s=limit) for limit in (0.4, 3)])
     with pytest.raises(TimedOut) as caught:
         await hurried
     home.resume()
-    assert (caught.value.outcome_unknown, await patient, await part.kv.get("n")) == (True, 2, 2)
+    assert (caught.value.outcome_unknown, await unhurried, await part.kv.get("n")) == (True, 2, 2)
 
 
 @in_cluster

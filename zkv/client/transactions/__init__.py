@@ -9,6 +9,7 @@
     contender          waits for the other transactions that use the same keys
     group_commit       commits the transactions that wait for the same keys together
     commit             the steps of one attempt: two-phase commit with the home's record as the commit point
+    rejections         the errors for the operations that a primary rejects in a step
     portions           divides the commit of a large transaction into steps that are executed quickly
     least_size         the room that the writes take at least, so that a cache can refuse them before it evicts
     lockless_reads     commits a transaction that only reads, for a user that may not take locks

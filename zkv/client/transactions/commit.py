@@ -19,25 +19,21 @@ from copy import copy
 from math import ceil
 from typing import Any, Final, NamedTuple
 
-from zkv.client.collections.calls import call_failure, step_replies
-from zkv.client.namespaces import user_key
+from zkv.client.collections.calls import step_replies
 from zkv.client.plans import Many, One, Pause, Step
 from zkv.client.results import StoredKey
-from zkv.client.transactions import least_size, portions
+from zkv.client.transactions import least_size, portions, rejections
 from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.footprint import YIELD_OPS, Share
-from zkv.client.translate import rejection_of, replies_of
+from zkv.client.translate import replies_of
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.keys import internal_key
 from zkv.core.limits import GRACE_MS
-from zkv.core.namespaces import prefix_of, split
 from zkv.core.protocol import steps, wire
-from zkv.core.protocol.collections import REQUIRED, verb_of
 from zkv.core.protocol.messages import packed
 from zkv.core.shardmap import ShardMap
-from zkv.errors import ClosedError, ConditionFailed, LockLost, TooLarge, UsageError, ZkvError
-from zkv.values.codes import short
+from zkv.errors import ClosedError, TooLarge, ZkvError
 
 CLEANUP_S: Final = 1.0
 """Timeout of ABORT and FINISH. After this time the nodes take over."""
@@ -463,7 +459,7 @@ class TransactionAttempt:
                     self.rejected_in = shard
                     if share.places and reply.status != wire.TOO_LARGE:
                         self.rejected_place = share.places[reply.value[0]]
-                raise self._rejection(share, reply)
+                raise rejections.error_of(share, reply, self._map) or Conflict
         return replies  # type: ignore[return-value]
 
     def _step(
@@ -532,34 +528,6 @@ class TransactionAttempt:
     def _all_replies(self, call: Call, shard_map: ShardMap) -> list[OpResult | ZkvError]:
         self._map = shard_map
         return replies_of(call, self._manager)
-
-    def _rejection(self, share: Share, reply: OpResult) -> ZkvError | Conflict:
-        """Return the error for a step in which an operation has failed."""
-        index, details = reply.value
-        op = share.ops[index] if share.ops else steps.Op(operations.GET, "")  # a failed disk refuses any step
-        namespace, own_key = split(op.key)  # as outside a transaction, errors omit the caller's own namespace
-        if op.op == operations.COLLECTION and op.operand == REQUIRED and reply.status == wire.UNMET:  # `binding_write`
-            if verb_of(op.value) != "stream.add":
-                return Conflict()
-            return UsageError(
-                f"nothing was committed, because an explicit id for {short(user_key(own_key))} is lower than the id "
-                "that the commit gives to an earlier entry: give ids to all entries of a transaction, or to none"
-            )
-        if op.op == operations.COLLECTION and op.operand and reply.status == wire.UNMET:
-            return ConditionFailed(
-                f"a call on {short(user_key(own_key))} has found no item, or its condition does not hold, so none of "
-                "the operations was executed"
-            )
-        if op.op == operations.COLLECTION or (reply.status == wire.TOO_LARGE and details is None):
-            return call_failure(reply, own_key, self._map) or LockLost(
-                "the transaction has not committed, because its job was already completed, released or taken again"
-            )
-        if reply.status == wire.TOO_LARGE and namespace is not None:
-            details = [*details, len(prefix_of(namespace))]
-        key = user_key(own_key)
-        return rejection_of(reply.status, details, reply.source, key, self._map) or ConditionFailed(
-            f"the condition on {short(key)} does not hold, so none of the operations was executed"
-        )
 
 
 def _is_still_locked(reply: OpResult) -> bool:
