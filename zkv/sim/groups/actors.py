@@ -28,6 +28,7 @@ from zkv.sim.transactions.waiters import NEVER_S, Owner, steps_of
 
 RETRY_S: Final = 0.03
 TIMEOUTS_S: Final = (0.15, 1.5, 3.0)
+ACKS_AFTER_HEALING: Final = 3
 RECEIPT_KEYS: Final = 6
 IDS_IN_MESSAGE: Final = 20
 """The message of a stored cause is cut off if it is much longer."""
@@ -213,7 +214,11 @@ class Actors:
             rows = zip(*page[:2], strict=True)
             self.accounts.deliveries += [(key, entry_id, value) for entry_id, value in rows if value is not None]
             if not (self._in_fault_phase() and self._rng.random() < self.failure_rate):
-                yield from self.acknowledge(owner, options.name, page[0])
+                # Each id takes a round trip. Over slow links, a whole page outlasts the idle time after which the other
+                # consumers claim it, so they would take it from each other for ever.
+                at_once = most if self._in_fault_phase() else ACKS_AFTER_HEALING
+                for start in range(0, len(page[0]), at_once):
+                    yield from self.acknowledge(owner, options.name, page[0][start : start + at_once])
         else:
             yield from wait_for(owner, [Item(key, name, only_new=True)], 2 * options.hide_s)
 
