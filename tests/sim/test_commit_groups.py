@@ -15,7 +15,7 @@ from zkv.errors import WrongType
 from zkv.sim.transactions.functions import GaveUp
 from zkv.sim.transactions.interruptions import Cancelled
 from zkv.sim.transactions.model import VALUE
-from zkv.sim.transactions.random_calls import HASH
+from zkv.sim.transactions.random_calls import HASH, QUEUE
 
 A, B, C = b"a", b"b", b"c"
 
@@ -98,6 +98,16 @@ def test_rule_68_members_see_the_states_within_a_commit_and_nobody_else_may(call
         callers.collections.check(is_complete=True)
 
 
+def test_members_may_put_a_job_delete_its_queue_and_put_it_again(callers):
+    def member(*arguments):
+        return callers.caller(A, [A], lambda tx: callers.collections._call(tx, call(*arguments)))
+
+    first, second = (member(QUEUE, "put", [[b"job", value, 0, 0, 0, False]]) for value in (1, 2))
+    callers.together(first, member(VALUE, "delete"), second)
+    assert list(map(len, callers.workload.timeline.members.values())) == [3]
+    assert [job[3] for job in callers.plain(QUEUE, "take", 2, 1000, None)] == [2]
+
+
 def test_rule_68_run_does_not_join_if_its_pending_read_is_overwritten(callers):
     writers = callers.caller(A, [A]), callers.caller(A, 8, [A, B]), callers.caller(A, 10, [A])
     callers.together(*writers, callers.caller(C, 3, A, 8, B))
@@ -158,3 +168,11 @@ def test_rule_68_error_reaches_only_the_member_that_has_caused_it(callers):
     callers.plain(VALUE, "put", 1, 0)
     callers.together(callers.caller(A, [A]), callers.caller(A, [A], callers.on_hash("put", 1, 1)))
     assert list(map(type, callers.errors)) == [WrongType]
+
+
+def test_claim_that_a_later_commit_repeats_is_a_violation(callers, monkeypatch):
+    monkeypatch.setattr("zkv.core.node.collections.claims.after", lambda *_: 7)
+    callers.put_job(b"job")
+    callers.take()
+    with pytest.raises(Violation, match="given out before"):
+        callers.check()

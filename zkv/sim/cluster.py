@@ -226,7 +226,7 @@ class SimCluster:
             core.record_commits = lambda: self.commit_checker.record_commits(core, self.map.shards)
         return core
 
-    def _record_request(self, route: Any, core: Node, client: int, request: Request) -> None:
+    def _record_request(self, route: Any, core: CheckedNode, client: int, request: Request) -> None:
         if request.op == operations.POLL:  # a client's core makes these calls itself
             self.counters[op_counter(operations.POLL)] += 1
         self.reply_checker.record_request(route, core, client, request)

@@ -20,7 +20,6 @@ from zkv.core.node.events import Event
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.frames.from_peers import PeerFrames
 from zkv.core.node.map_installer import MapInstaller
-from zkv.core.node.node import Node
 from zkv.core.node.storage.watch_history import History
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address, ClientRoute
@@ -147,7 +146,7 @@ class CheckedPeerFrames(PeerFrames):
 class CheckedNode(MeteredNode):
     """A node that records the requests that it receives, and checks itself when it installs a map."""
 
-    on_request_seen: Callable[[Address, Node, int, Request], None]
+    on_request_seen: Callable[[Address, CheckedNode, int, Request], None]
     """Called with (source, this node, client id, request) for each request."""
     record_commits: Callable[[], None]
     """Records what this node considers committed."""
@@ -168,6 +167,8 @@ class CheckedNode(MeteredNode):
         """The maps that this node has had during its last step."""
         self.step_start_ms = 0
         """The cluster time at the start of its last step, during which the manager may have corrected it."""
+        self.setbacks: list[tuple[int, int]] = []
+        """The cluster time before and after each correction that has set it back."""
         self._frame_order: dict[int, int | None] = {}
         """`id` of a frame -> its position in this step's input; None if it arrived twice or waits for a newer map."""
         self._last_handled: dict[Address, int] = {}
@@ -196,7 +197,10 @@ class CheckedNode(MeteredNode):
         for place, (_, frame) in enumerate(frames):
             waits = wire.decode_header(frame).map_version > self.map.version
             self._frame_order[id(frame)] = None if waits or id(frame) in self._frame_order else place
-        return super().step(frames, now_ms, clock, events)
+        sent = super().step(frames, now_ms, clock, events)
+        if 0 < (corrected_ms := self.state.clock.at(now_ms)) < self.step_start_ms:
+            self.setbacks.append((self.step_start_ms, corrected_ms))
+        return sent
 
     def record_request(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Record a request, and check that it does not overtake an earlier one on the same connection (SAFETY 24)."""

@@ -13,13 +13,25 @@ from typing import Any, NamedTuple
 from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.client.calls import Call
-from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Reply, Request, read
 from zkv.core.shardmap import shards_of
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.in_step import CheckedClient, CheckedNode
 from zkv.sim.checks.lease_safety import LeaseChecker
+
+
+class Arrival(NamedTuple):
+    """When a request arrived at a node."""
+
+    cluster_ms: int
+    setbacks: int
+    """How often the node had set its cluster time back by then."""
+
+    def lowest_ms(self, core: CheckedNode) -> int:
+        """Return the lowest cluster time at which the node can have executed the request."""
+        corrected = (after_ms for _, after_ms in core.setbacks[self.setbacks :])
+        return min(self.cluster_ms, core.state.cluster_ms, *corrected)
 
 
 class SeenRequest(NamedTuple):
@@ -32,8 +44,7 @@ class SeenRequest(NamedTuple):
     """The index of each operation in the client's batch."""
     shards: Sequence[int]
     """The shard of each operation; empty for operations that read whole shards."""
-    cluster_ms: int
-    """Cluster time at which the request arrived."""
+    arrival: Arrival
     is_multi_shard_scan: bool
     writes: bool
     """Whether the request has writes. The retry of a pipeline may have a batch number but only reads left."""
@@ -54,14 +65,14 @@ class ReplyChecker:
         self._commits, self._leases = commits, leases
         self._requests: dict[tuple[Any, int, int], SeenRequest] = {}
         """(route, request number, attempt) -> the request."""
-        self._arrivals_ms: dict[tuple[int, int, int, int], int] = {}
-        """(boot id, client, request number, attempt) -> the cluster time at which its first copy arrived."""
+        self._arrivals: dict[tuple[int, int, int, int], Arrival] = {}
+        """(boot id, client, request number, attempt) -> the arrival of its first copy."""
         self._shown: list[tuple[int, int]] = []
         """(shard, version) of each entry that was returned to a reader in this step."""
         self._read: list[tuple[int, int, int]] = []
         """(shard, version, oldest acceptable version) of each linearizable read that this step has answered."""
 
-    def record_request(self, route: Any, core: Node, client: int, request: Request) -> None:
+    def record_request(self, route: Any, core: CheckedNode, client: int, request: Request) -> None:
         """Record a request that a node has received."""
         number, attempt, batch, _, _, op, indices, of, keys, *_ = request
         places = range(len(of)) if indices is None else indices
@@ -71,9 +82,9 @@ class ReplyChecker:
         # If a request arrives twice, the reply may belong to the first copy. That of a write may even have come on the
         # client's other connection, because its result is stored.
         earlier = self._requests.get((route, number, attempt))
-        cluster_ms = core.state.cluster_ms if earlier is None else earlier.cluster_ms
+        arrival = Arrival(core.state.cluster_ms, len(core.setbacks)) if earlier is None else earlier.arrival
         if batch:
-            cluster_ms = self._arrivals_ms.setdefault((core.boot, client, number, attempt), cluster_ms)
+            arrival = self._arrivals.setdefault((core.boot, client, number, attempt), arrival)
         # A watch promises only committed events, and the reply to a SURVEY names the shards that it serves.
         # That to an AWAIT has no data: it only prompts the client to try a pop.
         leased = () if op in (operations.GET_STALE, operations.SURVEY, *operations.LONG_POLLS) else of
@@ -84,7 +95,7 @@ class ReplyChecker:
             batch,
             places,
             of if shows else (),
-            cluster_ms,
+            arrival,
             is_multi_shard_scan=op == operations.SURVEY,
             writes=not operations.WRITES.isdisjoint(op if isinstance(op, bytes) else (op,)),
             ordered=keys if isinstance(op, bytes) else (),
@@ -135,7 +146,7 @@ class ReplyChecker:
                         "out-of-order", f"{core.name} executed the operations of one call out of order: {versions}"
                     )
                 reached[key] = version
-        arrived_ms = min(request.cluster_ms, core.state.cluster_ms)  # the node may have corrected its clock since
+        arrived_ms = request.arrival.lowest_ms(core)
         same_map = wire.decode_header(frame).map_version == core.map.version
         for shard, status, version in zip(request.shards, all_ok, versions, strict=False):
             write = self._commits.writes[shard].get(version)

@@ -30,6 +30,7 @@ from zkv.core.node.storage.registry import ANCHOR_BYTES
 from zkv.core.protocol.collections import DEQUE, HASH, JOB_CAUSE, JOB_STATE, QUEUE, SET, SORTED_SET, STREAM, header_of
 from zkv.core.protocol.groups import GROUP, SCOPE, SUMMARY
 from zkv.core.protocol.streams import ENTRY
+from zkv.sim.checks.in_step import CheckedNode
 from zkv.sim.processes import NodeProcess
 
 MEMBERS_PER_ITEM: Final = {HASH: 1, DEQUE: 1, SET: 1, SORTED_SET: 2, QUEUE: 3, STREAM: 1}
@@ -37,7 +38,7 @@ _CURSOR_ZERO: Final = 2**62
 """The number with which the position of a deque's item begins if its cursor is 0."""
 
 POSTPONED_MS: Final = RETRY_MS + 100
-"""How far ahead the trimmer may put a stream that is due but locked, with a margin for corrections of cluster time."""
+"""How far ahead the trimmer may put a stream that is due but locked, with a margin."""
 
 
 def check_derived_state(process: NodeProcess) -> None:
@@ -99,6 +100,12 @@ def _check_lists(process: NodeProcess) -> None:
         _compare(process, "list of the queues or streams", listed, sorted(implied))
 
 
+def _latest_retry_ms(process: NodeProcess) -> int:
+    """Return the latest time to which the trimmer can have postponed a stream, also before its clock was set back."""
+    setbacks = process.core.setbacks if isinstance(process.core, CheckedNode) else []
+    return max([process.core.state.cluster_ms + POSTPONED_MS, *(before_ms + RETRY_MS for before_ms, _ in setbacks)])
+
+
 def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> int:
     """Compare the registry of a shard with its members, and return the memory that it should use."""
     store = process.core.state.storage.store
@@ -118,11 +125,12 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
         else:
             _compare(process, f"size of {name!r}", registry.size_of(shard, name), sizes[anchor])
             trims[anchor] = header.cursor if header.kind == STREAM else 0
+    latest_ms = _latest_retry_ms(process)
     for anchor in anchors:
         due_ms, implied_ms = registry.trims.due_ms.get(anchor, 0), trims.get(anchor, 0)
-        is_postponed = 0 < implied_ms < due_ms <= process.core.state.cluster_ms + POSTPONED_MS
+        is_postponed = 0 < implied_ms < due_ms <= latest_ms
         # A publisher that finds no room makes its stream due at once (`hasten_trimmer`).
-        is_hastened = is_messages(anchors[anchor]) and 0 < due_ms <= process.core.state.cluster_ms + POSTPONED_MS
+        is_hastened = is_messages(anchors[anchor]) and 0 < due_ms <= latest_ms
         is_moved = is_postponed or (is_hastened and anchor in trims)
         _compare(process, f"time to trim {anchor!r}", implied_ms if is_moved else due_ms, implied_ms)
     for name in set(anchors.values()):

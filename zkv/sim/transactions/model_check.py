@@ -65,7 +65,8 @@ class ModelCheck:
         """The entries from each of `_moments` on."""
         self._states_in_groups: dict[Observation, list[dict[Key, ModelEntry]]] = defaultdict(list)
         self._writers: set[Observation] = set()
-        self._claims: set[tuple[bytes, int]] = set()
+        self._claims: dict[tuple[bytes, int], WriteSet] = {}
+        """(id, claim) -> the commit that stored it. A commit shows only the last claim of a job that it puts twice."""
         self._last_ids: dict[Key, bytes] = {}
         self.ids = 0
         """The number of ids of streams that were compared."""
@@ -148,9 +149,8 @@ class ModelCheck:
                     f"{call} should give {expected!r} on {before} at moment {effect.moment}, time {now_ms}: {seen}",
                 )
             self.results += call.result is not NO_RESULT
-        if repeated := claims & self._claims:
+        if repeated := {claim for claim in claims if self._claims.setdefault(claim, effect) is not effect}:
             raise Violation("wrong-lock", f"the claims {repeated} were given out before: {seen}")
-        self._claims |= claims
 
     def _compare_stored(self, entries: dict[Key, ModelEntry], stored: Mapping[Key, Any], seen: Observation) -> None:
         for key, entry in entries.items():

@@ -1,0 +1,27 @@
+"""The checks follow a node that sets its cluster time back, because its clock has run ahead (SAFETY 28)."""
+
+from tests.sim.test_model import Script
+from zkv.core.node.execution.trimmer import RETRY_MS
+from zkv.sim.checks.replies import Arrival
+from zkv.sim.transactions.derived_state import _latest_retry_ms
+from zkv.sim.transactions.model import VALUE
+
+
+def test_setback_excuses_only_what_began_before_it():
+    script = Script()
+    sim = script.sim
+    process = next(iter(sim.nodes.values()))
+    core = process.core
+    core.setbacks.clear()
+    core.state.clock._offset_ms += 300
+    core.state.clock._uncertainty_ms = 300
+    for number in range(100):  # an idle node rarely asks for the time
+        script.plain(VALUE, "put", number, 0)
+        script.wait(0.03)
+        if core.setbacks:
+            break
+    ((before_ms, after_ms),) = core.setbacks
+    assert _latest_retry_ms(process) == before_ms + RETRY_MS
+    sim.run(sim.clock.now_ms + 600.0)
+    assert Arrival(before_ms, setbacks=0).lowest_ms(core) == after_ms
+    assert Arrival(before_ms, setbacks=1).lowest_ms(core) == before_ms
