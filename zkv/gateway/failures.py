@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.core.client.pending_peers import Denial
+from zkv.core.client.replies import RESULT_LOST
+from zkv.core.protocol import wire
 from zkv.errors import AccessDenied, OutOfMemory, TimedOut, TooLarge, Unavailable, WrongType, ZkvError, without_secrets
 from zkv.gateway.resp.replies import CommandError, Reply
 
@@ -61,6 +63,11 @@ def outage_of(reply: Reply) -> TimedOut | Unavailable | None:
     """Return the cause of a reply that says that the cluster has not served a command in time, and otherwise None."""
     cause = reply.__cause__ if type(reply) is CommandError else None
     return cause if isinstance(cause, TimedOut | Unavailable) else None
+
+
+def is_lost_result(error: ZkvError) -> bool:
+    """Return whether a request was repeated after its node had dropped the result. That is an early TimedOut."""
+    return RESULT_LOST[wire.OVERTAKEN] in str(error)
 
 
 def reply_to(error: ZkvError) -> CommandError:

@@ -16,7 +16,7 @@ from zkv.gateway.cursors import Cursors
 from zkv.gateway.data import Name
 from zkv.gateway.database import Database, is_final
 from zkv.gateway.dollars import Dollars
-from zkv.gateway.failures import NO_AUTH, outage_of, reply_to
+from zkv.gateway.failures import NO_AUTH, is_lost_result, outage_of, reply_to
 from zkv.gateway.holds import Dropped, Holds, run_held
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
@@ -346,7 +346,9 @@ class Session:
                 return CommandError("TRYAGAIN the command was not executed: the cluster could not check its WATCH")
             if (outage := outage_of(reply)) is None or outage.outcome_unknown:
                 return reply
-            timeouts += isinstance(outage, TimedOut) and not self._is_silent()
+            # A lost result does not show that the command is too slow, but on a slow link it can recur in every run.
+            is_early = is_lost_result(outage) and now_s() < began_s + limits.HELD_TIMEOUTS * limits.DEADLINE_S
+            timeouts += isinstance(outage, TimedOut) and not (is_early or self._is_silent())
             if timeouts >= limits.HELD_TIMEOUTS:
                 return reply
             until_s = until_s or now_s() + limits.HOLD_S

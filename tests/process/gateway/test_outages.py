@@ -10,6 +10,8 @@ from tests.process.support import STEADY, cluster_of_module, eventually
 from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread, packed
 from tests.support.processes import free_ports
 from zkv import AsyncClient, LocalCluster
+from zkv.core.client.replies import RESULT_LOST
+from zkv.core.protocol import wire
 from zkv.errors import TimedOut, Unavailable
 from zkv.gateway import limits
 from zkv.gateway.database import Database
@@ -216,6 +218,13 @@ def test_command_that_is_too_slow_for_a_healthy_cluster_is_not_held_for_long(gat
     left = fail_with(monkeypatch, *[TimedOut("too slow", outcome_unknown=False)] * (limits.HELD_TIMEOUTS + 1))
     assert error_of(ask("incr", "n")).startswith("TRYAGAIN")
     assert len(left) == 1
+
+
+def test_command_stays_held_if_replies_before_its_commit_are_lost(gateway, ask, monkeypatch):
+    gateway.holds.mode = "always"
+    monkeypatch.setattr("zkv.gateway.session.is_silent", lambda _: False)
+    fail_with(monkeypatch, *[TimedOut(RESULT_LOST[wire.OVERTAKEN], outcome_unknown=False)] * limits.HELD_TIMEOUTS)
+    assert ask("incr", "n") == 1
 
 
 def test_script_whose_call_is_answered_late_gets_tryagain(gateway, ask, monkeypatch):
