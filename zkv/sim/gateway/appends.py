@@ -75,7 +75,9 @@ class Appends:
         is_of_queue = any(command.key.startswith("rq:") for command in commands)
         return self._part.hold == "always" or (self._part.hold == "auto" and is_of_queue)
 
-    def _check_time(self, redis: Redis, began_ms: float, reply: Any, *, is_held: bool, is_single: bool = False) -> None:
+    def _check_time(
+        self, redis: Redis, began_ms: float, reply: Any, *, is_held: bool, single: Command | None = None
+    ) -> None:
         """Check that a held command has not failed early, and that any other has been answered in time."""
         part = self._part
         taken_s = part.seconds_since(redis.server, began_ms)
@@ -88,7 +90,9 @@ class Appends:
             if reply == "UNKNOWN" and "the result is lost" not in reply.text and part.has_steady_time:
                 part.require(taken_s > 0.9 * limits.HELD_CALL_S, "unexpected-error", problem)
         elif part.has_served_since(redis.server, began_ms):
-            overtime_s = 0.05 if is_single else limits.DEADLINE_S + part.overtime_s
+            overtime_s = limits.DEADLINE_S + part.overtime_s
+            if single is not None:  # APPEND is a transaction, which may have to release a lock
+                overtime_s = part.overtime_s if single.word and single.key in STRINGS else 0.05
             part.require(taken_s < limits.DEADLINE_S + overtime_s, "stuck-call", problem)
 
     async def pipeline(self, commands: list[Command] | None = None) -> None:
@@ -108,7 +112,8 @@ class Appends:
                 part.require(not is_worker or reply != "UNKNOWN", "unexpected-error", f"a worker got {reply!r}")
                 is_held = is_worker or self._is_held([command])
                 if is_held or transaction is transactions[0]:
-                    self._check_time(redis, transaction.start_ms, reply, is_held=is_held, is_single=len(commands) == 1)
+                    single = command if len(commands) == 1 else None
+                    self._check_time(redis, transaction.start_ms, reply, is_held=is_held, single=single)
                 if transaction.outcome == OK:  # an imaginary list tells the checker the order
                     order = f"the order of pipeline {name} {command.key if part.orders_by_key else ''}"
                     word = part.unique()
