@@ -65,7 +65,9 @@ def expired(
     waited = _after(call)
     entry = shard_map.shards[shard]
     kind, text = TIMED_OUT, f"no reply {waited}"
-    if all(state_of(shard_map, boot) != UP for boot in entry.replicas):
+    if entry.withheld:
+        kind, text = UNAVAILABLE, _withheld(shard)
+    elif all(state_of(shard_map, boot) != UP for boot in entry.replicas):
         names = ", ".join(map(shard_map.name_of, entry.replicas))
         kind, text = UNAVAILABLE, f"no replica of shard {shard} is reachable {waited}; its replicas were {names}"
     elif batch is not None and batch.under_replicated:
@@ -95,7 +97,7 @@ def unavailable_shards(shard_map: ShardMap) -> dict[int, str]:
     with_disk = {boot for boot in dead if shard_map.members[boot].disk}
     for shard, entry in enumerate(shard_map.shards):
         if entry.withheld:
-            reasons[shard] = f"the operator's placement assigns no node to shard {shard}; its data is kept"
+            reasons[shard] = _withheld(shard)
         elif dead.issuperset(entry.replicas):
             disks = sorted(shard_map.members[boot].name for boot in entry.replicas if boot in with_disk)
             # The map does not show a node that replays its WAL, so only the manager knows whether one is starting.
@@ -111,6 +113,10 @@ def state_of(shard_map: ShardMap, boot: int) -> int:
     """Return a member's state, or DEAD if it is no longer in the map."""
     member = shard_map.members.get(boot)
     return member.state if member else DEAD
+
+
+def _withheld(shard: int) -> str:
+    return f"the operator's placement assigns no node to shard {shard}; its data is kept"
 
 
 def _after(call: Call) -> str:

@@ -104,7 +104,11 @@ class Unanswered:
         )
 
     def fail_unavailable(self, calls: Iterable[Call]) -> None:
-        """Fail the operations on unavailable shards."""
+        """Fail the operations on unavailable shards.
+
+        A write that is in doubt keeps waiting for a withheld shard. The node's refusal is usually on its way, and
+        otherwise the node can tell the outcome once it serves the shard again.
+        """
         unavailable = self.unavailable
         if not unavailable:
             return
@@ -113,6 +117,7 @@ class Unanswered:
         for batch in batches:
             lost = [index for index in batch.open_indices() if batch.shards[index] in unavailable]
             in_doubt, batch_shards = failure_outcome.in_doubt(batch, in_flight), batch.shards
+            lost = [at for at in lost if not (at in in_doubt and self.state.map.shards[batch_shards[at]].withheld)]
             self._fail_indices(
                 batch,
                 lost,

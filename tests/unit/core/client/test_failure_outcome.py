@@ -201,6 +201,9 @@ def test_call_on_withheld_shard_fails_as_unavailable() -> None:
     shard_map = map_of((A, B), (C,), 2)
     withheld = shard_map.shards[0]._replace(withheld=True)
     harness.send_map(ShardMap(shard_map.cluster, 2, shard_map.members, (withheld, shard_map.shards[1])))
+    assert not call.done  # the node may still tell the outcome
+    harness.wait(call.deadline_ms)
+    assert failure_of(call).unknown
     assert failure_of(call).kind == calls.UNAVAILABLE
     assert failure_of(call).shard == 0
     check_wording(failure_of(call).text)
