@@ -59,3 +59,11 @@ async def test_lock_is_not_held_after_a_release_with_an_unknown_outcome(part):
         with pytest.raises(TimedOut) as raised:
             await lock.release()
         assert (lock.held, raised.value.outcome_unknown) == (False, True)
+
+
+@on_host(RecipePart, timeout_s=3.0)
+async def test_single_attempt_acquires_a_free_lock_on_a_distant_node(part):
+    part.sim.network.latency_ms = part.sim.direct.latency_ms = (130.0, 130.0)
+    for number in range(10):  # the client learns the round trip
+        await part.kv.put("key", number)
+    assert await part.kv.lock("distant").acquire(0)

@@ -46,6 +46,8 @@ POLL_SHARE: Final = 0.2
 """The delay is this share of the time for which the lock has not changed, so a lock is idle for little of its time."""
 MIN_STEP_S: Final = 0.2
 """The shortest timeout of a request in `acquire`, so that it makes one attempt however little time is left."""
+MIN_STEP_TRIPS: Final = 3
+"""Over slow links, that timeout is this many round trips. A write needs one to the primary and one to its backups."""
 CLEANUP_S: Final = 1.0
 """The timeout of each request that releases a lock after an interrupt. It is long enough for a shard takeover."""
 
@@ -92,11 +94,12 @@ class LockLease:
         timeout_error: TimedOut | None = None
         failure, has_read = f"could not acquire the lock {self.name!r}", False
         read_first = self._state.in_doubt or changed_s >= deadline  # otherwise write first: most locks are free
+        shortest_s = max(MIN_STEP_S, MIN_STEP_TRIPS * self._client._shared_state().round_trip_bound_ms() / 1000)
         if not read_first and line.expects_others():
             yield from line.wait()
         while True:
             began_s = now_s()
-            step_s = min(max(deadline - began_s, MIN_STEP_S), self._client.timeout_s)
+            step_s = min(max(deadline - began_s, shortest_s), self._client.timeout_s)
             try:
                 version, is_free = 0, True
                 if read_first:
