@@ -6,6 +6,8 @@ from collections import Counter
 from typing import Final
 
 from zkv.checkers.violations import Violation
+from zkv.core.node.entries import is_tombstone
+from zkv.core.node.storage.key_counts import class_of
 from zkv.core.node.storage.ledger import LIST_BYTES, LISTED_KEY_BYTES, recount
 from zkv.sim.processes import NodeProcess
 
@@ -23,6 +25,8 @@ def check_namespace_counts(process: NodeProcess, counters: Counter[str]) -> None
             raise Violation("wrong-count", f"{process.pid} has {found} as {what}, but its tables imply {implied}")
 
     for shard in range(len(store.tables)):
+        classes = (class_of(key) for key, entry in store.view(shard).items() if not is_tombstone(entry))
+        compare(f"the key counts of shard {shard}", store.key_counts.by_shard[shard], Counter(filter(None, classes)))
         found = recount(store, shard)
         for name in sorted({*found, *ledger.accounts, *ledger._lists.get(shard, ())}):
             sizes, listed = found.get(name, {}), set(ledger.keys_in(name, shard))

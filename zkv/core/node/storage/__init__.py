@@ -21,6 +21,7 @@ Indexes, which are derived from the tables:
 - `registry`: the members of all collections, the size of each collection, and which generations are garbage.
 - `anchor_index`: the work queues, and the streams that have consumer groups, in order.
 - `ledger`: the keys of each namespace, and the exact size of the namespaces that have a policy.
+- `key_counts`: the number of keys of each namespace.
 - `selections`: reads one namespace's part of a shard through the ledger.
 - `locks`: the locks of open transactions, derived from their records and intents.
 - `timing_wheel`: the entries by expiry time.

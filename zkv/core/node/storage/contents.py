@@ -39,6 +39,7 @@ from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 from zkv.core.node.storage.chores import Chores
 from zkv.core.node.storage.copies import Copier
 from zkv.core.node.storage.dropped_tombstones import DroppedTombstones
+from zkv.core.node.storage.key_counts import KeyCounts
 from zkv.core.node.storage.large_keys import LargeKeys
 from zkv.core.node.storage.ledger import Ledger
 from zkv.core.node.storage.locks import Locks
@@ -67,6 +68,7 @@ class StoreContents:
         "dropped",
         "expiry",
         "index",
+        "key_counts",
         "large_values",
         "ledger",
         "locks",
@@ -99,6 +101,7 @@ class StoreContents:
         """Shard -> the number of its keys that may be jobs of zkv 0.1. Shards without any are not listed."""
         self.expiry = TimingWheel(self.expires_ms)
         self.index = OrderedIndex()
+        self.key_counts = KeyCounts()
         self.ledger = Ledger(self)
         self.collections = Registry(self.entry, self.ledger)
         self.large_values = LargeKeys(self._size_of_value, MAX_PACKED_ENTRY_BYTES)

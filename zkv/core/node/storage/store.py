@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import repeat
+from itertools import compress, repeat
 from typing import Any, Final
 
 from zkv.core.columns import has_none
@@ -187,10 +187,19 @@ class Store(StoreContents):
         """Record that `fresh`, which are among the written `keys`, have entered their tables."""
         if not self.ledger.are_unlisted(fresh):
             self.ledger.add_all(shards, keys)
+        if len(fresh) < len(keys):
+            shards = list(map(dict(zip(keys, shards, strict=True)).__getitem__, fresh))
+        self.key_counts.add_all(shards, fresh, 1)
         if may_have_old_job(fresh):
-            shard_of = dict(zip(keys, shards, strict=True))
-            for key in filter(is_old_job, fresh):
-                add_to(self.old_jobs, shard_of[key], 1)
+            for shard in compress(shards, map(is_old_job, fresh)):
+                add_to(self.old_jobs, shard, 1)
+
+    def _record_new_key(self, shard: int, key: str | bytes) -> None:
+        """Record that a key has entered its table. If it has a tombstone, `_derive` subtracts it from the count."""
+        self.ledger.add(shard, key)
+        self.key_counts.add(shard, key, 1)
+        if is_old_job(key):
+            add_to(self.old_jobs, shard, 1)
 
     def _replaced_by(
         self, shards: Sequence[int], keys: Sequence[Any], values: Sequence[Any]
@@ -223,9 +232,7 @@ class Store(StoreContents):
             self.large_values.add(shard, key)
         if known is None:
             self.bytes += size + size_of(key) + ENTRY_BYTES
-            self.ledger.add(shard, key)
-            if is_old_job(key):
-                add_to(self.old_jobs, shard, 1)
+            self._record_new_key(shard, key)
         else:
             self.bytes += size - size_of_stored(known)
             if self.spilled_bytes:
@@ -261,6 +268,7 @@ class Store(StoreContents):
         if exists == was_tombstone:
             size = _TOMBSTONE_BYTES + size_of(key)
             add_to(self.tombstone_bytes, shard, -size if exists else size)
+            self.key_counts.add(shard, key, 1 if exists else -1)
         if is_tuple(key):
             self.bytes += KEY_BYTES * self.index.update(shard, key, exists=exists)
             if is_script(key):
@@ -294,9 +302,7 @@ class Store(StoreContents):
         self.collections.record_writes((shard,), (key,))
         self._derive(shard, key, known)
         if known is None:
-            self.ledger.add(shard, key)
-            if is_old_job(key):
-                add_to(self.old_jobs, shard, 1)
+            self._record_new_key(shard, key)
         if self.ledger.accounts:
             self.ledger.measure(shard, key)
         if type(entry) is tuple and size_of_stored(entry) > self.large_values.floor:
@@ -379,6 +385,7 @@ class Store(StoreContents):
             self.cleared.append(self.tables[shard])
             self.chores.add(self._free_cleared(shard, on_freed))
         self.ledger.clear(shard)
+        self.key_counts.clear(shard)
         self.locks.clear(shard)
         self.dropped.clear(shard)
         self.tombstone_bytes.pop(shard, None)
