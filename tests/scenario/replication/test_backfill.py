@@ -390,7 +390,8 @@ def test_chunks_in_flight_are_limited_by_window() -> None:
 def test_backfill_slows_under_client_load_when_acks_are_late(late: bool) -> None:
     bench = bench_with_much(fill_bytes_per_s=8_000_000)
     acks = bench.hold("L", "P", "ACK") if late else None
-    bench.put("P", S, "v")
+    while not bench.node("P").state.client_load.is_busy:
+        bench.put("P", S, "v")
     bench.change(s="PB+L")
     for _ in range(60):
         bench.put("P", S, "v")  # keep the primary busy with client requests

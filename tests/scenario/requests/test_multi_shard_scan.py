@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from tests.scenario.harness import S2, Ask, Bench, S, T
+from tests.scenario.requests.test_scanning import make_busy
 from zkv.core import operations
 from zkv.core.namespaces import prefix_of
-from zkv.core.node.serving import deferred
 from zkv.core.node.serving.handlers import multi_shard_scans
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
@@ -134,11 +134,12 @@ def test_reply_respects_size_limit(
 def test_only_large_multi_shard_scans_are_paced(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", OTHERS[:20], ["v"] * 20, client="y")
+    interval_ms = make_busy(bench)
     assert [survey(bench, "P").status for _ in range(3)] == ["OK"] * 3
     monkeypatch.setattr(multi_shard_scans, "SMALL_SCAN_KEYS", 10)
     asks = [survey(bench, "P") for _ in range(2)]
     assert [ask.status for ask in asks] == ["OK", "UNANSWERED"]
-    bench.advance(deferred.SCAN_MS + 1)
+    bench.advance(interval_ms + 1)
     assert len(asks[1].value[0]) == 20
 
 

@@ -65,7 +65,7 @@ def test_rule_24_read_sees_the_held_write_of_its_client(bench, holder, read):
     assert write.status == "UNANSWERED"
     later = READS[read](bench)
     release()
-    bench.advance(deferred.SCAN_MS + 1)
+    bench.advance(9)
     if later.status == "BUSY":  # the value that the write has read is on disk again
         later = READS[read](bench)
     assert "abandoned" in repr(later.results)

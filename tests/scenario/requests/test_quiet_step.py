@@ -69,7 +69,8 @@ def expiration_runs():
 def requested_tick_runs():
     bench = quiet()
     node = bench.node("P")
-    node.admission.deferred.record_request = lambda _: node.state.timer.request()
+    try_get = node.fast_path.try_get
+    node.fast_path.try_get = lambda *arguments: node.state.timer.request() or try_get(*arguments)
     bench.get("P", S)
     return not node.state.timer.is_due(bench.clock_ms("P"))
 

@@ -9,8 +9,9 @@ import pytest
 from tests.scenario.harness import Bench, S
 from tests.scenario.parts import CLUSTER, Frame
 from zkv.core import operations
+from zkv.core.node import pacing
 from zkv.core.node.execution import validation
-from zkv.core.node.serving import deferred, scan
+from zkv.core.node.serving import scan
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
@@ -174,43 +175,53 @@ def test_request_with_client_id_zero_is_refused() -> None:
     assert bench.held_by("P", S) is None
 
 
-def test_scan_yields_to_other_clients() -> None:
+def make_busy(bench, client="y"):
+    """Send enough requests for the smallest slices, and return the interval between two slices."""
+    for _ in range(pacing.MAX_DIVISOR * pacing.QUIET_REQUESTS):
+        bench.get("P", KEYS[0], client=client)
+    return bench.node("P").state.client_load.interval_ms()
+
+
+@pytest.mark.parametrize("client", ["x", "y"], ids=["the scanning gateway", "another client"])
+def test_scan_yields_to_frequent_requests(client) -> None:
     bench = Bench(s="PBC", t="CPB")
-    bench.put("P", KEYS, ["v"] * len(KEYS), client="y")
+    bench.put("P", KEYS, ["v"] * len(KEYS))
+    interval_ms = make_busy(bench, client)
     first = bench.scan("P")
     asks = [bench.scan("P", walk=walk) for walk in (2, 3)]
     assert first.status == "OK"
-    assert [ask.status for ask in asks] == ["UNANSWERED"] * 2
-    bench.get("P", KEYS[0], client="y")
-    bench.advance(deferred.SCAN_MS - 1)
-    assert [ask.status for ask in asks] == ["UNANSWERED"] * 2, "other clients are served first"
+    bench.advance(interval_ms - 1)
+    assert [ask.status for ask in asks] == ["UNANSWERED"] * 2, "other requests are served first"
     bench.advance(2)
     assert [ask.status for ask in asks] == ["OK", "UNANSWERED"], "scans run one at a time, in order of arrival"
-    bench.advance(deferred.SCAN_MS + 1)
+    bench.advance(interval_ms + 1)
     assert {ask.status for ask in asks} == {"OK"}
     assert bench.node("P").state.counters["scans throttled"] == 2
+    bench.advance(3 * pacing.WINDOW_MS)
+    assert [bench.scan("P", walk=walk).status for walk in (1, 2, 3)] == ["OK"] * 3, "the load has ended"
 
 
-def test_a_scan_does_not_wait_for_its_own_client() -> None:
-    """`flush` deletes the keys of each page that it scans. Its deletes must not delay its scan."""
+def test_scan_does_not_yield_to_a_quiet_client() -> None:
     bench = Bench(s="PBC", t="CPB")
-    bench.put("P", KEYS, ["v"] * len(KEYS))
-    assert [bench.scan("P", walk=walk).status for walk in (1, 2, 3)] == ["OK"] * 3
-    bench.put("P", KEYS[0], "w", client="y")
-    bench.put("P", KEYS[0], "x")
-    assert bench.scan("P").status == "UNANSWERED"
-    bench.advance(deferred.BUSY_MS)
-    assert [bench.scan("P", walk=walk).status for walk in (1, 2, 3)] == ["OK"] * 3, (
-        "the other client is no longer active"
-    )
+    for _ in range(10):
+        bench.put("P", KEYS, ["v"] * len(KEYS), client="y")
+        assert [bench.scan("P", walk=walk).status for walk in (1, 2, 3)] == ["OK"] * 3
+        bench.advance(250)
+
+
+def test_flush_does_not_yield_to_its_own_deletes() -> None:
+    bench = Bench(s="PBC", t="CPB")
+    for walk in range(20):
+        assert bench.scan("P", walk=walk).status == "OK"
+        bench.delete("P", KEYS)
 
 
 def test_paced_scan_past_deadline_returns_late() -> None:
     bench = Bench(s="PBC", t="CPB")
-    bench.put("P", KEYS, ["v"] * len(KEYS), client="y")
+    interval_ms = make_busy(bench)
     bench.scan("P")
-    ask = bench.scan("P", timeout_ms=deferred.SCAN_MS / 2)
-    bench.advance(deferred.SCAN_MS + 1)
+    ask = bench.scan("P", timeout_ms=interval_ms / 2)
+    bench.advance(interval_ms + 1)
     assert ask.status == "LATE"
 
 

@@ -11,6 +11,7 @@ The data, and the state that all components share:
 - `cluster_clock`: this node's estimate of cluster time.
 - `tick_timer`: when the next tick is due.
 - `context`: the settings, the shard map and the time of the current step.
+- `pacing`: the load of the clients, and the time that it leaves for background work.
 - `node_quotas`: the policies of namespaces, and this node's allowance of each quota.
 - `cache_leases`: the keys that clients may serve from their caches, and their recall before a write.
 - `requests/`: a request and its reply, and the queue of those that did not fit into a step.

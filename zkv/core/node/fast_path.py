@@ -45,6 +45,7 @@ from zkv.core.node.serving.dispatcher import Dispatcher
 from zkv.core.node.serving.handlers.steps import logged_key
 from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.sessions import admission_status
+from zkv.core.node.storage.store import FEW_ROWS
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.operations import CACHED_GET, COLLECTION, EVALUATE, GET, LOCK, PUT, STEPS, WRITES, Arguments
 from zkv.core.protocol import messages, wire
@@ -193,7 +194,7 @@ class FastPath:
             sampler.countdown -= 1
             if not sampler.countdown:
                 sampler.take(key, op)
-        self.admission.deferred.record_request(client)
+        state.client_load.requests += 1
         return True
 
     def _meets_lock(self, op: int, shard: int, key: Any) -> bool:
@@ -269,7 +270,7 @@ class FastPath:
         self.manager_link.last_request_ms = now_ms
         state.stats.operations += len(keys)
         state.stats.traffic.add(GET, keys, None)
-        self.admission.deferred.record_request(client)
+        state.client_load.requests += 1
         return True
 
     def try_cached_get(self, source: Address, request: int, shard: int, key: Any, operands: Any) -> bool:
@@ -475,6 +476,8 @@ class FastPath:
             return False
         stream.accept(seq)
         self.backup.apply_single_write(source, sender, seq, committed, part)
+        if part.client != SYSTEM and len(part.keys) <= FEW_ROWS:  # neither cleanup nor a flush
+            self.state.client_load.requests += 1
         self.manager_link.record_peer_activity(sender, self.state.now_ms)
         return True
 

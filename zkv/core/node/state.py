@@ -16,6 +16,7 @@ from zkv.core.node.context import NodeContext
 from zkv.core.node.measurements.stats import NodeStats
 from zkv.core.node.node_quotas import NodeQuotas
 from zkv.core.node.outbox import Outbox
+from zkv.core.node.pacing import ClientLoad
 from zkv.core.node.peers.peers import Peers
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.wal_buffer import WalBuffer
@@ -44,6 +45,7 @@ class NodeState(NodeContext):
         """The features that any manager of this cluster has enabled, as far as this node and its WAL know."""
         self.timer = TickTimer()
         self.stats = NodeStats()
+        self.client_load = ClientLoad(self)
         self.users = NodeUsers()
         self.quotas = NodeQuotas(self.timer)
         self.cache_leases = CacheLeases(self)

@@ -38,8 +38,6 @@ WATCH_PROGRESS_MS: Final = 3000.0
 """A lagging watch must make progress within this time. It may need several polls, because the size of a reply is
 limited, and it may first have to notice that a poll is lost.
 """
-RECENTLY_BUSY_MS: Final = 1200.0
-"""A node that was busy this recently may still be slowing its backfills."""
 
 
 class HealedRun(Protocol):
@@ -241,11 +239,7 @@ class Liveness:
         rate = sim.settings.fill_bytes_per_s
         if self.run.wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms(sim.nodes.values(), rate)):
             return True
-        busy = [
-            node
-            for node in sim.nodes.values()
-            if node.core.state.stats.busy_until_ms > node.now_ms() - RECENTLY_BUSY_MS
-        ]
+        busy = [node for node in sim.nodes.values() if node.core.state.client_load.recent_requests]
         sim.counters["waits for backfills of busy nodes"] += 1
         return self.run.wait(self._is_fully_replicated, self._transfer_ms(busy, rate / MIN_RATE_DIVISOR))
 

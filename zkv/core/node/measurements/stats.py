@@ -26,8 +26,6 @@ class NodeStats:
         self.latency = LatencyStats()
         self.traffic = Traffic()
         self.operations = 0
-        self.busy_until_ms = float("-inf")
-        """Clients count as active until this time. `DeferredRequests` sets it, and backfills slow down until then."""
         self.fill_keys = self.fill_bytes = self.fill_left_keys = 0
         """Keys and bytes that backfills have sent, and keys that they have yet to send."""
         self.commits = self.conflicts = 0

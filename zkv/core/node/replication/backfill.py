@@ -226,7 +226,7 @@ class Backfills:
 
     @property
     def _is_busy(self) -> bool:
-        return self.state.now_ms < self.state.stats.busy_until_ms
+        return self.state.client_load.is_busy
 
     @property
     def _chunk_divisor(self) -> int:

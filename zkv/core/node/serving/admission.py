@@ -148,11 +148,11 @@ class Admission:
         )
 
     def execute(
-        self, request: ClientRequest, reply: PendingReply, execute: Execute, *, throttles_scans: bool = True
+        self, request: ClientRequest, reply: PendingReply, execute: Execute, *, is_background: bool = False
     ) -> None:
         """Execute or refuse each operation of a request, and pass its reply to the primary.
 
-        `throttles_scans` means that the request counts as activity for which the scans of other clients are spaced out.
+        `is_background` means that the request does not count as load of the clients (see `pacing`).
         """
         reply.is_undecided = False
         if reply.writes and self.state.wal.disk.refuses_writes and self.is_served(request):
@@ -161,8 +161,8 @@ class Admission:
             self._execute_admitted(request, reply, execute)
         self.state.stats.operations += len(request.keys)
         self.state.stats.traffic.add(request.op, request.keys, request.values)
-        if throttles_scans:
-            self.deferred.record_request(request.client)
+        if not is_background:
+            self.deferred.record_request(request)
         self.primary.flush_if_large(len(request.arrival.frame))
 
     def _execute_admitted(self, request: ClientRequest, reply: PendingReply, execute: Execute) -> None:

@@ -9,7 +9,7 @@ A request is deferred in these cases:
 - It is a write, and clients may still serve one of its keys from their caches (see `cache_leases`).
 - It is a write, and a dump is fixing its moment (see `dump_barrier`).
 - It is a put of many keys, which makes the primary delete other keys (see `bulk_puts`).
-- It is a scan, and other clients are active. Each scan delays them by a millisecond or two, so scans are spaced out.
+- It is a scan, and the node rests after the last one (see `pacing`).
 """
 
 from __future__ import annotations
@@ -18,16 +18,15 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from zkv.core import operations
+from zkv.core.node.pacing import WINDOW_MS, Pace
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.fair_queue import FairQueue, QueuedFrame
+from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.state import NodeState
 from zkv.core.protocol.addresses import user_of
 from zkv.core.shares import Shares
 
-SCAN_MS: Final = 8.0
-"""Interval between scans while other clients are active."""
-BUSY_MS: Final = 1000.0
-"""How long a node counts as busy after a request. It is long enough that slowed-down clients still count as active."""
 MAX_WAIT_MS: Final = 100.0
 """Maximum wait for a takeover, after which the request is refused, or for a lease recall, after which the write is
 acknowledged only on commit.
@@ -59,12 +58,9 @@ class DeferredRequests:
         self._scans: deque[DeferredRequest] = deque()
         self._bytes = 0
         self._shares = Shares()
-        self._scan_ms = float("-inf")
-        """When the next scan may be executed."""
-        self._client = 0
-        """The client that sent the last request other than a scan."""
-        self._client_ms = self._others_ms = float("-inf")
-        """The time of that request, and the time of the last such request from any other client."""
+        self._pace = Pace(state, state.client_load)
+        self._scanner = 0
+        """The client of the last scan that was paced."""
 
     def tick(self, work_queue: FairQueue) -> float:
         """Execute the requests whose wait is over, and then the next scan if it is due. Return the time of the next
@@ -77,10 +73,10 @@ class DeferredRequests:
         if self.waiting:
             due_ms = min(request.until_ms for request in self.waiting) if work_queue.has_time else self.state.now_ms
         if self._scans:
-            if self.state.now_ms >= self._scan_ms:
+            if self._pace.is_due:
                 self._release(self._scans.popleft())
             if self._scans:
-                due_ms = min(due_ms, self._scan_ms)
+                due_ms = min(due_ms, self._pace.due_ms)
         if self.waiting or self._scans:
             self.state.timer.request()  # any frame may end their wait
         return due_ms
@@ -120,10 +116,10 @@ class DeferredRequests:
         return self._enqueue(self.waiting, request, "requests deferred")
 
     def throttle_scan(self, shards: Sequence[int], arrival: QueuedFrame) -> bool:
-        """Defer a scan to the next scan slot if other clients are active. Return whether it was deferred."""
-        if self.state.now_ms >= self._scan_ms or not self.has_other_clients(arrival.header.sender):
+        """Defer a scan while the node rests after the last one. Return whether it was deferred."""
+        if self._pace.is_due:
             return False
-        request = DeferredRequest(self._scan_ms, self.primary.is_activating, shards, arrival)
+        request = DeferredRequest(self._pace.due_ms, self.primary.is_activating, shards, arrival)
         return self._enqueue(self._scans, request, "scans throttled")
 
     def _enqueue(self, queue: deque[DeferredRequest], request: DeferredRequest, counter: str) -> bool:
@@ -138,18 +134,14 @@ class DeferredRequests:
         self.state.counters[counter] += 1
         return True
 
-    def has_other_clients(self, client: int) -> bool:
-        """Return whether a client other than `client` has sent a request recently."""
-        return self.state.now_ms < BUSY_MS + (self._others_ms if client == self._client else self._client_ms)
+    def record_scan(self, client: int) -> None:
+        """Record that a scan is being executed, which may delay the next one."""
+        self._scanner = client
+        self._pace.begin()
 
-    def record_scan(self) -> None:
-        """Record that a scan is being executed, which delays the next one."""
-        self._scan_ms = self.state.now_ms + SCAN_MS
-
-    def record_request(self, client: int) -> None:
-        """Record a client request other than a scan."""
-        state = self.state
-        state.stats.busy_until_ms = state.now_ms + BUSY_MS
-        if client != self._client:
-            self._client, self._others_ms = client, self._client_ms
-        self._client_ms = state.now_ms
+    def record_request(self, request: ClientRequest) -> None:
+        """Add a request to the load of the clients, unless it is a flush that deletes what it has just listed."""
+        is_scanning = request.client == self._scanner and self.state.now_ms < self._pace.due_ms + WINDOW_MS
+        if not (is_scanning and request.op == operations.DELETE):
+            self.state.client_load.requests += 1
+            self.state.client_load.operations += len(request.keys) - 1

@@ -49,9 +49,7 @@ PAGE_BYTES: Final = 256 * 1024
 """Target size of a page. A single entry may exceed it."""
 REPLY_BYTES: Final = 1024 * 1024
 SORTED_AT_ONCE: Final = 2048
-"""Maximum number of keys sorted or returned in one step, and for one page. This is about a millisecond of work."""
-BUSY_DIVISOR: Final = 8
-"""`SORTED_AT_ONCE` is divided by this while other clients are active."""
+"""The number of keys that a full slice sorts or returns (see `pacing`)."""
 LEARNED_PER_SORTED: Final = 4
 """Searching this many entries for the headers of collections counts as much as sorting one key."""
 MAX_WAITING_COPIES: Final = 4
@@ -280,11 +278,6 @@ def _part_bits(keys: int) -> int:
     return min(PART_BITS, WHOLE_BITS - (keys // PART_KEYS).bit_length()) if keys > SORTED_AT_ONCE else WHOLE_BITS
 
 
-def _key_budget(*, exclusive: bool) -> int:
-    """Return the number of keys that one step may examine. It is at least 1, so that every scan finishes."""
-    return SORTED_AT_ONCE if exclusive else -(-SORTED_AT_ONCE // BUSY_DIVISOR)
-
-
 def _skip_ties(rows: list[Ranked], end: int) -> int:
     """Return the first index from `end` on at which the hash changes. A cursor cannot separate equal hashes."""
     while end < len(rows) and rows[end][0] == rows[end - 1][0]:
@@ -306,12 +299,12 @@ class Scans:
         self.examined = 0
         """The number of keys examined in this step."""
 
-    def remaining_keys(self, *, exclusive: bool) -> int:
-        """Return how many more keys this step may examine. `exclusive` means that no other client is active."""
+    def remaining_keys(self) -> int:
+        """Return how many more keys this step may examine."""
         if self.state.now_ms != self._step_ms:
             self._step_ms, self.examined = self.state.now_ms, 0
             self.drop_idle()
-        return _key_budget(exclusive=exclusive) - self.examined
+        return self.state.client_load.slice_of(SORTED_AT_ONCE) - self.examined
 
     def scan(
         self,
@@ -322,17 +315,15 @@ class Scans:
         scan_id: int,
         budget: Budget,
         *,
-        exclusive: bool = True,
         user: int | None = None,
     ) -> tuple[int, Page]:
-        """Execute one SCAN and return (shard position, page). `exclusive` means that no other client is active.
+        """Execute one SCAN and return (shard position, page).
 
         The lowest `wire.SCAN_MODE_BITS` bits of `scan_id` hold the mode. An empty page with the same cursor tells the
         client to repeat the request.
         """
         state = self.state
-        exclusive = exclusive or shard in state.storage.store.copier.split  # small pages would take minutes
-        left = self.remaining_keys(exclusive=exclusive)
+        left = self.remaining_keys()
         retry_page = Page([], next=cursor)
         name, is_dump = (client, scan_id, shard), scan_id & wire.FOR_DUMP
         scan = self._scans.pop(name, None)
@@ -359,7 +350,9 @@ class Scans:
             return position, retry_page
         if scan.mode == wire.SCAN_COUNT:
             return position, scan.count
-        page = scan.page(table, cursor, cluster_ms, min(PAGE_BYTES, budget.bytes), _key_budget(exclusive=exclusive))
+        page = scan.page(
+            table, cursor, cluster_ms, min(PAGE_BYTES, budget.bytes), state.client_load.slice_of(SORTED_AT_ONCE)
+        )
         keys, entries, after, examined = page
         self.examined += examined
         values: Sequence[StoredEntry] | None = None

@@ -346,6 +346,7 @@ def test_throttled_scan_finishes(monkeypatch: pytest.MonkeyPatch, max_keys: int)
     """Each page must examine at least one key, or the scan would never finish."""
     monkeypatch.setattr(scan_module, "SORTED_AT_ONCE", max_keys)
     node = Node()
+    node.state.client_load.requests = 1000
     for number in range(20):
         node.put(f"k{number}")
     seen: list[Any] = []
@@ -353,7 +354,7 @@ def test_throttled_scan_finishes(monkeypatch: pytest.MonkeyPatch, max_keys: int)
     for _ in range(200):
         node.pass_time()
         encoded_id = 1 << wire.SCAN_MODE_BITS | wire.SCAN_KEYS
-        _, (keys, *_, cursor, _) = node.scans.scan(5, 0, "", cursor or 0, encoded_id, Budget(), exclusive=False)
+        _, (keys, *_, cursor, _) = node.scans.scan(5, 0, "", cursor or 0, encoded_id, Budget())
         seen += keys or ()
         if cursor is None:
             break

@@ -32,7 +32,7 @@ class DumpControlHandler(PrimaryHandler):
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Execute a request, unless it must wait for a takeover."""
         if not self.admission.waits_for_takeover(request):
-            self.admission.execute(request, reply, self.execute, throttles_scans=False)
+            self.admission.execute(request, reply, self.execute, is_background=True)
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Execute the chosen operations. The reply waits for everything that was written to their shards."""

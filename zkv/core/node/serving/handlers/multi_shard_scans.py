@@ -103,10 +103,10 @@ class MultiScanHandler(RequestHandler):
             self.execute(pages, request)
 
     def _try_defer(self, request: ClientRequest, shards: Sequence[int]) -> bool:
-        """Defer a scan during a takeover, or if it is large and other clients are active. Return whether it was."""
+        """Defer a scan during a takeover, or if it is large and the node rests. Return whether it was."""
         if not self.primary.covers(shards) and self.deferred.defer(shards, request.arrival):
             return True
-        if not self.deferred.has_other_clients(request.client) or self._is_small(request):
+        if not self.state.client_load.is_busy or self._is_small(request):
             return False
         return self.deferred.throttle_scan(shards, request.arrival)
 
@@ -124,10 +124,9 @@ class MultiScanHandler(RequestHandler):
 
     def execute(self, reply: MultiScanReply, request: ClientRequest) -> None:
         """Scan the shards that are served here now, and list the others as omitted."""
-        exclusive = not self.deferred.has_other_clients(request.client)
-        if exclusive or not self._is_small(request):
-            self.deferred.record_scan()
-            room = self.scans.remaining_keys(exclusive=exclusive)
+        if not self.state.client_load.is_busy or not self._is_small(request):
+            self.deferred.record_scan(request.client)
+            room = self.scans.remaining_keys()
         else:
             room = SMALL_SCAN_KEYS
         omitted = self._unserved(reply.shards, request.routed_by)

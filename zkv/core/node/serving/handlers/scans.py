@@ -47,9 +47,9 @@ class ScanHandler(PrimaryHandler):
             return
         if request.may_wait and admission.deferred.throttle_scan(request.shards, request.arrival):
             return
-        admission.deferred.record_scan()
+        admission.deferred.record_scan(request.client)
         if not admission.waits_for_lock(request, reply, self.find_blocker):
-            admission.execute(request, reply, self.execute, throttles_scans=False)
+            admission.execute(request, reply, self.execute, is_background=True)
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the prepared writes under the request's prefixes."""
@@ -59,7 +59,7 @@ class ScanHandler(PrimaryHandler):
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Read a page for each of the chosen scans."""
-        budget, exclusive = Budget(), not self.admission.deferred.has_other_clients(request.client)
+        budget = Budget()
         prefixes, scan_ids, cursors = request.keys, request.values or (), request.operands or ()
         versions, values = reply.columns()
         waits: dict[ReplicaGroup, int] = {}
@@ -70,7 +70,7 @@ class ScanHandler(PrimaryHandler):
                 values[at] = Page([], next=cursors[at])
                 continue
             versions[at], values[at] = self._scans.scan(
-                request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, exclusive=exclusive, user=user
+                request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, user=user
             )
             self.primary.depend_on_shard(waits, shard)
         return waits
