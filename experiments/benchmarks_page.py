@@ -35,6 +35,7 @@ USED: Final = (
     "failover",
     "memory",
     "items",
+    "many_keys",
     "collections",
     "large_shard",
     "backup_delay",
@@ -80,6 +81,22 @@ CACHE_MIXES: Final = {
     "reads-50": "50 % writes, to all keys",
 }
 CACHE_SIDES: Final = ("zkv cached", "zkv", "redis-py", "redis-py cached")
+BULK_STEPS: Final = {
+    "idle": "none",
+    "load": "load the keys",
+    "dbsize": "`DBSIZE`",
+    "keys": "`KEYS` with ten matches",
+    "scan": "`SCAN` with ten matches",
+    "dump": "dump the keys",
+    "restart": "restart all processes",
+    "replace": "replace a killed node",
+    "flush": "`FLUSHDB`",
+    "expire": "all keys expire at once",
+    "hash-load": "load hashes of five fields",
+    "zset-load": "load a sorted set",
+    "zset-dump": "dump the sorted set",
+    "zset-free": "free the sorted set",
+}
 LONGEST_REQUESTS: Final = 5
 
 Line = dict[str, Any]
@@ -284,20 +301,45 @@ def memory() -> str:
     return table(["", "zkv, bytes", "Redis, bytes", "zkv / Redis"], rows)
 
 
+def bulk_cells(line: Line, step: str) -> dict[str, str]:
+    """Return the row of a step of many_keys.py, by the headings of its columns."""
+    ours, theirs = line["steps"][step]["zkv"], line["steps"][step].get("Redis", {})
+    cells = {"step": BULK_STEPS[step], "duration, s": number(ours["wall_s"])}
+    if line["part"] == "latency":
+        p99_ms = publishable(ours["p99_ms"], ours["run_s"], f"the latency during the step {step}")
+        usual_ms = line["steps"]["idle"]["zkv"]["p99_ms"]
+        return cells | {"client's p99, ms": number(p99_ms), "/ usual p99": ratio(p99_ms / usual_ms)}
+    cells["CPU time, s"] = number(ours["cpu_s"])
+    if line["part"] == "lifecycle":
+        failed = sum(ours["errors"].values())
+        return cells | {"peak of a node, MiB": number(ours["peak_mib"]), "client's failed calls": str(failed)}
+    ratios = {"CPU time / Redis": "cpu_s", "memory / Redis": "entry_bytes"}
+    return cells | {
+        head: ratio(ours[name] / theirs[name]) if theirs.get(name) else "–" for head, name in ratios.items()
+    }
+
+
+def many_keys() -> str:
+    blocks = []
+    for line in recorded("many_keys"):
+        where = " in one shard" if line["one_shard"] else ""
+        blocks.append(
+            f"With {line['size']:,} entries{where}, beside a client that makes {line['per_s']:,} calls a second:"
+        )
+        rows = [bulk_cells(line, step) for step in line["steps"]]
+        blocks.append(table(list(rows[0]), (list(row.values()) for row in rows)))
+    return "\n\n".join(blocks) or "`make bench ONLY=many_keys` measures these figures."
+
+
 def collections() -> str:
-    (largest,), (deletion,) = (lines_of("collections", part=part) for part in ("largest", "deletion"))
+    (largest,) = lines_of("collections", part="largest")
     longest = sorted(largest["median_ms"].items(), key=lambda request: -request[1])[:LONGEST_REQUESTS]
     method = paragraph(
         "A node serves no other request while it executes one. Among the largest permitted requests on collections of "
         f"{largest['items']:,} items, the following take longest."
     )
-    freeing = paragraph(
-        f"When a sorted set of {number(deletion['items'])} members is deleted, the node frees them within "
-        f"{number(deletion['freed_s'])} s. During that time, the longest `get` of another key takes "
-        f"{number(deletion['longest_get_ms'])} ms."
-    )
     found = table(["request", "processor time, ms"], ((name, number(used_ms)) for name, used_ms in longest))
-    return f"{method}\n\n{found}\n\n{freeing}"
+    return f"{method}\n\n{found}"
 
 
 def large_shard() -> str:
@@ -390,6 +432,7 @@ def page() -> str:
         overload,
         failover,
         memory,
+        many_keys,
         collections,
         large_shard,
         backup_delay,

@@ -3,15 +3,12 @@
 \b
 growth    Each operation on a collection of 1,000 items and on a large one, in turn. A second call undoes any growth.
 largest   The processor time that the node spends on the largest request of each kind, on the large collections.
-deletion  The time to free the large sorted set, and the longest get of another key meanwhile.
 """
 
 from __future__ import annotations
 
-import math
 import statistics
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -28,8 +25,6 @@ from zkv.core.protocol.steps import SERIES_OPS
 
 SMALL: Final = 1000
 TIMEOUT_S: Final = 30.0
-SETTLED_S: Final = 3.0
-"""A deleted collection counts as freed once the node has not shrunk for this long."""
 Calls = dict[str, Callable[[], object]]
 
 
@@ -160,24 +155,8 @@ def largest(large: Collections, pid: int, rounds: int) -> None:
     report("largest", items=large.size, median_ms=median_ms)
 
 
-def deletion(large: Collections, cluster: LocalCluster) -> None:
-    members = len(large.scores)
-    time.sleep(2)  # until a heartbeat has the present size
-    longest_ms, least_bytes = 0.0, math.inf
-    began_s = shrunk_s = time.perf_counter()
-    large.kv.delete(large.scores.name)
-    while time.perf_counter() < shrunk_s + SETTLED_S:
-        for _ in range(200):
-            sent_s = time.perf_counter()
-            large.kv.get("other")
-            longest_ms = max(longest_ms, 1000 * (time.perf_counter() - sent_s))
-        if (used_bytes := cluster.health()["nodes"][0]["bytes"]) < least_bytes:
-            least_bytes, shrunk_s = used_bytes, time.perf_counter()
-    report("deletion", items=members, longest_get_ms=round(longest_ms, 1), freed_s=round(shrunk_s - began_s, 1))
-
-
 @experiment(__doc__)
-@click.option("--part", "parts", type=click.Choice(["growth", "largest", "deletion"]), multiple=True)
+@click.option("--part", "parts", type=click.Choice(["growth", "largest"]), multiple=True)
 @click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True, help="Turns of each side.")
 @click.option("--items", type=click.IntRange(min=50_000), default=1_000_000, show_default=True, help="The large size.")
 def main(parts: tuple[str, ...], rounds: int, items: int) -> None:
@@ -187,8 +166,6 @@ def main(parts: tuple[str, ...], rounds: int, items: int) -> None:
             growth(Collections(kv, SMALL), large, rounds)
         if not parts or "largest" in parts:
             largest(large, cluster.status()["nodes"][0]["pid"], rounds)
-        if not parts or "deletion" in parts:
-            deletion(large, cluster)
 
 
 if __name__ == "__main__":

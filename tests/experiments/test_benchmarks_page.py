@@ -39,8 +39,20 @@ def test_percentile_needs_a_run_of_ten_seconds(phase, monkeypatch) -> None:
         benchmarks_page.page()
 
 
-def test_only_the_section_with_the_guard_has_percentiles() -> None:
-    others = benchmarks_page.page().replace(benchmarks_page.backup_delay(), "")
+def test_section_on_many_keys_shows_each_part_and_guards_its_percentiles(monkeypatch) -> None:
+    ours = {"wall_s": 2, "cpu_s": 3, "p99_ms": 4, "run_s": 10, "peak_mib": 500, "errors": {"TimedOut": 7}}
+    steps = {"idle": {"zkv": ours | {"p99_ms": 2}}, "flush": {"zkv": ours, "Redis": {"cpu_s": 0.5}}}
+    line = {"size": 1000, "one_shard": False, "per_s": 2, "steps": steps}
+    rows = {"cost": "3.0|6.0|–", "latency": "4.0|2.0", "lifecycle": "3.0|500|7"}
+    monkeypatch.setattr(benchmarks_page, "recorded", lambda _: [line | {"part": part} for part in rows])
+    assert re.findall(r"`FLUSHDB`\|2\.0\|(.*)\|", benchmarks_page.many_keys()) == list(rows.values())
+    ours["run_s"] = 9.9
+    with pytest.raises(RunTooShort):
+        benchmarks_page.many_keys()
+
+
+def test_only_the_sections_with_the_guard_have_percentiles() -> None:
+    others = benchmarks_page.page().replace(benchmarks_page.backup_delay(), "").replace(benchmarks_page.many_keys(), "")
     assert not re.findall(r"\bp\d\d|\dth percentile", others)
 
 
@@ -63,7 +75,7 @@ def test_every_figure_under_speed_in_the_readme_is_in_the_section_that_it_links_
 
 
 def test_every_results_file_is_written_by_make_bench_or_make_soak() -> None:
-    assert {file.stem for file in RESULTS.glob("*.jsonl")} == {*bench.EXPERIMENTS, "campaign", "prove"}
+    assert {file.stem for file in RESULTS.glob("*.jsonl")} | {"many_keys"} == {*bench.EXPERIMENTS, "campaign", "prove"}
 
 
 def test_every_step_names_an_existing_script() -> None:

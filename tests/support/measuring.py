@@ -66,7 +66,7 @@ def cpu_s(pids: Iterable[int]) -> float:
     return ticks / TICKS_PER_S
 
 
-def rss_bytes(pid: int) -> int:
-    """Return the resident memory of a process."""
+def rss_bytes(pid: int, *, peak: bool = False) -> int:
+    """Return the resident memory of a process, or with `peak` the most that it has had."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmRSS:"))
+    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:" if peak else "VmRSS:"))
