@@ -44,14 +44,15 @@ CURSOR_BITS: Final = 52
 A random cursor is therefore a random place in the listing.
 """
 LARGE_SHARD_KEYS: Final = 4096
-"""`keys_page` reads at least so many keys of a large shard, because the node may sort that shard for each call."""
-LISTING_IDS: Final = 2**38
-"""The number of scan ids that a cursor of `keys_page` can hold. A listing that drew the id of another open listing of
-its client would read that one's older copy of the keys.
+"""`keys_page` reads at least so many keys of a large shard, because a client that pauses has it sorted again."""
+SHARD_PLACES: Final = 2**14
+"""A page of `keys_page` can end at so many places in a shard. The rest of a cursor is the random id of the scan, which
+has 28 bits with 1024 shards. A listing that drew the id of another open listing of its client would read that one's
+older copy of the keys.
 """
 MAX_EMPTY_REQUESTS: Final = 128
-"""While a node sorts a namespace in braces, `keys_page` returns an empty page after so many requests. They take about a
-second on a busy node, whereas a Redis client gives up its SCAN after five.
+"""While a node sorts a large shard, `keys_page` returns an empty page after so many requests. They take about a second
+on a busy node, whereas a Redis client gives up its SCAN after five.
 """
 ALL_PREFIXES: Final[tuple[StoredKey, ...]] = ("", b"", MARKER, MARKER_BYTES, TUPLE_PREFIX)
 """The stored prefixes that together select every key exactly once."""
@@ -367,22 +368,24 @@ def _large_shard_steps(
 ) -> Generator[Step, Any, tuple[list[StoredKey], int]]:
     """Read a part of a shard that has `width` cursors, from the one at `offset`. Return keys and the next offset or 0.
 
-    A namespace in braces can have millions of keys in its shard, which the node must not sort again for each call. The
-    lowest bits of the offsets of such a listing are therefore no part of its place, but the random id of its scan.
+    The node must not sort the shard again for each call. All offsets of a listing therefore have the same remainder
+    modulo `ids`, which is the id of its scan. An offset stands for the same hash as in earlier releases, so clients of
+    different releases can continue each other's listings: the id is a part of the place, except in a one-shard
+    namespace.
     """
-    ids, scan_id = 1, random.getrandbits(SCAN_ID_BITS)
-    if is_continued := is_one_shard(client.namespace):
-        ids, scan_id = LISTING_IDS, (offset or scan_id) % LISTING_IDS or 1
-    hashes = ids * -(-(2**64) // width)  # for each place
+    ids, hashes = width // SHARD_PLACES, -(-(2**64) // width)  # for each offset
+    scan_id = offset % ids if offset else random.getrandbits(SCAN_ID_BITS) % ids or 1
+    ignored = scan_id if is_one_shard(client.namespace) else 0
     found: list[StoredKey] = []
-    place, requests = offset // ids * hashes, 0
+    place, requests = offset and (offset - ignored) * hashes, 0
     while place is not None and place < 2**64:
-        following = place // hashes
-        is_full = len(found) >= max(limit, LARGE_SHARD_KEYS) and following > offset // ids
-        if is_full or (is_continued and not found and requests >= MAX_EMPTY_REQUESTS):
-            while found and scan_hash_of(stored_key(client.namespace, found[-1])) >= following * hashes:
+        reached = place // hashes + ignored
+        following = reached - (reached - scan_id) % ids
+        is_full = len(found) >= max(limit, LARGE_SHARD_KEYS) and following > max(offset, ignored)
+        if is_full or (following > 0 and not found and requests >= MAX_EMPTY_REQUESTS):
+            while found and scan_hash_of(stored_key(client.namespace, found[-1])) >= (following - ignored) * hashes:
                 found.pop()  # the next call returns it
-            return found, following * ids + scan_id % ids
+            return found, following
         requests += 1
         page = (yield page_plan(client.manager, wire.SCAN_KEYS, prefix, {shard: place}, scan_id, timeout_s))[shard]
         found += page.keys

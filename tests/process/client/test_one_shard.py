@@ -48,7 +48,7 @@ def asked(shop, monkeypatch):
 
 def test_pages_of_keys_continue_one_scan_and_repeat_no_key(shop, monkeypatch):
     monkeypatch.setattr(scan, "LARGE_SHARD_KEYS", 1)
-    monkeypatch.setattr(scan, "LISTING_IDS", 2**scan.CURSOR_BITS // 128)  # so that cursors go far back
+    monkeypatch.setattr(scan, "SHARD_PLACES", 128)  # so that cursors go far back
     ids, page_plan = set(), scan.page_plan
     monkeypatch.setattr(scan, "page_plan", lambda *arguments: ids.add(arguments[4]) or page_plan(*arguments))
     shop.mput(items := {f"key{number}": number for number in range(5000)})

@@ -188,7 +188,7 @@ def test_scan_for_old_jobs_examines_only_the_shards_that_have_some(prefix: str) 
 
     assert scan("P") == ([], [], 0)
     bench.put("P", job, "v")
-    found = [job], [], 1 + sum(shard_of(key, 2) == 0 for key in others)
+    found = [job], [], multi_shard_scans.cost_of(1 + sum(shard_of(key, 2) == 0 for key in others), 1)
     assert scan("P") == found
     bench.change(s="BP", t="BP")
     bench.advance(1000)

@@ -261,6 +261,16 @@ def is_live(entry: StoredEntry | None, cluster_ms: int) -> bool:
     return entry is not None and not is_tombstone(entry) and not 0 < expires_ms_of(entry) <= cluster_ms
 
 
+def are_live(entries: Sequence[Any], cluster_ms: int) -> list[bool]:
+    """Return `is_live` for each of `entries`. Packed ones need no call."""
+    return [
+        entry[VALUE_OFFSET] != _NIL and not 0 < _HEAD.unpack_from(entry)[1] <= cluster_ms
+        if type(entry) is bytes
+        else is_live(entry, cluster_ms)
+        for entry in entries
+    ]
+
+
 def size_of_stored(entry: StoredEntry) -> int:
     """Return the memory used by an entry, excluding its key and its table slot (see `sizes`)."""
     if isinstance(entry, bytes):

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from zkv import AsyncClient, AsyncTransaction
 from zkv.client import for_gateway
 from zkv.client.for_gateway import Scan
-from zkv.core.protocol.wire import SCAN_KEYS
+from zkv.core.protocol.wire import SCAN_COUNT, SCAN_KEYS
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.keys import TYPE_NAMES
@@ -106,7 +106,18 @@ async def _all_pages(kv: AsyncClient, *prefixes: Name) -> AsyncIterator[list[byt
 
 
 async def _size(kv: AsyncClient) -> int:
-    return await kv.count("") + sum([len(names) async for names in _all_pages(kv, b"")])
+    return await kv.count("") + await _count_binary_keys(kv)
+
+
+async def _count_binary_keys(kv: AsyncClient) -> int:
+    """Return the number of bytes keys that are not UTF-8. Nodes before zkv 0.5 do not report it, and must list them."""
+    progress, total = Scan(SCAN_COUNT, b""), 0
+    while not progress.done:
+        for page in await for_gateway.next_pages(kv, progress):
+            if page.total and not page.values:
+                return sum([len(names) async for names in _all_pages(kv, b"")])
+            total += sum(page.values)
+    return total
 
 
 async def _flush(databases: Sequence[AsyncClient]) -> Reply:

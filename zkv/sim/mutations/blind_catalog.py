@@ -332,7 +332,7 @@ def resumed_scan_skips_cursor_key(patch: Patch) -> None:
     A client has the first page of a shard when the node crashes or drops the scan. The next node starts a scan from the
     client's cursor, and omits one existing key.
     """
-    patch.edit(ShardScan, "sort", "row[0] >= cursor", "row[0] > cursor")
+    patch.edit(ShardScan, "_distribute", "row[0] >= cursor", "row[0] > cursor")
 
 
 __all__ = ["MUTATIONS"]

@@ -939,7 +939,7 @@ def dump_snapshot_continues_after_takeover(patch: Patch) -> None:
 @dump_mutation
 def frozen_scan_returns_current_values(patch: Patch) -> None:
     """A frozen scan returns the current values instead of those from its start."""
-    patch.edit(ShardScan, "sort", "(scan_hash_of(key), key, entry)", "(scan_hash_of(key), key, None)")
+    patch.edit(ShardScan, "_frozen_rows", "(scan_hash_of(key), key, entry)", "(scan_hash_of(key), key, None)")
 
 
 @dump_mutation

@@ -43,7 +43,7 @@ def work_scan_sorts_at_once(patch: Patch) -> None:
 @bulk_mutation
 def work_multi_shard_scan_reads_large_shards(patch: Patch) -> None:
     """A multi-shard scan omits no shard for the number of its keys."""
-    patch.edit(MultiScanHandler, "_scan_shards", "examined + count <= max_keys", "True")
+    patch.edit(MultiScanHandler, "_scan_shards", "cost = 0", f"cost = -{UNLIMITED}")
 
 
 @bulk_mutation

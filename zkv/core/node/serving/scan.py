@@ -21,7 +21,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import compress, islice, repeat
 from operator import itemgetter
 from typing import Any, Final
 
@@ -29,14 +29,22 @@ from zkv.core.gateway_keys import is_subscribers
 from zkv.core.keys import EPHEMERAL_LIST, is_internal
 from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
 from zkv.core.node.collections.dumped_members import DumpedMembers
-from zkv.core.node.entries import StoredEntry, columns_of, is_live
+from zkv.core.node.entries import StoredEntry, are_live, columns_of
 from zkv.core.node.execution.dump_barrier import DumpBarrier, Snapshot
 from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.contents import TableView
 from zkv.core.node.storage.copies import TableCopy
-from zkv.core.node.storage.selections import Selection, namespace_of_dump, namespace_of_scan
+from zkv.core.node.storage.selections import (
+    Selection,
+    count_namespace,
+    is_whole_namespace,
+    matching,
+    namespace_of_dump,
+    namespace_of_scan,
+    shards_to_scan,
+)
 from zkv.core.node.storage.split_dict import SplitDict
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
@@ -50,6 +58,8 @@ PAGE_BYTES: Final = 256 * 1024
 REPLY_BYTES: Final = 1024 * 1024
 SORTED_AT_ONCE: Final = 2048
 """The number of keys that a full slice sorts or returns (see `pacing`)."""
+TESTED_PER_SORTED: Final = 16
+"""Comparing this many keys with a prefix counts as much as sorting one key."""
 LEARNED_PER_SORTED: Final = 4
 """Searching this many entries for the headers of collections counts as much as sorting one key."""
 MAX_WAITING_COPIES: Final = 4
@@ -66,12 +76,13 @@ IDLE_MS: Final = 10_000.0
 """A scan that has been unused for this long is always dropped."""
 PART_BITS: Final = 56
 """A hash is shifted right by this many bits to get its part, which gives 256 parts."""
-PART_KEYS: Final = 2048
+PART_KEYS: Final = 256
 """A shard is divided into more parts if they would otherwise have more keys than this on average."""
 WHOLE_BITS: Final = 64
 """The shift for a small shard, which puts all keys into one part."""
-CHUNK_KEYS: Final = 64
+CHUNK_KEYS: Final = 128
 """Number of keys looked up at a time."""
+_MODE_MASK: Final = (1 << wire.SCAN_MODE_BITS) - 1
 
 Key = str | bytes
 Ranked = tuple[int, Key, StoredEntry | None]
@@ -154,34 +165,48 @@ class ShardScan:
         """Return whether this scan has the keys for a request. It lacks those before the cursor at which it began."""
         return is_same_prefix(self.prefix, prefix) and cursor >= self._cursor
 
-    def sort(self, table: TableView, cluster_ms: int, max_keys: int) -> int:
-        """Distribute up to `max_keys` more keys into their parts. Return the number examined."""
-        if self._unsorted is None or not self._copy.is_complete:
+    def sort(self, table: TableView, cluster_ms: int, max_cost: int) -> int:
+        """Distribute more keys into their parts, and return the `cost_of` that. It is less than twice `max_cost`."""
+        if not self._copy.is_complete:
             return 0
         if self._unlearned is not None:
-            self._members.learn(items := list(islice(self._unlearned, LEARNED_PER_SORTED * max_keys)))
-            if len(items) == LEARNED_PER_SORTED * max_keys:
-                return max_keys
+            self._members.learn(items := list(islice(self._unlearned, LEARNED_PER_SORTED * max_cost)))
+            if len(items) == LEARNED_PER_SORTED * max_cost:
+                return max_cost
             self._unlearned = None
-        prefix: Any = self.prefix
-        kind, hidden = type(prefix), hidden_from(prefix)
-        chunk = list(islice(self._unsorted, max_keys))
-        rows: list[Ranked]
-        if self.mode == wire.SCAN_FROZEN:
-            selects = self._selects
-            rows = [
-                (scan_hash_of(key), key, entry)
-                for key, entry in chunk
-                if is_live(entry, cluster_ms)
-                and (key in self._members if is_internal(key) else selects is None or selects(key))
-                and not is_subscribers(key)
-            ]
-        else:
-            keys = [key for key in chunk if type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)]
-            if self.mode == wire.SCAN_COUNT:
-                self._counted += sum(is_live(table.get(key), cluster_ms) for key in keys)
-                keys = []
-            rows = [(scan_hash_of(key), key, None) for key in keys]
+        cost = 0
+        while self._unsorted is not None and cost < max_cost:
+            chunk = list(islice(self._unsorted, max_cost))
+            if self.mode == wire.SCAN_FROZEN:
+                self._distribute(self._frozen_rows(chunk, cluster_ms))
+                cost += len(chunk)
+            else:
+                keys = matching(self.prefix, chunk)
+                if self.mode == wire.SCAN_COUNT:
+                    self._counted += sum(are_live(list(map(table.get, keys)), cluster_ms))
+                else:
+                    self._distribute(list(zip(map(scan_hash_of, keys), keys, repeat(None))))
+                cost += cost_of(len(chunk), len(keys))
+            if len(chunk) < max_cost:
+                self._unsorted = None
+                self._rows.sort(key=_row_hash)
+                self._members.forget(self._chores)
+        return cost
+
+    def _frozen_rows(self, items: list[tuple[Key, StoredEntry]], cluster_ms: int) -> list[Ranked]:
+        """Return the rows for those items of the snapshot that this scan selects."""
+        selects = self._selects
+        return [
+            (scan_hash_of(key), key, entry)
+            for key, entry in compress(items, are_live([entry for _, entry in items], cluster_ms))
+            if (
+                key in self._members
+                if type(key) is bytes and is_internal(key)
+                else (selects is None or selects(key)) and (type(key) is str or not is_subscribers(key))
+            )
+        ]
+
+    def _distribute(self, rows: list[Ranked]) -> None:
         parts, cursor = self._parts, self._cursor
         if cursor:
             rows = [row for row in rows if row[0] >= cursor]
@@ -190,11 +215,6 @@ class ShardScan:
         else:
             for row in rows:
                 parts[row[0] >> self._part_bits] += row[1:]
-        if len(chunk) < max_keys:
-            self._unsorted = None
-            self._rows.sort(key=_row_hash)
-            self._members.forget(self._chores)
-        return len(chunk)
 
     @property
     def count(self) -> Page:
@@ -220,23 +240,27 @@ class ShardScan:
                 if room <= 0 or size >= max_bytes:
                     return keys, entries, rows[first][0], examined
                 end = _skip_ties(rows, first + room)
-                found = [
-                    (key, entry)
-                    for _, key, frozen in rows[first:end]
-                    if (entry := frozen or table.get(key)) is not None and (frozen or is_live(entry, cluster_ms))
-                ]
-                grown = size_of_all([key for key, _ in found])
+                chunk_keys, chunk_entries = self._look_up(table, rows[first:end], cluster_ms)
+                grown = size_of_all(chunk_keys)
                 if self.mode != wire.SCAN_KEYS:
-                    grown += self._overflow.size_of_all([entry for _, entry in found])
+                    grown += self._overflow.size_of_all(chunk_entries)
                 if room > 1 and size + grown > max_bytes:
                     at_once = 1  # the values are large, so add them one at a time
                     continue
-                keys += [key for key, _ in found]
-                entries += [entry for _, entry in found]
+                keys += chunk_keys
+                entries += chunk_entries
                 examined += end - first
                 size += grown
                 first = end
         return keys, entries, None, examined
+
+    def _look_up(self, table: TableView, rows: list[Ranked], cluster_ms: int) -> tuple[Sequence[Key], Sequence[Any]]:
+        """Return the keys of those rows that exist, and their entries."""
+        _, keys, frozen = zip(*rows, strict=True)
+        if frozen[0] is not None:
+            return keys, frozen
+        exist = are_live(entries := list(map(table.get, keys)), cluster_ms)
+        return list(compress(keys, exist)), list(compress(entries, exist))
 
     def _parts_from(self, cursor: int) -> Iterator[tuple[list[Ranked], int]]:
         """Yield, in order, each sorted part with the index of its first hash at or above `cursor`."""
@@ -263,6 +287,11 @@ def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | 
         return lambda key: split(key)[0] == namespace
     kind, hidden = type(prefix), hidden_from(prefix)
     return lambda key: type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)
+
+
+def cost_of(tested: int, handled: int) -> int:
+    """Return the cost of comparing some keys with a prefix, and of looking up, sorting or returning some of these."""
+    return max(handled, -(-tested // TESTED_PER_SORTED))
 
 
 def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int | None = None) -> Page:
@@ -297,7 +326,7 @@ class Scans:
         """(client, scan id, shard) -> scan, least recently used first."""
         self._step_ms = float("-inf")
         self.examined = 0
-        """The number of keys examined in this step."""
+        """The `cost_of` the keys that this step has examined."""
 
     def remaining_keys(self) -> int:
         """Return how many more keys this step may examine."""
@@ -375,9 +404,20 @@ class Scans:
             self._scans[name] = scan
         return position, result
 
+    def answer_from_counts(self, shard: int, prefix: Key, scan_id: int) -> Page | None:
+        """Return the last page of a scan, if it needs no look at the keys. The shard must have no expired keys."""
+        store, mode = self.state.storage.store, scan_id & _MODE_MASK
+        if mode == wire.SCAN_COUNT:
+            return count_namespace(store, (shard,), prefix) if is_whole_namespace(prefix) else None
+        if mode == wire.SCAN_FROZEN:
+            is_empty = prefix == EPHEMERAL_LIST and not self._protected.ephemeral_keys(shard)
+        else:
+            is_empty = not shards_to_scan(store, (shard,), prefix)
+        return page_of([], None if mode == wire.SCAN_KEYS else []) if is_empty else None
+
     def _start(self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int) -> ShardScan | None:
         """Return a new scan, or None if it must wait. Unless it is frozen, it needs a copy of only the keys."""
-        mode, is_dump = scan_id & ((1 << wire.SCAN_MODE_BITS) - 1), bool(scan_id & wire.FOR_DUMP)
+        mode, is_dump = scan_id & _MODE_MASK, bool(scan_id & wire.FOR_DUMP)
         copier, is_frozen = self.state.storage.store.copier, mode == wire.SCAN_FROZEN
         if prefix == EPHEMERAL_LIST:
             source = self.dumps.present(shard, copier.copy_of(self._protected.ephemeral_keys(shard)))

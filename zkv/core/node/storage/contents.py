@@ -43,7 +43,6 @@ from zkv.core.node.storage.key_counts import KeyCounts
 from zkv.core.node.storage.large_keys import LargeKeys
 from zkv.core.node.storage.ledger import Ledger
 from zkv.core.node.storage.locks import Locks
-from zkv.core.node.storage.old_jobs import is_old_job
 from zkv.core.node.storage.ordered_index import OrderedIndex
 from zkv.core.node.storage.registry import Registry
 from zkv.core.node.storage.tables import Table, new_table
@@ -149,10 +148,6 @@ class StoreContents:
     def counts_in(self, shards: Iterable[int]) -> Iterator[int]:
         """Return `count_in` for each of `shards`."""
         return map(len, map(self.tables.__getitem__, shards))
-
-    def shards_to_scan(self, shards: Sequence[int], prefix: str | bytes) -> Sequence[int]:
-        """Return `shards` without those that are known to have no key with this prefix."""
-        return list(filter(self.old_jobs.__contains__, shards)) if is_old_job(prefix) else shards
 
     def unpacked(self, shard: int) -> dict[str | bytes, Entry]:
         """Return all entries of a shard as (version, value, expiry)."""

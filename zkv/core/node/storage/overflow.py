@@ -296,7 +296,8 @@ class Overflow:
 
     def is_gone(self, entries: Iterable[StoredEntry]) -> bool:
         """Return whether the segment of any of these entries is known to have been deleted since their lookup."""
-        return any(location.segment <= self._deleted_segment for location in filter(None, map(location_of, entries)))
+        locations = filter(None, map(location_of, entries)) if self.was_on else ()
+        return any(location.segment <= self._deleted_segment for location in locations)
 
     def _read(self, entry: bytes) -> _Reading:
         if entry not in self._readings:

@@ -7,13 +7,18 @@ instead. Callers must therefore still test each key, and get the same result eit
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from itertools import compress, repeat
+from operator import or_
+from typing import Any
 
-from zkv.core.keys import PARTITION_TYPES, member_prefix, split_member
-from zkv.core.namespaces import owner_of, split
-from zkv.core.node.entries import StoredEntry
+from zkv.core.keys import PARTITION_TYPES, PREFIX, member_prefix, split_member
+from zkv.core.namespaces import hidden_from, owner_of, split
 from zkv.core.node.storage.copies import TableCopy
+from zkv.core.node.storage.key_counts import BINARY, STR, UTF8
+from zkv.core.node.storage.old_jobs import is_old_job
 from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.tables import Key
+from zkv.core.protocol.messages import Page
 
 
 def namespace_of_scan(prefix: Key) -> str | None:
@@ -24,6 +29,47 @@ def namespace_of_scan(prefix: Key) -> str | None:
 def namespace_of_dump(prefix: Key) -> str | None:
     """Return the namespace that the prefix of a dump names, or None if it is a dump of everything."""
     return (split(prefix)[0] or "") if prefix else None
+
+
+def matching(prefix: Any, keys: Collection[Any]) -> list[Any]:
+    """Return those of `keys` that a scan of `prefix` selects."""
+    kind: Any = type(prefix)
+    try:
+        found = list(compress(keys, map(kind.startswith, keys, repeat(prefix))))
+    except TypeError:  # some key has the other type
+        found = [key for key in keys if type(key) is kind and key.startswith(prefix)]
+    return [key for key in found if not key.startswith(hidden)] if found and (hidden := hidden_from(prefix)) else found
+
+
+def shards_to_scan(store: Store, shards: Sequence[int], prefix: Key) -> Sequence[int]:
+    """Return `shards` without those that are known to have no key with this prefix."""
+    if is_old_job(prefix):
+        return list(filter(store.old_jobs.__contains__, shards))
+    if (namespace := _counted_namespace(prefix)) is None:
+        return shards
+    counts_in = store.key_counts.counts_in
+    if isinstance(prefix, str):
+        return list(compress(shards, counts_in(shards, STR, namespace)))
+    return list(compress(shards, map(or_, counts_in(shards, UTF8, namespace), counts_in(shards, BINARY, namespace))))
+
+
+def is_whole_namespace(prefix: Key) -> bool:
+    """Return whether a prefix selects all str keys or all bytes keys of one namespace."""
+    return _counted_namespace(prefix) is not None and not split(prefix)[1]
+
+
+def count_namespace(store: Store, shards: Sequence[int], prefix: Key) -> Page:
+    """Return the result of counting a prefix that `is_whole_namespace`, in shards that have no expired keys."""
+    counts_in, namespace = store.key_counts.counts_in, owner_of(prefix) or ""
+    if isinstance(prefix, str):
+        return Page(count=sum(counts_in(shards, STR, namespace)))
+    binary = sum(counts_in(shards, BINARY, namespace))
+    return Page(values=[binary], count=binary + sum(counts_in(shards, UTF8, namespace)))
+
+
+def _counted_namespace(prefix: Key) -> str | None:
+    """Return the namespace whose `key_counts` include all keys with a prefix, if there is one."""
+    return None if isinstance(prefix, bytes) and prefix.startswith(PREFIX) else owner_of(prefix)
 
 
 class Selection:
@@ -41,16 +87,15 @@ class Selection:
         return None if self._listed is None else self._store.ledger.keys_in(self._listed, shard)
 
     def counts_in(self, shards: Sequence[int]) -> Iterable[int]:
-        """Return the number of `items_in` each of `shards`."""
+        """Return the number of `keys_in` each of `shards`."""
         if self._listed is None:
             return self._store.counts_in(shards)
         return self._store.ledger.counts_in(self._listed, shards)
 
-    def items_in(self, shard: int) -> Iterable[tuple[Key, StoredEntry]]:
-        """Return the keys in a shard with their entries. They may lack the members of collections."""
-        if (keys := self.list_in(shard)) is None:
-            return self._store.view(shard).items()
-        return zip(keys, self._store.entries_in(shard, keys), strict=True)
+    def keys_in(self, shard: int) -> Collection[Key]:
+        """Return the keys in a shard, with those of tombstones. They may lack the members of collections."""
+        keys = self.list_in(shard)
+        return self._store.view(shard) if keys is None else keys
 
     def copy_entries(self, shard: int, limit: int, *, with_members: bool) -> TableCopy | None:
         """Return a complete copy of the entries in a shard, optionally with the members of their collections.

@@ -11,14 +11,12 @@ whichever nodes serve the other shards.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
-from itertools import chain
+from itertools import chain, compress
 from operator import itemgetter
 from typing import Any, Final
 
-from zkv.core.namespaces import hidden_from
-from zkv.core.node.entries import StoredEntry, is_live, location_of, size_of_all_stored, size_of_stored
+from zkv.core.node.entries import StoredEntry, are_live, location_of, size_of_all_stored
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker, blocker_of_prefixes
 from zkv.core.node.memory.expiration import Expiration
@@ -28,9 +26,16 @@ from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import RequestHandler
-from zkv.core.node.serving.scan import REPLY_BYTES, Scans, page_of
-from zkv.core.node.sizes import size_of, size_of_all
-from zkv.core.node.storage.selections import Selection, namespace_of_scan
+from zkv.core.node.serving.scan import REPLY_BYTES, TESTED_PER_SORTED, Scans, cost_of, page_of
+from zkv.core.node.sizes import size_of_all
+from zkv.core.node.storage.selections import (
+    Selection,
+    count_namespace,
+    is_whole_namespace,
+    matching,
+    namespace_of_scan,
+    shards_to_scan,
+)
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.stand_ins import with_stand_ins
@@ -41,8 +46,6 @@ SMALL_SCAN_KEYS: Final = 1024
 MODES: Final = frozenset((wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_COUNT))
 
 Key = str | bytes
-Row = tuple[int, Key, StoredEntry]
-"""(shard, key, stored entry)"""
 
 
 class MultiScanReply(PendingReply):
@@ -117,8 +120,9 @@ class MultiScanHandler(RequestHandler):
     def _is_small(self, request: ClientRequest) -> bool:
         store = self.state.storage.store
         counts = (
-            Selection(store, namespace_of_scan(prefix)).counts_in(store.shards_to_scan(shards, prefix))
-            for shards, prefix in zip(request.values or (), request.keys, strict=True)
+            Selection(store, namespace_of_scan(prefix)).counts_in(shards_to_scan(store, shards, prefix))
+            for shards, prefix, mode in zip(request.values or (), request.keys, request.operands or (), strict=True)
+            if not (mode == wire.SCAN_COUNT and is_whole_namespace(prefix))
         )
         return sum(map(sum, counts)) <= SMALL_SCAN_KEYS
 
@@ -161,58 +165,50 @@ class MultiScanHandler(RequestHandler):
             shard for shard in shards if routed_by < primary.term_start.get(shard, 0) or not primary.covers((shard,))
         }
 
-    def _scan_shards(self, shards: Sequence[int], prefix: Key, mode: int, max_keys: int) -> tuple[Page, list[int], int]:
-        """Return the result of one scan, the omitted shards, and the number of keys examined (at most `max_keys`)."""
-        store, cluster_ms, kind = self.state.storage.store, self.state.cluster_ms, type(prefix)
-        shards, selection = store.shards_to_scan(shards, prefix), Selection(store, namespace_of_scan(prefix))
-        chosen: list[int] = []
+    def _scan_shards(self, shards: Sequence[int], prefix: Key, mode: int, max_cost: int) -> tuple[Page, list[int], int]:
+        """Return the result of one scan, the omitted shards, and the cost (at most `max_cost`; see `scan.cost_of`)."""
+        store = self.state.storage.store
+        if mode == wire.SCAN_COUNT and is_whole_namespace(prefix):
+            return count_namespace(store, shards, prefix), [], 0
+        shards, selection = shards_to_scan(store, shards, prefix), Selection(store, namespace_of_scan(prefix))
+        found: dict[int, list[Key]] = {}
         left: list[int] = []
-        examined = 0
+        cost = 0
         for shard, count in filter(itemgetter(1), zip(shards, selection.counts_in(shards), strict=True)):
-            fits = examined + count <= max_keys
-            examined += count if fits else 0
-            (chosen if fits else left).append(shard)
-        selected: Any = prefix
-        hidden = hidden_from(prefix)
-        rows = [
-            (shard, key, entry)
-            for shard in chosen
-            for key, entry in selection.items_in(shard)
-            if type(key) is kind
-            and key.startswith(selected)
-            and not key.startswith(hidden)
-            and is_live(entry, cluster_ms)
-        ]
+            if count > (max_cost - cost) * TESTED_PER_SORTED:
+                left.append(shard)
+                continue
+            keys = matching(prefix, selection.keys_in(shard))
+            has_tombstones = shard in store.tombstone_bytes  # `_unserved` has left no expired key
+            handled = len(keys) if has_tombstones or mode != wire.SCAN_COUNT else 0
+            if cost + handled > max_cost:
+                handled = 0
+                left.append(shard)
+            elif keys and has_tombstones:
+                found[shard] = list(compress(keys, are_live(store.entries_in(shard, keys), self.state.cluster_ms)))
+            elif keys:
+                found[shard] = keys
+            cost += cost_of(count, handled)
         if mode == wire.SCAN_COUNT:
-            return Page(count=len(rows)), left, examined
-        with_values = mode == wire.SCAN_ENTRIES
-        oversized = set(_oversized_shards(rows, with_values=with_values))
-        if with_values and self.state.storage.store.spilled_bytes:
-            oversized.update(shard for shard, _, entry in rows if location_of(entry) is not None)
-        if oversized:
-            left += oversized
-            rows = [row for row in rows if row[0] not in oversized]
-        page = page_of([key for _, key, _ in rows], [entry for *_, entry in rows] if with_values else None)
+            return Page(count=sum(map(len, found.values()))), left, cost
+        page, oversized = self._fill_page(found, with_values=mode == wire.SCAN_ENTRIES)
         if page.values:
             page = page._replace(values=with_stand_ins(self.state.settings, prefix, page.values))
-        return page, left, examined
+        return page, left + oversized, cost
 
-
-def _oversized_shards(rows: Sequence[Row], *, with_values: bool) -> list[int]:
-    """Return the shards to omit because the reply has no room for them."""
-    size = size_of_all([key for _, key, _ in rows])
-    if with_values:
-        size += size_of_all_stored([entry for *_, entry in rows])
-    if size <= REPLY_BYTES:
-        return []
-    sizes: dict[int, int] = defaultdict(int)
-    for shard, key, entry in rows:
-        sizes[shard] += size_of(key) + (size_of_stored(entry) if with_values else 0)
-    room = REPLY_BYTES
-    oversized = []
-    for shard, size in sizes.items():
-        if size <= room:
-            room -= size
-        else:
-            oversized.append(shard)
-    return oversized
+    def _fill_page(self, found: dict[int, list[Key]], *, with_values: bool) -> tuple[Page, list[int]]:
+        """Return a page with the keys of each shard, and the shards that do not fit or have values on disk."""
+        store, room = self.state.storage.store, REPLY_BYTES
+        page_keys: list[Key] = []
+        page_entries: list[StoredEntry] = []
+        left = []
+        for shard, keys in found.items():
+            entries = store.entries_in(shard, keys) if with_values else []
+            size = size_of_all(keys) + (size_of_all_stored(entries) if entries else 0)
+            if size > room or (store.spilled_bytes and any(map(location_of, entries))):
+                left.append(shard)
+            else:
+                room -= size
+                page_keys += keys
+                page_entries += entries
+        return page_of(page_keys, page_entries if with_values else None), left

@@ -69,8 +69,11 @@ class ScanHandler(PrimaryHandler):
             if not self._expiration.catch_up((shard,)):  # an expired entry must be deleted before a scan can pass it
                 values[at] = Page([], next=cursors[at])
                 continue
-            versions[at], values[at] = self._scans.scan(
-                request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, user=user
-            )
+            if page := self._scans.answer_from_counts(shard, prefixes[at], scan_ids[at]):
+                versions[at], values[at] = self.state.storage.store.positions[shard], page
+            else:
+                versions[at], values[at] = self._scans.scan(
+                    request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, user=user
+                )
             self.primary.depend_on_shard(waits, shard)
         return waits
