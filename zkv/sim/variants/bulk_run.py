@@ -191,13 +191,14 @@ class BulkRun:
 
 
 def _scans_without_matches(run: BulkRun) -> None:
-    """Scan a large shard in every mode for a prefix that no key has."""
+    """Scan a large shard in every mode for a prefix that no key has, and then list all keys."""
     run.start(nodes=1)
     run.put(range(SCANNED_KEYS))
     with lines_counted(SCAN_UNITS):
         run.call(operations.SURVEY, ["none"], [wire.pack_u16([0])], operands=[wire.SCAN_KEYS], shards=[0])
         for mode in (wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_COUNT):
             run.scan("none", mode, 0)
+        run.scan("", wire.SCAN_KEYS, SCANNED_KEYS)  # the comparisons alone execute no line that could be counted
 
 
 def _dump_and_backfill(run: BulkRun) -> None:
