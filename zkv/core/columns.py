@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import compress
 from operator import countOf, itemgetter
 from typing import Any
 
@@ -24,3 +25,18 @@ def types_in(column: Sequence[Any]) -> set[type]:
 def has_none(column: Sequence[Any]) -> bool:
     """Return whether an item is None. Testing the truth of items is three times as fast as comparing them."""
     return not all(column) and None in column
+
+
+def is_all_none(column: Sequence[Any]) -> bool:
+    """Return whether a column has items, and each is None."""
+    return bool(column) and column[0] is None and column.count(None) == len(column)
+
+
+def is_one_shard(shards: Sequence[int]) -> bool:
+    """Return whether a column names one shard throughout, as that of a step or of a call on a collection does."""
+    return bool(shards) and shards[0] == shards[-1] and shards.count(shards[0]) == len(shards)
+
+
+def rows_where(chosen: Sequence[object], *columns: Sequence[Any]) -> Sequence[Sequence[Any]]:
+    """Return the columns with only those rows whose item in `chosen` is true."""
+    return columns if all(chosen) else [list(compress(column, chosen)) for column in columns]

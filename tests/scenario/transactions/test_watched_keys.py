@@ -111,7 +111,7 @@ def test_bound_is_never_too_low_and_one_busy_key_does_not_raise_that_of_others(m
     monkeypatch.setattr(dropped_tombstones, "SLOTS", 1)
     dropped = DroppedTombstones(2)
     for version, key in [(5, "a"), (3, "b"), (9, "busy"), (7, "busy"), (8, "busy")]:
-        dropped.add(0, key, version)
+        dropped.add_all([0], [key], [version])
     assert [dropped.newest(0, key) for key in ("a", "b", "c", "busy")] == [5, 5, 5, 9]
     assert dropped.newest(1, "busy") == 0
 

@@ -14,7 +14,7 @@ size follows from its contents. Redis stores small strings with their headers in
 
 from __future__ import annotations
 
-from collections.abc import Iterable, MutableSequence, Sequence
+from collections.abc import Iterable, Iterator, MutableSequence, Sequence
 from itertools import repeat, starmap
 from operator import add, countOf, itemgetter
 from struct import Struct, error
@@ -43,6 +43,7 @@ _PACKED_NIL: Final = bytes((_NIL,))
 EXPIRY_PART: Final = slice(8, VALUE_OFFSET)
 NO_EXPIRY: Final = bytes(8)
 """The `EXPIRY_PART` of a packed entry that never expires. That of a tuple is empty, and so differs from it."""
+_TOMBSTONE: Final = Struct("<Q8xB")
 _HEADER_OFFSET: Final = VALUE_OFFSET + len(PACKED_HEADER_START)
 
 _BIN: Final = 0xC4
@@ -74,6 +75,7 @@ _MAX_ROW_BYTES: Final = VALUE_OFFSET + 2 + 32
 
 _VERSION_PART: Final = slice(8)
 _VALUE_PART: Final = slice(VALUE_OFFSET, None)
+_first_value_byte: Final = itemgetter(VALUE_OFFSET)
 _numbers_part: Final = itemgetter(slice(VALUE_OFFSET))
 
 
@@ -173,6 +175,11 @@ def pack_tombstone(version: int) -> bytes:
     return _HEAD.pack(version, 0) + _PACKED_NIL
 
 
+def pack_tombstones(versions: Iterable[int]) -> Iterator[bytes]:
+    """Return `pack_tombstone` for a column of versions."""
+    return map(_TOMBSTONE.pack, versions, repeat(_NIL))
+
+
 def spilled_entry(version: int, expires_ms: int, location: WalLocation) -> bytes:
     """Return the stored entry for a value that is spilled to `location`."""
     return _HEAD.pack(version, expires_ms) + bytes((SPILLED_MARK,)) + _LOCATION.pack(*location)
@@ -207,6 +214,22 @@ def versions_of(entries: Sequence[StoredEntry]) -> MutableSequence[int]:
         return wire.unpack_array("Q", _join_parts(entries, _VERSION_PART))
     except TypeError:  # some entry is a tuple
         return list(map(version_of, entries))
+
+
+def expiries_of(entries: Sequence[StoredEntry]) -> Sequence[int]:
+    """Return `expires_ms_of` for a column of entries."""
+    try:
+        return wire.unpack_array("Q", _join_parts(entries, EXPIRY_PART))
+    except TypeError:  # some entry is a tuple
+        return list(map(expires_ms_of, entries))
+
+
+def has_tombstone(entries: Sequence[StoredEntry]) -> bool:
+    """Return whether `is_tombstone` holds for any of `entries`."""
+    try:
+        return _NIL in bytes(map(_first_value_byte, entries))
+    except IndexError:  # some entry is a tuple
+        return any(map(is_tombstone, entries))
 
 
 def packed_values(entries: Sequence[StoredEntry]) -> bytes:

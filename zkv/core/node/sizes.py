@@ -54,6 +54,17 @@ def size_of_all(items: Sequence[Any]) -> int:
     return sum(map(size_of, items))
 
 
+def sizes_of_keys(keys: Sequence[Any]) -> tuple[int, list[int]]:
+    """Return a part of `size_of` that all keys of a column share, and the rest for each key."""
+    try:
+        if "".join(keys).isascii():
+            return TEXT_HEAD, list(map(len, keys))
+    except TypeError:
+        if types_in(keys) == {bytes}:
+            return BYTES_HEAD, list(map(len, keys))
+    return 0, list(map(size_of, keys))
+
+
 def add_to(totals: dict[Any, int], name: Any, amount: int) -> None:
     """Add `amount` to the total of `name`. A total of 0 is not listed."""
     if total := totals.get(name, 0) + amount:

@@ -41,6 +41,11 @@ RETRY_FACTOR: Final = 50
 It starts earlier only if the waste grows by more than half of the tolerated amount.
 """
 RETRY_MS: Final = 1000.0
+SHRINKING_BYTES: Final = 256 * 1024
+SHRINKING_MS: Final = 1000.0
+"""A pass that is not urgent waits for as long as the entries shrink by `SHRINKING_BYTES` within this time. During a
+flush or a mass expiry, one pass after another would otherwise move entries that are about to be deleted.
+"""
 WARN_MS: Final = 10_000.0
 """Interval at which the node's memory limit is compared with the cgroup's."""
 
@@ -75,6 +80,9 @@ class Reclaimer:
         self._maps_large_blocks = False
         self._changes = -1
         """The value of `MemoryPort.change_count` when the last pass began."""
+        self._mark_bytes = 0
+        """The size against which shrinking is measured. It only falls while a pass is needed, so the wait ends."""
+        self._shrinking_until_ms = 0.0
 
     @property
     def is_busy(self) -> bool:
@@ -91,11 +99,13 @@ class Reclaimer:
                 self._maps_large_blocks = True
                 map_large_blocks()
             if not self._is_needed(heap, time_ms):
+                self._mark_bytes = max(self._mark_bytes, heap.used_bytes)
+                return
+            if self._is_shrinking(heap, time_ms) and not self._is_urgent(heap):
                 return
             self._pass, self._spent_ms, self._changes = self._reclaim(heap), 0.0, heap.change_count()
         began_ms = self._clock()
-        allowed = self._base_bytes + heap.history_bytes + WASTE_BYTES + heap.limit_bytes
-        until_ms = began_ms + (URGENT_STEP_MS if heap.limit_bytes and self._resident() > allowed else STEP_MS)
+        until_ms = began_ms + (URGENT_STEP_MS if self._is_urgent(heap) else STEP_MS)
         for _ in self._pass:
             if self._clock() >= until_ms:
                 self._spent_ms += self._clock() - began_ms
@@ -103,6 +113,15 @@ class Reclaimer:
         self._spent_ms += self._clock() - began_ms
         self._pass, self._left_bytes = None, max(0, self._waste_bytes(heap))
         self._retry_ms = self._clock() + max(RETRY_MS, RETRY_FACTOR * self._spent_ms)
+
+    def _is_urgent(self, heap: MemoryPort) -> bool:
+        allowed = self._base_bytes + heap.history_bytes + WASTE_BYTES + heap.limit_bytes
+        return bool(heap.limit_bytes) and self._resident() > allowed
+
+    def _is_shrinking(self, heap: MemoryPort, time_ms: float) -> bool:
+        if heap.used_bytes <= self._mark_bytes - SHRINKING_BYTES:
+            self._mark_bytes, self._shrinking_until_ms = heap.used_bytes, time_ms + SHRINKING_MS
+        return time_ms < self._shrinking_until_ms
 
     def _waste_bytes(self, heap: MemoryPort) -> int:
         return self._resident() - self._base_bytes - heap.history_bytes - heap.used_bytes

@@ -14,7 +14,7 @@ from zkv.sim.mutations.patch import Patch
 @mutation
 def rule_10_dropped_tombstones_forgotten(patch: Patch) -> None:
     """A replica takes a key whose tombstone it has dropped for one that was never written."""
-    patch.set(DroppedTombstones, "add", lambda self, shard, key, version: None)
+    patch.set(DroppedTombstones, "add_all", lambda self, shards, keys, versions: None)
 
 
 @mutation

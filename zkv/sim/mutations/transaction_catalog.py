@@ -214,7 +214,7 @@ def rule_44_inserts_ignore_ranges(patch: Patch) -> None:
 @transaction_mutation
 def rule_44_locked_entries_reclaimed(patch: Patch) -> None:
     """The periodic reclaim deletes an expired entry that is locked."""
-    patch.edit(Expiration, "reclaim", " or self._is_pinned(shard, key)", "")
+    patch.set(Expiration, "_park_blocked", lambda self, rows: rows)
 
 
 @transaction_mutation

@@ -116,4 +116,9 @@ def work_lines_checked_at_once(patch: Patch) -> None:
 @mutation
 def work_expiry_loops_for_ever(patch: Patch) -> None:
     """A primary waits within a step for an expired entry to disappear."""
-    patch.edit(expiration.Expiration, "reclaim", "elif 0 < state.", "while 0 < state.")
+
+    def _expire(self: expiration.Expiration, rows: list[tuple[int, str | bytes]], cluster_ms: int) -> None:
+        while any(0 < self.state.storage.store.expires_ms(*row) <= cluster_ms for row in rows):
+            pass
+
+    patch.set(expiration.Expiration, "_expire", _expire)

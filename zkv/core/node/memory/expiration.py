@@ -17,9 +17,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from itertools import compress
 from math import inf
 from typing import Final
 
+from zkv.core.node.entries import expiries_of
 from zkv.core.node.memory.tombstone_gc import TombstoneCollector
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
@@ -93,18 +95,25 @@ class Expiration:
                 expiry.unpark(shard)
         due = expiry.take(cluster_ms, RECLAIMED_AT_ONCE, exactly=exactly)
         if due:
-            ours = []
-            for shard, key in due:
-                if shard not in self.primary.active:
-                    expiry.park(shard, key)
-                elif self._is_blocked(shard) or self._is_pinned(shard, key):
-                    expiry.park(shard, key)
-                    self._blocked.add(shard)
-                elif 0 < state.storage.store.expires_ms(shard, key) <= cluster_ms:
-                    ours.append((shard, key))
-            self._expire(ours, cluster_ms)
+            active = self.primary.active
+            expiry.park_all([row for row in due if row[0] not in active])
+            self._expire(self._park_blocked([row for row in due if row[0] in active]), cluster_ms)
         self._has_leftovers = expiry.has_elapsed_slots(cluster_ms) or len(due) >= RECLAIMED_AT_ONCE
         state.storage.debts.expiry.pay(RECLAIMED_AT_ONCE, is_behind=self._has_leftovers)
+
+    def _park_blocked(self, rows: list[tuple[int, Key]]) -> list[tuple[int, Key]]:
+        """Park those expired entries of active shards that cannot be deleted yet, and return the others."""
+        store, is_full = self.state.storage.store, self.primary.is_full
+        if not (is_full or store.locks.by_shard or self.state.cache_leases.is_active):
+            return rows
+        free = []
+        for shard, key in rows:
+            if (is_full and self._is_blocked(shard)) or self._is_pinned(shard, key):
+                store.expiry.park(shard, key)
+                self._blocked.add(shard)
+            else:
+                free.append((shard, key))
+        return free
 
     def catch_up(self, shards: Iterable[int]) -> bool:
         """Try to delete all expired entries, at most once per step. Return whether none remain in `shards`."""
@@ -147,10 +156,13 @@ class Expiration:
         return len(rows) == len(overdue)
 
     def _expire(self, rows: list[tuple[int, Key]], cluster_ms: int) -> None:
-        if not rows:
+        """Delete those of the entries that have expired. The wheel also returns the keys of cleared tables."""
+        state = self.state
+        expiries = expiries_of(state.storage.store.entries([row[0] for row in rows], [row[1] for row in rows]))
+        are_due = [0 < expires_ms <= cluster_ms for expires_ms in expiries]
+        if not (rows := list(compress(rows, are_due))):
             return
-        state, store = self.state, self.state.storage.store
-        self._lags.update(cluster_ms - store.expires_ms(shard, key) for shard, key in rows)
+        self._lags.update(map(cluster_ms.__sub__, compress(expiries, are_due)))
         self.primary.remove(rows, wire.EXPIRE_EVENT)
         state.stats.expired += len(rows)
         self._tombstones.drop(now=True)  # drop earlier tombstones in the same batch

@@ -12,16 +12,17 @@ Backups of earlier releases drop nothing else.
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Sequence
 from heapq import heappop, heappush
 from math import inf
+from operator import itemgetter, not_
 from typing import Any, Final
 
-from zkv.core.node.entries import pack_tombstone
-from zkv.core.node.replication.groups import ReplicaGroup
+from zkv.core.columns import rows_where
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.tombstones import PRESSURE_MS, Recheck, TombstoneBatch
+from zkv.core.node.storage.tombstones import PRESSURE_MS, Recheck, TombstoneBatch, batches_of, take_oldest
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import DropPart
 
@@ -35,6 +36,14 @@ MAX_RECHECK_MS: Final = 250.0
 """The interval between the checks of a shard's postponed tombstones doubles up to this limit."""
 CHECKED_PER_STEP: Final = 2048
 """A step begins no further batch once it has checked this many tombstones."""
+FEW_SHARDS: Final = 8
+MAX_RETRIES: Final = 4
+"""Uncommitted tombstones of more than `FEW_SHARDS` return to their queue this often before they are postponed. Usually
+the backups merely lag, and dividing a batch among hundreds of shards costs several times as much as dropping it.
+"""
+
+Columns = Sequence[Sequence[Any]]
+"""The shards, versions and keys of tombstones."""
 
 
 class TombstoneCollector:
@@ -47,8 +56,6 @@ class TombstoneCollector:
         self._dropped_ms = -inf
         self._budget = CHECKED_PER_STEP
         """How many more tombstones may be checked at the time `_dropped_ms`."""
-        self._notices: dict[ReplicaGroup, list[tuple[int, int, Any]]] = defaultdict(list)
-        """The (shard, version, key) that the current `drop` must announce to each group."""
         self._lowest_counters: dict[int, int] = {}
         """The cache of `ReadLeases.is_committed` for the current `drop`."""
 
@@ -77,13 +84,10 @@ class TombstoneCollector:
             if rechecks and rechecks[0].due_ms <= min(due_ms, now_ms):
                 self._recheck(heappop(rechecks))
             elif due_ms <= now_ms:
-                self._drop_batch(queue.popleft(), by_client=queue is tombstones.deleted)
+                self._drop_oldest(queue, now_ms - keep_ms)
             else:
                 break
         self.state.storage.debts.tombstones.pay(budget - self._budget, is_behind=self._budget <= 0)
-        for group, rows in self._notices.items():
-            self.primary.notify(group, DropPart(*zip(*rows, strict=True)))
-        self._notices.clear()
 
     def _queues(self) -> list[tuple[deque[TombstoneBatch], float]]:
         """Return each queue with the age at which its tombstones are due."""
@@ -101,24 +105,40 @@ class TombstoneCollector:
             return self._dropped_ms
         return self._dropped_ms + (PRESSURE_MS if self.state.storage.is_under_pressure else DROP_MS)
 
-    def _drop_batch(self, batch: TombstoneBatch, *, by_client: bool) -> None:
-        """Drop the tombstones of `batch` that still exist, and postpone those that are still needed."""
-        state, store = self.state, self.state.storage.store
-        columns = wire.unpack(batch.columns)
+    def _drop_oldest(self, queue: deque[TombstoneBatch], until_ms: float) -> None:
+        """Drop tombstones that were queued by `until_ms`, and set aside those that are still needed."""
+        by_client = queue is self.state.storage.tombstones.deleted
+        columns, retries = take_oldest(queue, until_ms, self._budget)
+        needed = self._drop_unneeded(columns, by_client=by_client)
+        if not by_client and retries < MAX_RETRIES and len(set(needed[0])) > FEW_SHARDS:
+            queue.extend(batches_of(self.state.now_ms, *needed, retries=retries + 1))
+        else:
+            self._postpone(needed, by_client=by_client)
+
+    def _drop_unneeded(self, columns: Columns, *, by_client: bool) -> Columns:
+        """Drop those of the tombstones that still exist and are not needed. Return the needed ones."""
+        store = self.state.storage.store
         self._budget -= len(columns[0])
-        needed: dict[int, list[tuple[int, int, Any]]] = defaultdict(list)
+        shards, versions, _ = columns = rows_where(store.are_tombstones(*columns), *columns)
+        # A shard commits in the order of its versions, so usually only its newest tombstone must be checked.
+        newest = dict(sorted(zip(shards, versions, strict=True), key=itemgetter(1)))
+        held = {shard for shard, version in newest.items() if not self._may_drop(shard, version, by_client=by_client)}
+        needed: Columns = (), (), ()
+        if held:
+            rows = zip(shards, versions, strict=True)
+            are_free = [row[0] not in held or self._may_drop(*row, by_client=by_client) for row in rows]
+            columns, needed = rows_where(are_free, *columns), rows_where(list(map(not_, are_free)), *columns)
+        if columns[0]:
+            store.drop_tombstones(*columns)
+            self.primary.announce_drops(DropPart(*columns))
+        return needed
+
+    def _postpone(self, columns: Columns, *, by_client: bool) -> None:
+        by_shard: dict[int, list[tuple[int, int, Any]]] = defaultdict(list)
         for row in zip(*columns, strict=True):
-            shard, version, key = row
-            if store.entry(shard, key) != pack_tombstone(version):
-                continue  # the tombstone has been dropped, or the key has been written since
-            if not self._may_drop(shard, version, by_client=by_client):
-                needed[shard].append(row)
-                continue
-            store.drop_tombstone(shard, key, version)
-            if (group := self.primary.group_of[shard]) is not None:
-                self._notices[group].append(row)
-        for shard, rows in needed.items():
-            state.storage.tombstones.postpone(state.now_ms, shard, rows, by_client=by_client)
+            by_shard[row[0]].append(row)
+        for shard, rows in by_shard.items():
+            self.state.storage.tombstones.postpone(self.state.now_ms, shard, rows, by_client=by_client)
 
     def _recheck(self, recheck: Recheck) -> None:
         """Drop a shard's postponed tombstones, up to the first batch that is still needed."""
@@ -127,8 +147,12 @@ class TombstoneCollector:
         batches = tombstones.postponed[shard, by_client]
         self._budget -= 1
         delay_ms = min(2 * delay_ms, MAX_RECHECK_MS)
-        while batches and self._budget > 0 and self._may_drop(shard, batches[0][0], by_client=by_client):
-            self._drop_batch(batches.popleft()[1], by_client=by_client)
+        rows: list[tuple[int, int, Any]] = []
+        while batches and len(rows) < self._budget and self._may_drop(shard, batches[0][0], by_client=by_client):
+            rows += zip(*wire.unpack(batches.popleft()[1].columns), strict=True)
+        if rows:
+            needed = self._drop_unneeded(list(zip(*rows, strict=True)), by_client=by_client)
+            self._postpone(needed, by_client=by_client)
             delay_ms = PRESSURE_MS
         if not batches:
             del tombstones.postponed[shard, by_client]

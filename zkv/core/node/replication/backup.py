@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from zkv.core.columns import rows_where
 from zkv.core.node.entries import StoredEntry
 from zkv.core.node.peers.streams import InStream
 from zkv.core.node.state import NodeState
@@ -285,9 +286,7 @@ class Backup:
         While a shard has learners, its primary drops only the tombstones of expired and evicted entries (SAFETY 20).
         """
         entries, store = self.state.map.shards, self.state.storage.store
-        for shard, version, key in zip(*part, strict=True):
-            if entries[shard].primary == header.sender:
-                store.drop_tombstone(shard, key, version)
+        store.drop_tombstones(*rows_where([entries[shard].primary == header.sender for shard in part.shards], *part))
 
     # --- backfill -----------------------------------------------------------------------------------------------------
 

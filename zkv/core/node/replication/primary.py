@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from operator import attrgetter, ge, itemgetter, or_
 from typing import Any, Final
 
-from zkv.core.columns import picker
+from zkv.core.columns import is_one_shard, picker
 from zkv.core.epochs import COUNTER_LIMIT, first_counter
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.joined_steps import join_steps
@@ -37,11 +37,6 @@ FLUSH_BYTES: Final = 4 * 1024 * 1024
 _ACKED: Final = attrgetter("acked")
 _COUNTER: Final = itemgetter(0)
 _FULL: Final = attrgetter("full")
-
-
-def _is_one_shard(shards: Sequence[int]) -> bool:
-    """Return whether a column names one shard throughout, as that of a step or of a call on a collection does."""
-    return bool(shards) and shards[0] == shards[-1] and shards.count(shards[0]) == len(shards)
 
 
 class Primary:
@@ -150,7 +145,7 @@ class Primary:
         assert self.counter <= wire.COUNTER_MASK, "the version counter overflowed although writes were refused"
         if len(shards) == 1:
             return [self.bases[shards[0]] | first]
-        if _is_one_shard(shards):
+        if is_one_shard(shards):
             version = self.bases[shards[0]] | first
             return list(range(version, version + len(shards)))
         bases = picker(shards)(self.bases)
@@ -198,7 +193,7 @@ class Primary:
         group_of = self.group_of
         if len(shards) == 1:
             return {group_of[shards[0]]: (0,)}
-        if _is_one_shard(shards):
+        if is_one_shard(shards):
             return {group_of[shards[0]]: range(len(shards))}
         groups = picker(shards)(group_of)
         if groups and groups.count(groups[0]) == len(groups):
@@ -232,6 +227,14 @@ class Primary:
         if group.receivers:
             group.parts.append(notice)
             self._dirty[group] = None
+
+    def announce_drops(self, part: DropPart) -> None:
+        """Queue each group's share of dropped tombstones. Those of shards that have no group here are left out."""
+        for group, positions in self._split_by_group(part.shards).items():
+            if group is not None:
+                self.notify(
+                    group, part if len(positions) == len(part.keys) else DropPart(*map(picker(positions), part))
+                )
 
     def flush_if_large(self, request_bytes: int) -> None:
         """Count the size of an executed request, and send the pending batches if they have grown large."""

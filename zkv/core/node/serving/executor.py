@@ -21,7 +21,7 @@ from zkv.core.node.entries import (
     SPILLED,
     Entry,
     StoredEntry,
-    is_tombstone,
+    has_tombstone,
     location_of,
     unpack_entry,
     versions_of,
@@ -192,7 +192,7 @@ class Executor:
         """Delete the keys in bulk if they are distinct and all exist. Otherwise do nothing and return False."""
         shards, keys = reply.shards, request.keys
         entries = self.state.storage.store.entries(shards, keys)
-        if any(map(is_tombstone, entries)) or len(set(keys)) < len(keys):
+        if has_tombstone(entries) or len(set(keys)) < len(keys):
             return False
         if request.early_ack:
             reply.seen = dict(enumerate(versions_of(entries)))

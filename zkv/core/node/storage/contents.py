@@ -16,10 +16,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat
+from operator import eq
 from types import MappingProxyType
 from typing import Any, Final
 
-from zkv.core.columns import picker
+from zkv.core.columns import is_one_shard, picker
 from zkv.core.keys import is_internal
 from zkv.core.node.entries import (
     ABSENT,
@@ -28,6 +29,7 @@ from zkv.core.node.entries import (
     StoredEntry,
     expires_ms_of,
     is_tombstone,
+    pack_tombstones,
     size_of_stored,
     spilled_length,
     surplus_of,
@@ -45,6 +47,7 @@ from zkv.core.node.storage.ledger import Ledger
 from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.ordered_index import OrderedIndex
 from zkv.core.node.storage.registry import Registry
+from zkv.core.node.storage.split_dict import SplitDict
 from zkv.core.node.storage.tables import Table, new_table
 from zkv.core.node.storage.timing_wheel import TimingWheel
 
@@ -115,10 +118,23 @@ class StoreContents:
 
     def entries(self, shards: Sequence[int], keys: Iterable[Any]) -> list[StoredEntry]:
         """Return `entry` for columns of shards and keys."""
-        tables: Sequence[Any] = picker(shards)(self.tables)
         if self.copier.layered or self.copier.split:
-            return [table.get(key, ABSENT) for table, key in zip(tables, keys, strict=False)]
+            return self._look_up(shards, list(keys))[1]
+        tables: Sequence[Any] = picker(shards)(self.tables)
         return list(map(dict.get, tables, keys, repeat(ABSENT)))
+
+    def _look_up(self, shards: Sequence[int], keys: Sequence[Any]) -> tuple[Sequence[Table], list[StoredEntry]]:
+        """Return the mapping in which each key is stored, which may be a part of its table, and `entries`."""
+        tables: Sequence[Any] = picker(shards)(self.tables)
+        if is_one_shard(shards) and type(tables[0]) is SplitDict:
+            tables = tables[0].parts_of(keys)
+        elif self.copier.layered or self.copier.split:
+            return tables, [table.get(key, ABSENT) for table, key in zip(tables, keys, strict=False)]
+        return tables, list(map(dict.get, tables, keys, repeat(ABSENT)))
+
+    def are_tombstones(self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> list[bool]:
+        """Return for each key whether it has a tombstone of this version."""
+        return list(map(eq, self.entries(shards, keys), pack_tombstones(versions)))
 
     def entries_in(self, shard: int, keys: Iterable[Any]) -> list[StoredEntry]:
         """Return `entry` for several keys of one shard."""

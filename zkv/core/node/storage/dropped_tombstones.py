@@ -9,6 +9,7 @@ that is deleted all the time does not affect its neighbours.
 from __future__ import annotations
 
 from array import array
+from collections.abc import Iterable
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -26,28 +27,34 @@ class DroppedTombstones:
         self._slots_per_shard = max(1, SLOTS // shards)
         self._tables: dict[int, array[int]] = {}
 
-    def add(self, shard: int, key: str | bytes, version: int) -> None:
-        """Record the drop of a tombstone."""
-        if (table := self._tables.get(shard)) is None:
-            table = self._tables[shard] = array("Q", [0]) * (_FIELDS * self._slots_per_shard)
-        digest, at = self._locate(key)
-        if table[at] == digest:
-            table[at + 1] = max(table[at + 1], version)
-        else:
-            table[at], table[at + 1], table[at + 2] = digest, version, max(table[at + 1], table[at + 2])
+    def add_all(self, shards: Iterable[int], keys: Iterable[str | bytes], versions: Iterable[int]) -> None:
+        """Record the drops of tombstones."""
+        tables, slots = self._tables, self._slots_per_shard
+        for shard, digest, version in zip(shards, _digests_of(keys), versions, strict=True):
+            if (table := tables.get(shard)) is None:
+                table = tables[shard] = array("Q", [0]) * (_FIELDS * slots)
+            at = _FIELDS * (digest % slots)
+            last = table[at + 1]
+            if table[at] != digest:
+                table[at], table[at + 1] = digest, version
+                if last > table[at + 2]:
+                    table[at + 2] = last
+            elif version > last:
+                table[at + 1] = version
 
     def newest(self, shard: int, key: str | bytes) -> int:
         """Return a version that no dropped tombstone of a key exceeds."""
         if (table := self._tables.get(shard)) is None:
             return 0
-        digest, at = self._locate(key)
+        (digest,) = _digests_of((key,))
+        at = _FIELDS * (digest % self._slots_per_shard)
         return max(table[at + 1], table[at + 2]) if table[at] == digest else table[at + 2]
 
     def clear(self, shard: int) -> None:
         """Forget the tombstones of a shard whose copy is cleared."""
         self._tables.pop(shard, None)
 
-    def _locate(self, key: str | bytes) -> tuple[int, int]:
-        """Return the hash of a key and the index of its slot. The seed makes the slot independent of the shard."""
-        digest = xxh3_64_intdigest(key.encode() if isinstance(key, str) else key, seed=1)
-        return digest, _FIELDS * (digest % self._slots_per_shard)
+
+def _digests_of(keys: Iterable[str | bytes]) -> list[int]:
+    """Return the hash of each key. The seed of 1 makes a key's slot independent of its shard."""
+    return [xxh3_64_intdigest(key.encode() if isinstance(key, str) else key, 1) for key in keys]

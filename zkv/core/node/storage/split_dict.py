@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator, MutableMapping
-from itertools import chain, islice
+from itertools import chain, islice, repeat, starmap
 from sys import getsizeof
 from typing import Any, Final, TypeVar
 
@@ -73,6 +73,11 @@ class SplitDict(MutableMapping[Key, V]):
     def _part_of(self, key: Key) -> dict[Key, V]:
         return self._slots[xxh32_intdigest(key.encode() if isinstance(key, str) else key) % _SLOTS]
 
+    def parts_of(self, keys: Iterable[Key]) -> list[dict[Key, V]]:
+        """Return the part that each key belongs to. The caller may read, write and remove the key there."""
+        slots = self._slots
+        return [slots[xxh32_intdigest(key.encode() if isinstance(key, str) else key) % _SLOTS] for key in keys]
+
     def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of a key, or `default`."""
         # This and `__setitem__` repeat `_part_of`, because every read and write would pay for the call.
@@ -124,6 +129,14 @@ class SplitDict(MutableMapping[Key, V]):
             self._popped = next((number for number, part in enumerate(self._parts) if part), 0)
         return self._parts[self._popped].popitem()
 
+    def pop_items(self, count: int) -> list[tuple[Key, V]]:
+        """Return the results of `count` calls of `popitem`, or of as many as there are keys."""
+        items: list[tuple[Key, V]] = []
+        while self and len(items) < count:
+            items.append(self.popitem())
+            items += pop_items(self._parts[self._popped], count - len(items))
+        return items
+
     def rotate(self, count: int) -> list[Key]:
         """Return at least `count` keys, or the rest of a round. A round visits all keys, roughly the oldest first."""
         if not self._unvisited:
@@ -140,3 +153,10 @@ class SplitDict(MutableMapping[Key, V]):
 
 LargeDict = dict[Key, V] | SplitDict[V]
 """A dict that its owner replaces with a `SplitDict` when it has become large."""
+
+
+def pop_items(table: LargeDict[V], count: int) -> list[tuple[Key, V]]:
+    """Remove up to `count` keys, and return them with their values."""
+    if isinstance(table, dict):
+        return list(starmap(table.popitem, repeat((), min(count, len(table)))))
+    return table.pop_items(count)

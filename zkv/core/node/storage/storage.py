@@ -14,8 +14,8 @@ from math import inf
 from operator import is_
 from typing import Any, Final
 
-from zkv.core.columns import has_none
-from zkv.core.keys import INTERNAL_PREFIXES
+from zkv.core.columns import has_none, is_all_none
+from zkv.core.keys import INTERNAL_PREFIXES, any_special
 from zkv.core.node.context import NodeContext
 from zkv.core.node.entries import StoredEntry, is_tombstone, version_of
 from zkv.core.node.storage.backfill_reuse import ReusableValues
@@ -190,6 +190,10 @@ class Storage:
         self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any], values: Sequence[Any]
     ) -> None:
         """Queue the tombstones among these entries. Those of all but internal keys count as deletes by clients."""
+        if is_all_none(values) and not any_special(keys):
+            self.tombstones.add_deleted(self._context.now_ms, shards, versions, keys)
+            self._schedule_drop(len(keys))
+            return
         deletes: list[tuple[int, int, Any]] = []
         internal: list[tuple[int, int, Any]] = []
         for row in compress(zip(shards, versions, keys, strict=True), map(is_, values, repeat(None))):
@@ -258,9 +262,8 @@ class Storage:
             record = record._replace(expiries=None)
         self._wal.add(record)
         self.store.replace(record.shards, record.keys, record.versions, record.values, record.expiries)
-        for shard, version, key, value in zip(*record[:4], strict=True):
-            if value is None:
-                self.store.drop_tombstone(shard, key, version)
+        if has_none(record.values):
+            self.store.drop_tombstones(record.shards, record.versions, record.keys)
 
     def clear_shards(self, shards: AbstractSet[int]) -> None:
         """Clear the copies of `shards`: their entries, tombstones, session results and tails (SAFETY 20)."""

@@ -4,21 +4,33 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import compress, repeat
+from operator import eq
 from typing import Any, Final
 
-from zkv.core.columns import has_none
+from zkv.core.columns import has_none, is_all_none, is_one_shard, rows_where
 from zkv.core.gateway_keys import is_script
-from zkv.core.keys import INTERNAL_PREFIX, PREFIX, anchor_of, any_special, is_internal, is_member, is_tuple
+from zkv.core.keys import (
+    INTERNAL_PREFIX,
+    INTERNAL_PREFIXES,
+    PREFIX,
+    anchor_of,
+    any_special,
+    is_internal,
+    is_member,
+    is_tuple,
+)
 from zkv.core.node.entries import (
     ABSENT,
     EXPIRY_PART,
     NO_EXPIRY,
     StoredEntry,
     expires_ms_of,
+    expiries_of,
+    has_tombstone,
     is_tombstone,
     pack_entries,
     pack_entry,
-    pack_tombstone,
+    pack_tombstones,
     size_of_all_packed,
     size_of_all_stored,
     size_of_stored,
@@ -27,7 +39,7 @@ from zkv.core.node.entries import (
     unpack_entry,
     version_of,
 )
-from zkv.core.node.sizes import BYTES_HEAD, ENTRY_BYTES, EXPIRY_BYTES, add_to, size_of, size_of_all
+from zkv.core.node.sizes import BYTES_HEAD, ENTRY_BYTES, EXPIRY_BYTES, add_to, size_of, size_of_all, sizes_of_keys
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, pop_portion
 from zkv.core.node.storage.contents import StoreContents
 from zkv.core.node.storage.old_jobs import is_old_job, may_have_old_job
@@ -137,6 +149,8 @@ class Store(StoreContents):
         expiries: Sequence[int] | None,
     ) -> int:
         """Store columns of entries like `apply`, but without changing the positions."""
+        if len(keys) > FEW_ROWS and not expiries and is_all_none(values) and self._try_delete(shards, keys, versions):
+            return len(keys) * size_of_stored(ABSENT)
         tables = self.tables
         fresh: list[Any] = []
         former: list[StoredEntry] = []
@@ -182,6 +196,45 @@ class Store(StoreContents):
             self.large_values.add_columns(shards, keys, sizes)
         self.bytes += size - size_of_all_stored(former) + size_of_all(fresh) + ENTRY_BYTES * len(fresh)
         return size
+
+    def _try_delete(self, shards: Sequence[int], keys: Sequence[Any], versions: Sequence[int]) -> bool:
+        """Give the keys tombstones if they are plain, distinct and all exist. Otherwise do nothing and return False."""
+        if any_special(keys) or len(set(keys)) < len(keys):
+            return False
+        tables, former = self._look_up(shards, keys)
+        if has_tombstone(former):
+            return False
+        for table, key, tombstone in zip(tables, keys, pack_tombstones(versions), strict=True):
+            table[key] = tombstone
+        self.bytes += len(keys) * size_of_stored(ABSENT) - size_of_all_stored(former)
+        self._count_tombstones(shards, keys, 1)
+        self.key_counts.add_all(shards, keys, -1)
+        if self.expiry.count:
+            expiries = expiries_of(former)
+            self.expiry.remove_all(*rows_where(expiries, shards, keys, expiries))
+            self.bytes -= EXPIRY_BYTES * (len(keys) - expiries.count(0))
+        if self.spilled_bytes:
+            self.spilled_bytes -= sum(map(spilled_length, former))
+        if self.collections.anchors:
+            self.collections.record_writes(shards, keys)
+        if self.ledger.accounts:
+            self.ledger.measure_all(shards, keys)
+        return True
+
+    def _count_tombstones(self, shards: Sequence[int], keys: Sequence[Any], sign: int) -> int:
+        """Add the tombstones of keys to `tombstone_bytes` (`sign` 1) or subtract them (-1). Return their size."""
+        totals, (shared_bytes, sizes) = self.tombstone_bytes, sizes_of_keys(keys)
+        shared_bytes += _TOMBSTONE_BYTES
+        all_bytes = shared_bytes * len(keys) + sum(sizes)
+        if is_one_shard(shards):
+            add_to(totals, shards[0], sign * all_bytes)
+            return all_bytes
+        for shard, size in zip(shards, sizes, strict=True):
+            if total := totals.get(shard, 0) + sign * (shared_bytes + size):
+                totals[shard] = total
+            else:
+                del totals[shard]
+        return all_bytes
 
     def _record_new_keys(self, shards: Sequence[int], keys: Sequence[Any], fresh: Sequence[Any]) -> None:
         """Record that `fresh`, which are among the written `keys`, have entered their tables."""
@@ -343,18 +396,27 @@ class Store(StoreContents):
         return fresh
 
     def drop_tombstone(self, shard: int, key: str | bytes, version: int) -> None:
-        """Remove a tombstone, unless the key has been written since."""
-        table = self.tables[shard]
-        if table.get(key) == pack_tombstone(version):
-            del table[key]
-            if not is_internal(key):
-                self.dropped.add(shard, key, version)
-            self.ledger.remove(shard, key)
-            if is_old_job(key):
+        """Do what `drop_tombstones` does for one key."""
+        self.drop_tombstones((shard,), (version,), (key,))
+
+    def drop_tombstones(self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
+        """Remove tombstones, except those whose keys have been written since."""
+        tables, entries = self._look_up(shards, keys)
+        rows = zip(tables, keys, map(eq, entries, pack_tombstones(versions)), strict=True)
+        removed = [is_same and table.pop(key, None) for table, key, is_same in rows]  # a row may occur twice
+        shards, versions, keys = rows_where(removed, shards, versions, keys)
+        self.bytes -= self._count_tombstones(shards, keys, -1)
+        are_external = [type(key) is str or not key.startswith(INTERNAL_PREFIXES) for key in keys]
+        shards, versions, keys = rows_where(are_external, shards, versions, keys)
+        if not keys:
+            return
+        self.dropped.add_all(shards, keys, versions)
+        if self.ledger.index_bytes and not self.ledger.are_unlisted(keys):
+            for shard, key in zip(shards, keys, strict=True):
+                self.ledger.remove(shard, key)
+        if self.old_jobs:
+            for shard in compress(shards, map(is_old_job, keys)):
                 add_to(self.old_jobs, shard, -1)
-            size = _TOMBSTONE_BYTES + size_of(key)
-            self.bytes -= size
-            add_to(self.tombstone_bytes, shard, -size)
 
     def apply_chunk(
         self, shard: int, keys: Sequence[Any], versions: Sequence[int], values: Sequence[Any], expiries: Sequence[int]

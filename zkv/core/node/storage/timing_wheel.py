@@ -15,12 +15,12 @@ See Varghese & Lauck, "Hashed and Hierarchical Timing Wheels" (SOSP 1987).
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final
 
 from zkv.core.node.storage.chores import fits_into_step
-from zkv.core.node.storage.split_dict import SPLIT_AT_ONCE_KEYS, LargeDict, SplitDict
+from zkv.core.node.storage.split_dict import SPLIT_AT_ONCE_KEYS, LargeDict, SplitDict, pop_items
 
 BITS: Final = (3, 18, 32)
 """For each level, a slot is 2**bits milliseconds wide: 8 ms, 4.4 minutes and 50 days."""
@@ -98,6 +98,27 @@ class TimingWheel:
         if shard == self._returning[0]:
             self._returning[1].pop(key, None)
 
+    def remove_all(self, shards: Sequence[int], keys: Sequence[Key], expiries: Sequence[int]) -> None:
+        """Do what `remove` does for columns. Neighbours often expire together, and then share the search for slots."""
+        self.count -= len(keys)
+        parked, (returning_shard, returning) = self._parked, self._returning
+        (low, middle, high), (low_bits, middle_bits, high_bits) = self._slots, BITS
+        slots: list[LargeDict[int]] = []
+        number = -1
+        for shard, key, expires_ms in zip(shards, keys, expiries, strict=True):
+            if expires_ms >> low_bits != number:
+                number = expires_ms >> low_bits
+                found = low.get(number), middle.get(expires_ms >> middle_bits), high.get(expires_ms >> high_bits)
+                slots = list(filter(None, found))
+            for slot in slots:
+                if slot.pop(key, None) is not None:
+                    break
+            else:
+                if shard in parked:
+                    parked[shard].pop(key, None)
+                if shard == returning_shard:
+                    returning.pop(key, None)
+
     def shrink(self) -> Iterator[None]:
         """Rebuild the slots, because a dict does not shrink when keys are removed.
 
@@ -127,9 +148,7 @@ class TimingWheel:
             if not heap or heap[0] >= over or len(found) >= limit:
                 break
             slot = slots[heap[0]]
-            while slot and len(found) < limit:
-                key, shard = slot.popitem()
-                found.append((shard, key))
+            found += [(shard, key) for key, shard in pop_items(slot, limit - len(found))]
             if not slot:
                 del slots[heappop(heap)]
         if exactly and heap and heap[0] == over and len(slots[over]) <= SEARCHED_AT_ONCE:
@@ -176,7 +195,7 @@ class TimingWheel:
                 limit = min(limit, max(MOVED_AHEAD, len(slot) * passed_ms // begins_in_ms))
             if moved >= limit:
                 return
-            rows = [slot.popitem() for _ in range(min(len(slot), limit - moved))]
+            rows = pop_items(slot, limit - moved)
             moved += len(rows)
             for key, shard in rows:
                 expires_ms = expiry_of(shard, key)
@@ -187,10 +206,15 @@ class TimingWheel:
 
     def park(self, shard: int, key: Key) -> None:
         """Keep an expired entry that this node may not delete, or not yet."""
-        parked = self._parked[shard]
-        if type(parked) is dict and len(parked) >= SPLIT_AT_ONCE_KEYS:
-            parked = self._parked[shard] = SplitDict(parked.items())
-        parked[key] = None
+        self.park_all(((shard, key),))
+
+    def park_all(self, rows: Iterable[tuple[int, Key]]) -> None:
+        """Do what `park` does for each (shard, key)."""
+        for shard, key in rows:
+            parked = self._parked[shard]
+            if type(parked) is dict and len(parked) >= SPLIT_AT_ONCE_KEYS:
+                parked = self._parked[shard] = SplitDict(parked.items())
+            parked[key] = None
 
     def unpark(self, shard: int) -> None:
         """Make `take` return the shard's parked entries again. It puts them back into their slots gradually."""

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
 
-BATCH_TOMBSTONES: Final = 512
-"""Maximum number of tombstones in a batch. Checking them is about half a millisecond of work."""
+BATCH_TOMBSTONES: Final = 256
+"""Maximum number of tombstones in a batch. The smallest slice of `tombstone_gc` is one batch."""
 PRESSURE_THRESHOLD: Final = 0.8
 """Above this fraction of the memory limit, tombstones of all kinds are dropped as soon as they are committed."""
 PRESSURE_MS: Final = 2.0
@@ -28,11 +28,13 @@ class TombstoneBatch(NamedTuple):
     at_ms: float
     columns: bytes
     """Shards, versions and keys as MessagePack. As objects they would take nearly as much memory as the tombstones."""
+    retries: int
+    """How often they have returned to the end of their queue because they were not committed."""
 
     @classmethod
-    def of(cls, at_ms: float, *columns: Sequence[Any]) -> TombstoneBatch:
+    def of(cls, at_ms: float, *columns: Sequence[Any], retries: int = 0) -> TombstoneBatch:
         """Return a batch with the given columns packed."""
-        return wire.new_tuple(cls, (at_ms, wire.pack(list(map(list, columns)))))
+        return wire.new_tuple(cls, (at_ms, wire.pack(list(map(list, columns))), retries))
 
 
 class Recheck(NamedTuple):
@@ -64,13 +66,13 @@ class Tombstones:
 
     def add_deleted(self, now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
         """Queue the tombstones of client deletes."""
-        _add(self.deleted, now_ms, shards, versions, keys)
+        self.deleted += batches_of(now_ms, shards, versions, keys)
 
     def add_removed(
         self, now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any], *, here: bool
     ) -> None:
         """Queue tombstones to which no condition can refer. `here` means that this node is their primary."""
-        _add(self.removed if here else self.removed_at_backup, now_ms, shards, versions, keys)
+        (self.removed if here else self.removed_at_backup).extend(batches_of(now_ms, shards, versions, keys))
 
     def postpone(self, now_ms: float, shard: int, rows: Sequence[tuple[int, int, Any]], *, by_client: bool) -> None:
         """Set aside the (shard, version, key) of tombstones of `shard` that cannot be dropped yet."""
@@ -78,8 +80,9 @@ class Tombstones:
         if batches is None:
             batches = self.postponed[shard, by_client] = deque()
             heappush(self.rechecks, Recheck(now_ms + PRESSURE_MS, PRESSURE_MS, shard, by_client))
-        shards, versions, keys = zip(*rows, strict=True)
-        batches.append((max(versions), TombstoneBatch.of(now_ms, shards, versions, keys)))
+        for first in range(0, len(rows), BATCH_TOMBSTONES):
+            shards, versions, keys = zip(*rows[first : first + BATCH_TOMBSTONES], strict=True)
+            batches.append((max(versions), TombstoneBatch.of(now_ms, shards, versions, keys)))
 
     def forget(self, shards: Iterable[int]) -> None:
         """Forget the postponed tombstones of `shards`, which are being cleared. Their versions may never commit."""
@@ -89,12 +92,28 @@ class Tombstones:
                     batches.clear()
 
 
-def _add(
-    queue: deque[TombstoneBatch], now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]
-) -> None:
-    if 0 < len(keys) <= BATCH_TOMBSTONES:
-        queue.append(TombstoneBatch.of(now_ms, shards, versions, keys))
-        return
-    for first in range(0, len(keys), BATCH_TOMBSTONES):
-        last = first + BATCH_TOMBSTONES
-        queue.append(TombstoneBatch.of(now_ms, shards[first:last], versions[first:last], keys[first:last]))
+def take_oldest(queue: deque[TombstoneBatch], until_ms: float, count: int) -> tuple[list[list[Any]], int]:
+    """Remove the first batch, and further ones from up to `until_ms` until there are at least `count` tombstones.
+
+    Return their joined columns and their highest `retries`.
+    """
+    _, packed, retries = queue.popleft()
+    shards, versions, keys = columns = wire.unpack(packed)
+    while queue and len(keys) < count and queue[0].at_ms <= until_ms:
+        batch = queue.popleft()
+        more = wire.unpack(batch.columns)
+        shards += more[0]
+        versions += more[1]
+        keys += more[2]
+        retries = max(retries, batch.retries)
+    return columns, retries
+
+
+def batches_of(now_ms: float, *columns: Sequence[Any], retries: int = 0) -> list[TombstoneBatch]:
+    """Return columns of shards, versions and keys as batches of at most `BATCH_TOMBSTONES`."""
+    if 0 < (count := len(columns[0])) <= BATCH_TOMBSTONES:
+        return [TombstoneBatch.of(now_ms, *columns, retries=retries)]
+    return [
+        TombstoneBatch.of(now_ms, *[column[first : first + BATCH_TOMBSTONES] for column in columns], retries=retries)
+        for first in range(0, count, BATCH_TOMBSTONES)
+    ]

@@ -14,16 +14,19 @@ damaged (SAFETY 41). `Chains` takes note of that before the drop.
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Sequence
+from math import inf
+from typing import Any, Final
 
 from zkv.core.node.storage.storage import Storage
-from zkv.core.node.storage.tombstones import TombstoneBatch
-from zkv.core.protocol import wire
+from zkv.core.node.storage.tombstones import take_oldest
 
 KEPT_BYTES: Final = 8 * 1024 * 1024
 """The most memory that replayed tombstones keep."""
 DROP_AFTER_BYTES: Final = 64 * 1024
 """Replay drops tombstones whenever the entries have grown by this much."""
+DROPPED_TOGETHER: Final = 64
+"""Smaller batches are joined to this size."""
 
 
 def drop_replayed_tombstones(storage: Storage) -> None:
@@ -31,16 +34,16 @@ def drop_replayed_tombstones(storage: Storage) -> None:
     store, tombstones = storage.store, storage.tombstones
     for queue in (tombstones.removed, tombstones.removed_at_backup):
         while queue:
-            _drop(storage, queue.popleft())
+            _drop(storage, *take_oldest(queue, inf, DROPPED_TOGETHER)[0])
     excess_bytes = sum(store.tombstone_bytes.values()) - KEPT_BYTES
     while tombstones.deleted and (excess_bytes > 0 or storage.is_under_pressure):
-        excess_bytes -= _drop(storage, tombstones.deleted.popleft())
+        excess_bytes -= _drop(storage, *take_oldest(tombstones.deleted, inf, DROPPED_TOGETHER)[0])
 
 
-def _drop(storage: Storage, batch: TombstoneBatch) -> int:
-    """Drop the tombstones of a batch that still exist, and return the memory that this has freed."""
+def _drop(storage: Storage, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> int:
+    """Drop those of the tombstones that still exist, and return the memory that this has freed."""
     store, before = storage.store, storage.store.bytes
-    for shard, version, key in zip(*wire.unpack(batch.columns), strict=True):
+    for shard, key in zip(shards, keys, strict=True):
         storage.chains.forget_if_replaced(shard, key)
-        store.drop_tombstone(shard, key, version)
+    store.drop_tombstones(shards, versions, keys)
     return before - store.bytes

@@ -8,9 +8,11 @@ the old segment can be deleted. After a disk failure, `rewrite` appends every en
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import compress
+from operator import eq
 
 from zkv.core import quotas
-from zkv.core.node.entries import columns_of, expires_ms_of, version_of
+from zkv.core.node.entries import columns_of, expires_ms_of, versions_of
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.wal_records import (
     AT_ONCE,
@@ -70,10 +72,11 @@ def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
     """
     store, chains = state.storage.store, state.storage.chains
     old = list(old)
+    entries = store.entries([row[0] for row in old], [row[1] for row in old])
+    are_newest = map(eq, versions_of(entries), [row[2] for row in old])
     alive = [
         (shard, version, key, value, expires_ms_of(entry))
-        for shard, key, version, value in old
-        if version_of(entry := store.entry(shard, key)) == version
+        for (shard, key, version, value), entry in compress(zip(old, entries, strict=True), are_newest)
     ]
     if chains:
         for shard, key, version, _ in old:
