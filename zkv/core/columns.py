@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import compress
+from itertools import compress, groupby
 from operator import countOf, itemgetter
 from typing import Any
 
@@ -35,6 +35,16 @@ def is_all_none(column: Sequence[Any]) -> bool:
 def is_one_shard(shards: Sequence[int]) -> bool:
     """Return whether a column names one shard throughout, as that of a step or of a call on a collection does."""
     return bool(shards) and shards[0] == shards[-1] and shards.count(shards[0]) == len(shards)
+
+
+def runs_of(shards: Sequence[int]) -> list[tuple[int, int]] | None:
+    """Return the (shard, length) of each run of equal items, or None if the runs seem too short to save any work.
+
+    The runs are long if the keys come from a scan, or if their namespace has one shard.
+    """
+    if (middle := len(shards) // 2) < 4 or shards[middle] not in (shards[middle - 3], shards[middle + 3]):
+        return None
+    return [(shard, len(list(run))) for shard, run in groupby(shards)]
 
 
 def rows_where(chosen: Sequence[object], *columns: Sequence[Any]) -> Sequence[Sequence[Any]]:

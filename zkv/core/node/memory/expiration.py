@@ -23,17 +23,18 @@ from typing import Final
 
 from zkv.core.node.entries import expiries_of
 from zkv.core.node.memory.tombstone_gc import TombstoneCollector
+from zkv.core.node.pacing import Pace
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.timing_wheel import Key
 from zkv.core.protocol import wire
 
-RECLAIMED_AT_ONCE: Final = 512
-"""Maximum number of entries deleted in one step. This is about a millisecond of work."""
+RECLAIMED_AT_ONCE: Final = 2048
+"""The number of entries that a full slice deletes or parks (see `pacing`)."""
 INTERVAL_MS: Final = 30
 """Interval between a node's reclaim runs, unless the last run left expired entries."""
-BACKLOGGED_MS: Final = 250.0
-"""The further delay of a run while a backup or compaction lags. It is limited, so that expiry never stops."""
+COMMIT_WAIT_MS: Final = 1000.0
+"""The longest wait of a slice for the commit of the previous one. It is limited, so that expiry never stops."""
 WINDOW_MS: Final = 5000.0
 """The period that the reported lag covers."""
 
@@ -45,6 +46,9 @@ class Expiration:
         self.state = state
         self.primary = primary
         self._tombstones = tombstones
+        self._pace = Pace(state, state.client_load)
+        self._counter = 0
+        """The primary's counter after the last run."""
         self._due_ms = float("-inf")
         """When the next reclaim run is due, on this node's clock."""
         self._phase_ms = 0
@@ -68,15 +72,16 @@ class Expiration:
 
     @property
     def _resume_ms(self) -> float:
-        """When a run may take what the last one has left: at once, unless it would delay the writes of clients.
+        """When a run may take what the last one has left. If writers wait for the run, it is not delayed.
 
-        A primary deletes faster than its backups apply the deletes, and than its WAL is compacted. All other writes
-        would wait for those. If writers wait for the run itself, it is not delayed.
+        A primary may delete faster than its backups apply the deletes, and all other writes would wait behind those.
         """
         state = self.state
-        is_congested = state.peers.is_backlogged or state.wal.is_compaction_behind
-        must_wait = is_congested and not state.storage.debts.expiry.is_overdue
-        return self._due_ms + BACKLOGGED_MS if must_wait else state.now_ms
+        if state.storage.debts.expiry.is_overdue:
+            return state.now_ms
+        oldest = (group.pending[0][0] for group in self.primary.groups if group.pending)
+        is_ahead = state.peers.is_backlogged and min(oldest, default=inf) <= self._counter
+        return self._pace.due_ms + COMMIT_WAIT_MS * is_ahead
 
     def reclaim(self, *, exactly: bool = False) -> None:
         """Delete the expired entries in the wheel's elapsed slots, and in its current slot too if `exactly` is true."""
@@ -93,13 +98,17 @@ class Expiration:
             self._blocked -= free
             for shard in sorted(free):
                 expiry.unpark(shard)
-        due = expiry.take(cluster_ms, RECLAIMED_AT_ONCE, exactly=exactly)
+        debt = state.storage.debts.expiry
+        limit = debt.enlarge(state.client_load.slice_of(RECLAIMED_AT_ONCE), RECLAIMED_AT_ONCE)
+        self._pace.begin(is_backlogged=state.peers.is_backlogged or state.wal.is_compaction_behind)
+        due = expiry.take(cluster_ms, limit, exactly=exactly)
         if due:
             active = self.primary.active
             expiry.park_all([row for row in due if row[0] not in active])
             self._expire(self._park_blocked([row for row in due if row[0] in active]), cluster_ms)
-        self._has_leftovers = expiry.has_elapsed_slots(cluster_ms) or len(due) >= RECLAIMED_AT_ONCE
-        state.storage.debts.expiry.pay(RECLAIMED_AT_ONCE, is_behind=self._has_leftovers)
+        self._counter = self.primary.counter
+        self._has_leftovers = expiry.has_elapsed_slots(cluster_ms) or len(due) >= limit
+        debt.pay(limit, is_behind=self._has_leftovers)
 
     def _park_blocked(self, rows: list[tuple[int, Key]]) -> list[tuple[int, Key]]:
         """Park those expired entries of active shards that cannot be deleted yet, and return the others."""
@@ -117,7 +126,7 @@ class Expiration:
 
     def catch_up(self, shards: Iterable[int]) -> bool:
         """Try to delete all expired entries, at most once per step. Return whether none remain in `shards`."""
-        if self._caught_up_ms != self.state.now_ms:
+        if self._caught_up_ms != self.state.now_ms and (self._pace.is_due or not self._has_leftovers):
             self._caught_up_ms = self.state.now_ms
             self.reclaim(exactly=True)
         is_crowded = self.state.storage.store.expiry.is_crowded(self.state.cluster_ms)

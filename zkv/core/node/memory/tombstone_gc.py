@@ -19,10 +19,11 @@ from operator import itemgetter, not_
 from typing import Any, Final
 
 from zkv.core.columns import rows_where
+from zkv.core.node.pacing import Pace
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.tombstones import PRESSURE_MS, Recheck, TombstoneBatch, batches_of, take_oldest
+from zkv.core.node.storage.tombstones import PRESSURE_MS, Recheck, TombstoneBatch, take_oldest
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import DropPart
 
@@ -35,11 +36,10 @@ DROP_MS: Final = 50.0
 MAX_RECHECK_MS: Final = 250.0
 """The interval between the checks of a shard's postponed tombstones doubles up to this limit."""
 CHECKED_PER_STEP: Final = 2048
-"""A step begins no further batch once it has checked this many tombstones."""
-FEW_SHARDS: Final = 8
-MAX_RETRIES: Final = 4
-"""Uncommitted tombstones of more than `FEW_SHARDS` return to their queue this often before they are postponed. Usually
-the backups merely lag, and dividing a batch among hundreds of shards costs several times as much as dropping it.
+"""A full slice (see `pacing`) begins no further batch once it has checked this many tombstones."""
+MAX_LAG_MS: Final = 5000.0
+"""Up to this age, a large batch that is not committed holds up its queue, unless memory is short. Usually the backups
+merely lag, and dividing the batch among hundreds of shards to postpone it costs several times as much as dropping it.
 """
 
 Columns = Sequence[Sequence[Any]]
@@ -53,6 +53,7 @@ class TombstoneCollector:
         self.state = state
         self.primary = primary
         self._read_leases = read_leases
+        self._pace = Pace(state, state.client_load)
         self._dropped_ms = -inf
         self._budget = CHECKED_PER_STEP
         """How many more tombstones may be checked at the time `_dropped_ms`."""
@@ -71,10 +72,10 @@ class TombstoneCollector:
     def drop(self, *, now: bool = False) -> None:
         """Drop a bounded number of the tombstones that are due. Pass `now` if a batch is being sent anyway."""
         now_ms, tombstones = self.state.now_ms, self.state.storage.tombstones
-        if now_ms < self._next_drop_ms() and not now:
+        if now_ms < self._next_drop_ms() and not (now and self._budget > 0):
             return
         if now_ms != self._dropped_ms:
-            self._dropped_ms, self._budget = now_ms, CHECKED_PER_STEP
+            self._dropped_ms, self._budget = now_ms, self._slice_size()
         self._lowest_counters.clear()
         queues, rechecks, budget = self._queues(), tombstones.rechecks, self._budget
         while self._budget > 0:
@@ -83,11 +84,21 @@ class TombstoneCollector:
             due_ms = queue[0].at_ms + keep_ms if queue else inf
             if rechecks and rechecks[0].due_ms <= min(due_ms, now_ms):
                 self._recheck(heappop(rechecks))
-            elif due_ms <= now_ms:
-                self._drop_oldest(queue, now_ms - keep_ms)
-            else:
+            elif due_ms > now_ms:
                 break
+            elif self._lags(queue[0]):
+                queues = [item for item in queues if item[0] is not queue]  # `deleted` has no samples, and remains
+            else:
+                self._drop_oldest(queue, now_ms - keep_ms)
+        if self._budget <= 0:
+            self._pace.begin()
         self.state.storage.debts.tombstones.pay(budget - self._budget, is_behind=self._budget <= 0)
+
+    def _slice_size(self) -> int:
+        storage = self.state.storage
+        if storage.is_under_pressure:  # writers may be waiting for the memory
+            return CHECKED_PER_STEP
+        return storage.debts.tombstones.enlarge(self.state.client_load.slice_of(CHECKED_PER_STEP), CHECKED_PER_STEP)
 
     def _queues(self) -> list[tuple[deque[TombstoneBatch], float]]:
         """Return each queue with the age at which its tombstones are due."""
@@ -100,20 +111,24 @@ class TombstoneCollector:
         ]
 
     def _next_drop_ms(self) -> float:
-        """Return the earliest time of the next drop. If the last one used up its budget, the next step continues."""
+        """Return the earliest time of the next drop. If the last one used up its budget, the next slice continues."""
         if self._budget <= 0:
-            return self._dropped_ms
+            storage = self.state.storage
+            is_urgent = storage.is_under_pressure or storage.debts.tombstones.is_overdue
+            return self._dropped_ms if is_urgent else self._pace.due_ms
         return self._dropped_ms + (PRESSURE_MS if self.state.storage.is_under_pressure else DROP_MS)
 
     def _drop_oldest(self, queue: deque[TombstoneBatch], until_ms: float) -> None:
         """Drop tombstones that were queued by `until_ms`, and set aside those that are still needed."""
         by_client = queue is self.state.storage.tombstones.deleted
-        columns, retries = take_oldest(queue, until_ms, self._budget)
-        needed = self._drop_unneeded(columns, by_client=by_client)
-        if not by_client and retries < MAX_RETRIES and len(set(needed[0])) > FEW_SHARDS:
-            queue.extend(batches_of(self.state.now_ms, *needed, retries=retries + 1))
-        else:
-            self._postpone(needed, by_client=by_client)
+        columns = take_oldest(queue, self._budget, lambda batch: batch.at_ms <= until_ms and not self._lags(batch))
+        self._postpone(self._drop_unneeded(columns, by_client=by_client), by_client=by_client)
+
+    def _lags(self, batch: TombstoneBatch) -> bool:
+        """Return whether a batch should wait in its queue for its commit."""
+        if not batch.samples or self.state.now_ms >= batch.at_ms + MAX_LAG_MS or self.state.storage.is_under_pressure:
+            return False
+        return not all(self._may_drop(shard, version, by_client=False) for shard, version in batch.samples)
 
     def _drop_unneeded(self, columns: Columns, *, by_client: bool) -> Columns:
         """Drop those of the tombstones that still exist and are not needed. Return the needed ones."""

@@ -44,6 +44,10 @@ class Debt:
         """Whether clients wait for this cleanup, which must then run a slice in each step."""
         return self.entries > MAX_DEBT
 
+    def enlarge(self, paced: int, full: int) -> int:
+        """Return the size of a slice: `paced`, or up to `full` if more is owed, so that a pause is rarely needed."""
+        return full if self.is_overdue else max(paced, min(self.entries, full))
+
     def charge(self, created: int) -> None:
         """Record new entries that this cleanup may have to remove later."""
         if self.is_behind:

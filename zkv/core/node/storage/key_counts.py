@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Any, Final
 
+from zkv.core.columns import runs_of
 from zkv.core.keys import PREFIX
 from zkv.core.namespaces import common_owner, owner_of
 from zkv.core.node.sizes import add_to
@@ -68,11 +69,15 @@ class KeyCounts:
         if key_class := class_of(key):
             add_to(self.by_shard[shard], key_class, change)
 
-    def add_all(self, shards: Iterable[int], keys: Sequence[Any], change: int) -> None:
+    def add_all(self, shards: Sequence[int], keys: Sequence[Any], change: int) -> None:
         """Do what `add` does for columns of shards and keys."""
         if not keys or (key_class := _common_class(keys)) is None:
             for shard, key in zip(shards, keys, strict=True):
                 self.add(shard, key, change)
+            return
+        if runs := runs_of(shards):
+            for shard, length in runs:
+                add_to(self.by_shard[shard], key_class, change * length)
             return
         for counts in map(self.by_shard.__getitem__, shards):
             if count := counts.get(key_class, 0) + change:

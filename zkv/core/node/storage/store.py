@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import compress, repeat
+from itertools import compress, islice, repeat
 from operator import eq
 from typing import Any, Final
 
-from zkv.core.columns import has_none, is_all_none, is_one_shard, rows_where
+from zkv.core.columns import has_none, is_all_none, rows_where, runs_of
 from zkv.core.gateway_keys import is_script
 from zkv.core.keys import (
     INTERNAL_PREFIX,
@@ -226,8 +226,10 @@ class Store(StoreContents):
         totals, (shared_bytes, sizes) = self.tombstone_bytes, sizes_of_keys(keys)
         shared_bytes += _TOMBSTONE_BYTES
         all_bytes = shared_bytes * len(keys) + sum(sizes)
-        if is_one_shard(shards):
-            add_to(totals, shards[0], sign * all_bytes)
+        if runs := runs_of(shards):
+            remaining = iter(sizes)
+            for shard, length in runs:
+                add_to(totals, shard, sign * (shared_bytes * length + sum(islice(remaining, length))))
             return all_bytes
         for shard, size in zip(shards, sizes, strict=True):
             if total := totals.get(shard, 0) + sign * (shared_bytes + size):

@@ -8,7 +8,7 @@ oldest first. Those that are old enough but cannot be dropped yet are *postponed
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from heapq import heappush
 from typing import Any, Final, NamedTuple
 
@@ -16,6 +16,8 @@ from zkv.core.protocol import wire
 
 BATCH_TOMBSTONES: Final = 256
 """Maximum number of tombstones in a batch. The smallest slice of `tombstone_gc` is one batch."""
+SAMPLE_STRIDE: Final = 32
+"""Of this many expired or evicted entries that are removed together, one is a sample."""
 PRESSURE_THRESHOLD: Final = 0.8
 """Above this fraction of the memory limit, tombstones of all kinds are dropped as soon as they are committed."""
 PRESSURE_MS: Final = 2.0
@@ -28,13 +30,16 @@ class TombstoneBatch(NamedTuple):
     at_ms: float
     columns: bytes
     """Shards, versions and keys as MessagePack. As objects they would take nearly as much memory as the tombstones."""
-    retries: int
-    """How often they have returned to the end of their queue because they were not committed."""
+    samples: tuple[tuple[int, int], ...]
+    """The (shard, version) of a few of them, from which the collector guesses whether all are committed."""
 
     @classmethod
-    def of(cls, at_ms: float, *columns: Sequence[Any], retries: int = 0) -> TombstoneBatch:
+    def of(
+        cls, at_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any], *, sampled: bool = False
+    ) -> TombstoneBatch:
         """Return a batch with the given columns packed."""
-        return wire.new_tuple(cls, (at_ms, wire.pack(list(map(list, columns))), retries))
+        samples = tuple(zip(shards[::-SAMPLE_STRIDE], versions[::-SAMPLE_STRIDE], strict=True)) if sampled else ()
+        return wire.new_tuple(cls, (at_ms, wire.pack([list(shards), list(versions), list(keys)]), samples))
 
 
 class Recheck(NamedTuple):
@@ -66,13 +71,14 @@ class Tombstones:
 
     def add_deleted(self, now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
         """Queue the tombstones of client deletes."""
-        self.deleted += batches_of(now_ms, shards, versions, keys)
+        _add(self.deleted, now_ms, shards, versions, keys)
 
     def add_removed(
         self, now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any], *, here: bool
     ) -> None:
         """Queue tombstones to which no condition can refer. `here` means that this node is their primary."""
-        (self.removed if here else self.removed_at_backup).extend(batches_of(now_ms, shards, versions, keys))
+        queue = self.removed if here else self.removed_at_backup
+        _add(queue, now_ms, shards, versions, keys, sampled=len(keys) >= SAMPLE_STRIDE)
 
     def postpone(self, now_ms: float, shard: int, rows: Sequence[tuple[int, int, Any]], *, by_client: bool) -> None:
         """Set aside the (shard, version, key) of tombstones of `shard` that cannot be dropped yet."""
@@ -92,28 +98,23 @@ class Tombstones:
                     batches.clear()
 
 
-def take_oldest(queue: deque[TombstoneBatch], until_ms: float, count: int) -> tuple[list[list[Any]], int]:
-    """Remove the first batch, and further ones from up to `until_ms` until there are at least `count` tombstones.
-
-    Return their joined columns and their highest `retries`.
-    """
-    _, packed, retries = queue.popleft()
-    shards, versions, keys = columns = wire.unpack(packed)
-    while queue and len(keys) < count and queue[0].at_ms <= until_ms:
-        batch = queue.popleft()
-        more = wire.unpack(batch.columns)
+def take_oldest(
+    queue: deque[TombstoneBatch], count: int, is_ready: Callable[[TombstoneBatch], bool] = lambda _: True
+) -> list[list[Any]]:
+    """Remove the first batch, and further ready ones until there are `count` tombstones. Return the joined columns."""
+    shards, versions, keys = wire.unpack(queue.popleft().columns)
+    while queue and len(keys) < count and is_ready(queue[0]):
+        more = wire.unpack(queue.popleft().columns)
         shards += more[0]
         versions += more[1]
         keys += more[2]
-        retries = max(retries, batch.retries)
-    return columns, retries
+    return [shards, versions, keys]
 
 
-def batches_of(now_ms: float, *columns: Sequence[Any], retries: int = 0) -> list[TombstoneBatch]:
-    """Return columns of shards, versions and keys as batches of at most `BATCH_TOMBSTONES`."""
+def _add(queue: deque[TombstoneBatch], now_ms: float, *columns: Sequence[Any], sampled: bool = False) -> None:
     if 0 < (count := len(columns[0])) <= BATCH_TOMBSTONES:
-        return [TombstoneBatch.of(now_ms, *columns, retries=retries)]
-    return [
-        TombstoneBatch.of(now_ms, *[column[first : first + BATCH_TOMBSTONES] for column in columns], retries=retries)
-        for first in range(0, count, BATCH_TOMBSTONES)
-    ]
+        queue.append(TombstoneBatch.of(now_ms, *columns, sampled=sampled))
+        return
+    for first in range(0, count, BATCH_TOMBSTONES):
+        portion = [column[first : first + BATCH_TOMBSTONES] for column in columns]
+        queue.append(TombstoneBatch.of(now_ms, *portion, sampled=sampled))

@@ -15,7 +15,6 @@ damaged (SAFETY 41). `Chains` takes note of that before the drop.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import inf
 from typing import Any, Final
 
 from zkv.core.node.storage.storage import Storage
@@ -34,10 +33,10 @@ def drop_replayed_tombstones(storage: Storage) -> None:
     store, tombstones = storage.store, storage.tombstones
     for queue in (tombstones.removed, tombstones.removed_at_backup):
         while queue:
-            _drop(storage, *take_oldest(queue, inf, DROPPED_TOGETHER)[0])
+            _drop(storage, *take_oldest(queue, DROPPED_TOGETHER))
     excess_bytes = sum(store.tombstone_bytes.values()) - KEPT_BYTES
     while tombstones.deleted and (excess_bytes > 0 or storage.is_under_pressure):
-        excess_bytes -= _drop(storage, *take_oldest(tombstones.deleted, inf, DROPPED_TOGETHER)[0])
+        excess_bytes -= _drop(storage, *take_oldest(tombstones.deleted, DROPPED_TOGETHER))
 
 
 def _drop(storage: Storage, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> int:

@@ -175,3 +175,17 @@ def test_reclaimer_with_waste_that_stays_retries_only_after_growth_or_changes(no
     node.changes += 1
     assert node.step() == 2
     assert node.step(after_ms=resident_memory.RETRY_MS) == 3
+
+
+@pytest.mark.parametrize(("limit_bytes", "waits"), [(0, True), (1000 * MIB, True), (60 * MIB, False)])
+def test_reclaimer_waits_while_entries_shrink_unless_the_process_is_too_large(node, monkeypatch, limit_bytes, waits):
+    monkeypatch.setattr(resident_memory, "map_large_blocks", lambda: None)
+    node.rss, node.heap.used_bytes, node.heap.limit_bytes = 130 * MIB, 100 * MIB, limit_bytes
+    for _ in range(50):
+        node.step()
+        node.heap.used_bytes -= MIB
+    assert (node.passes == 0) == waits
+    for change in [MIB, -MIB] * 10:  # a size that only varies does not prolong the wait
+        node.heap.used_bytes += change
+        node.step()
+    assert node.passes
