@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import compress, groupby
-from operator import countOf, itemgetter
+from operator import countOf, itemgetter, ne
 from typing import Any
 
 
@@ -42,7 +42,8 @@ def runs_of(shards: Sequence[int]) -> list[tuple[int, int]] | None:
 
     The runs are long if the keys come from a scan, or if their namespace has one shard.
     """
-    if (middle := len(shards) // 2) < 4 or shards[middle] not in (shards[middle - 3], shards[middle + 3]):
+    sample = shards[:24]
+    if sum(map(ne, sample, sample[1:])) >= len(sample) // 8:
         return None
     return [(shard, len(list(run))) for shard, run in groupby(shards)]
 

@@ -27,6 +27,7 @@ def stored(bench):
 def calls_to_remove(keys, by_client):
     """Return the calls of the nodes' Python functions until the keys and their tombstones are gone."""
     bench = loaded(keys, 10**6 if by_client else TTL_MS)
+    bench.advance(TTL_MS / 2)
     with Profile(builtins=False) as profile:
         if by_client:
             bench.delete("P", keys)

@@ -286,7 +286,8 @@ class Backup:
         While a shard has learners, its primary drops only the tombstones of expired and evicted entries (SAFETY 20).
         """
         entries, store = self.state.map.shards, self.state.storage.store
-        store.drop_tombstones(*rows_where([entries[shard].primary == header.sender for shard in part.shards], *part))
+        theirs = {shard for shard in set(part.shards) if entries[shard].primary == header.sender}
+        store.drop_tombstones(*rows_where(list(map(theirs.__contains__, part.shards)), *part))
 
     # --- backfill -----------------------------------------------------------------------------------------------------
 
