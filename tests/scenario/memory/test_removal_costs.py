@@ -14,6 +14,8 @@ TTL_MS = 100
 
 def loaded(keys=KEYS, ttl_ms=TTL_MS, t="PB"):
     bench = Bench(s="PB", t=t, tombstone_ms=TTL_MS)
+    bench.put("P", S, 1, ttls=[1])  # the timing wheel learns the time from its first entry
+    bench.advance(300)
     for first in range(0, len(keys), 2000):
         some = keys[first : first + 2000]
         assert set(bench.put("P", some, [1] * len(some), ttls=[ttl_ms] * len(some)).statuses) == {"OK"}
@@ -27,7 +29,6 @@ def stored(bench):
 def calls_to_remove(keys, by_client):
     """Return the calls of the nodes' Python functions until the keys and their tombstones are gone."""
     bench = loaded(keys, 10**6 if by_client else TTL_MS)
-    bench.advance(TTL_MS / 2)
     with Profile(builtins=False) as profile:
         if by_client:
             bench.delete("P", keys)
@@ -59,7 +60,7 @@ def test_expiry_waits_for_a_backup_that_lags_and_keeps_its_tombstones_together()
     state = bench.node("P").state
     bench.hold("B", "P", "ACK")
     bench.advance(500)
-    assert 0 < state.stats.expired <= 2048
+    assert state.stats.expired == 1 + expiration.RECLAIMED_AT_ONCE
     assert stored(bench) == [len(KEYS)] * 2
     assert not state.storage.tombstones.postponed
     bench.heal()

@@ -46,6 +46,8 @@ SHRINKING_MS: Final = 1000.0
 """A pass that is not urgent waits for as long as the entries shrink by `SHRINKING_BYTES` within this time. During a
 flush or a mass expiry, one pass after another would otherwise move entries that are about to be deleted.
 """
+MAX_WAIT_MS: Final = 60_000.0
+"""The limit of that wait, so that a node whose data declines for hours returns memory meanwhile."""
 WARN_MS: Final = 10_000.0
 """Interval at which the node's memory limit is compared with the cgroup's."""
 
@@ -82,7 +84,7 @@ class Reclaimer:
         """The value of `MemoryPort.change_count` when the last pass began."""
         self._mark_bytes = 0
         """The size against which shrinking is measured. It only falls while a pass is needed, so the wait ends."""
-        self._shrinking_until_ms = 0.0
+        self._shrinking_until_ms = self._unneeded_ms = 0.0
 
     @property
     def is_busy(self) -> bool:
@@ -99,7 +101,7 @@ class Reclaimer:
                 self._maps_large_blocks = True
                 map_large_blocks()
             if not self._is_needed(heap, time_ms):
-                self._mark_bytes = max(self._mark_bytes, heap.used_bytes)
+                self._mark_bytes, self._unneeded_ms = max(self._mark_bytes, heap.used_bytes), time_ms
                 return
             if self._is_shrinking(heap, time_ms) and not self._is_urgent(heap):
                 return
@@ -121,7 +123,7 @@ class Reclaimer:
     def _is_shrinking(self, heap: MemoryPort, time_ms: float) -> bool:
         if heap.used_bytes <= self._mark_bytes - SHRINKING_BYTES:
             self._mark_bytes, self._shrinking_until_ms = heap.used_bytes, time_ms + SHRINKING_MS
-        return time_ms < self._shrinking_until_ms
+        return time_ms < min(self._shrinking_until_ms, self._unneeded_ms + MAX_WAIT_MS)
 
     def _waste_bytes(self, heap: MemoryPort) -> int:
         return self._resident() - self._base_bytes - heap.history_bytes - heap.used_bytes

@@ -23,7 +23,7 @@ from typing import Final
 
 from zkv.core.node.entries import expiries_of
 from zkv.core.node.memory.tombstone_gc import TombstoneCollector
-from zkv.core.node.pacing import Pace
+from zkv.core.node.pacing import FULL_SLICE_MS, Pace
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.timing_wheel import Key
@@ -34,7 +34,8 @@ RECLAIMED_AT_ONCE: Final = 2048
 INTERVAL_MS: Final = 30
 """Interval between a node's reclaim runs, unless the last run left expired entries."""
 COMMIT_WAIT_MS: Final = 1000.0
-"""The longest wait of a slice for the commit of the previous one. It is limited, so that expiry never stops."""
+COMPACTION_WAIT_MS: Final = 250.0
+"""The longest waits of a slice for the commit of the previous one and for compaction, so that expiry never stops."""
 WINDOW_MS: Final = 5000.0
 """The period that the reported lag covers."""
 
@@ -74,11 +75,14 @@ class Expiration:
     def _resume_ms(self) -> float:
         """When a run may take what the last one has left. If writers wait for the run, it is not delayed.
 
-        A primary may delete faster than its backups apply the deletes, and all other writes would wait behind those.
+        A primary may delete faster than its backups apply the deletes, and than its WAL is compacted. All other writes
+        would wait for those.
         """
         state = self.state
         if state.storage.debts.expiry.is_overdue:
             return state.now_ms
+        if state.wal.is_compaction_behind:
+            return self._pace.due_ms + COMPACTION_WAIT_MS
         oldest = (group.pending[0][0] for group in self.primary.groups if group.pending)
         is_ahead = state.peers.is_backlogged and min(oldest, default=inf) <= self._counter
         return self._pace.due_ms + COMMIT_WAIT_MS * is_ahead
@@ -100,7 +104,7 @@ class Expiration:
                 expiry.unpark(shard)
         debt = state.storage.debts.expiry
         limit = debt.enlarge(state.client_load.slice_of(RECLAIMED_AT_ONCE), RECLAIMED_AT_ONCE)
-        self._pace.begin(is_backlogged=state.peers.is_backlogged or state.wal.is_compaction_behind)
+        self._pace.begin(is_backlogged=state.peers.is_backlogged)
         due = expiry.take(cluster_ms, limit, exactly=exactly)
         if due:
             active = self.primary.active
@@ -198,7 +202,8 @@ class Expiration:
         if not expiry.count or not state.cluster_ms or (next_ms := expiry.next_ms()) == inf:
             return inf
         if self._has_leftovers:
-            return self._resume_ms  # an acknowledgement also causes a step
+            # `tick` runs before the frames of a step, so it does not see the acknowledgement that ends a wait.
+            return min(self._resume_ms, max(self._pace.due_ms, state.now_ms + FULL_SLICE_MS))
         return max(self._due_ms, state.now_ms + self._next_slot_ms(int(next_ms)) - state.cluster_ms)
 
     def _next_slot_ms(self, cluster_ms: int) -> int:
