@@ -8,6 +8,7 @@ from tests.compat import releases
 from tests.compat.test_upgrade import launch
 from tests.process.support import STEADY, as_flags
 from tests.support.gateway import OK, RawClient, Typed, gateway_in_thread
+from zkv import Client
 from zkv.gateway import limits
 
 OLD = "9dc49daa"
@@ -26,5 +27,10 @@ def test_exec_fails_only_if_its_missing_key_has_existed(tmp_path, monkeypatch):
                     for request in (["del", "w"], ["watch", "w"], ["set", changed, 1], ["del", changed]):
                         ask(*request)
                     assert ask.pipeline([["multi"], ["set", written, 1], ["exec"]])[-1] == expected
+        with Client(manager, timeout_s=20) as kv:  # the node ignores the list of shards with which a watch starts
+            kv.mput(dict.fromkeys("abcdef", "before"))
+            with kv.watch("") as events:
+                kv.mput(dict.fromkeys("abcdef", "after"))
+                assert sorted(events.poll(20)[1:3] for _ in range(6)) == [(key, "after") for key in "abcdef"]
     finally:
         launch(old, "stop", "--yes", run_dir)

@@ -20,7 +20,9 @@ from typing import Any, Self
 
 from zkv.client.events import KINDS, Event
 from zkv.client.plans import Awaiting, Blocking, FullClient, Step, bind_operations, operation
+from zkv.client.polling.joint_starts import joint_tokens
 from zkv.client.polling.polls import WatchPolls
+from zkv.client.polling.tokens import Layout, Tokens
 from zkv.client.results import Key
 from zkv.client.translate import listed_values
 from zkv.core.durations import Duration, seconds
@@ -66,11 +68,12 @@ class WatchOperations(WatchPolls):
         ...     events.poll(5).value
         'blue'
         """
+        since = self._since  # first, because the start of the watch drops it
         if self._tokens:
             return _position(f"{self._cluster:016x}", self._reached(), self._client.namespace, self._only_shard)
-        if self._since is None:
+        if since is None:
             raise UsageError("this watch has not started: enter it with `async with` or call poll() first")
-        return self._since
+        return since
 
     @operation
     def poll(self, timeout_s: Duration | None = None) -> Generator[Step, Any, Event | None]:
@@ -138,16 +141,13 @@ class WatchOperations(WatchPolls):
 
     def _pop_event(self) -> Event | None:
         """Return the next fetched event, or None if there is none."""
-        ready, reached = self._ready, self._delivered_up_to
-        while ready and not self._closed:
-            shard, version, event = ready.popleft()
-            if event is None:
-                reached[shard] = max(version, reached[shard])
-            elif version > reached[shard]:
-                kind, key, value = event
-                reached[shard] = version
-                return Event(KINDS[kind], key, listed_values(self._client._codec, [value])[0], version)
-        return None
+        if not self._ready or self._closed:
+            return None
+        shard, _, version, kind, key, value = self._ready[0]
+        if version > self._tokens[shard]:  # an interrupt has ended the fetch, which will be repeated
+            self._tokens[shard] = version
+        self._ready.popleft()
+        return Event(KINDS[kind], key, listed_values(self._client._codec, [value])[0], version)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._client!r}, {self.prefix!r}{', closed' if self._closed else ''})"
@@ -216,6 +216,9 @@ class AsyncWatch(WatchOperations, Awaiting):
     >>> asyncio.run(first())
     'green'
     """
+
+    def _current_tokens(self, layout: Layout) -> Generator[Step, Any, Tokens]:
+        return joint_tokens(self._client, self._prefix, layout)
 
     def __aiter__(self) -> Self:
         return self

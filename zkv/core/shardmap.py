@@ -217,7 +217,8 @@ class ShardMap:
             found: dict[int, list[int]] = defaultdict(list)
             for number, shard in enumerate(self.shards):
                 found[shard.primary].append(number)
-            self._by_primary.update((primary, array("H", numbers)) for primary, numbers in found.items())
+            # In one operation, because other threads of a client may read it.
+            self._by_primary.update({primary: array("H", numbers) for primary, numbers in found.items()})
         return self._by_primary
 
     @classmethod

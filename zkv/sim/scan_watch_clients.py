@@ -207,6 +207,8 @@ class _Watch(WatchOperations, RowWatch):
         return super()._handle_empty_reply(poll, call)
 
     def _check_events(self, call: Call) -> None:
+        if not any(call.columns()[1]):
+            return
         for token, version, events in zip(call.operands or (), *call.columns()[:2], strict=True):
             if events is not None and not all(token < at <= version for at in wire.unpack_u64(events[0])):
                 raise Violation("wrong-watch", f"events are not between the tokens {token} and {version}: {events}")

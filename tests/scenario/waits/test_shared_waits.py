@@ -281,7 +281,7 @@ def test_rule_55_marks_after_a_lost_reply_do_not_pass_its_events():
     bench.put("P", S3, "other")
     watch(bench, S2, token=token)
     bench.advance(REPLACED_MS + 10)
-    assert (outcome(events), events.columns()[0]) == (DOUBT, [token])
+    assert (outcome(events), list(events.columns()[0])) == (DOUBT, [token])
 
 
 def test_rule_55_lost_poll_is_sent_again():
@@ -410,7 +410,7 @@ def test_rule_55_write_that_is_lost_with_its_primary_is_never_shown():
     bench.put("P", S, "lost")
     bench.advance(MARKS_MS)
     bench.change(s="B")
-    assert (outcome(change), outcome(events), events.columns()[0]) == (DOUBT, DOUBT, [token])
+    assert (outcome(change), outcome(events), list(events.columns()[0])) == (DOUBT, DOUBT, [token])
 
 
 def test_rule_55_version_of_a_later_epoch_is_not_answered_with_older_data():

@@ -249,7 +249,7 @@ def test_unavailable_shard_is_polled_separately() -> None:
     assert watched.next() == Event("put", S, 1, 101)  # delivered at once, without waiting for shard 1
     assert len(watched.front_end.cancelled) == 1
     assert watched.next() is None
-    assert [poll.shards for poll in watched.watch._polls.values()] == [[0], [1]]
+    assert [list(poll.shards) for poll in watched.watch._polls.values()] == [[0], [1]]
 
 
 def test_early_empty_reply_causes_backoff(watched: WatchHarness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -266,7 +266,7 @@ def test_timed_out_polls_are_repeated_from_same_tokens(watched: WatchHarness) ->
     watched.harness.wait(2000.0)  # the poll timeout
     assert watched.next() is None
     assert watched.next() is None
-    assert [poll.shards for poll in watched.watch._polls.values()] == [[0], [1]]
+    assert [list(poll.shards) for poll in watched.watch._polls.values()] == [[0], [1]]
     assert watched.watch.position["versions"] == [100, 100]
 
 

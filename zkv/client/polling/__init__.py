@@ -1,7 +1,9 @@
 """How the client waits.
 
-interests   the one way to wait for items, changes and events, on any cluster
-polls       the tokens of a watch, and the polls that advance them; `zkv.client.watch` delivers the events
-key_watch   the watch of a set of keys
-first       `wait_any` and `wait_for_change`
+interests     the one way to wait for items, changes and events, on any cluster
+tokens        the tokens of a watch
+joint_starts  one request for the tokens of the asyncio watches that start together
+polls         the polls that advance them; `zkv.client.watch` delivers the events
+key_watch     the watch of a set of keys
+first         `wait_any` and `wait_for_change`
 """

@@ -124,12 +124,8 @@ async def wait_in_task(client: Any, interests: Sequence[Interest], wait_s: float
     return [wake_up is not None for wake_up in await client._run(wait_through_outage(client, interests, wait_s))]
 
 
-def waiting_watch(client: WaitingClient, watch: Many[Any]) -> Many[Any]:
-    """Make a WATCH wait for its events at the least cost, and return it."""
-    return _as_shared_wait(watch, LONGEST_WAIT_S) if client._shares_waits() else watch
-
-
-def _as_shared_wait(plan: Many[Any], wait_s: float) -> Many[Any]:
+def as_shared_wait(plan: Many[Any], wait_s: float) -> Many[Any]:
+    """Make a WATCH or an AWAIT wait through the shared polls, and return it."""
     plan.ack, plan.timeout_s = wire.SHARED_WAIT, wait_s + ANSWER_MS / 1000
     return plan
 
@@ -143,7 +139,7 @@ def _shared_plan(
         return list(map(_wake_up, *call.columns()[:3]))
 
     keys, details = [interest.key for interest in interests], list(map(_details, interests))
-    return _as_shared_wait(Many(operations.AWAIT, keys, finish, values=details, shards=shards), wait_s)
+    return as_shared_wait(Many(operations.AWAIT, keys, finish, values=details, shards=shards), wait_s)
 
 
 def _details(interest: Interest) -> GroupWait | tuple[int, bytes | None] | None:

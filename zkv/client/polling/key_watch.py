@@ -13,6 +13,7 @@ from zkv.client.events import events_of, oldest_tokens_plan, tokens_plan
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import FetchMap, FullClient, Procedure
 from zkv.client.polling.polls import Row, RowWatch
+from zkv.client.polling.tokens import Tokens, layout_of
 from zkv.client.results import StoredKey
 from zkv.core.keys import PARTITION_TYPES, is_tuple
 from zkv.core.shardmap import ShardMap, shards_of
@@ -44,7 +45,7 @@ class KeyWatch(RowWatch):
         plan = tokens_plan(manager, [NO_KEYS] * len(shards), shards, timeout_s)
         tokens = yield oldest_tokens_plan(manager, shards) if from_history else plan
         self._first_tokens = dict(zip(shards, tokens, strict=True))
-        self._start_at(shard_map, [0] * len(shard_map.shards))
+        self._start_at(shard_map, Tokens.zeros(layout_of(shard_map)))
         for shard in shards:
             self._watch_next_keys(shard)
 
@@ -52,12 +53,11 @@ class KeyWatch(RowWatch):
         self._watched.pop(shard, None)
         if keys := [key for key in self._later.pop(shard, ()) if key in self._shard_of]:
             alike = [key for key in keys if _kind_of(key) == _kind_of(keys[0])]
-            watched = set(alike if _common_prefix(alike) else keys[:1])
+            watched = set(alike if common_prefix(alike) else keys[:1])
             self._watched[shard], self._later[shard] = watched, [key for key in keys if key not in watched]
             if any(shard in poll.shards for poll in self._polls.values()):  # it has the prefix of other keys
                 self._give_up_polls()
             self._tokens[shard] = self._first_tokens[shard]
-            self._unpolled.add(shard)
 
     def discard(self, keys: Iterable[StoredKey]) -> None:
         """Stop watching these keys."""
@@ -69,16 +69,18 @@ class KeyWatch(RowWatch):
 
     def changes_steps(self, wait_s: float) -> Procedure[list[Row]]:
         """Wait up to `wait_s` for a reply from a node, and return the changes that have arrived."""
-        self._unpolled.intersection_update(self._watched)
         self._backoff = {shard: backoff for shard, backoff in self._backoff.items() if shard in self._watched}
         yield from self.wait_steps(wait_s)
         return self.take_rows()
+
+    def _is_whole(self, shards: int) -> bool:
+        return False
 
     def _watched_shards(self, shards: int) -> Sequence[int]:
         return list(self._watched)
 
     def _prefixes_of(self, shards: Sequence[int]) -> list[StoredKey]:
-        return [_common_prefix(self._watched.get(shard, [NO_KEYS])) for shard in shards]
+        return [common_prefix(self._watched.get(shard, [NO_KEYS])) for shard in shards]
 
     def _events_of(self, shard: int, value: Any) -> Sequence[tuple[int, int, Any, Any]]:
         if not (watched := self._watched.get(shard)):
@@ -92,7 +94,7 @@ def _kind_of(key: StoredKey) -> StoredKey:
     return key[: len(PARTITION_TYPES[0]) if is_tuple(key) else 0]
 
 
-def _common_prefix(keys: Any) -> StoredKey:
+def common_prefix(keys: Any) -> StoredKey:
     """Return the longest common prefix of some keys, which must all have the same type."""
     first, last = min(keys), max(keys)
     pairs = enumerate(zip(first, last, strict=False))

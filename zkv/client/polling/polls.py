@@ -10,14 +10,16 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from itertools import compress
 from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.events import events_of, tokens_plan, watch_plan
 from zkv.client.namespaces import only_shard, stored_key, user_key
-from zkv.client.plans import Begin, Cancel, FetchMap, FullClient, Pause, Step, WaitAny
-from zkv.client.polling.interests import LONGEST_WAIT_S, give_up, waiting_watch
+from zkv.client.plans import Begin, Cancel, FetchMap, FullClient, Many, Pause, Step, WaitAny
+from zkv.client.polling.interests import LONGEST_WAIT_S, as_shared_wait, give_up
+from zkv.client.polling.tokens import Group, Layout, Tokens, current_tokens, layout_of
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import call_error, error_of
 from zkv.core.client.calls import DENIED, REFUSED, Call, Failure
@@ -32,8 +34,6 @@ POLL_TIMEOUT_S: Final = 2.0
 """The timeout of an ordinary poll. It doubles with each failure, up to the client's timeout. Otherwise a process that
 needs longer than this to prepare the polls of all its watches would never send any of them in time.
 """
-SHARDS_AT_ONCE: Final = 1024
-"""The maximum number of shards in one request."""
 BACKOFF_S: Final = 0.05
 MAX_BACKOFF_S: Final = 0.25
 """The delay before a shard that did not reply is polled again. It doubles from `BACKOFF_S` up to this limit."""
@@ -48,6 +48,7 @@ ends the waits of all watches at once, and an ordinary request for each costs mu
 COMPLETE_REPLY_BYTES: Final = 60_000
 """A reply for a shard that is shorter than this was not truncated."""
 MAX_CATCH_UP_ROUNDS: Final = 64
+_NO_TOKENS: Final = Tokens(Layout(()), {})
 
 Row = tuple[Any, int, Any]
 """(key, version, encoded value) of a change. The value is None if the key was removed."""
@@ -65,6 +66,10 @@ class _Poll(NamedTuple):
         """Whether it is a shared wait, and not a request of its own."""
         return bool(self.pending.call.ack == wire.SHARED_WAIT)
 
+    def silent_tokens(self) -> Sequence[int]:
+        """Return the versions up to which its shards are known to have no events. Only a shared wait has any."""
+        return self.pending.connection.core.waits.tokens_of(self.pending.call) if self.is_shared else ()
+
 
 class _ShardReply(NamedTuple):
     """The part of a reply that concerns one shard."""
@@ -78,9 +83,13 @@ class _Fetched(NamedTuple):
     """An event that has been fetched but not yet delivered."""
 
     shard: int
+    before: int
+    """The token from which a watch gets this event next."""
     version: int
-    event: tuple[int, Key, Any] | None
-    """(kind, key, encoded value), or None for a marker that says that there are no further events up to `version`."""
+    kind: int
+    key: Key
+    value: Any
+    """The encoded value."""
 
 
 class WatchPolls:
@@ -95,15 +104,11 @@ class WatchPolls:
         """The shard of the partition that a tuple prefix names. The tokens of the other shards are not kept."""
         self._since = since
         self._cluster = 0
-        self._tokens: list[int] = []
+        self._tokens = _NO_TOKENS
         """For each shard, the version up to which events have been fetched. Empty until the watch has started."""
-        self._delivered_up_to: list[int] = []
-        """For each shard, the version up to which events have been delivered."""
         self._ready: deque[_Fetched] = deque()
-        self._polls: dict[tuple[int, bool, int], _Poll] = {}
-        """(primary, whether the shards are in backoff, group of shards) -> the poll in flight."""
-        self._unpolled: set[int] = set()
-        """The shards without a poll in flight."""
+        self._polls: dict[tuple[Group, bool], _Poll] = {}
+        """(group of shards, whether they are in backoff) -> the poll in flight."""
         self._backoff: dict[int, tuple[int, float]] = {}
         """Shard -> (number of consecutive failed polls, earliest time of the next poll)."""
         self._doubts: dict[int, tuple[int, int]] = {}
@@ -120,7 +125,6 @@ class WatchPolls:
                 poll.pending.connection.give_up_soon(poll.pending)
 
     def _close_steps(self) -> Generator[Step, Any, None]:
-        self._delivered_up_to = self._reached()
         self._closed = True
         yield Cancel([poll.pending for poll in list(self._polls.values())])
 
@@ -131,38 +135,46 @@ class WatchPolls:
 
         Raise WatchLost if `since` is from another cluster.
         """
+        since = self._since
         if self._tokens:
             return
         shard_map: ShardMap = yield FetchMap(None)
-        count = len(shard_map.shards)
-        self._only_shard = only = only_shard(self._client.namespace, self._prefix, count)
-        if self._since is None:
-            shards = self._watched_shards(count)
-            tokens = [0] * count
-            current = yield tokens_plan(self._client.manager, self._prefixes_of(shards), shards)
-            for shard, token in zip(shards, current, strict=True):
-                tokens[shard] = token
+        count, layout = len(shard_map.shards), layout_of(shard_map)
+        self._only_shard = only_shard(self._client.namespace, self._prefix, count)
+        if since is not None:
+            self._check_position(since, shard_map)
+            tokens = Tokens.from_list(layout, since["versions"])
+        elif self._is_whole(count) and self._client._shares_waits():
+            tokens = yield from self._current_tokens(layout)
         else:
-            tokens = list(self._since["versions"])
-            if (other := self._since.get("namespace")) != self._client.namespace:
-                raise UsageError(
-                    f"since= is a position in the namespace {other!r}, but this client's is "
-                    f"{self._client.namespace!r}: keep a separate position for each namespace"
-                )
-            if self._since["cluster"] != f"{shard_map.cluster:016x}" or len(tokens) != count:
-                raise WatchLost("since= is a position in a different cluster: start a new watch without since=")
-            if self._since.get("shard", only) != only:
-                raise UsageError(
-                    f"since= is the position of a watch of one partition, which does not cover {self.prefix!r}: "
-                    "keep a separate position for each prefix"
-                )
+            shards, tokens = self._watched_shards(count), Tokens.zeros(layout)
+            tokens.advance(shards, (yield tokens_plan(self._client.manager, self._prefixes_of(shards), shards)))
         self._start_at(shard_map, tokens)
 
-    def _start_at(self, shard_map: ShardMap, tokens: list[int]) -> None:
+    def _current_tokens(self, layout: Layout) -> Generator[Step, Any, Tokens]:
+        return current_tokens(self._client.manager, self._prefix, layout)
+
+    def _check_position(self, since: Mapping[str, Any], shard_map: ShardMap) -> None:
+        if (other := since.get("namespace")) != self._client.namespace:
+            raise UsageError(
+                f"since= is a position in the namespace {other!r}, but this client's is "
+                f"{self._client.namespace!r}: keep a separate position for each namespace"
+            )
+        if since["cluster"] != f"{shard_map.cluster:016x}" or len(since["versions"]) != len(shard_map.shards):
+            raise WatchLost("since= is a position in a different cluster: start a new watch without since=")
+        if since.get("shard", self._only_shard) != self._only_shard:
+            raise UsageError(
+                f"since= is the position of a watch of one partition, which does not cover {self.prefix!r}: "
+                "keep a separate position for each prefix"
+            )
+
+    def _start_at(self, shard_map: ShardMap, tokens: Tokens) -> None:
         self._cluster, self._map = shard_map.cluster, shard_map
-        self._unpolled = set(self._watched_shards(len(tokens)))
-        self._delivered_up_to = list(tokens)
-        self._tokens = tokens
+        self._tokens, self._since = tokens, None
+
+    def _is_whole(self, shards: int) -> bool:
+        """Return whether the watch requests the same prefix from all shards."""
+        return len(self._watched_shards(shards)) == shards
 
     def _watched_shards(self, shards: int) -> Sequence[int]:
         return range(shards) if self._only_shard is None else [self._only_shard]
@@ -218,7 +230,28 @@ class WatchPolls:
         for poll in list(self._polls.values()):
             self._advance_silently(poll)
         self._polls.clear()
-        self._unpolled = set(self._watched_shards(len(self._tokens)))
+
+    def _unpolled(self) -> set[int]:
+        """Return the shards without a poll in flight."""
+        return set(self._watched_shards(len(self._tokens))).difference(*(poll.shards for poll in self._polls.values()))
+
+    def _due_shards(self, now_s: float) -> Mapping[tuple[Group, bool], Sequence[int]]:
+        """Return the shards that need a poll now, by the key of that poll."""
+        layout, polls = self._tokens.layout, self._polls
+        if (
+            not self._backoff
+            and self._is_whole(len(self._tokens))
+            and all(poll.shards == layout.groups.get(group) for (group, _), poll in polls.items())
+        ):
+            polled = {group for group, _ in polls}
+            return {(group, False): shards for group, shards in layout.groups.items() if group not in polled}
+        due: dict[tuple[Group, bool], list[int]] = {}
+        for shard in sorted(self._unpolled()):
+            backoff = self._backoff.get(shard)
+            if backoff is None or backoff[1] <= now_s:
+                # Shards in backoff get a separate poll, so that they do not delay the others.
+                due.setdefault((layout.places[shard][0], backoff is not None), []).append(shard)
+        return due
 
     def _send_polls_steps(self, shard_map: ShardMap) -> Generator[Step, Any, None]:
         """Poll the unpolled shards of each primary that has no poll in flight.
@@ -228,65 +261,53 @@ class WatchPolls:
         are in backoff, is cancelled and replaced instead.
         """
         now_s = now_ms() / 1000
-        groups: dict[tuple[int, bool, int], list[int]] = {}
-        for shard in sorted(self._unpolled):
-            backoff = self._backoff.get(shard)
-            if backoff is None or backoff[1] <= now_s:
-                # Shards in backoff get a separate poll, so that they do not delay the others.
-                group = shard_map.shards[shard].primary, backoff is not None, shard // SHARDS_AT_ONCE
-                groups.setdefault(group, []).append(shard)
-        for group, shards in groups.items():
-            if (previous := self._polls.get(group)) is not None and (previous.is_shared or group[1]):
+        if (layout := layout_of(shard_map)) is not self._tokens.layout:
+            self._tokens = Tokens.from_list(layout, self._tokens.to_list())
+        for key, due in self._due_shards(now_s).items():
+            (group, is_in_backoff), shards = key, due
+            if (previous := self._polls.get(key)) is not None and (previous.is_shared or is_in_backoff):
                 self._advance_silently(previous)
-                shards.extend(set(previous.shards).difference(shards))
-                self._unpolled.update(previous.shards)
-                del self._polls[group]
+                shards = [*due, *previous.shards]
+                del self._polls[key]
                 yield Cancel([previous.pending])
-            if group not in self._polls:
-                tokens = [self._tokens[shard] for shard in shards]
-                failures = min(self._backoff.get(shards[0], (0, 0.0))[0], 10)
-                timeout_s = min(POLL_TIMEOUT_S * 2**failures, self._client.timeout_s)
-                plan = watch_plan(self._prefixes_of(shards), tokens, shards, _return_call, timeout_s)
-                pending = yield Begin(plan if group[1] else waiting_watch(self._client, plan))
-                self._polls[group] = _Poll(pending, shards, now_s)
-                self._unpolled.difference_update(shards)
+            if key not in self._polls:
+                whole = layout.groups[group]
+                if shards is not whole and len(shards) == len(whole) and set(shards).issuperset(whole):
+                    shards = whole
+                plan = self._poll_plan(shards, self._backoff.get(due[0]))
+                self._polls[key] = _Poll((yield Begin(plan)), shards, now_s)
+
+    def _poll_plan(self, shards: Sequence[int], backoff: tuple[int, float] | None) -> Many[Call]:
+        """Return a shared wait for some shards if possible, and otherwise an ordinary WATCH."""
+        tokens = self._tokens.select(shards)
+        if backoff is None and self._client._shares_waits():
+            prefixes = [self._prefix] if self._is_whole(len(self._tokens)) else self._prefixes_of(shards)
+            return as_shared_wait(watch_plan(prefixes, tokens, shards, _return_call, None), LONGEST_WAIT_S)
+        timeout_s = min(POLL_TIMEOUT_S * 2 ** min(backoff[0] if backoff else 0, 10), self._client.timeout_s)
+        return watch_plan(self._prefixes_of(shards), tokens, shards, _return_call, timeout_s)
 
     def _max_wait_s(self) -> float:
-        """Return how long the watch may sleep if no reply arrives."""
-        if not self._backoff and self._only_shares_waits():
-            return LONGEST_WAIT_S
+        """Return how long the watch may sleep after it has sent its polls, if no reply arrives."""
+        if not self._backoff and self._polls and all(poll.is_shared for poll in self._polls.values()):
+            return LONGEST_WAIT_S  # a shared wait never has a partial reply
         now_s = now_ms() / 1000
         age_s = min((now_s - poll.started_s for poll in self._polls.values() if not poll.is_shared), default=0.0)
-        delays = [self._backoff[shard][1] - now_s for shard in self._unpolled if shard in self._backoff]
-        return max(0.001, min(delays, default=max(CHECK_S, age_s / 2)))
-
-    def _only_shares_waits(self) -> bool:
-        """Return whether every shard has a shared wait, which never has a partial reply."""
-        return bool(self._polls) and not self._unpolled and all(poll.is_shared for poll in self._polls.values())
-
-    def _silent_tokens(self, poll: _Poll) -> Iterable[tuple[int, int]]:
-        """Return (shard, version) for the versions up to which a poll in `_polls` is known to have no events."""
-        tokens = poll.pending.connection.core.waits.tokens_of(poll.pending.call) if poll.is_shared else None
-        return zip(poll.shards, tokens or (), strict=False)
+        waiting = self._unpolled().intersection(self._backoff) if self._backoff else ()
+        return max(0.001, min((self._backoff[shard][1] - now_s for shard in waiting), default=max(CHECK_S, age_s / 2)))
 
     def _advance_silently(self, poll: _Poll) -> None:
         """Advance the tokens of a poll that is about to be given up, so that they stay within the history."""
-        for shard, token in self._silent_tokens(poll):
-            self._enqueue_events(shard, token, None)
+        if tokens := poll.silent_tokens():
+            self._tokens.advance(poll.shards, tokens)
 
     def _reached(self) -> list[int]:
         """Return the version of each shard up to which all events have been delivered."""
-        reached = list(self._delivered_up_to)
-        undelivered = set()
-        for shard, version, event in list(self._ready):
-            if event is not None:
-                undelivered.add(shard)
-            elif shard not in undelivered:
-                reached[shard] = max(reached[shard], version)
-        for poll in list(self._polls.values()):
-            for shard, token in self._silent_tokens(poll):
-                if shard not in undelivered:
-                    reached[shard] = max(reached[shard], token)
+        polls, reached = list(self._polls.values()), self._tokens.to_list()
+        for poll in polls:
+            for shard, token in zip(poll.shards, poll.silent_tokens(), strict=False):
+                reached[shard] = max(reached[shard], token)
+        for event in list(self._ready):  # last, because another thread queues events before it advances their tokens
+            reached[event.shard] = min(reached[event.shard], event.before)
         return reached
 
     def _collect_steps(self) -> Generator[Step, Any, None]:
@@ -304,19 +325,16 @@ class WatchPolls:
             if poll.is_shared:
                 if call.done:
                     self._handle_shared_reply(poll, call)
-                    self._unpolled.update(poll.shards)
                     del self._polls[group]
                     if (failure := call.failure) is not None and failure.kind == REFUSED:
                         refusal = failure
                 continue
             if call.done and self._handle_empty_reply(poll, call):
-                self._unpolled.update(poll.shards)
                 del self._polls[group]
                 continue
             replies = _shard_replies(call)
             if call.done or replies:
                 self._handle_reply(poll, call, replies)
-                self._unpolled.update(poll.shards)
                 del self._polls[group]
                 if not call.done:
                     yield Cancel([poll.pending])
@@ -327,13 +345,14 @@ class WatchPolls:
         """Queue the events of a shared wait, and put the shards into backoff about which it stays in doubt."""
         versions, values, statuses, _ = call.columns()
         is_retried = self._count_doubts(min(poll.shards), statuses) <= SHARED_RETRIES
-        rows = zip(poll.shards, call.operands or (), versions, values, statuses, strict=True)
-        for shard, before, version, events, status in rows:
-            if events is not None:
-                self._enqueue_events(shard, before, None)  # the token may be minutes old, and outside the history
-            if events is not None or version > self._tokens[shard]:
-                self._enqueue_events(shard, version, events)
-            if (status and not is_retried) or call.failures:
+        if call.operands is not None and len(versions) == len(poll.shards):  # unless it has failed before its start
+            for at in compress(range(len(values)), values):
+                # The watch's own token may be minutes old, and outside the history.
+                self._enqueue_events(poll.shards[at], call.operands[at], None)
+                self._enqueue_events(poll.shards[at], versions[at], values[at])
+            self._tokens.advance(poll.shards, versions)
+        if call.failures or not is_retried:
+            for shard in poll.shards if call.failures else compress(poll.shards, statuses):
                 self._backoff[shard] = 0, 0.0
 
     def _count_doubts(self, first_shard: int, statuses: Sequence[int]) -> int:
@@ -355,9 +374,7 @@ class WatchPolls:
             or now_ms() / 1000 - poll.started_s < BACKOFF_S
         ):
             return False
-        for shard, version in zip(poll.shards, versions, strict=True):
-            if version > self._tokens[shard]:
-                self._enqueue_events(shard, version, None)
+        self._tokens.advance(poll.shards, versions)
         return True
 
     def _handle_reply(self, poll: _Poll, call: Call, replies: Mapping[int, _ShardReply]) -> None:
@@ -382,6 +399,8 @@ class WatchPolls:
                 self._lost_shard = shard
             else:
                 self._enqueue_events(shard, reply.version, reply.value)
+        if not self._backoff:
+            self._backoff.clear()  # this frees its table
 
     def _is_fatal(self, failure: Failure) -> bool:
         """Return whether the failure of a poll is raised. Otherwise its shard is polled again."""
@@ -392,21 +411,13 @@ class WatchPolls:
 
         Raise ProtocolError if they are malformed.
         """
-        token = self._tokens[shard]
-        if value is None:
-            if version > token:
-                # There are no events up to this version. Mark it as delivered, unless earlier events are still queued.
-                if self._ready:
-                    self._ready.append(_Fetched(shard, version, None))
-                else:
-                    self._delivered_up_to[shard] = version
-                self._tokens[shard] = version
-            return
-        events = self._events_of(shard, value)
-        fetched = [_Fetched(shard, at, (kind, key, what)) for at, kind, key, what in events if at > token]
-        fetched.append(_Fetched(shard, max(version, token, *(change.version for change in fetched)), None))
-        self._ready.extend(fetched)
-        self._tokens[shard] = fetched[-1].version
+        token = old = self._tokens[shard]
+        for at, kind, key, encoded in () if value is None else self._events_of(shard, value):
+            if at > token:
+                self._ready.append(_Fetched(shard, token, at, kind, key, encoded))
+                token = at
+        if max(token, version) > old:
+            self._tokens[shard] = max(token, version)
 
     def _events_of(self, shard: int, value: Any) -> Sequence[tuple[int, int, Key, Any]]:
         namespace = self._client.namespace
@@ -458,7 +469,7 @@ class RowWatch(WatchPolls):
 
     def take_rows(self) -> list[Row]:
         """Remove and return the events that have been fetched."""
-        rows = [(event[1], version, event[2]) for _, version, event in self._ready if event is not None]
+        rows = [(event.key, event.version, event.value) for event in self._ready]
         self._ready.clear()
         return rows
 

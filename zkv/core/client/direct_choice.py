@@ -21,8 +21,13 @@ def suits_direct(attempt: BatchAttempt) -> bool:
     if len(attempt.indices) > DIRECT_BATCH_OPS or attempt.number > 1:  # a node lets a retry wait long for a lock
         return False
     if isinstance(op, int):
-        return op in DIRECT_OPS
+        return op in DIRECT_OPS or starts_watch(op, attempt.batch.wire_values)
     return DIRECT_OPS.issuperset(op) and not (operations.GET in op and _overwrites_read(attempt))
+
+
+def starts_watch(op: int | bytes, values: object) -> bool:
+    """Return whether operations ask for the current tokens of the shards that their values list."""
+    return op == operations.WATCH and values is not None
 
 
 def _overwrites_read(attempt: BatchAttempt) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core import operations
 from zkv.core.client.calls import Batch, BatchAttempt, Call
-from zkv.core.client.direct_choice import DIRECT_OPS
+from zkv.core.client.direct_choice import DIRECT_OPS, starts_watch
 from zkv.core.client.fast_path import CLOCK_MS, is_long
 from zkv.core.client.links import DirectRequest
 from zkv.core.client.sending import Sender
@@ -59,9 +59,9 @@ class FastBatches:
         state, op, primaries = self.state, call.op, self.router.primaries
         if (
             not 1 < call.count <= FAST_BATCH_OPS
-            or not (op in _OPS if isinstance(op, int) else _OPS.issuperset(op))
+            or not ((op in _OPS or call.shards is not None) if isinstance(op, int) else _OPS.issuperset(op))
             or (isinstance(op, bytes) and operations.GET in op and len(set(call.keys)) < call.count)
-            or call.shards is not None
+            or (call.shards is not None and not (starts_watch(op, call.values) and max(call.shards) < len(primaries)))
             or not primaries
             or ((state.gate.closed_ops or state.gate.holds_keys) and state.gate.missing(call))
             or (call.values is not None and any(map(is_long, call.values)))
@@ -70,7 +70,7 @@ class FastBatches:
         shards: list[int] = []
         groups: dict[int, list[int]] = {}
         for position, key in enumerate(call.keys):
-            shards.append(shard := shard_of(key, len(primaries)))
+            shards.append(shard := shard_of(key, len(primaries)) if call.shards is None else call.shards[position])
             groups.setdefault(primaries[shard], []).append(position)
         parts, out, watermark = {}, [], self.router.next_number  # no other call is open
         for boot, positions in groups.items():

@@ -42,6 +42,11 @@ BLOCKING_RELEASE_WAIT_MS: Final = 5.0
 """How long `close` may block the loop to release the results that `release_results` has not released."""
 
 
+def _retrieve_exception(future: asyncio.Future[None]) -> None:
+    if not future.cancelled():
+        future.exception()  # otherwise the loop warns of an exception that was never awaited
+
+
 class AsyncPendingCall:
     """A call that runs in the background, whether or not a coroutine awaits it."""
 
@@ -130,12 +135,7 @@ class AsyncConnection(BaseConnection):
     def begin(self, call: Call, handle: ClientHandle) -> AsyncPendingCall:
         """Start a call without waiting for it. The event loop completes it."""
         self._start(call, handle)
-
-        def over(future: asyncio.Future[None]) -> None:
-            if not future.cancelled():
-                future.exception()  # retrieve it, or the loop warns of an exception that was never awaited
-
-        call.waiter.add_done_callback(over)
+        call.waiter.add_done_callback(_retrieve_exception)
         return AsyncPendingCall(self, call)
 
     def _start(self, call: Call, handle: ClientHandle) -> None:

@@ -29,7 +29,7 @@ from zkv.core.node.requests.replies import MAX_REPLY_BYTES
 from zkv.core.node.serving import cache_grants, scan
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.storage import chores, debts, ledger, locks, sessions, split_dict, timing_wheel
-from zkv.core.node.waits import watch
+from zkv.core.node.waits import prefixes, recent_keys, watch
 from zkv.core.placement import rearrange
 from zkv.core.protocol.cached_reads import KEY_LEASE_MS, NODE_LEASE_MS
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, RUN_ENTRIES
@@ -98,6 +98,9 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         chosen.append((locks.FinishedIntents, "add", lambda *_: None))
     chosen.append((committer, "IDLE_MS", copy.choice((committer.IDLE_MS, committer.GATHER_MS))))  # for slow links
     chosen.append((commit_groups, "MAX_MEMBERS", copy.choice((3, *[commit_groups.MAX_MEMBERS] * 3))))
+    chosen.append((prefixes, "FEW_SHARDS", copy.choice((0, 0, prefixes.FEW_SHARDS))))
+    chosen.append((recent_keys, "KEYS_AT_ONCE", copy.choice((3, recent_keys.KEYS_AT_ONCE))))
+    chosen.append((recent_keys, "MAX_KEYS", copy.choice((20, recent_keys.MAX_KEYS))))
     with overridden(chosen):
         yield
 

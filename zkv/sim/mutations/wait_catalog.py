@@ -19,6 +19,7 @@ from zkv.core.node.waits.audiences import Audience
 from zkv.core.node.waits.interests import Round
 from zkv.core.node.waits.keys import KeyInterest
 from zkv.core.node.waits.prefixes import PrefixInterests
+from zkv.core.node.waits.recent_keys import RecentKeys
 from zkv.core.node.waits.subscriptions import Subscriptions
 from zkv.core.node.waits.watch import Watches
 from zkv.core.protocol import wire
@@ -82,6 +83,12 @@ def rule_55_long_round_takes_present_marks(patch: Patch) -> None:
 def rule_55_writes_forgotten_before_all_have_seen_them(patch: Patch) -> None:
     """A write under a prefix replaces the earlier ones, although a watch has not caught up with them."""
     patch.set(Audience, "is_seen_by_all", lambda self: True)
+
+
+@mutation
+def rule_55_index_trusted_beyond_its_runs(patch: Patch) -> None:
+    """A new watch skips the shards whose events are not in the index of recent keys."""
+    patch.set(RecentKeys, "_extend", lambda self, tokens: set())
 
 
 @mutation

@@ -1,20 +1,26 @@
 """Give a call that waits its results, and keep the recent results that other calls may ask for.
 
-A shared WATCH gets the columns of an ordinary one. A shared AWAIT gets the version 1 for each key that has fired, and
-for a key whose change was awaited, a `Changed`. The status NOT_READY means that an ordinary request must find out.
-The operands of a finished WATCH advance to the last tokens that are known to lie before its events.
+A shared WATCH gets the columns of an ordinary one, with a row for each shard even if it has only one prefix.
+
+A shared AWAIT gets the version 1 for each key that has fired, and for a key whose change was awaited, a `Changed`. The
+status NOT_READY means that an ordinary request must find out. The operands of a finished WATCH advance to the last
+tokens that are known to lie before its events.
 """
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Hashable, Sequence
+from functools import lru_cache
+from itertools import repeat
 from typing import Final, NamedTuple
 
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.waits.subscription import UNFIRED, Interest
+from zkv.core.client.waits.token_columns import Patched, column_of, later_of
 from zkv.core.protocol import wire
-from zkv.core.protocol.waits import KEY, PREFIX
+from zkv.core.protocol.waits import KEY
 
 RECENT_MS: Final = 2000.0
 RECENT_BYTES: Final = 8 * 1024 * 1024
@@ -34,12 +40,14 @@ class Changed(NamedTuple):
     received_ms: float
 
 
-def silent_tokens(call: Call, shares: Sequence[Share]) -> list[int]:
+def silent_tokens(call: Call, shares: Sequence[Share]) -> array[int]:
     """Return the tokens of a WATCH, advanced as far as it is known to have no events."""
-    tokens, shards = list(call.operands or ()), call.shards or ()
+    tokens, shards = array("Q", call.operands or ()), call.shards or ()
     for interest, positions in shares:
         marks = interest.marks or interest.subscription.marks
-        if interest.number <= marks.number:
+        if interest.number <= marks.number and marks.tokens:
+            if len(shares) == 1:
+                return array("Q", later_of(tokens, list(map(marks.tokens.get, shards, repeat(0)))))
             for at in positions:
                 tokens[at] = max(tokens[at], marks.tokens.get(shards[at], 0))
     return tokens
@@ -47,42 +55,57 @@ def silent_tokens(call: Call, shares: Sequence[Share]) -> list[int]:
 
 def store_results(call: Call, shares: Sequence[Share]) -> None:
     """Put the state of its interests into the columns of a call."""
-    is_watch = any(interest.fields[0] == PREFIX for interest, _ in shares)
-    versions = silent_tokens(call, shares) if is_watch else [0] * call.count
+    if call.op == operations.WATCH:
+        _store_events(call, shares)
+        return
+    versions, statuses = [0] * call.count, [wire.OK] * call.count
     values: list[object] = [None] * call.count
-    statuses = [wire.OK] * call.count
+    for interest, (at,) in shares:
+        if not interest.result:
+            versions[at], statuses[at] = 1, wire.NOT_READY
+        elif interest.result is not UNFIRED:
+            versions[at], values[at] = 1, interest.result if interest.fields[0] == KEY else None
+    call.store_columns(versions, values, statuses)
+
+
+def _store_events(call: Call, shares: Sequence[Share]) -> None:
+    assert call.shards is not None and call.operands is not None
+    versions, statuses = silent_tokens(call, shares), bytearray(len(call.shards))
+    values: dict[int, object] = {}
     before: dict[int, int] = {}
     for interest, positions in shares:
-        if interest.result is UNFIRED:
-            continue
         if not interest.result:
             for at in positions:
-                statuses[at], versions[at] = wire.NOT_READY, versions[at] if is_watch else 1
-        elif is_watch:
-            assert call.shards is not None and call.operands is not None
-            position_of = {call.shards[at]: at for at in positions}
+                statuses[at] = wire.NOT_READY
+        elif interest.result is not UNFIRED:
+            position_of = _positions_in(wire.pack_u16(call.shards))
             for shard, token, events in interest.result:
                 at = position_of[shard]
-                versions[at], values[at] = max(token, call.operands[at]), events
+                versions[at] = max(token, call.operands[at])
                 if events is not None:
+                    values[at] = events
                     marks = interest.subscription.marks  # still those of the reply before
                     before[at] = marks.tokens.get(shard, 0) if interest.number <= marks.number else 0
-        else:
-            (at,) = positions
-            versions[at], values[at] = 1, interest.result if interest.fields[0] == KEY else None
-    if is_watch and call.operands is not None:
-        tokens = list(versions)
-        for at, token in before.items():
-            tokens[at] = max(token, call.operands[at])
-        call.operands = tokens
-    call.store_columns(versions, values, statuses)
+    reached = column_of(versions)
+    call.store_columns(reached, Patched(_no_events(len(reached)), values), statuses)
+    call.operands = Patched(reached, {at: max(token, call.operands[at]) for at, token in before.items()})
+
+
+@lru_cache(16)
+def _positions_in(packed_shards: bytes) -> dict[int, int]:
+    return {shard: at for at, shard in enumerate(wire.unpack_u16(packed_shards))}
+
+
+@lru_cache(16)
+def _no_events(count: int) -> Sequence[None]:
+    return (None,) * count
 
 
 def store_doubt(call: Call) -> None:
     """Make the result of a call say that an ordinary request must find out about all its interests."""
-    versions = call.operands if call.op == operations.WATCH else None
+    versions = (call.operands if call.op == operations.WATCH else None) or [1] * call.count
     call.failures = {}
-    call.store_columns(versions or [1] * call.count, [None] * call.count, [wire.NOT_READY] * call.count)
+    call.store_columns(versions, [None] * len(versions), [wire.NOT_READY] * len(versions))
 
 
 def store_recent(call: Call, position: int, result: Changed) -> None:

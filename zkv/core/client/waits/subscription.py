@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
-from zkv.core.protocol.waits import HOLD_MS, MAX_CHANGES, Poll
+from zkv.core.protocol.waits import HOLD_MS, MAX_CHANGES, PREFIX, Poll
 
 REQUEST_BYTES: Final = 64 * 1024
 """A poll adds no further interest once it has this size."""
@@ -49,7 +49,7 @@ class Interest:
     ) -> None:
         self.subscription, self.id, self.created_ms = subscription, name, now_ms
         self.fields = fields
-        """Its kind, its key and their details, as they are sent."""
+        """Its kind, its key and their details."""
         self.identity = identity
         """What other calls must have in common with it to share it, or None."""
         self.calls: dict[Call, None] = {}
@@ -58,6 +58,13 @@ class Interest:
         self.result: Any = UNFIRED
         self.marks: Marks | None = None
         """The marks that have come with its result."""
+
+    def row(self) -> Sequence[Any]:
+        """Return it as it is sent. The columns of a watch are packed only now, because it shares them with others."""
+        if self.fields[0] != PREFIX:
+            return self.id, *self.fields
+        _, prefix, shards, tokens = self.fields
+        return self.id, PREFIX, prefix, wire.pack_u16(shards), wire.pack_u64(tokens)
 
 
 class Subscription:
@@ -110,6 +117,7 @@ class Subscription:
     def take_answered(self, now_ms: float) -> SentPoll:
         """Remove and return the oldest poll, which is done."""
         poll, self.overdue_ms = self.polls.popleft(), inf
+        poll.call.batches = []  # break a reference cycle, so that the request is freed immediately
         if now_ms > poll.call.started_ms + HOLD_MS + ANSWER_MS:
             self._late_ms = now_ms
         return poll
@@ -127,8 +135,8 @@ class Subscription:
             if len(added) == MAX_CHANGES or size >= REQUEST_BYTES:
                 break
             interest.number = self._number
-            added.append((interest.id, *interest.fields))
-            size += sum(len(field) for field in interest.fields if isinstance(field, str | bytes))
+            added.append(interest.row())
+            size += sum(len(field) for field in added[-1] if isinstance(field, str | bytes))
         for name, *_ in added:
             del self._added[name]
         removed, self._removed = self._removed[:MAX_CHANGES], self._removed[MAX_CHANGES:]

@@ -2,7 +2,7 @@
 
 Such a call is never sent. Its operations become interests at the primaries of their shards, and it finishes when one of
 them fires. Each value of an AWAIT is None to wait for an item, a `GroupWait` to wait for an entry of a consumer group,
-or `(version, call)` to wait for a change. A WATCH has its usual columns.
+or `(version, call)` to wait for a change. A WATCH has its usual columns, or one prefix for all its shards.
 
 The time of a call is over `ANSWER_MS` before its deadline. Invariant: it finishes without a result only when each of
 its nodes has answered a poll that was sent after that time.
@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
-from itertools import count
+from itertools import count, cycle
 from math import inf
 from typing import Any, Final
 
@@ -33,6 +33,7 @@ from zkv.core.client.waits.results import (
     store_results,
 )
 from zkv.core.client.waits.subscription import ANSWER_MS, UNFIRED, Interest, Marks, Subscription
+from zkv.core.columns import picker
 from zkv.core.limits import WAITS
 from zkv.core.protocol import wire
 from zkv.core.protocol.waits import FULL, ITEM, KEY, PREFIX, Fired, GroupWait
@@ -102,7 +103,7 @@ class Waits:
         return tokens if is_silent else call.operands  # otherwise the marks may have passed its events meanwhile
 
     def _finish_by(self, call: Call, due_ms: float) -> None:
-        if len(self._deadlines) > 2 * len(self.calls) + 64:
+        if len(self._deadlines) > 1.125 * len(self.calls) + 64:  # the finished calls still hold their results
             self._deadlines = [entry for entry in self._deadlines if entry[2] in self.calls]
             heapify(self._deadlines)
         heappush(self._deadlines, (due_ms, next(self._numbers), call))
@@ -344,10 +345,14 @@ def _interests_of(call: Call, shard_map: ShardMap) -> Iterator[tuple[int, Sequen
             fields = (KEY if is_change else ITEM, key, *details)
             yield entries[shards[at]].primary, fields, fields if is_change else None, (at,)
         return
+    tokens, boot = call.operands or (), entries[shards[0]].primary
+    own = shard_map.by_primary[boot]
+    if call.count == 1 and (len(shards) == 1 or shards == own or set(shards) <= set(own)):
+        yield boot, (PREFIX, call.keys[0], shards, tokens), None, range(len(shards))
+        return
     groups: dict[tuple[int, Any], list[int]] = defaultdict(list)
-    for at, (shard, prefix) in enumerate(zip(shards, call.keys, strict=True)):
+    for at, (shard, prefix) in enumerate(zip(shards, cycle(call.keys), strict=False)):
         groups[entries[shard].primary, prefix].append(at)
-    tokens = call.operands or ()
     for (boot, prefix), positions in groups.items():
-        packed = wire.pack_u16([shards[at] for at in positions]), wire.pack_u64([tokens[at] for at in positions])
-        yield boot, (PREFIX, prefix, *packed), None, positions
+        pick = picker(positions)
+        yield boot, (PREFIX, prefix, pick(shards), pick(tokens)), None, positions

@@ -16,12 +16,12 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import compress, islice, repeat
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from zkv.core.columns import has_none
+from zkv.core.columns import has_none, picker
 from zkv.core.keys import INTERNAL_PREFIX
 from zkv.core.node.sizes import size_of
 from zkv.core.operations import RENEWED
@@ -126,6 +126,8 @@ class History:
         self._inherited: dict[int, _Inheritance] = {}
         """Shard -> its history from before the current copy."""
         self._inherited_bytes = 0
+        self._floors: dict[int, int] = {}
+        """The results of `floor` since a floor last changed."""
         self.restored: set[int] = set()
         """The shards whose current copy is known to come from a backup."""
         self.tracks: dict[int, Track] = {}
@@ -138,6 +140,7 @@ class History:
         """
         if not self._segments or self._segments[-1].bytes >= self._segment_bytes:
             self._segments.append(_Segment(self._count, dict(positions)))
+            self._floors.clear()
             if len(self._segments) > SEGMENTS:
                 self._to_free += self._segments.popleft().parts
                 self._trim()
@@ -157,6 +160,7 @@ class History:
     def begin(self, shard: int, version: int) -> None:
         """Restart the history of `shard` at `version`, because its copy was cleared or newly created."""
         self._begun[shard] = self._count, version
+        self._floors.clear()
         self.restored.discard(shard)
         self._drop_inherited(shard)
         track = self.tracks.pop(shard, None)
@@ -175,6 +179,14 @@ class History:
         inherited = self._inherited.get(shard)
         return version if inherited is None else inherited.floor
 
+    def floors(self, shards: Sequence[int]) -> Sequence[int]:
+        """Return the floor of each of these shards."""
+        try:
+            return picker(shards)(self._floors)
+        except KeyError:
+            self._floors.update(zip(shards, map(self.floor, shards), strict=True))
+            return picker(shards)(self._floors)
+
     def _reaches_back_to(self, number: int) -> bool:
         """Return whether every part from `number` on is still kept."""
         return not self._segments or self._segments[0].first <= number
@@ -189,6 +201,7 @@ class History:
         number, version = self._begun.get(shard, (0, 0))
         if floor >= version or not self._reaches_back_to(number):
             return  # nothing to add, or the start of this copy's history has already been dropped
+        self._floors.clear()
         inherited = self._inherited.get(shard)
         if inherited is None or inherited.upto < floor:  # the sender has dropped the events in between
             self._drop_inherited(shard)

@@ -6,6 +6,7 @@
 - `keys`: the interests in a change of one key, which followers of streams have.
 - `prefixes`: the interests of watches.
 - `audiences`: the watches of each prefix, and the writes under it.
+- `recent_keys`: the shards in which a watch may have missed events between two polls.
 
 A write finds its interests by its key, so its cost does not depend on the others. A step examines only a
 portion of the interests that writes have woken (`watch.STEP_WORK`).

@@ -74,6 +74,8 @@ class Subscription:
         """(id, result) of the interests of the last poll that were not added."""
         self.marks: dict[int, int] = {}
         """Shard that a watch has named -> the last mark that the client has got for it, or 0."""
+        self.marked_shards = 0
+        """A bit for each of those shards."""
         self.marked_ms = 0.0
         self.marked_writes = 0
         """When the marks were sent, and the node's count of writes that they cover."""

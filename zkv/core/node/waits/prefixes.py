@@ -1,22 +1,35 @@
 """Tell clients about the events under the prefixes that they watch (SAFETY 55).
 
 A silent watch has no tokens here. When it has been woken, it catches up with the writes that its audience has noted,
-and each makes its shard *suspect* for that watch. So is a shard whose token is behind when the watch is added.
-Invariant: a watch that has caught up has no event outside the spans of its suspect shards.
+and each makes its shard *suspect* for that watch. So is a shard whose token is behind when the watch is added, unless
+`recent_keys` rules it out. Invariant: a watch that has caught up has no event outside the spans of its suspect shards.
 
 The client's tokens advance by *marks*, which are committed positions, and which all watches of a client share.
 """
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Iterable, Sequence
-from typing import Any
+from functools import lru_cache
+from itertools import compress
+from operator import ne
+from typing import Any, Final
 
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.waits.audiences import Audiences
 from zkv.core.node.waits.interests import SILENT, UNCOMMITTED, Interest, Subscription
+from zkv.core.node.waits.recent_keys import RecentKeys
 from zkv.core.node.waits.watch import SHARD_WORK, Watches
 from zkv.core.protocol.messages import WritesPart
+
+FEW_SHARDS: Final = 8
+"""A watch that is behind in at most this many shards searches them without the help of `recent_keys`."""
+
+
+@lru_cache(8)
+def _bits_of(shards: tuple[int, ...]) -> int:
+    return sum(1 << shard for shard in set(shards))
 
 
 class PrefixInterests:
@@ -25,6 +38,7 @@ class PrefixInterests:
     def __init__(self, watches: Watches) -> None:
         self.state, self.watches = watches.state, watches
         self.audiences = Audiences()
+        self.recent_keys = RecentKeys(watches)
         self._samples: dict[int, int] = {}
         """Shard -> a position that was not committed when a mark was wanted. A busy shard's last one never is."""
 
@@ -57,15 +71,16 @@ class PrefixInterests:
         return marks, is_complete
 
     def forget(self, shards: Iterable[int]) -> None:
-        """Forget the samples of shards that are no longer served here. They may never be committed."""
+        """Forget the samples and keys of shards that are no longer served here. They may never be committed."""
         for shard in shards:
             self._samples.pop(shard, None)
+            self.recent_keys.clear()
 
 
 class PrefixInterest(Interest):
     """A watch of one prefix in some shards."""
 
-    __slots__ = ("_audience", "_counter", "_index", "_shards", "_suspects")
+    __slots__ = ("_audience", "_behind", "_counter", "_index", "_shards", "_suspects")
 
     def __init__(
         self, subscription: Subscription, row: tuple[int, Key, Sequence[int], Sequence[int]], index: PrefixInterests
@@ -73,26 +88,38 @@ class PrefixInterest(Interest):
         name, prefix, shards, tokens = row
         super().__init__(subscription, name, prefix)
         self._index = index
-        self._shards = sum(1 << shard for shard in set(shards))
+        self._shards = _bits_of(tuple(shards))
         """A bit for each."""
-        self.size += max(shards) // 8
-        self._suspects = {
-            shard: [token, current]
-            for shard, token in zip(shards, tokens, strict=True)
-            if token != (current := index.token_of(shard))
-        }
+        self.size += (self._shards.bit_length() - 1) // 8
+        self._behind: list[Sequence[int]] = []
+        """Until its first examination, the shards in which it was behind, its tokens there, and the current ones."""
+        if tokens != (current := index.watches.current_tokens(shards)[0]):
+            differs = list(map(ne, tokens, current))
+            self._behind = [array("Q", list(compress(column, differs))) for column in (shards, tokens, current)]
+        self._suspects: dict[int, list[int]] = {}
         """Shard -> [the version up to which it has no event, the version up to which it may have one]."""
         self._audience = index.audiences.join(self)
         self._counter = index.watches.primary.counter
         """The primary's version counter when it last caught up. Later writes have greater ones, in all shards."""
-        for shard in shards:
-            subscription.marks.setdefault(shard, 0)
-        if self._suspects:
+        if self._shards & ~subscription.marked_shards:
+            subscription.marked_shards |= self._shards
+            for shard in shards:
+                subscription.marks.setdefault(shard, 0)
+        if self._behind:
             subscription.marked_writes = -1  # the client's tokens are behind
             subscription.wake(self)
 
     def is_in(self, shard_bits: int) -> bool:
         return bool(self._shards & shard_bits)
+
+    def _find_first_suspects(self) -> None:
+        """Make the shards suspect that may have had events before the watch was added."""
+        (shards, tokens, lasts), self._behind = map(list, self._behind), []
+        spans: Iterable[tuple[int, int, int]] = zip(shards, tokens, lasts, strict=True)
+        if len(shards) > FEW_SHARDS:
+            suspects = self._index.recent_keys.suspects(self.key, shards, tokens, lasts)
+            spans = compress(spans, map(suspects.__contains__, shards))
+        self._suspects = {shard: [token, last] for shard, token, last in spans}
 
     def _catch_up(self) -> None:
         """Make the shards suspect in which the audience has noted writes since the last time."""
@@ -110,6 +137,8 @@ class PrefixInterest(Interest):
         self._counter, audience.quiet[self] = watches.primary.counter, None
 
     def examine(self, room_bytes: int) -> tuple[Any, int]:
+        if self._behind:
+            self._find_first_suspects()
         if self not in self._audience.quiet:
             self._catch_up()
         watches = self._index.watches

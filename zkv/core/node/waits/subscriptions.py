@@ -154,6 +154,8 @@ class Subscriptions:
         self.awake.pop(subscription, None)
         for interest in list(subscription.interests.values()):
             self._remove(interest)
+        if not self._by_client:
+            self._prefixes.recent_keys.clear()
 
     def _before_write(self, part: WritesPart) -> None:
         if self._lines.has_groups:  # a plain delete or put can end a group too

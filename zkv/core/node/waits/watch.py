@@ -26,6 +26,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
+from zkv.core.columns import picker
 from zkv.core.epochs import COUNTER_BASE
 from zkv.core.namespaces import hidden_from, identity_of, is_shown
 from zkv.core.node.replication.primary import Primary
@@ -99,6 +100,9 @@ class Watches:
         """Whether a shard has been added to them since the round began."""
         self._timeout_ms = inf
         """No request times out before this, except those in `_round`."""
+        self._last_query: object = None
+        self._last_tokens: tuple[list[int], bytes] = [], b""
+        """The shards and the state for which `current_tokens` was last called, and its result."""
         self.work = 0
         """Counts the work on all kinds of waits. Each component that examines one adds to it."""
         self.found: dict[Hashable, Found] = {}
@@ -159,6 +163,15 @@ class Watches:
             return token
         self.primary.depend_on_shard(waits, shard)
         return max(self.state.storage.store.positions[shard], self.state.storage.history.floor(shard))
+
+    def current_tokens(self, shards: Sequence[int]) -> tuple[list[int], bytes]:
+        """Return the tokens of a watch that has seen every write to some active shards, as a list and packed."""
+        if (query := (self.primary.counter, self.state.map.version, shards)) != self._last_query:
+            storage = self.state.storage
+            pairs = zip(picker(shards)(storage.store.positions), storage.history.floors(shards), strict=True)
+            tokens = [position if position > floor else floor for position, floor in pairs]
+            self._last_query, self._last_tokens = query, (tokens, wire.pack_u64(tokens))
+        return self._last_tokens
 
     def take_polls(self, is_ended: Callable[[Address], bool]) -> list[PendingReply]:
         """Remove the requests whose routes `is_ended` selects, and return their unsent replies."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
+from itertools import chain
 
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker, blocker_of_prefixes
@@ -12,24 +14,36 @@ from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanReply
 from zkv.core.node.waits.watch import Watches
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
 
+_unpack_shards = lru_cache(4)(wire.unpack_u16)
+"""All clients send the same lists until the map changes."""
+
 
 class WatchHandler(PrimaryHandler):
-    """Serves watches. The keys of a request are prefixes, its operands are tokens, and `ack` selects how it waits."""
+    """Serves watches. The keys of a request are prefixes, its operands are tokens, and `ack` selects how it waits.
+
+    The values of a request that starts a watch may list shards. It gets their tokens if all of them are served here.
+    """
 
     def __init__(self, admission: Admission, watches: Watches, steps: StepExecutor) -> None:
         super().__init__(admission)
         self._watches, self._steps = watches, steps
 
     def validate(self, request: ClientRequest) -> ClientRequest:
-        """Check the prefixes and the tokens."""
+        """Check the prefixes and the tokens, and unpack the lists of shards."""
         if len(set(request.shards)) != len(request.shards):
             raise Malformed("invalid watch: a shard is listed more than once")
         validation.check_shard_read(self.state.settings, request, "a watch needs tokens")
-        return request
+        if request.values is None:
+            return request
+        is_start = set(request.operands or ()) == {wire.NOW} and set(map(type, request.values)) == {bytes}
+        if not is_start or sum(map(len, request.values)) > self.state.settings.shards * wire.ONE_U16.size:
+            raise Malformed("invalid watch: only its start may list shards, and at most those of the cluster")
+        return request._replace(values=list(map(_unpack_shards, request.values)))
 
     def ends_idle_mode(self, request: ClientRequest) -> bool:
         """Return False for an idle long poll that this node can continue from its history.
@@ -52,7 +66,8 @@ class WatchHandler(PrimaryHandler):
         elif admission.waits_for_takeover(request) or self._waits_for_writes(request, reply):
             return
         elif admission.is_served(request):
-            self._poll(request, reply, wire.WATCH_NO_WAIT if is_immediate else wire.ACK_DEFAULT)
+            if request.values is None or not self._start(request, reply):
+                self._poll(request, reply, wire.WATCH_NO_WAIT if is_immediate else wire.ACK_DEFAULT)
         elif is_immediate:
             admission.refuse(reply, wire.NOT_READY)  # returning tokens alone would imply that there are no events
         else:
@@ -77,7 +92,20 @@ class WatchHandler(PrimaryHandler):
         """
         if wire.NOW not in (request.operands or ()):
             return None
-        return blocker_of_prefixes(self.primary, request.keys, request.shards)._replace(is_strict=False)
+        shards = list(chain(request.shards, *request.values or ()))
+        return blocker_of_prefixes(self.primary, request.keys, shards)._replace(is_strict=False)
+
+    def _start(self, request: ClientRequest, reply: PendingReply) -> bool:
+        """Reply with the current tokens of the listed shards once they are committed, or else return False."""
+        tokens = MultiScanReply(reply.route, reply.request, reply.attempt, request.values or (), reply.deadline_ms)
+        if not self.primary.covers(tokens.shards):
+            return False
+        tokens.timing = reply.timing
+        tokens.values = [self._watches.current_tokens(shards)[1] for shards in tokens.shard_lists]
+        waits: dict[ReplicaGroup, int] = {}
+        self.primary.depend_on_groups(waits, tokens.shards)
+        self.primary.reply_after_commit(tokens, waits)
+        return True
 
     def _poll(self, request: ClientRequest, reply: PendingReply, wait: int) -> None:
         self.state.timer.request()

@@ -1,0 +1,59 @@
+"""Let the watches that an `AsyncClient` starts in one turn of its event loop share the request for their tokens.
+
+A watch joins only a request that has not been sent yet, so its tokens cover every write that preceded its start. The
+request names the common prefix of the watches, and so waits for the prepared writes under each of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from copy import copy
+
+from zkv.client.plans import ClientIdentity, Invoke, Pause, Procedure
+from zkv.client.polling.key_watch import common_prefix
+from zkv.client.polling.tokens import Layout, Tokens, current_tokens
+from zkv.client.results import StoredKey
+from zkv.core.keys import is_tuple
+from zkv.core.namespaces import owner_of
+from zkv.errors import ZkvError
+
+
+class _Start:
+    """A request for tokens, which the first of its watches sends."""
+
+    def __init__(self, prefix: StoredKey) -> None:
+        import asyncio
+
+        self.prefixes, self.ended = [prefix], asyncio.Event()
+        self.outcome: Tokens | ZkvError | None = None
+
+
+_unsent: dict[Hashable, _Start] = {}
+
+
+def joint_tokens(client: ClientIdentity, prefix: StoredKey, layout: Layout) -> Procedure[Tokens]:
+    """Do what `current_tokens` does, together with the other watches that start now."""
+    import asyncio
+
+    name = id(client), asyncio.get_running_loop(), layout, type(prefix), owner_of(prefix), is_tuple(prefix) and prefix
+    while (start := _unsent.get(name)) is not None:  # again if the task of the first watch is cancelled
+        start.prefixes.append(prefix)
+        yield Invoke(start.ended.wait)
+        if isinstance(start.outcome, ZkvError):
+            raise copy(start.outcome)
+        if start.outcome is not None:
+            return start.outcome.copy()
+    start = _Start(prefix)
+    try:
+        try:
+            _unsent[name] = start
+            yield Pause(0.0)
+        finally:
+            _unsent.pop(name, None)
+        start.outcome = tokens = yield from current_tokens(client.manager, common_prefix(start.prefixes), layout)
+    except ZkvError as error:
+        start.outcome = error
+        raise
+    finally:
+        start.ended.set()
+    return tokens.copy()
