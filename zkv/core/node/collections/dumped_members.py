@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from zkv.core.gateway_keys import is_subscribers
-from zkv.core.keys import is_anchor, is_member, split_member
+from zkv.core.keys import anchor_of, is_anchor, is_member, split_member
 from zkv.core.node.entries import ABSENT, StoredEntry, header_in, unpack_entry
 from zkv.core.node.storage.chores import Chores
 from zkv.core.node.storage.registry import Key
@@ -21,11 +21,11 @@ from zkv.core.protocol.collections import (
     SET,
     SORTED_SET,
     STREAM,
-    header_of,
 )
 from zkv.core.protocol.groups import CAUSE, CONSUMER, GROUP, NUMBER_BYTES, RUN, SCOPE, SUMMARY
 from zkv.core.protocol.streams import ENTRY, STATE
 
+REMEMBERED_ANCHORS: Final = 4096
 _NEEDED: Final = {
     HASH: (b"",),
     DEQUE: (b"",),
@@ -49,6 +49,8 @@ class DumpedMembers:
         """`selects` chooses the collections by their keys. By default, all are chosen."""
         self._table: dict[Key, StoredEntry] = {}
         """The anchors and headers of the snapshot."""
+        self._starts: dict[bytes, tuple[bytes, ...]] = {}
+        """The results of `_needed_starts` for recent anchors."""
         self._selects = selects
 
     def learn(self, rows: Iterable[tuple[Key, StoredEntry]]) -> None:
@@ -66,17 +68,25 @@ class DumpedMembers:
     def forget(self, chores: Chores) -> None:
         """Forget the snapshot, and leave freeing the memory to a chore."""
         chores.free(self._table, self._table.popitem)
-        self._table = {}
+        self._table, self._starts = {}, {}
 
     def __contains__(self, key: Key) -> bool:
-        if isinstance(key, str) or not is_member(key):
+        if isinstance(key, str):
             return False
-        generation, suffix = split_member(key)
-        name = unpack_entry(self._table.get(key[: len(key) - len(suffix)], ABSENT))[1]
-        header = header_of(unpack_entry(self._table.get(name, ABSENT))[1]) if suffix else None
-        if header is None or header.generation != generation or not suffix.startswith(_NEEDED[header.kind]):
+        anchor = anchor_of(key)
+        if (starts := self._starts.get(anchor)) is None:
+            if len(self._starts) >= REMEMBERED_ANCHORS:
+                self._starts.clear()
+            starts = self._starts[anchor] = self._needed_starts(anchor)
+        if not key.startswith(starts, len(anchor)) or key == anchor:
             return False
-        is_in_scope = header.kind == STREAM and suffix.startswith(SCOPE)
-        if is_in_scope and not suffix.startswith(_NEEDED_IN_SCOPE, len(SCOPE) + NUMBER_BYTES):
-            return False
-        return self._selects is None or self._selects(name)
+        is_in_scope = starts is _NEEDED[STREAM] and key.startswith(SCOPE, len(anchor))
+        return not is_in_scope or key.startswith(_NEEDED_IN_SCOPE, len(anchor) + len(SCOPE) + NUMBER_BYTES)
+
+    def _needed_starts(self, anchor: bytes) -> tuple[bytes, ...]:
+        """Return how the suffixes of a generation's needed members begin. Garbage has none."""
+        name = unpack_entry(self._table.get(anchor, ABSENT) if is_member(anchor) else ABSENT)[1]
+        header = header_in(self._table.get(name, ABSENT))
+        if header is None or header.generation != split_member(anchor)[0]:
+            return ()
+        return _NEEDED[header.kind] if self._selects is None or self._selects(name) else ()
