@@ -155,3 +155,31 @@ async def test_operations_cost_what_the_table_records(part, monkeypatch):
             csv.writer(file, lineterminator="\n").writerows([("operation", *COLUMNS), *rows])
     _, *rows = csv.reader(TABLE.read_text().splitlines())
     assert found == {name: pytest.approx(list(map(int, counts)), rel=TOLERANCE) for name, *counts in rows}
+
+
+ITEMS = range(500)
+LOADS = {
+    "hash": lambda kv: kv.hash("large").update(dict.fromkeys(ITEMS, 1)),
+    "set": lambda kv: kv.set("large").update(ITEMS),
+    "sorted set": lambda kv: kv.sorted_set("large").update(dict.fromkeys(ITEMS, 1)),
+    "queue": lambda kv: kv.queue("large").put_many(ITEMS),
+    "stream": lambda kv: kv.stream("large").add_many(ITEMS),
+    "small deques": lambda kv: asyncio.gather(*(kv.deque(key).extend(range(5)) for key in KEYS[:50])),
+}
+
+
+@on_host(QuietPrograms, SETTINGS, _namespace="recipes", timeout_s=3.0)
+async def test_freeing_collections_needs_fewer_calls_than_loading_them(part, monkeypatch):
+    monkeypatch.setattr("zkv.sim.faults.forged_frames.STEP_INTERVAL", 10**9)
+    meter = Meter(part.sim)
+
+    async def node_calls(work):
+        meter.counts = Counter()
+        await work
+        await asyncio.sleep(2)  # until the tombstones of members are dropped
+        return meter.counts["node_calls"]
+
+    for kind, load in LOADS.items():
+        loading, freeing = await node_calls(load(part.kv)), await node_calls(part.kv.flush())
+        assert not any(node.core.state.storage.store.collections.members.count() for node in part.sim.nodes.values())
+        assert freeing < loading, kind

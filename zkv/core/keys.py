@@ -17,9 +17,11 @@ The first element is the *partition*. It alone determines the shard, which is th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
+from itertools import groupby
 from numbers import Integral
+from operator import itemgetter
 from struct import Struct, error
 from typing import Any, Final
 
@@ -246,8 +248,20 @@ def member_prefix(shard: int, generation: int) -> bytes:
 
 def split_member(key: bytes) -> tuple[int, bytes]:
     """Return the generation of a member, and the rest of its key, which is empty for an anchor."""
-    rest = split_internal(key)[1]
-    return int.from_bytes(rest[:_GENERATION_BYTES]), rest[_GENERATION_BYTES:]
+    return int.from_bytes(key[_ANCHOR_BYTES - _GENERATION_BYTES : _ANCHOR_BYTES]), key[_ANCHOR_BYTES:]
+
+
+def are_members(keys: Sequence[Any]) -> bool:
+    """Return whether `is_member` holds for a whole column."""
+    try:
+        return is_member(min(keys, default="")) and is_member(max(keys))
+    except TypeError:  # str and bytes keys are mixed
+        return False
+
+
+def by_generation(members: Iterable[bytes]) -> Iterator[tuple[bytes, Iterator[bytes]]]:
+    """Group adjacent members by their anchor."""
+    return groupby(members, itemgetter(slice(_ANCHOR_BYTES)))
 
 
 def is_anchor(key: bytes) -> bool:

@@ -5,9 +5,11 @@ import pytest
 from tests.scenario.collection_calls import C, all_members, call, fill, members, op
 from tests.scenario.replication.test_appending import Log
 from tests.scenario.transaction_calls import Steps, cluster, live_nodes
-from zkv.core.node.memory.garbage import AT_ONCE
+from zkv.core.keys import pack_tuple
+from zkv.core.node.memory import garbage
+from zkv.sim.transactions.derived_state import check_derived_state
 
-FIELDS = 4 * AT_ONCE
+FIELDS = 1024
 COLLECTED_MS = 1500
 REMOVALS = {
     "delete": lambda bench: bench.delete("P", C),
@@ -16,6 +18,11 @@ REMOVALS = {
     "clear": lambda bench: call(bench, "hash.clear"),
     "step": lambda bench: Steps(bench).atomic("s", op("hash.update", [(b"new", 1)]), op("hash.clear")),
 }
+
+
+@pytest.fixture(autouse=True)
+def small_slices(monkeypatch):
+    monkeypatch.setattr(garbage, "AT_ONCE", FIELDS // 4)
 
 
 @pytest.mark.parametrize("removal", REMOVALS)
@@ -41,6 +48,26 @@ def test_rule_51_hash_that_is_created_again_has_only_its_new_fields():
     assert len(members(bench.node("B"))) == 2
 
 
+def test_sizes_stay_exact_while_slices_span_several_generations():
+    bench, names = cluster(), [pack_tuple((C, number)) for number in range(12)]
+    for number, name in enumerate(names):
+        call(bench, "deque.push", [1, bytes(50 * number)] * (1 + 5 * number), False, None, key=name)
+    bench.delete("P", names[1:])
+    for _ in range(20):
+        for pid in "PB":
+            check_derived_state(bench.processes[pid])
+        bench.advance(10)
+    assert len(members(bench.node("B"))) == 3
+
+
+def test_garbage_that_cannot_be_deleted_yet_lets_the_node_sleep(monkeypatch):
+    bench = cluster()
+    monkeypatch.setattr(bench.node("P").garbage, "_may_write", lambda shard: False)
+    fill(bench, FIELDS)
+    bench.delete("P", C)
+    assert bench.node("P").garbage.tick() > bench.node("P").state.now_ms
+
+
 def interrupt_collection(bench):
     """Delete a hash, and let P delete only some of its members. Return the fault that holds the acknowledgements."""
     fill(bench, FIELDS)
@@ -50,6 +77,16 @@ def interrupt_collection(bench):
     bench.advance(30)
     assert 0 < len(members(bench.node("B"))) < FIELDS
     return acks
+
+
+def test_collection_waits_for_a_backup_that_is_behind():
+    bench = cluster()
+    acks = interrupt_collection(bench)
+    bench.advance(100)
+    assert len(members(bench.node("P"))) > FIELDS - garbage.UNCOMMITTED_SLICES * garbage.AT_ONCE
+    bench.heal(acks)
+    bench.advance(COLLECTED_MS)
+    assert not all_members(bench)
 
 
 def test_rule_51_new_primary_continues_the_collection():

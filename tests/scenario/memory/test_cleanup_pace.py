@@ -126,7 +126,7 @@ def test_garbage_is_collected_without_a_pause_while_other_writers_saturate_a_nod
     bench = cluster(t="PB")
     fill(bench, 10 * SLICE)
     bench.delete("P", C)
-    for _ in saturate(bench, lambda bench, number: bench.put("P", keys(0), [number] * ROWS), steps=60):
+    for _ in saturate(bench, lambda bench, number: bench.put("P", keys(0), [number] * ROWS), steps=120):
         assert not bench.node("P").work_queue.is_paused
     assert not bench.node("B").state.storage.store.collections.members.count()
 

@@ -2,40 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from math import inf
-from typing import Final
-
+from zkv.core.node.pacing import Pace
 from zkv.core.node.replication.primary import Primary
+from zkv.core.node.state import NodeState
 from zkv.core.node.storage.debts import Debt
-
-INTERVAL_MS: Final = 2.0
-BUSY_INTERVAL_MS: Final = 16.0
-"""The interval after a slice for a group that had `BUSY_BATCHES` uncommitted batches. Waiting until it has fewer would
-starve the cleanup, because busy writers always have some.
-"""
-BUSY_BATCHES: Final = 2
 
 
 class SliceTimer:
-    """Decides when one kind of cleanup runs its next slice."""
+    """Applies `pacing` to one kind of cleanup, except while writers wait for it."""
 
-    def __init__(self, primary: Primary, debt: Debt) -> None:
-        self._primary = primary
+    def __init__(self, state: NodeState, debt: Debt) -> None:
+        self._state = state
         self._debt = debt
-        self.due_ms = -inf
-        """The earliest time of the next slice, unless the debt is overdue. Read-only for other classes."""
+        self.pace = Pace(state, state.client_load)
 
     @property
     def is_due(self) -> bool:
         """Whether this step may run a slice."""
-        return self._debt.is_overdue or self._primary.state.now_ms >= self.due_ms
+        return self._debt.is_overdue or self.pace.is_due
 
-    def begin(self, shards: Iterable[int]) -> None:
-        """Record that a slice is about to write to these shards."""
-        groups = map(self._primary.group_of.__getitem__, shards)
-        is_busy = any(group is not None and len(group.pending) >= BUSY_BATCHES for group in groups)
-        self.due_ms = self._primary.state.now_ms + (BUSY_INTERVAL_MS if is_busy else INTERVAL_MS)
+    def size(self, full_size: int, *, only_owed: bool = False) -> int:
+        """Return the size that a slice may have now. It is the full size while a write waits for memory."""
+        if self._state.storage.wanted_bytes:
+            return full_size
+        return self._debt.enlarge(0 if only_owed else self._state.client_load.slice_of(full_size), full_size)
+
+    def begin(self, *, is_blocked: bool = False) -> None:
+        """Record a slice. `is_blocked` means that it could do nothing, so the next must not follow at once."""
+        state = self._state
+        self.pace.begin(is_backlogged=is_blocked or state.peers.is_backlogged or state.wal.is_compaction_behind)
 
 
 def accepts_writes(primary: Primary, shard: int) -> bool:

@@ -42,7 +42,7 @@ class StreamTrimmer:
         self.primary = steps.primary
         self._steps = steps
         self._debt = self.state.storage.debts.trimming
-        self._slices = SliceTimer(self.primary, self._debt)
+        self._slices = SliceTimer(self.state, self._debt)
         steps.before_lock = self._trim_before_lock
 
     def tick(self) -> float:
@@ -53,13 +53,14 @@ class StreamTrimmer:
             return inf
         if self._slices.is_due:
             self._run_slice()
-        return max(self._slices.due_ms, state.now_ms + schedule.wheel.next_ms() - state.cluster_ms)
+        return max(self._slices.pace.due_ms, state.now_ms + schedule.wheel.next_ms() - state.cluster_ms)
 
     def _run_slice(self) -> None:
         cluster_ms, schedule = self.state.cluster_ms, self.state.storage.store.collections.trims
-        due, most = schedule.take(cluster_ms, STREAMS_AT_ONCE), ENTRIES_AT_ONCE
+        due = schedule.take(cluster_ms, self._slices.size(STREAMS_AT_ONCE))
+        most = size = self._slices.size(ENTRIES_AT_ONCE)
         if due:
-            self._slices.begin(shard for shard, _ in due)
+            self._slices.begin()
         for shard, anchor in due:
             if not self.state.storage.store.collections.is_live(shard, anchor):  # its shard was cleared
                 schedule.set(shard, anchor, 0)
@@ -70,7 +71,7 @@ class StreamTrimmer:
             else:
                 most -= self._trim(shard, anchor, most)
         # A visit counts as one entry, so that every slice reduces the debt.
-        self._debt.pay(max(1, len(due), ENTRIES_AT_ONCE - most), is_behind=schedule.wheel.has_elapsed_slots(cluster_ms))
+        self._debt.pay(max(1, len(due), size - most), is_behind=schedule.wheel.has_elapsed_slots(cluster_ms))
 
     def _trim_before_lock(self, shard: int, claim: Claim) -> None:
         """Trim the streams that wait for a lock and that `claim` is about to lock again.

@@ -6,23 +6,31 @@ deletes the members afterwards, a slice in each step, and the anchor last, so th
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Sequence
-from itertools import filterfalse
-from math import inf
+from itertools import filterfalse, islice
+from math import ceil, inf
 from typing import Final
 
-from zkv.core.keys import anchor_of, ended_streams_key, member_prefix, split_member
+from zkv.core.keys import ended_streams_key, member_prefix, split_member
 from zkv.core.node.collections import ended_streams
 from zkv.core.node.collections.collection import leading_page
 from zkv.core.node.collections.slices import SliceTimer, accepts_writes
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import PAGE_BYTES
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.streams import STATE
 
-AT_ONCE: Final = 256
-"""Maximum number of members deleted in one step."""
+AT_ONCE: Final = 1024
+GENERATIONS_AT_ONCE: Final = 64
+"""The most members and generations in a full slice."""
+UNCOMMITTED_SLICES: Final = 2
+"""While so many slices are uncommitted, the primary deletes only what it owes to writers (see `debts`). Backups need as
+long for a slice as the primary, and the writes of clients would wait behind all slices that a slower one has queued.
+"""
 
 
 class GarbageCollector:
@@ -32,34 +40,61 @@ class GarbageCollector:
         self.state = primary.state
         self.primary = primary
         self._debt = self.state.storage.debts.garbage
-        self._slices = SliceTimer(primary, self._debt)
+        self._slices = SliceTimer(self.state, self._debt)
+        self._commits: deque[dict[ReplicaGroup, int]] = deque([{}] * UNCOMMITTED_SLICES, UNCOMMITTED_SLICES)
+        """The counter that each group must commit, for each of the last slices."""
 
     def tick(self) -> float:
         """Delete some garbage, if that is due. Return the time of the next tick."""
         garbage = self.state.storage.store.collections.garbage
         if unfinished := self.state.storage.store.collections.unfinished:
             unfinished.drop_stale(self.state.map, self.state.now_ms)
-        if not garbage or not (shards := sorted(garbage.keys() & self.primary.active)):
+        if not garbage or not self._has_garbage():
             self._debt.cancel()
             return inf
         if self._slices.is_due:
-            rows = self._next_slice(shards)
-            self._slices.begin({shard for shard, _ in rows})
-            if rows:
-                self.state.counters["members collected"] += len(rows)
-                self._record_ended_streams(rows)
-                self.primary.remove(rows, wire.DELETE_EVENT)
-            self._debt.pay(len(rows), is_behind=bool(rows) and not garbage.keys().isdisjoint(shards))
-        return inf if garbage.keys().isdisjoint(shards) else self._slices.due_ms
+            size = self._slices.size(AT_ONCE, only_owed=self._is_ahead_of_backups())
+            deleted = self._run_slice(size) if size else 0
+            self._slices.begin(is_blocked=not deleted)
+            self._debt.pay(deleted, is_behind=bool(deleted or not size) and self._has_garbage())
+        return self._slices.pace.due_ms if self._has_garbage() else inf
 
-    def _next_slice(self, shards: Sequence[int]) -> list[tuple[int, bytes]]:
-        """Return (shard, key) of the members to delete now."""
-        rows: list[tuple[int, bytes]] = []
-        for shard, anchor in ((at, anchor) for at in filter(self._may_write, shards) for anchor in self._unused(at)):
-            rows += [(shard, key) for key in self._last_members(shard, anchor, AT_ONCE - len(rows))]
-            if len(rows) >= AT_ONCE:
+    def _run_slice(self, limit: int) -> int:
+        """Delete up to `limit` members, and return their number."""
+        shards, keys, streams = self._next_slice(limit)
+        if keys:
+            self.state.counters["members collected"] += len(keys)
+            self._record_ended_streams(streams)
+            self._commits.append(self._write(shards, keys, [None] * len(keys)))
+        return len(keys)
+
+    def _is_ahead_of_backups(self) -> bool:
+        return any(
+            group.committed < counter and group in self.primary.groups for group, counter in self._commits[0].items()
+        )
+
+    def _has_garbage(self) -> bool:
+        return not self.primary.active.isdisjoint(self.state.storage.store.collections.garbage)
+
+    def _next_slice(self, limit: int) -> tuple[list[int], list[bytes], dict[int, list[bytes]]]:
+        """Return the shards and keys of the members to delete now, and by shard the anchors of the streams that end."""
+        shards: list[int] = []
+        keys: list[bytes] = []
+        streams: dict[int, list[bytes]] = {}
+        size = 0
+        own = filter(self.primary.active.__contains__, self.state.storage.store.collections.garbage)
+        unused = ((shard, anchor) for shard in filter(self._may_write, own) for anchor in self._unused(shard))
+        for shard, anchor in islice(unused, ceil(GENERATIONS_AT_ONCE * limit / AT_ONCE)):
+            members = self._last_members(shard, anchor, limit - len(keys))
+            if (size := size + sum(map(len, members))) > PAGE_BYTES:  # members can be long
+                members = [] if keys else leading_page(members)
+            shards += [shard] * len(members)
+            keys += members
+            if anchor + STATE in members:
+                streams.setdefault(shard, []).append(anchor)
+            if len(keys) >= limit or size > PAGE_BYTES:
                 break
-        return rows[: len(leading_page(key for _, key in rows))]  # members can be long
+        return shards, keys, streams
 
     def _unused(self, shard: int) -> Iterator[bytes]:
         """Return the anchors of a shard's garbage, except for the generations that may yet get their header."""
@@ -70,16 +105,19 @@ class GarbageCollector:
     def _may_write(self, shard: int) -> bool:
         return accepts_writes(self.primary, shard) and not self.primary.is_out_of_versions
 
-    def _record_ended_streams(self, rows: Sequence[tuple[int, bytes]]) -> None:
-        """Note the streams whose states are among these members, before the states are deleted (SAFETY 54)."""
-        anchors: dict[int, list[bytes]] = {}
-        for shard, key in rows:
-            if key == anchor_of(key) + STATE:
-                anchors.setdefault(shard, []).append(anchor_of(key))
+    def _record_ended_streams(self, anchors: dict[int, list[bytes]]) -> None:
+        """Note these streams of each shard, before their states are deleted (SAFETY 54)."""
         if shards := list(anchors):
             values = [ended_streams.record_with(self.state, shard, anchors[shard]) for shard in shards]
-            keys, versions = list(map(ended_streams_key, shards)), self.primary.next_versions(shards)
-            self.primary.write({}, WritesPart(SYSTEM, wire.DELETE_EVENT, 0, None, shards, versions, keys, values))
+            self._write(shards, list(map(ended_streams_key, shards)), values)
+
+    def _write(
+        self, shards: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes | None]
+    ) -> dict[ReplicaGroup, int]:
+        waits: dict[ReplicaGroup, int] = {}
+        versions = self.primary.next_versions(shards)
+        self.primary.write(waits, WritesPart(SYSTEM, wire.DELETE_EVENT, 0, None, shards, versions, keys, values))
+        return waits
 
     def _last_members(self, shard: int, anchor: bytes, limit: int) -> list[bytes]:
         """Return the last `limit` members of a generation, in descending order."""

@@ -6,9 +6,11 @@ derives it from its tables, and it is neither replicated nor logged.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from heapq import nlargest
 from itertools import islice, repeat
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from zkv.core.keys import END, partition_prefix
@@ -23,6 +25,28 @@ PROBES: Final = 8
 """Evenly spaced keys of a shard that are probed for large partitions. A partition between two is missed."""
 LARGEST: Final = 5
 """Number of large partitions that a node reports."""
+MIN_RUN: Final = 32
+"""So many adjacent keys are removed faster together than one by one."""
+
+
+def _remove_all(keys: SortedList, removed: list[bytes]) -> None:
+    """Remove keys, which are in ascending order. If they are adjacent, they are cut out of the sublists.
+
+    SortedList has no public method for that: it deletes a slice key by key. The last key of each cut is left to
+    `remove`, which updates the maximum of the sublist, and merges the sublist if it has become short.
+    """
+    while removed:
+        sublist = keys._lists[bisect_left(keys._maxes, removed[0])]
+        first = bisect_left(sublist, removed[0])
+        run = sublist[first : first + len(removed)]
+        if run != removed[: len(run)]:
+            break
+        del sublist[first : first + len(run) - 1], removed[: len(run)]
+        keys._len -= len(run) - 1
+        keys._index.clear()  # the positions of the sublists, which are rebuilt on demand
+        keys.remove(run[-1])
+    for key in removed:
+        keys.remove(key)
 
 
 class OrderedIndex:
@@ -49,13 +73,16 @@ class OrderedIndex:
         """Add or remove a key, and return the change in the number of keys."""
         return 0 if exists == (key in self._by_shard.get(shard, ())) else self.apply(shard, ((key, exists),))
 
-    def apply(self, shard: int, changes: Iterable[tuple[bytes, bool]]) -> int:
+    def apply(self, shard: int, changes: Sequence[tuple[bytes, bool]]) -> int:
         """Do what `update` does for each (key, exists). The caller knows that each is a change."""
         keys, growth = self._by_shard.get(shard), 0
         if keys is None:
             from sortedcontainers import SortedList  # imported on demand, because nodes must start quickly
 
             keys = self._by_shard[shard] = SortedList()
+        if len(changes) >= MIN_RUN and not any(map(itemgetter(1), changes)):
+            _remove_all(keys, sorted(map(itemgetter(0), changes)))
+            return -len(changes)
         for key, exists in changes:
             (keys.add if exists else keys.remove)(key)
             growth += 1 if exists else -1

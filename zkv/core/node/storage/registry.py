@@ -9,7 +9,7 @@ or in `garbage`. This does not depend on the order in which the entries arrive.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
@@ -75,7 +75,9 @@ class Registry:
         self.anchors: dict[int, dict[Key, int]] = {}
         """Shard -> key of a collection -> the number of its anchors."""
         self.garbage: dict[int, dict[bytes, None]] = {}
-        """Shard -> the anchors of the generations that no header names."""
+        """Shard -> the anchors of the generations that no header names, oldest first. Each is an OrderedDict, because
+        a dict finds its first key by skipping all removed ones.
+        """
         self._former: defaultdict[int, dict[Key, list[bytes]]] = defaultdict(dict)
         """The same anchors by shard and by the key of their collection."""
         self.garbage_bytes: dict[int, int] = {}
@@ -308,7 +310,7 @@ class Registry:
 
     def _list_as_garbage(self, shard: int, anchor: bytes, name: Key) -> None:
         self._former[shard].setdefault(name, []).append(anchor)
-        self.garbage.setdefault(shard, {})[anchor] = None
+        self.garbage.setdefault(shard, OrderedDict())[anchor] = None
         add_to(self.garbage_bytes, shard, self._sizes.get(shard, {}).get(anchor, 0))
 
     def _unlist_as_garbage(self, shard: int, anchor: bytes, name: Key) -> None:
