@@ -5,7 +5,8 @@ import pytest
 from tests.scenario.collection_calls import C, all_members, call, fill, members, op
 from tests.scenario.replication.test_appending import Log
 from tests.scenario.transaction_calls import Steps, cluster, live_nodes
-from zkv.core.keys import pack_tuple
+from zkv.core import features
+from zkv.core.keys import is_member, pack_tuple
 from zkv.core.node.memory import garbage
 from zkv.sim.transactions.derived_state import check_derived_state
 
@@ -87,6 +88,17 @@ def test_collection_waits_for_a_backup_that_is_behind():
     bench.heal(acks)
     bench.advance(COLLECTED_MS)
     assert not all_members(bench)
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_rule_51_garbage_leaves_tombstones_only_beside_earlier_releases(is_upgraded):
+    bench = cluster()
+    assert features.STREAM_FLOORS in bench.node("P").state.used_features
+    if not is_upgraded:
+        bench.node("P").state.used_features -= {features.STREAM_FLOORS}
+    interrupt_collection(bench)
+    for node in map(bench.node, "PB"):
+        assert (sum(map(is_member, node.state.storage.store.view(0))) == len(members(node))) == is_upgraded
 
 
 def test_rule_51_new_primary_continues_the_collection():

@@ -203,6 +203,8 @@ EXPIRE_EVENT: Final = 2
 EVICT_EVENT: Final = 3
 FOR_QUOTA: Final = 1
 """In place of the watermark of an eviction: its cause is a quota, and not a full node (feature `quotas`)."""
+GARBAGE: Final = 2
+"""In place of the watermark of a primary's own deletes: they remove garbage, and need no tombstones (SAFETY 51)."""
 
 # Statuses of an operation
 OK: Final = 0

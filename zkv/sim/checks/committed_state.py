@@ -20,7 +20,7 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from zkv.checkers.violations import Violation
-from zkv.core.keys import is_internal
+from zkv.core.keys import is_internal, is_member
 from zkv.core.node.entries import ABSENT, is_tombstone, unpack_entry, version_of
 from zkv.core.node.node import Node
 from zkv.core.node.storage.store import is_record
@@ -354,6 +354,11 @@ class CommitChecker:
             if other.alive and other.core.map.shards and other.core.map.shards[shard].epoch == entry.epoch:
                 self._check_identical(process, other, shard, base)
 
+    def _is_collected(self, shard: int, key: object, base: int) -> bool:
+        """Return whether the new primary has already deleted a member as garbage, which leaves no tombstone."""
+        later = (write for version, write in self.writes[shard].items() if version > base)
+        return any(write.key == key and write.value is None and write.client == SYSTEM for write in later)
+
     def _check_identical(self, node: NodeProcess, other: NodeProcess, shard: int, base: int) -> None:
         """Check that two replicas of a newly activated shard have the same entries and session records.
 
@@ -365,6 +370,8 @@ class CommitChecker:
             for key in {**tables[0], **tables[1]}:
                 mine, theirs = node.with_value(tables[0].get(key, ABSENT)), other.with_value(tables[1].get(key, ABSENT))
                 if mine == theirs or version_of(mine) > base or (is_tombstone(mine) and is_tombstone(theirs)):
+                    continue
+                if mine == ABSENT and is_member(key) and self._is_collected(shard, key, base):
                     continue
                 raise Violation(
                     "replica-divergence",

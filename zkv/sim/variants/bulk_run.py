@@ -42,6 +42,8 @@ CLEARING_UNITS: Final = 100_000
 """The bound for steps that free a portion of a cleared shard."""
 REMOVAL_UNITS: Final = 300_000
 """The bound for steps that delete a portion of the entries and drop a portion of the tombstones."""
+GARBAGE_UNITS: Final = 25_000
+"""The bound for steps that delete a slice of the members of one collection."""
 WAITERS: Final = 400
 WAITING_UNITS: Final = 200_000
 """The bound for steps that serve waits. Two lines for each pair of a waiter and a key would exceed it."""
@@ -246,6 +248,7 @@ def _big_collection(run: BulkRun) -> None:
     run.fill("hash.update", range(KEYS))
     with lines_counted(REMOVAL_UNITS):
         run.scan("", wire.SCAN_KEYS, 1)
+    with lines_counted(GARBAGE_UNITS):
         run.call(operations.DELETE, ["big"])
         run.wait_until_empty()
 

@@ -2,6 +2,7 @@
 
 Deleting, expiring, evicting or overwriting a collection changes only its header, which takes constant time. The primary
 deletes the members afterwards, a slice in each step, and the anchor last, so that a new primary can continue.
+These deletes leave no tombstones, because no read waits for their versions.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from itertools import filterfalse, islice
 from math import ceil, inf
 from typing import Final
 
+from zkv.core import features
 from zkv.core.keys import ended_streams_key, member_prefix, split_member
 from zkv.core.node.collections import ended_streams
 from zkv.core.node.collections.collection import leading_page
@@ -65,7 +67,9 @@ class GarbageCollector:
         if keys:
             self.state.counters["members collected"] += len(keys)
             self._record_ended_streams(streams)
-            self._commits.append(self._write(shards, keys, [None] * len(keys)))
+            # A backup that ignores the mark must drop its tombstones unasked, as every release with this feature does.
+            mark = wire.GARBAGE if features.STREAM_FLOORS in self.state.used_features else 0
+            self._commits.append(self._write(shards, keys, [None] * len(keys), mark))
         return len(keys)
 
     def _is_ahead_of_backups(self) -> bool:
@@ -112,11 +116,11 @@ class GarbageCollector:
             self._write(shards, list(map(ended_streams_key, shards)), values)
 
     def _write(
-        self, shards: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes | None]
+        self, shards: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes | None], mark: int = 0
     ) -> dict[ReplicaGroup, int]:
         waits: dict[ReplicaGroup, int] = {}
         versions = self.primary.next_versions(shards)
-        self.primary.write(waits, WritesPart(SYSTEM, wire.DELETE_EVENT, 0, None, shards, versions, keys, values))
+        self.primary.write(waits, WritesPart(SYSTEM, wire.DELETE_EVENT, mark, None, shards, versions, keys, values))
         return waits
 
     def _last_members(self, shard: int, anchor: bytes, limit: int) -> list[bytes]:

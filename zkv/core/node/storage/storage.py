@@ -129,6 +129,10 @@ class Storage:
         store = self.store
         self._wal.add(part)
         self.history.prepare_append(store.positions)
+        is_garbage = part.client == SYSTEM and part.watermark == wire.GARBAGE
+        if is_garbage and store.try_erase(part.shards, part.keys, part.versions):
+            self.history.add(part, sum(map(len, part.keys)))
+            return
         members = store.collections.created
         size = store.apply(part.shards, part.keys, part.versions, part.values, part.expiries)
         if store.collections.created != members:

@@ -86,8 +86,7 @@ class Store(StoreContents):
             return self._apply_one(
                 shards[0], keys[0], version, value, expires_ms, pack_entry(version, value, expires_ms)
             )
-        is_call = is_member(keys[0]) and not (values[-1] is None and is_member(keys[-1]))  # garbage has no header
-        if is_call and not (self.spilled_bytes or (expiries and any(expiries[:-1]))):
+        if is_member(keys[0]) and not (self.spilled_bytes or (expiries and any(expiries[:-1]))):
             return self._apply_call(shards, keys, versions, values, expiries)
         if is_record(keys[-1]) and (len(keys) <= FEW_ROWS or is_record(keys[0]) or shards[0] != shards[-1]):
             until = expiries or [0] * len(keys)
@@ -201,12 +200,8 @@ class Store(StoreContents):
         return size
 
     def _try_delete(self, shards: Sequence[int], keys: Sequence[Any], versions: Sequence[int]) -> bool:
-        """Give the keys tombstones if they are distinct and exist, and are all plain or all members of collections.
-
-        Otherwise do nothing and return False.
-        """
-        is_special = any_special(keys)
-        if (is_special and not are_members(keys)) or len(set(keys)) < len(keys):
+        """Give the keys tombstones if they are plain, distinct and all exist. Otherwise do nothing and return False."""
+        if any_special(keys) or len(set(keys)) < len(keys):
             return False
         tables, former = self._look_up(shards, keys)
         if has_tombstone(former):
@@ -215,36 +210,45 @@ class Store(StoreContents):
             table[key] = tombstone
         self.bytes += len(keys) * size_of_stored(ABSENT) - size_of_all_stored(former)
         self._count_tombstones(shards, keys, 1)
-        if self.spilled_bytes:
-            self.spilled_bytes -= sum(map(spilled_length, former))
-        if is_special:
-            self._forget_members(shards, keys, former)
-            return True
         self.key_counts.add_all(shards, keys, -1)
         if self.expiry.count:
             expiries = expiries_of(former)
             self.expiry.remove_all(*rows_where(expiries, shards, keys, expiries))
             self.bytes -= EXPIRY_BYTES * (len(keys) - expiries.count(0))
+        if self.spilled_bytes:
+            self.spilled_bytes -= sum(map(spilled_length, former))
         if self.collections.anchors:
             self.collections.record_writes(shards, keys)
         if self.ledger.accounts:
             self.ledger.measure_all(shards, keys)
         return True
 
-    def _forget_members(self, shards: Sequence[int], keys: Sequence[bytes], former: Sequence[StoredEntry]) -> None:
-        """Tell the registry of deleted members, once for each generation. `former` has their last entries."""
+    def try_erase(self, shards: Sequence[int], keys: Sequence[Any], versions: Sequence[int]) -> bool:
+        """Apply deletes of garbage without leaving tombstones (SAFETY 51), and advance the positions.
+
+        Do nothing and return False unless the keys are distinct members that all exist. A learner may lack some.
+        """
+        tables, former = self._look_up(shards, keys)
+        if has_tombstone(former) or not are_members(keys) or len(set(keys)) < len(keys):
+            return False
+        for table, key in zip(tables, keys, strict=True):
+            del table[key]
         registry, end = self.collections, 0
         for anchor, members in by_generation(keys):
             changes = list(zip(members, repeat(False)))
             first, end = end, end + len(changes)
             shard, entries = shards[first], former[first:end]
+            self.positions[shard] = versions[end - 1]
             if shard in registry.spilled:
-                registry.record_spill(shard, anchor, -sum(map(spilled_length, entries)))
+                spilled_bytes = sum(map(spilled_length, entries))
+                self.spilled_bytes -= spilled_bytes
+                registry.record_spill(shard, anchor, -spilled_bytes)
             if (size := size_of_all_packed(entries)) is None:
                 size = size_of_all_stored(entries)
                 registry.record_surplus(shard, anchor, -sum(map(surplus_of, entries)))
             size += _KEY_OVERHEAD_BYTES * len(entries) + sum(map(len, keys[first:end]))
-            self.bytes += registry.update_members(shard, anchor, -size, changes)
+            self.bytes += registry.update_members(shard, anchor, -size, changes) - size
+        return True
 
     def _count_tombstones(self, shards: Sequence[int], keys: Sequence[Any], sign: int) -> int:
         """Add the tombstones of keys to `tombstone_bytes` (`sign` 1) or subtract them (-1). Return their size."""
