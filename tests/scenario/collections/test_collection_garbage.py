@@ -69,6 +69,21 @@ def test_garbage_that_cannot_be_deleted_yet_lets_the_node_sleep(monkeypatch):
     assert bench.node("P").garbage.tick() > bench.node("P").state.now_ms
 
 
+def test_idle_backup_reports_the_memory_that_it_has_freed():
+    bench = cluster(dead_ms=60_000)
+    fill(bench, FIELDS, ttls=[6000])
+    bench.node("P").garbage._may_write = lambda shard: False
+    bench.advance(5000)
+    bench.beacon(rest_ms=60_000)
+    bench.advance(3000)
+    del bench.node("P").garbage._may_write
+    bench.advance(COLLECTED_MS)
+    backup = bench.node("B")
+    assert backup.manager_link.is_idle
+    assert not members(backup)
+    assert backup.manager_link._load.bytes == backup.state.storage.used_bytes
+
+
 def interrupt_collection(bench):
     """Delete a hash, and let P delete only some of its members. Return the fault that holds the acknowledgements."""
     fill(bench, FIELDS)
