@@ -26,6 +26,12 @@ ROUTES = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def full_slices(monkeypatch):
+    """The tests need their streams to be collected before the clock has caught up with the ids."""
+    monkeypatch.setattr("zkv.core.node.pacing.QUIET_REQUESTS", 10**6)
+
+
 def names(namespace, number, form="str"):
     keys = (FORMS[form](stored_key(namespace, f"stream {at}")) for at in count())
     return list(islice((key for key in keys if shard_of(key, 2) == 0), number))

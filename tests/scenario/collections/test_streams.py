@@ -185,6 +185,7 @@ def test_latest_maximum_age_applies_also_to_earlier_entries(kv):
 def test_each_step_trims_a_bounded_number_of_entries(kv, monkeypatch):
     monkeypatch.setattr(trimmer, "ENTRIES_AT_ONCE", 8)
     monkeypatch.setattr(trimmer, "STREAMS_AT_ONCE", 3)
+    monkeypatch.setattr("zkv.core.node.pacing.QUIET_REQUESTS", 10**6)
     logs = [kv.stream(name, max_age_s=AGE_S) for name in names_in_s(5)]
     for log in logs:
         log.add_many(range(21), ids=[None] * 20 + [f"{kv.bench.cluster_ms + 10_000}-0"])
