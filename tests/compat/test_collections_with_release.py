@@ -109,6 +109,20 @@ def test_release_0_2_sees_collections_by_default(cluster, kv):
     assert seen_by("e55a988b", cluster, kv) == [expected] * 2
 
 
+@pytest.mark.parametrize("kv", [0], indirect=True)
+@pytest.mark.parametrize("commit", ["af4916d", "e55a988b", "9dc49daa", "676ffb17"])
+def test_dump_of_a_release_has_an_inline_hash_whole_or_fails(cluster, kv, commit, tmp_path):
+    fields, file = {"user": "ada", "visits": 3}, str(tmp_path / "dump")
+    kv.hash("session").update(fields)
+    env, words = environment(PYTHONPATH=str(source_of(commit))), ("admin", "dump", file, "--manager", cluster.manager)
+    dumped = subprocess.run(command(*words), env=env, capture_output=True, text=True, timeout=WAIT_S)
+    assert bool(dumped.returncode) == (commit == "af4916d"), dumped.stderr
+    if not dumped.returncode:
+        kv.delete("session")
+        succeed("admin", "load", file, "--yes", "--manager", cluster.manager)
+        assert dict(kv.hash("session").items()) == fields
+
+
 def test_this_release_sees_collections_beside_release_0_1(cluster, kv):
     succeed("admin", "set", "--oldest-client", "0.1", "--manager", cluster.manager)
     with kv.watch("") as events:

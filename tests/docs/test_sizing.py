@@ -25,7 +25,8 @@ def overhead(start):
 
 
 KEY, TTL, LONG = KEY_LENGTH + overhead("key,"), overhead("TTL"), overhead("value")
-COLLECTION, STREAM, ITEM = KEY + overhead("[collection]"), KEY + overhead("stream"), overhead("item of a hash")
+COLLECTION, STREAM, ITEM = KEY + overhead("other [collection]"), KEY + overhead("stream"), overhead("item of another")
+SMALL, SMALL_ITEM = KEY + overhead("small hash"), overhead("item of a small")
 RANKED, JOB, GROUP = overhead("item of a sorted set"), overhead("job"), overhead("consumer group")
 NAMESPACES = {"namespace": "shop", "policy": "shop"}
 IN_NAMESPACE = KEY + len("shop") + overhead("key in a namespace")
@@ -74,10 +75,11 @@ KINDS = {
     "tuple key": (lambda kv, key: kv.put((key, 7), 1.5), KEY + 9 + 9),
     "namespace": (put(1.5), IN_NAMESPACE + 9),
     "policy": (put(1.5), IN_NAMESPACE + 9 + overhead("key under") + SHARDS * overhead("shard") / COUNT),
-    "small hash with a TTL": (session, COLLECTION + TTL + 3 * (ITEM + 30)),
+    "small hash with a TTL": (session, SMALL + TTL + 3 * (SMALL_ITEM + 30)),
+    "small hash of nearly 1 KiB": (hash_of(26), SMALL + LONG + 26 * (SMALL_ITEM + 30)),
     "hash of long values": (hash_of(2, 300), COLLECTION + 2 * (ITEM + LONG + 310)),
     "large hash": (hash_of(70), COLLECTION + 70 * (ITEM + 30)),
-    "small set": (lambda kv, key: kv.set(key).update(items(3)), COLLECTION + 3 * (ITEM + 10)),
+    "small set": (lambda kv, key: kv.set(key).update(items(3)), SMALL + 3 * (SMALL_ITEM + 10)),
     "large set": (lambda kv, key: kv.set(key).update(items(70)), COLLECTION + 70 * (ITEM + 10)),
     "small sorted set": (sorted_set_of(1), COLLECTION + RANKED + 20),
     "large sorted set": (sorted_set_of(20), COLLECTION + 20 * (RANKED + 20)),

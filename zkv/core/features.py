@@ -73,6 +73,8 @@ STREAM_FLOORS: Final = "stream-floors"
 """Primaries remember the ids of ended streams by namespace (`zkv.core.node.collections.stream_ends`)."""
 DIRECT_OUTCOMES: Final = "direct-outcomes"
 """Nodes accept RESOLVE on a direct connection, and a RESOLVE may name several participants."""
+INLINE_COLLECTIONS: Final = "inline-collections"
+"""Primaries store a small hash or set in its header (`zkv.core.protocol.inline`)."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -90,6 +92,7 @@ SUPPORTED: Final = frozenset(
         KEEP_TTL,
         KIND_AND_VALUE,
         INCR_OPTIONS,
+        INLINE_COLLECTIONS,
         INTEGER_INCR,
         NAMED_JOBS,
         NAMESPACE_DUMPS,

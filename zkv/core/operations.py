@@ -20,6 +20,7 @@ from msgpack import ExtType
 from zkv.core import features
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import header_of, is_header
+from zkv.core.protocol.inline import bare
 
 INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**64 - 1
@@ -79,7 +80,7 @@ def _write(args: Arguments, result: Any = None) -> Outcome:
 
 
 def _get(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
-    return Outcome(result=value)
+    return Outcome(result=bare(value))
 
 
 def _exists(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
@@ -94,7 +95,7 @@ def kind_of(value: Any) -> int | None:
 
 
 def _kind(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
-    return Outcome(result=kind_of(value))  # a header is too small to be spilled
+    return Outcome(result=kind_of(value))  # a header is never spilled
 
 
 def _put(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:

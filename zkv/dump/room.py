@@ -23,6 +23,7 @@ from zkv.core.keys import NUMBER_BYTES, member_prefix
 from zkv.core.namespaces import Key, split
 from zkv.core.node.execution.validation import PAGES_LIMIT
 from zkv.core.node.memory.growth import size_in_quota
+from zkv.core.protocol import inline
 from zkv.core.protocol.collections import DEQUE, JOB_FIELDS, QUEUE, SORTED_SET, STREAM, Header
 from zkv.core.protocol.usage import Room
 from zkv.core.shardmap import ShardMap, shard_of
@@ -201,6 +202,12 @@ def _describe_node(node: str, needed: int, room: Room, replaced: Key | None) -> 
 
 def least_size_of(copy: Copy) -> int:
     """Return a low estimate of the memory that a collection takes at one replica."""
+    if copy.kind in inline.KINDS:
+        items = islice(copy.items(), inline.MAX_ITEMS + 1)
+        too_long = bytes(inline.MAX_BYTES)  # in place of values that are too large to keep many in memory
+        first = {item[0]: too_long if operations.exceeds(item[1], len(too_long)) else item[1] for item in items}
+        if inline.is_small(header := inline.packed(copy.kind, 0, len(first), first), first.values()):
+            return _least_size(copy.key, header, copy.expires_ms)
     members = (member for item in copy.items() for member in _members_of(copy.kind, item))
     size = _least_size(copy.key, Header(copy.kind, 0, 0, 0).packed(), copy.expires_ms) + _least_size(_ANCHOR, copy.key)
     return size + sum(_least_size(_ANCHOR + suffix, value) for suffix, value in members)

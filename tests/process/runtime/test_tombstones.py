@@ -23,7 +23,7 @@ def test_flushed_cluster_has_no_entries_also_after_a_new_node_and_a_restart(tmp_
     ):
         kv.mput({key: 1 for number in range(50) for key in (f"k{number}", b"k%d" % number, ("k", number))})
         for number in range(8):
-            kv.hash(f"hash{number}").update(dict.fromkeys(range(50), 1))
+            kv.hash(f"hash{number}").update(dict.fromkeys(range(20 * number + 1), 1))
             jobs = kv.queue(f"queue{number}")
             jobs.put_many(range(50))
             jobs.done(*jobs.take_many(25))

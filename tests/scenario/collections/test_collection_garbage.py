@@ -12,6 +12,7 @@ from zkv.sim.transactions.derived_state import check_derived_state
 
 FIELDS = 1024
 COLLECTED_MS = 1500
+LONG = "a value that is too long for an inline hash" * 10
 REMOVALS = {
     "delete": lambda bench: bench.delete("P", C),
     "overwrite": lambda bench: bench.put("P", C, "plain"),
@@ -42,10 +43,10 @@ def test_rule_51_hash_that_is_created_again_has_only_its_new_fields():
     bench = cluster()
     fill(bench, FIELDS)
     bench.delete("P", C)
-    call(bench, "hash.update", [(b"new", 1)])
+    call(bench, "hash.update", [(b"new", LONG)])
     assert call(bench, "hash.page", b"", False)[0] == [b"new"]
     bench.advance(COLLECTED_MS)
-    assert call(bench, "hash.get", b"new") == 1
+    assert call(bench, "hash.get", b"new") == LONG
     assert len(members(bench.node("B"))) == 2
 
 

@@ -9,7 +9,7 @@ from tests.scenario.transaction_calls import Runner, cluster, primary
 from tests.scenario.transactions.test_transaction_drafts import take_over
 from zkv.core import operations
 from zkv.core.protocol import replacements, wire
-from zkv.core.protocol.collections import HASH, KIND_NAMES, PREFIX_OF, QUEUE, STREAM
+from zkv.core.protocol.collections import HASH, KIND_NAMES, PREFIX_OF, QUEUE, SET, STREAM
 from zkv.core.protocol.replacements import Instalment, read_instalment
 from zkv.dump import rebuilding
 from zkv.dump.replacing import Replacer
@@ -134,9 +134,9 @@ def test_copy_whose_items_contradict_each_other_changes_nothing():
     assert length_of(runner, STREAM) == OLD
 
 
-@each_kind
-def test_estimated_size_is_slightly_below_the_real_one(kind):
-    write(runner := Runner(cluster()), copy := copy_of(C, kind, 1, 100))
+@pytest.mark.parametrize(("kind", "length"), [*((kind, 100) for kind in KIND_NAMES), (HASH, 2), (SET, 2)])
+def test_estimated_size_is_slightly_below_the_real_one(kind, length):
+    write(runner := Runner(cluster()), copy := copy_of(C, kind, 1, length))
     size = runner.bench.op(operations.SIZE, primary(runner.bench, "s"), [C], None, operands=[0], client="r").value
     assert 0.9 * size < least_size_of(copy) <= size
 

@@ -16,6 +16,7 @@ from zkv.core.node.execution import trimmer
 from zkv.core.node.memory import expiration, garbage, tombstone_gc
 from zkv.core.node.requests.fair_queue import STEP_MS
 from zkv.core.node.storage import debts, tombstones
+from zkv.core.protocol import inline
 
 SLICE, ROWS, WRITERS = 8, 32, 8
 AGE_MS = 20
@@ -36,6 +37,7 @@ def small_slices(monkeypatch):
         monkeypatch.setattr(module, name, SLICE)
     monkeypatch.setattr(tombstone_gc, "CHECKED_PER_STEP", 3 * SLICE)
     monkeypatch.setattr(tombstone_gc, "REMOVED_AT_BACKUP_MS", tombstone_gc.REMOVED_MS)
+    monkeypatch.setattr(inline, "MAX_ITEMS", SLICE)
     monkeypatch.setattr(debts, "MAX_DEBT", 4 * SLICE)
 
 

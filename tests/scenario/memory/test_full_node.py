@@ -35,7 +35,7 @@ LEAST_BYTES = 0.8 * LIMIT_BYTES
 SHARDS = 4
 ANSWER_MS = 2000.0
 """The timeout of each call, in virtual time."""
-MAX_FILLS = 2000
+MAX_FILLS = 4000
 CALLS = ("alone", "batch", "series")
 TRANSACTIONS = ("one shard", "two shards", "two shards with locks")
 FORMS = CALLS + TRANSACTIONS

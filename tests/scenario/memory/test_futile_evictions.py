@@ -177,6 +177,13 @@ def test_least_size_of_a_transaction_is_at_most_what_it_stores(call):
     assert put_bytes({0: SimpleNamespace(ops=ops)}) <= cluster.size_of(NAME)
 
 
+def test_least_size_of_a_transaction_allows_for_inline_hashes():
+    cluster, add = QuotaCluster(nodes=1, replicas=1), verb("hash.update", [(b"%d" % at, "v" * 20) for at in range(20)])
+    ops = [add._replace(key=cluster.key(NAME)) for _ in range(40)]
+    assert cluster.writer.commit(ops) == {"OK"}
+    assert put_bytes({0: SimpleNamespace(ops=ops)}) <= cluster.size_of(NAME)
+
+
 @pytest.mark.parametrize("old_keys", [4, 8, 16])
 @pytest.mark.parametrize(("new_keys", "fits"), [(69, True), (72, False)])
 def test_transaction_near_the_size_of_its_quota_evicts_older_keys_before_its_own(old_keys, new_keys, fits):

@@ -125,15 +125,15 @@ def test_write_waits_for_tombstones_that_are_not_yet_due():
     assert patiently(bench, lambda: bench.put("P", S, b"x" * (LIMIT // 2))).status == "OK"
 
 
-@pytest.mark.parametrize(("fields", "size"), [(1, 4000), (20, 10)])
-def test_cache_of_hashes_stays_full(fields, size):
+@pytest.mark.parametrize(("fields", "size", "count"), [(1, 4000, 120), (20, 60, 120), (20, 40, 340)])
+def test_cache_of_hashes_stays_full(fields, size, count):
     bench, fills = limited("lru"), []
     items = [(b"%d" % number, b"x" * size) for number in range(fields)]
-    for key in keys_of(0, 120):
+    for key in keys_of(0, count):
         assert patiently(bench, lambda: send(bench, "hash.update", items, key=key)).status == "OK"  # noqa: B023
         bench.advance(10)
         fills.append(used(bench) / LIMIT)
-    assert all(0.8 <= fill <= WRITE_THRESHOLD for fill in fills[60:]), fills
+    assert all(0.8 <= fill <= WRITE_THRESHOLD for fill in fills[count // 2 :]), fills
 
 
 def write_cache(bench, count=150):

@@ -10,7 +10,7 @@ from itertools import count, islice
 
 import pytest
 
-from tests.scenario.collection_calls import call, send
+from tests.scenario.collection_calls import call, fill, send
 from tests.scenario.requests.test_cached_reads import QUIET_MS, is_held
 from tests.scenario.shared_waits import await_change, await_entry, await_item, interests, waiting_cluster, watch
 from tests.scenario.transaction_calls import ROW1, Steps, live_nodes, put, read_range
@@ -168,7 +168,7 @@ class LineCounter:
 def costs_beside(bystander, limit_bytes=0):
     """Return the cost of each call at its second time. No time passes, so periodic work does not count."""
     bench = waiting_cluster(s="PB", t="PB", memory_limit_bytes=limit_bytes)
-    CALLS["hash"](bench)
+    fill(bench, 100, key=HASH)
     if bystander:
         bystander(bench)
     counter, costs = LineCounter(live_nodes(bench)), {}

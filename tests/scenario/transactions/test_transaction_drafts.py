@@ -166,7 +166,7 @@ def test_draft_belongs_to_one_attempt_of_one_client():
     assert send_draft(bench, 1, LENGTH).status == "OK"
 
 
-@pytest.mark.parametrize(("limit", "value"), [("DRAFTS", 3), ("DRAFT_BYTES", 6000)])
+@pytest.mark.parametrize(("limit", "value"), [("DRAFTS", 3), ("DRAFT_BYTES", 2400)])
 def test_drafts_are_bounded_and_dropped_when_idle(limit, value, monkeypatch):
     monkeypatch.setattr(drafts, limit, value)
     bench = cluster()

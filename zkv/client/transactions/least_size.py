@@ -5,7 +5,7 @@ A cache uses this to refuse a transaction that can never fit, so the result must
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from itertools import chain
 from typing import Any, Final
 
@@ -13,7 +13,7 @@ from zkv.client.transactions.footprint import Share, size_on_wire
 from zkv.core import operations
 from zkv.core.limits import KIB
 from zkv.core.node.sizes import BYTES_HEAD, ENTRY_BYTES, EXPIRY_BYTES, size_of
-from zkv.core.protocol import wire
+from zkv.core.protocol import inline, wire
 from zkv.core.protocol.collections import READS, VERBS
 
 FITS_ANY_QUOTA_BYTES: Final = 16 * KIB
@@ -26,16 +26,27 @@ _PUTS: Final = frozenset((operations.PUT, operations.PUT_VALUE, operations.PUT_K
 def put_bytes(shares: Mapping[int, Share]) -> int | None:
     """Return the size of the entries that the shares store and cannot remove again, or None if it is small."""
     sizes: dict[str | bytes, dict[Hashable, int]] = {}
+    may_be_inline: set[str | bytes] = set()
     for op, key, value, _, ttl_ms in chain.from_iterable(share.ops for share in shares.values()):
         if op in _PUTS:
             expires = ttl_ms > 0 and op != operations.PUT_KEEPING_TTL
+            may_be_inline.discard(key)
             sizes[key] = {None: _entry_bytes(key, value) + EXPIRY_BYTES * expires}
         elif op == operations.COLLECTION:
-            _follow_call(sizes.setdefault(key, {}), wire.unpack(value))
+            _follow_call(sizes.setdefault(key, {}), call := wire.unpack(value))
+            if VERBS[call[0]].kind in inline.KINDS:
+                may_be_inline.add(key)
         elif op in operations.WRITES:
             sizes.pop(key, None)
-    total = sum(sum(entries.values()) for entries in sizes.values())
+    total = sum((_in_either_form if key in may_be_inline else sum)(items.values()) for key, items in sizes.items())
     return total if total > FITS_ANY_QUOTA_BYTES else None
+
+
+def _in_either_form(sizes: Collection[int]) -> int:
+    """Return the least size of a hash or set whose items would have these sizes as entries."""
+    contents = sum(sizes) - (_OVERHEAD_BYTES + BYTES_HEAD) * len(sizes)
+    is_small = 0 < len(sizes) <= inline.MAX_ITEMS and contents <= inline.MAX_BYTES
+    return _OVERHEAD_BYTES + contents if is_small else sum(sizes)
 
 
 def _follow_call(items: dict[Hashable, int], call: list[Any]) -> None:

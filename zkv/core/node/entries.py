@@ -15,6 +15,7 @@ size follows from its contents. Redis stores small strings with their headers in
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, MutableSequence, Sequence
+from contextlib import suppress
 from itertools import repeat, starmap
 from operator import add, countOf, itemgetter
 from struct import Struct, error
@@ -23,8 +24,16 @@ from typing import Any, Final, NamedTuple
 from msgpack import ExtType
 
 from zkv.core.node.sizes import BYTES_HEAD, NUMBER_BYTES, size_of
-from zkv.core.protocol import wire
-from zkv.core.protocol.collections import HEADER_FIELDS, PACKED_HEADER_START, Header
+from zkv.core.protocol import inline, wire
+from zkv.core.protocol.collections import (
+    HEADER_FIELDS,
+    INLINE,
+    INLINE_MARK,
+    PACKED_HEADER_START,
+    Header,
+    header_of,
+    is_header,
+)
 
 MAX_PACKED_BYTES: Final = 256
 """Size, as MessagePack, of the largest value that is packed."""
@@ -148,6 +157,11 @@ def is_large(value: Any) -> bool:
     return isinstance(value, bytes | str) and len(value) >= MAX_PACKED_BYTES
 
 
+def is_spillable(value: Any) -> bool:
+    """Return whether a value may be spilled to disk. Operations rely on finding each header in memory."""
+    return is_large(value) and not is_header(value)
+
+
 def unpack_entry(entry: StoredEntry) -> Entry:
     """Return the version, value and expiry of a stored entry."""
     if isinstance(entry, tuple):
@@ -165,8 +179,10 @@ def value_of(entry: StoredEntry) -> Any:
 
 def header_in(entry: StoredEntry) -> Header | None:
     """Return the header of a collection that an entry holds, or None if it holds another value or none."""
-    if isinstance(entry, tuple) or not entry.startswith(PACKED_HEADER_START, VALUE_OFFSET):
-        return None
+    if isinstance(entry, tuple):
+        return header_of(entry[1])
+    if not entry.startswith(PACKED_HEADER_START, VALUE_OFFSET):
+        return header_of(value_of(entry)) if INLINE_MARK in entry else None
     return wire.new_tuple(Header, HEADER_FIELDS.unpack_from(entry, _HEADER_OFFSET))
 
 
@@ -233,12 +249,29 @@ def has_tombstone(entries: Sequence[StoredEntry]) -> bool:
 
 
 def packed_values(entries: Sequence[StoredEntry]) -> bytes:
-    """Return the values of `entries` as a MessagePack array, ready to be put into a reply."""
+    """Return the values of `entries` as a MessagePack array."""
     try:
         return wire.pack_array((_join_parts(entries, _VALUE_PART),), len(entries))
     except TypeError:  # some entry is a tuple
         pieces = [entry[VALUE_OFFSET:] if isinstance(entry, bytes) else wire.pack(entry[1]) for entry in entries]
         return wire.pack_array(pieces, len(pieces))
+
+
+def packed_for_client(entries: Sequence[StoredEntry]) -> bytes:
+    """Return `packed_values` with bare headers, ready to be put into a reply."""
+    packed = packed_values(entries)
+    is_long = len(packed) > inline.MAX_BYTES * len(entries)  # a search would take longer than a look at each entry
+    if (is_long or INLINE_MARK in packed) and any(map(header_in, entries)):
+        return wire.pack(inline.all_bare(list(map(value_of, entries))))
+    return packed
+
+
+def count_inline_members(entries: Sequence[StoredEntry]) -> int:
+    """Return the number of members that the headers among `entries` hold."""
+    with suppress(TypeError):  # some entry is a tuple
+        if INLINE_MARK not in b"".join(entries):  # type: ignore[arg-type]
+            return 0
+    return sum(header.length for header in map(header_in, entries) if header and header.cursor == INLINE)
 
 
 def _join_parts(entries: Sequence[StoredEntry], part: slice) -> bytes:

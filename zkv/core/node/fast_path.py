@@ -27,9 +27,10 @@ from zkv.core.node.entries import (
     SPILLED,
     header_in,
     is_tombstone,
-    packed_values,
+    packed_for_client,
     size_of_all_stored,
     unpack_entry,
+    value_of,
     version_of,
 )
 from zkv.core.node.execution.order import written_keys
@@ -50,7 +51,8 @@ from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.operations import CACHED_GET, COLLECTION, EVALUATE, GET, LOCK, PUT, STEPS, WRITES, Arguments
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import Address, ClientRoute
-from zkv.core.protocol.collections import READS, VERBS, Header, is_header, read_call
+from zkv.core.protocol.collections import INLINE, READS, VERBS, Header, is_header, read_call
+from zkv.core.protocol.inline import bare
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import Op
 from zkv.core.protocol.wire import HEADER, MAGIC, ONE_U16, ONE_U64, PROTOCOL, REQUEST, new_tuple
@@ -263,7 +265,7 @@ class FastPath:
         if size_of_all_stored(entries) > wire.SMALL_BYTES:
             return False
         reply = wire.pack((request, 1, int(now_ms), None, wire.pack_u64(versions), None))
-        state.outbox.send_packed(source, wire.REPLY, reply[:-1] + packed_values(entries))  # in place of the last nil
+        state.outbox.send_packed(source, wire.REPLY, reply[:-1] + packed_for_client(entries))  # replaces the last nil
         state.stats.latency.replied.append((GET, len(keys), keys[0], now_ms, now_ms, None, source))
         if state.storage.limit_bytes or self._policies.quotas:
             self.memory.record_access(shards, keys)
@@ -286,6 +288,7 @@ class FastPath:
             (since,) = ONE_U64.unpack(operands)
         except wire.UNPARSABLE:
             return False
+        value = bare(value)
         result = grants.lease(value, shard, key, entry, since, set()) if grants.begin() else value
         body = wire.pack((request, 1, int(state.now_ms), None, ONE_U64.pack(version), (result,)))
         if len(body) > wire.SMALL_BYTES:
@@ -308,7 +311,7 @@ class FastPath:
             return False
         verb, entry, group = VERBS[name], store.tables[shard].get(key, ABSENT), primary.group_of[shard]
         assert group is not None, "an active shard has a group"
-        header, version = header_in(entry), entry[:8]
+        header, version = header_in(entry), entry[:8] if type(entry) is bytes else ONE_U64.pack(entry[0])
         if header is None and is_tombstone(entry):
             header, version = Header(verb.kind, 0, 0, 0), bytes(8)
         if (
@@ -321,6 +324,8 @@ class FastPath:
         ):
             return False
         collection = Collection(state, shard, header, key)
+        if header.cursor == INLINE:
+            collection.read_inline(value_of(entry))
         collection.last_version = primary.bases[shard] | primary.counter
         try:
             result = wire.pack(FUNCTIONS[name](collection, *arguments))

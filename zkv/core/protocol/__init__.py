@@ -4,6 +4,7 @@ wire        the frame header, message kinds, statuses, and packed columns
 messages/   a typed record for each message
 steps       the steps of a transaction, and its stored records and intents
 collections the header of a collection, and the calls on it
+inline      a header that holds the members of a small hash or set
 streams     the ids of a stream's entries, its stored state, and the result of a read
 groups      how a stream stores its consumer groups, and the results of their verbs
 replacements how a load builds a collection aside, and swaps it in

@@ -67,6 +67,10 @@ ID_BYTES: Final = 128
 HEADER_FIELDS: Final = Struct("<BQQq")
 PACKED_HEADER_START: Final = bytes((0xC7, HEADER_FIELDS.size, CODE_COLLECTION))
 """What MessagePack puts before the fields of a header."""
+INLINE_MARK: Final = b"\xc1inline\x1f"
+INLINE: Final = int.from_bytes(INLINE_MARK, "little")
+"""The cursor of a header that holds its members (`zkv.core.protocol.inline`). Other data rarely has these bytes, so
+one search shows that many packed values include no such header."""
 
 SCORE: Final = b"M"
 """With a packed member, the suffix under which a sorted set stores its score."""
@@ -102,7 +106,7 @@ class Header(NamedTuple):
     """The number of items. Only a stream can have 0: any other collection does not exist while it is empty."""
     cursor: int
     """Of a deque, the position of its first item. Of a queue, the last sequence number that it has used. Of a stream,
-    the cluster time at which it is due to be trimmed, or 0."""
+    the cluster time at which it is due to be trimmed, or 0. Of a hash or set, `INLINE` or 0."""
 
     def packed(self) -> ExtType:
         """Return the header as a stored value."""
@@ -116,9 +120,9 @@ def is_header(value: Any) -> bool:
 
 def header_of(value: Any) -> Header | None:
     """Return the header that an encoded value holds, or None if it is another value."""
-    if not is_header(value) or len(value.data) != HEADER_FIELDS.size:
+    if not is_header(value) or len(value.data) < HEADER_FIELDS.size:
         return None
-    return wire.new_tuple(Header, HEADER_FIELDS.unpack(value.data))
+    return wire.new_tuple(Header, HEADER_FIELDS.unpack_from(value.data))
 
 
 def is_text_or_number(value: Any) -> bool:

@@ -276,7 +276,7 @@ def _read_rows(key: Any, rows: Any, start: int) -> list[Op]:
 def _checked(step_op: Op) -> Op:
     """Return a client's operation, with the call of a COLLECTION unpacked. Raises `Malformed`."""
     if step_op.op == operations.COLLECTION:
-        return step_op._replace(value=read_call(step_op.value))
+        return wire.new_tuple(Op, (*step_op[:2], read_call(step_op.value), *step_op[3:]))
     if step_op.op not in operations.EVALUATIONS or (step_op.value is None and step_op.op in operations.TAKES_VALUE):
         raise Malformed(f"invalid step: operation {step_op.op} is unknown, or lacks its value")
     if is_header(step_op.value):

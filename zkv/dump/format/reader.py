@@ -11,6 +11,7 @@ from msgpack import ExtType, Timestamp
 from zkv.core.keys import PREFIX, any_special, is_tuple, pack_tuple, unpack_tuple
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import KIND_NAMES, header_of, is_header
+from zkv.core.protocol.inline import is_inline
 from zkv.dump.format.blocks import (
     BLOCK,
     BODY_LIMIT_BYTES,
@@ -195,7 +196,8 @@ def _check_members(members: Members) -> None:
 def _check_collections(block: Entries | Members, version: int) -> None:
     if version < FORMAT_WITHOUT_SETS:
         raise wire.Malformed(f"it has a collection, which is not valid in format {version}")
-    for header in map(header_of, filter(is_header, block.values)):
+    for value in filter(is_header, block.values):
+        header = None if is_inline(value) else header_of(value)
         if header is None or header.kind not in KIND_NAMES or isinstance(block, Members):
             raise wire.Malformed("it has an invalid header of a collection")
 

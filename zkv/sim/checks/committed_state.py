@@ -23,7 +23,6 @@ from zkv.checkers.violations import Violation
 from zkv.core.keys import is_internal, is_member
 from zkv.core.node.entries import ABSENT, is_tombstone, unpack_entry, version_of
 from zkv.core.node.node import Node
-from zkv.core.node.storage.store import is_record
 from zkv.core.node.storage.tails import ADOPTED
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
@@ -136,9 +135,9 @@ class CommitChecker:
         positions = range(len(part.versions))
         has_only_deletes = all(value is None for value in part.values)  # a stream's expiry also writes its state
         is_removal = part.client == SYSTEM and part.batch != wire.DELETE_EVENT and has_only_deletes
-        if part.indices is None or is_removal or (len(set(part.indices)) > 1 and not is_record(part.keys[-1])):
+        if part.indices is None or is_removal:
             return [[at] for at in positions]
-        names = list(zip(part.indices, part.shards, strict=True))  # a backup may get several steps in one part
+        names = list(zip(part.indices, part.shards, strict=True))  # one part may have several steps
         return [list(step) for _, step in groupby(positions, names.__getitem__)]
 
     def is_committed(self, shard: int, version: int) -> bool:

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from zkv.checkers.violations import Violation
 from zkv.core.keys import END, member_prefix
+from zkv.core.protocol import inline
 from zkv.core.protocol.collections import STREAM, header_of
 from zkv.core.protocol.groups import GROUP
 from zkv.core.protocol.messages import WritesPart
@@ -35,7 +36,10 @@ def edition_at(process: NodeProcess, key: bytes) -> int | None:
     store, shard = process.core.state.storage.store, shard_of(key, process.sim.settings.shards)
     texts: list[Any] = [store.value(shard, key)]
     needed = []
-    if header := header_of(texts[0]):
+    header = header_of(texts[0])
+    if inline.is_inline(texts[0]):
+        texts = [text for member in inline.members_of(texts[0]).items() for text in member]
+    elif header:
         prefix = member_prefix(shard, header.generation)
         members = store.collections.members.select(shard, prefix, prefix + END, 2**20)
         texts = members + [store.value(shard, member) for member in members]

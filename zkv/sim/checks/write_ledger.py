@@ -17,6 +17,7 @@ from zkv.checkers.linearizability import MANAGER, OK, History
 from zkv.checkers.violations import Violation
 from zkv.core.keys import is_internal
 from zkv.core.protocol import wire
+from zkv.core.protocol.inline import bare
 from zkv.core.protocol.messages import WritesPart
 
 
@@ -118,7 +119,7 @@ class WriteLedger:
                 by_key[row.key][version] = row
         for key, (version, value, expires_ms) in snapshot.rows.items():
             made = by_key[key].get(version)
-            if made is None or made[:3] != (key, value, expires_ms):
+            if made is None or (bare(made.value), made.expires_ms) != (value, expires_ms):
                 raise Violation(
                     "wrong-dump",
                     f"a dump has {value!r} for {key} at version {version}, but the write was {made}: {snapshot}",

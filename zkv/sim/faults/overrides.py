@@ -19,7 +19,7 @@ from zkv.core.manager.shards import outliers, scheduler
 from zkv.core.mapsync import relay_tree
 from zkv.core.node import cache_leases, manager_link, map_sync
 from zkv.core.node.collections import group_losses, groups
-from zkv.core.node.execution import collection_executor, drafts, parts, resolver, trimmer
+from zkv.core.node.execution import collection_executor, drafts, parts, resolver, staging, trimmer
 from zkv.core.node.measurements import outlier_survey
 from zkv.core.node.memory import expiration, garbage, memory_limit, tombstone_gc
 from zkv.core.node.peers import cache_notices, streams
@@ -31,6 +31,7 @@ from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.storage import chores, debts, ledger, locks, sessions, split_dict, timing_wheel
 from zkv.core.node.waits import prefixes, recent_keys, watch
 from zkv.core.placement import rearrange
+from zkv.core.protocol import inline
 from zkv.core.protocol.cached_reads import KEY_LEASE_MS, NODE_LEASE_MS
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, RUN_ENTRIES
 from zkv.core.transport import fragments, retry_policy
@@ -101,6 +102,8 @@ def random_limits(rng: random.Random) -> Iterator[None]:
     chosen.append((prefixes, "FEW_SHARDS", copy.choice((0, 0, prefixes.FEW_SHARDS))))
     chosen.append((recent_keys, "KEYS_AT_ONCE", copy.choice((3, recent_keys.KEYS_AT_ONCE))))
     chosen.append((recent_keys, "MAX_KEYS", copy.choice((20, recent_keys.MAX_KEYS))))
+    chosen.append((inline, "MAX_ITEMS", copy.choice((0, 1, 1, 1, 1, 2, 2, inline.MAX_ITEMS))))
+    chosen.append((staging, "MAX_EXTRA_ROWS", copy.choice((-1, *[staging.MAX_EXTRA_ROWS] * 7))))
     with overridden(chosen):
         yield
 

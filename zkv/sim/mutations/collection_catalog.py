@@ -6,8 +6,10 @@ from zkv.client.collections import series
 from zkv.client.streams.followers import FollowerOperations
 from zkv.client.transactions.view import TransactionView
 from zkv.core.node.collections import deques, job_lines, queues, stream_ends, streams
+from zkv.core.node.collections.collection import Collection
 from zkv.core.node.execution.collection_executor import CollectionExecutor
 from zkv.core.node.execution.drafts import Drafts
+from zkv.core.node.execution.joined_calls import JoinedCalls
 from zkv.core.node.execution.staging import Staging
 from zkv.core.node.execution.step_executor import StepExecutor
 from zkv.core.node.execution.trimmer import StreamTrimmer
@@ -83,6 +85,18 @@ def rule_50_series_continues_at_its_last_operation(patch: Patch) -> None:
     """If the primary ends a series early, the client sends the last executed operation again."""
     shortened = "if len(replies := step_replies(reply)) in range(2, len(self.places)): replies.pop()"
     patch.edit(series._Series, "record", "replies = step_replies(reply)", shortened)
+
+
+@transaction_mutation
+def rule_50_conversion_omits_earlier_members(patch: Patch) -> None:
+    """A collection that leaves the inline form gets entries only for the members that the call has written."""
+    patch.set(Collection, "all_rows", lambda self: [*self.changed_rows(), (self.prefix, self.name, 0)])
+
+
+@transaction_mutation
+def rule_50_call_overtakes_joined_calls(patch: Patch) -> None:
+    """A call is evaluated before the earlier calls of its request on the same key are applied."""
+    patch.set(JoinedCalls, "make_way", lambda self, key, ops: None)
 
 
 @transaction_mutation

@@ -27,8 +27,20 @@ from zkv.core.node.execution.trimmer import RETRY_MS
 from zkv.core.node.storage.old_jobs import is_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.node.storage.registry import ANCHOR_BYTES
-from zkv.core.protocol.collections import DEQUE, HASH, JOB_CAUSE, JOB_STATE, QUEUE, SET, SORTED_SET, STREAM, header_of
+from zkv.core.protocol.collections import (
+    DEQUE,
+    HASH,
+    INLINE,
+    JOB_CAUSE,
+    JOB_STATE,
+    QUEUE,
+    SET,
+    SORTED_SET,
+    STREAM,
+    header_of,
+)
 from zkv.core.protocol.groups import GROUP, SCOPE, SUMMARY
+from zkv.core.protocol.inline import members_of
 from zkv.core.protocol.streams import ENTRY
 from zkv.sim.checks.in_step import CheckedNode
 from zkv.sim.processes import NodeProcess
@@ -65,6 +77,7 @@ def check_derived_state(process: NodeProcess) -> None:
         size += _check_registry(process, shard, sorted(filter(is_member, present)))
         if shard in process.core.primary.active:  # a learner may lack some members
             _check_deques(process, shard, present)
+            _check_inline(process, shard, present)
         size += KEY_BYTES * len(tuples) + sum(map(store.size_of_entry, table, table.values()))
     size += sum(store.size_of_entry(key, entry) for table in store.cleared for key, entry in table.items())
     _compare(process, "size", store.bytes, size + store.ledger.index_bytes)
@@ -149,6 +162,18 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
     return KEY_BYTES * len(members) + ANCHOR_BYTES * len(anchors)
 
 
+def _check_inline(process: NodeProcess, shard: int, present: list[bytes]) -> None:
+    """Require that each inline header holds all members of its generation, and that none is an entry (SAFETY 50)."""
+    store = process.core.state.storage.store
+    for key in present:
+        if (header := header_of(value := store.value(shard, key))) and header.cursor == INLINE:
+            prefix = member_prefix(shard, header.generation)
+            _compare(process, f"length of {key!r}", header.length, len(members_of(value)))
+            entries = store.collections.members.select(shard, prefix, prefix + END, 1)
+            _compare(process, f"members beside the inline {key!r}", entries, [])
+            process.sim.counters["inline collections checked"] += 1
+
+
 def _check_deques(process: NodeProcess, shard: int, present: list[bytes]) -> None:
     """Compare the header of each deque with its items. Their positions may have gaps and fractions."""
     table = process.core.state.storage.store.tables[shard]
@@ -179,6 +204,7 @@ def garbage_in(process: NodeProcess, shard: int) -> Iterator[str]:
     wanted = {
         header.generation: 1 + (header.kind == STREAM) + header.length * MEMBERS_PER_ITEM[header.kind]
         for header in headers
+        if header.cursor != INLINE
     }
     if found != wanted:
         yield f"{process.pid} has {dict(found)} members by generation in shard {shard}, instead of {wanted}"

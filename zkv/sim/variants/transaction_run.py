@@ -43,6 +43,8 @@ COUNTERS: Final = (
     "exceptions while waiting for a step",
     "aborts at a random moment",
     "long transactions on collections",
+    "inline collections checked",
+    "inline collections converted",
     "stream entries added by transactions",
     "followers resumed",
     "shared waits for an item",

@@ -16,7 +16,7 @@ from zkv.core.node.collections.pubsub_room import least_limit_bytes
 from zkv.core.node.entries import SPILLED, is_tombstone, size_of_stored, spilled_length, value_of
 from zkv.core.node.state import NodeState
 from zkv.core.operations import exceeds
-from zkv.core.protocol import wire
+from zkv.core.protocol import inline, wire
 from zkv.core.protocol.collections import CAUSE_BYTES, MAX_ITEMS, NAME_BYTES, PAGE_BYTES, STREAM, Header
 from zkv.core.protocol.streams import STATE
 
@@ -69,6 +69,10 @@ class Collection:
     """The size of the messages that calls have added, if this is the stream of a gateway."""
     is_new = False
     """Whether the generation is not stored yet. Its number then differs between an evaluation and the commit."""
+    is_inline = False
+    """Whether the header holds the members. They are then all staged, and the store has none of them."""
+    was_inline = False
+    """Whether the stored header holds them."""
     is_cleared = False
     """Whether a call has discarded the whole generation."""
     is_unmet = False
@@ -102,7 +106,19 @@ class Collection:
         """Suffix -> its new value, or None if it is deleted."""
         self._replaced: dict[bytes, Any] = {}
         """Each suffix that the current call has written -> what `_staged` had before."""
-        self._before = self.length, self.cursor
+        self._before = self.length, self.cursor, False
+
+    def read_inline(self, header: Any) -> None:
+        """Take the members from the stored value of the header, whose cursor is `INLINE`."""
+        self.is_inline = self.was_inline = True
+        self.cursor, self._staged = 0, inline.members_of(header)
+        self._unordered = [*self._staged]
+
+    def inline_members(self) -> dict[bytes, Any]:
+        """Return suffix -> value of all members of an inline collection."""
+        if None not in self._staged.values():
+            return self._staged
+        return {suffix: value for suffix, value in self._staged.items() if value is not None}
 
     @property
     def header(self) -> Header:
@@ -126,7 +142,9 @@ class Collection:
     def begin_call(self, arguments: Sequence[Any]) -> None:
         """Start a call. The items in its arguments count as work."""
         self._replaced = {}
-        self._before = self.length, self.cursor
+        self._before = self.length, self.cursor, self.is_inline
+        if self.is_inline:
+            self._staged = self.inline_members()  # deleted members must not accumulate in a long transaction
         self.copied_bytes = self._work_bytes = 0
         self.is_unmet = self.is_partial = False
         for argument in arguments:
@@ -141,6 +159,11 @@ class Collection:
         """Return (key, value, expiry) of the members that the current call has written. A delete has the value None."""
         prefix, staged = self.prefix, self._staged
         return [(prefix + suffix, staged[suffix], 0) for suffix in self._replaced]
+
+    def all_rows(self) -> list[tuple[bytes, Any, int]]:
+        """Return the rows that store the members of an inline collection as entries, with their anchor."""
+        rows = [(self.prefix + suffix, value, 0) for suffix, value in self.inline_members().items()]
+        return [*rows, (self.prefix, self.name, 0)]
 
     @property
     def has_written(self) -> bool:
@@ -161,7 +184,7 @@ class Collection:
                 self._staged[suffix] = value
         self._unordered += self._replaced
         self._replaced = {}
-        self.length, self.cursor = self._before
+        self.length, self.cursor, self.is_inline = self._before
         self.is_cleared = False
 
     def forget_stored(self) -> None:
@@ -179,7 +202,9 @@ class Collection:
     # --- single members -----------------------------------------------------------------------------------------------
 
     def __contains__(self, suffix: bytes) -> bool:
-        return self._staged[suffix] is not None if suffix in self._staged else self._is_stored(suffix)
+        if suffix in self._staged:
+            return self._staged[suffix] is not None
+        return not self.is_inline and self._is_stored(suffix)
 
     def _is_stored(self, suffix: bytes) -> bool:
         return not is_tombstone(self._store.entry(self.shard, self.prefix + suffix))
@@ -269,9 +294,12 @@ class Collection:
 
     def select(self, low: bytes, high: bytes, limit: int = MAX_ITEMS, *, reverse: bool = False) -> list[bytes]:
         """Return the first `limit` suffixes from `low` up to but excluding `high`, or with `reverse` the last ones."""
-        if self._staged:
+        if self.is_inline:
+            found = sorted([each for each in self.inline_members() if low <= each < high], reverse=reverse)[:limit]
+        elif self._staged:
             return self._ordered().select(low, high, limit, reverse=reverse)
-        found = self._store.collections.members.suffixes(self.shard, self.prefix, low, high, limit, reverse)
+        else:
+            found = self._store.collections.members.suffixes(self.shard, self.prefix, low, high, limit, reverse)
         self._work_bytes += ITEM_WORK_BYTES * len(found)
         return found
 

@@ -6,13 +6,14 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from zkv.core.gateway_keys import is_subscribers
-from zkv.core.keys import anchor_of, is_anchor, is_member, split_member
-from zkv.core.node.entries import ABSENT, StoredEntry, header_in, unpack_entry
+from zkv.core.keys import anchor_of, is_anchor, is_member, member_prefix, split_member
+from zkv.core.node.entries import ABSENT, StoredEntry, header_in, unpack_entry, value_of
 from zkv.core.node.storage.chores import Chores
 from zkv.core.node.storage.registry import Key
 from zkv.core.protocol.collections import (
     DEQUE,
     HASH,
+    INLINE,
     JOB_CAUSE,
     JOB_STATE,
     JOB_VALUE,
@@ -23,6 +24,8 @@ from zkv.core.protocol.collections import (
     STREAM,
 )
 from zkv.core.protocol.groups import CAUSE, CONSUMER, GROUP, NUMBER_BYTES, RUN, SCOPE, SUMMARY
+from zkv.core.protocol.inline import members_of
+from zkv.core.protocol.messages import Page
 from zkv.core.protocol.streams import ENTRY, STATE
 
 REMEMBERED_ANCHORS: Final = 4096
@@ -37,6 +40,19 @@ _NEEDED: Final = {
 """Kind -> how the suffixes of its needed members begin. A load derives the other members from these."""
 _NEEDED_IN_SCOPE: Final = RUN, CAUSE, CONSUMER
 """The same within the scope of a consumer group."""
+
+
+def with_inline_members(page: Page, shard: int, entries: Iterable[StoredEntry]) -> Page:
+    """Add the members that the headers among a page's `entries` hold, so that a dump is the same for both forms."""
+    assert page.keys and page.values and page.versions and page.expiries
+    keys, values = [*page.keys], [*page.values]
+    for entry in entries:
+        if (header := header_in(entry)) and header.cursor == INLINE:
+            members = members_of(value_of(entry))
+            keys += map(member_prefix(shard, header.generation).__add__, members)
+            values += members.values()
+    zeros = bytes(8 * (len(keys) - len(page.keys)))  # a dump has no versions or expiries of members
+    return page._replace(keys=keys, versions=page.versions + zeros, values=values, expiries=page.expiries + zeros)
 
 
 class DumpedMembers:
@@ -61,7 +77,7 @@ class DumpedMembers:
             if (
                 is_anchor(key)
                 if isinstance(key, bytes) and is_member(key)
-                else header_in(entry) and not is_subscribers(key)
+                else (header := header_in(entry)) and header.cursor != INLINE and not is_subscribers(key)
             )
         )
 

@@ -8,6 +8,7 @@ The steps of transactions (SAFETY 42 to 49), which `zkv.client.transactions` dri
 - `room`: has the memory limit admit those entries.
 - `step_executor`: validates, evaluates and applies the steps of transactions.
 - `collection_executor`: executes the calls on collections that are not part of a transaction.
+- `joined_calls`: applies a request's calls on many small collections as one part.
 - `drafts`: keeps the staged changes of open transactions between their calls.
 - `parts`: evaluates a large step in several requests.
 - `replacement`: builds a collection aside for a load, and swaps it in.

@@ -15,6 +15,7 @@ from zkv.core import operations
 from zkv.core.limits import KIB, SHARE_BYTES, SHARE_ENTRIES, SHARE_NEW_ENTRIES
 from zkv.core.node.execution import drafts
 from zkv.core.node.execution.drafts import Draft
+from zkv.core.node.execution.joined_calls import JoinedCalls
 from zkv.core.node.execution.replacement import Replacement
 from zkv.core.node.execution.room import admit_put_back, admit_writes
 from zkv.core.node.execution.staging import Failed, Staging
@@ -22,10 +23,12 @@ from zkv.core.node.execution.step_executor import StepExecutor, Writer
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
 from zkv.core.node.requests.request import ClientRequest
+from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.storage.sessions import TOO_MANY_POPPED
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import CODE_POPPED, PAGE_BYTES, PUT_BACK
+from zkv.core.protocol.inline import is_inline
 from zkv.core.protocol.steps import DraftCall, Op, StepResult
 
 # A request is executed until its work amounts to copying `MAX_REPLY_BYTES`, which with these weights takes about 20 ms.
@@ -37,6 +40,7 @@ WORK_WEIGHT: Final = 8
 """The factor for `Staging.work_bytes`."""
 DRAFT_ROWS: Final = SHARE_ENTRIES + SHARE_NEW_ENTRIES
 """The entries that a draft may stage. The commit writes fewer, because each call stages the header again."""
+_JOINABLE: Final = operations.COLLECTION, operations.SERIES
 
 
 class CollectionExecutor:
@@ -48,6 +52,8 @@ class CollectionExecutor:
         self.drafts = steps.drafts
         self._handled_bytes = 0
         """The work of the current request. Beyond a limit, its further calls are refused."""
+        self._joined: JoinedCalls | None = None
+        """Exists while a request that writes several keys is executed."""
 
     def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> dict[ReplicaGroup, int]:
         """Execute the operations at the positions `chosen`, and return the commits that the reply must wait for."""
@@ -55,6 +61,8 @@ class CollectionExecutor:
         busy: set[Any] = set()
         """Keys on which a call was refused. Later calls on them are refused too, to preserve their order."""
         self._handled_bytes = 0
+        joins = len(request.keys) > 1 and request.op in _JOINABLE
+        joined = self._joined = JoinedCalls(self.steps, request) if joins else None
         for at in chosen:
             shard, key = reply.shards[at], request.keys[at]
             try:
@@ -64,11 +72,14 @@ class CollectionExecutor:
             except Failed as failure:
                 values[at], status = failure.result, failure.status
                 reply.busy_cause = failure.busy_cause or reply.busy_cause
-            versions[at] = self.state.storage.store.version(shard, key)
+            versions[at] = (joined and joined.versions.get(key)) or self.state.storage.store.version(shard, key)
             if status:
                 reply.set_status(at, status)
                 if status not in wire.FAILED:
                     busy.add(key)
+        if joined:
+            joined.apply()
+            self._joined = None
         waits: dict[ReplicaGroup, int] = {}
         for shard in reply.result_shards():
             self.steps.primary.depend_on_shard(waits, shard)
@@ -80,6 +91,8 @@ class CollectionExecutor:
         steps, key, writes = self.steps, request.keys[at], request.op in operations.WRITES
         if self.state.storage.store.locks.blocks(shard, key, writes=writes):
             raise Failed(wire.BUSY)
+        if self._joined:
+            self._joined.make_way(key, request.values[at])
         if (steps.memory.is_active or steps.expiration.is_behind) and not steps.access(shard, [key]):
             raise Failed(wire.BUSY)
         if request.op == operations.DRAFT:
@@ -101,7 +114,11 @@ class CollectionExecutor:
         if results is None:
             for index, op in enumerate(ops):
                 result = self._evaluate(staging, index, op)[2]
-        if writes and staging.rows:
+        joined = self._joined
+        if joined and staging.rows and (staging.pops or not joined.admit(staging.rows)):
+            joined.apply()
+            joined = None
+        if writes and staging.rows and not joined:
             if staging.pops and not self.state.storage.sessions.has_room_for_pop(request.client, request.batch):
                 raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
             if steps.memory.is_active:
@@ -111,6 +128,9 @@ class CollectionExecutor:
             return packed
         if not staging.rows:
             raise Failed(wire.UNMET, packed)  # only the latest attempt may report that nothing changed (SAFETY 24)
+        if joined:
+            joined.add(at, shard, staging.rows, packed)
+            return packed
         writer = wire.new_tuple(Writer, (request.client, request.batch, request.watermark, request.index_at(at)))
         return steps.apply(writer, shard, staging.rows, ExtType(CODE_POPPED, packed) if staging.pops else packed)
 
@@ -175,12 +195,13 @@ class CollectionExecutor:
             return self._evaluate(staging, draft.count, wanted)[2]
         finally:
             undo()  # the last operation, or a write that has failed and may succeed in a retry
-            draft.size += call.size + drafts.ROW_BYTES * (len(staging.rows) - rows)
+            added = [value for _, value, _ in staging.rows[rows:]]
+            draft.size += call.size + drafts.ROW_BYTES * len(added) + sum(map(size_of, filter(is_inline, added)))
             self.drafts.keep(owner, draft, self.state.now_ms)
 
     def _evaluate(self, staging: Staging, index: int, op: Op) -> tuple[int, int, Any]:
         """Stage an operation, and return its status, version and result. Raises `Failed`."""
-        if staging.copied_bytes > SHARE_BYTES or len(staging.rows) > DRAFT_ROWS:
+        if staging.copied_bytes > SHARE_BYTES or len(staging.rows) - staging.extra_rows > DRAFT_ROWS:
             raise Failed(wire.TOO_LARGE, [index, None])
         before = _work_of(staging)
         try:

@@ -11,6 +11,7 @@ PREPARE writes if such a dump may have read the previous one. For these dumps, o
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -106,6 +107,8 @@ class DumpBarrier:
 
     def __init__(self, state: NodeState) -> None:
         self.state = state
+        self.unsafe_clients: deque[int] = deque(maxlen=MAX_DUMPS)
+        """The clients whose dumps of an older release have met an inline collection, which no index lists."""
         self._dumps: dict[int, _Dump] = {}
         """Client -> its dump, least recently active first."""
         self._blocked_since_ms = 0.0
@@ -243,7 +246,7 @@ class DumpBarrier:
             not prefix
             and scan_id & mode_bits == wire.SCAN_FROZEN
             and self.state.map.shards[shard].primary == self.state.boot
-            and (self._needs_format_2(shard) or shard in store.locks.marks)
+            and (self._needs_format_2(shard) or shard in store.locks.marks or request.client in self.unsafe_clients)
             for shard, prefix, scan_id in zip(request.shards, request.keys, request.values or (), strict=True)
         )
 

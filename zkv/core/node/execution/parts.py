@@ -102,7 +102,7 @@ class Parts(Draft):
                 break
         self.size = self._bytes + staging.copied_bytes + ROW_BYTES * (len(staging.rows) + self.count)
         if (
-            max(self._kept - len(self._new_members), self.count) > SHARE_ENTRIES
+            max(self._kept - len(self._new_members) - max(0, staging.extra_rows), self.count) > SHARE_ENTRIES
             or self._written_ahead + len(self._new_members) > SHARE_NEW_ENTRIES
             or max(self._bytes, staging.copied_bytes) > 2 * SHARE_BYTES
         ):

@@ -42,6 +42,7 @@ class Replacement(Staging):
 
     def prepare(self, instalment: Instalment, expires_ms: int) -> tuple[list[Row], int]:
         """Return the admitted rows, which the caller must apply at once, and their generation. Raises `Failed`."""
+        self.may_inline = instalment.is_last
         self._resume(instalment)
         try:
             collection = self._build(instalment)
@@ -133,7 +134,7 @@ class Replacement(Staging):
 
     def _swap(self, collection: Collection, expires_ms: int) -> list[Row]:
         rows = self._members(collection) + (self._last_rows_of(collection) if collection.kind == STREAM else [])
-        rows.append((self._key, collection.header.packed(), expires_ms))
+        rows.append((self._key, self._entries[self._key][1], expires_ms))
         self.may_grow |= not self._pubsub  # the earlier instalments count now, even if this one adds nothing
         room.admit_writes(self._memory, self, rows, [self._key])
         self._forget()

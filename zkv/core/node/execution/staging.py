@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.gateway_keys import is_pubsub
 from zkv.core.keys import anchor_of, is_member, member_prefix, split_member
 from zkv.core.library_keys import is_worker_key
-from zkv.core.limits import MIB
+from zkv.core.limits import KIB, MIB
 from zkv.core.node.collections import consumers, deques, groups, hashes, pubsub_room, queues, sets, sorted_sets, streams
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.node.entries import SPILLED, Entry, unpack_entry
@@ -21,7 +21,7 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.locks import Key
 from zkv.core.operations import Arguments, Outcome
-from zkv.core.protocol import collections, wire
+from zkv.core.protocol import collections, inline, wire
 from zkv.core.protocol.collections import ALONE, MAX_ITEMS, REQUIRED, VERBS, Header, Verb, header_of
 from zkv.core.protocol.steps import Op
 from zkv.core.protocol.streams import STATE
@@ -35,6 +35,10 @@ MAX_ROWS: Final = 4 * MAX_ITEMS
 """Maximum number of entries that one request evaluates. The largest single call writes fewer."""
 MAX_WORK_BYTES: Final = 16 * MIB
 """Limit on `Staging.work_bytes`, so that the calls of one step cannot occupy the node for seconds."""
+MAX_EXTRA_ROWS: Final = 1024
+POSTPONED_BYTES: Final = 16 * KIB
+"""A step with so many `Staging.extra_rows` converts no further inline collection of up to this size. A later write does
+that. Otherwise a transaction that adds one field to each of many hashes might have to write all their fields."""
 
 
 def _function_of(verb: str) -> Callable[..., Any]:
@@ -58,6 +62,11 @@ class Failed(Exception):
 
 class Staging:
     """A shard as the operations so far have left it. Each operation sees the writes of those before it."""
+
+    may_inline = True
+    """Whether a new hash or set may begin in the inline form."""
+    extra_rows = 0
+    """How many more rows there are than if no collection were inline. Limits do not count them. Usually negative."""
 
     def __init__(self, primary: Primary, memory: MemoryLimit, shard: int, *, is_dry: bool = False) -> None:
         """`is_dry` means that the rows will not be applied."""
@@ -95,7 +104,7 @@ class Staging:
 
     def renew_limits(self) -> None:
         """Let a further request stage as much as the first."""
-        self._most_rows, self.work_bytes = len(self.rows) + MAX_ROWS, 0
+        self._most_rows, self.work_bytes = len(self.rows) - self.extra_rows + MAX_ROWS, 0
 
     def stored_version(self, key: Key) -> int:
         """Return the version that a key has without the staged writes."""
@@ -113,7 +122,7 @@ class Staging:
         if outcome.changes:
             self.rows.append((step_op.key, outcome.value, outcome.expires_ms))
             entry = self._entries[step_op.key] = -len(self.rows), outcome.value, outcome.expires_ms
-        if len(self.rows) > self._most_rows or self.work_bytes > MAX_WORK_BYTES:
+        if len(self.rows) - self.extra_rows > self._most_rows or self.work_bytes > MAX_WORK_BYTES:
             raise Failed(wire.TOO_LARGE, [self._evaluated, None])
         self._evaluated += 1
         return outcome.status, entry[0], outcome.result
@@ -121,7 +130,7 @@ class Staging:
     def undo_point(self, key: Key) -> Callable[[], None]:
         """Return a function that takes back the next operation, which is on `key`, even if that has failed."""
         rows, entry, totals = len(self.rows), self._entries.get(key), (self.copied_bytes, self.work_bytes)
-        evaluated, self._called = self._evaluated, None
+        evaluated, extra_rows, self._called = self._evaluated, self.extra_rows, None
 
         def undo() -> None:
             del self.rows[rows:]
@@ -130,7 +139,7 @@ class Staging:
                 self._entries[key] = entry
             if self._called is not None:
                 self._called.undo_call()
-            self._evaluated, (self.copied_bytes, self.work_bytes) = evaluated, totals
+            self._evaluated, self.extra_rows, (self.copied_bytes, self.work_bytes) = evaluated, extra_rows, totals
 
         return undo
 
@@ -162,7 +171,8 @@ class Staging:
         arguments = Arguments(value, operand, ttl_ms and cluster_ms + ttl_ms, settings.value_limit_bytes, cluster_ms)
         outcome = operations.EVALUATIONS[op](*entry, arguments)
         self.may_grow |= outcome.changes and outcome.value is not None
-        self.copied_bytes += size_of(outcome.result) + (0 if outcome.value is value else size_of(outcome.value))
+        is_copied = outcome.value is not value and not inline.is_inline(outcome.value)
+        self.copied_bytes += size_of(outcome.result) + (size_of(outcome.value) if is_copied else 0)
         return outcome
 
     def _call(self, step_op: Op, entry: Entry) -> Outcome:
@@ -174,6 +184,8 @@ class Staging:
         if verb.effect == collections.GROWS and operations.exceeds(step_op.key, self.state.settings.key_limit_bytes):
             return operations.TOO_LARGE
         collection = self._called = self._open(verb, header, step_op.key)
+        if collection.cursor == collections.INLINE:
+            collection.read_inline(entry[1])
         collection.begin_call(arguments)
         try:
             result = FUNCTIONS[name](collection, *arguments)
@@ -198,16 +210,35 @@ class Staging:
         else:
             self.may_grow |= verb.effect == collections.GROWS
         self.pops |= verb.effect == collections.POPS
-        self.rows += changed
         if verb.kind == collections.STREAM:
             self._streams[step_op.key] = collection
         if header is None or not exists:
-            self.rows.append((collection.prefix, step_op.key if exists else None, 0))  # the anchor
+            changed.append((collection.prefix, step_op.key if exists else None, 0))  # the anchor
+        if collection.is_inline:
+            self.extra_rows -= len(changed)
+            value = self._stage_inline(collection, may_convert=verb.effect == collections.GROWS)
+        else:
+            self.rows += changed
+            value = collection.header.packed()
         if not exists:
             return Outcome(changes=True, result=result)
         now_ms = self.fixed_ms or self.state.cluster_ms
         expires_ms = now_ms + ttl_ms if ttl_ms else 0 if header is None else entry[2]
-        return Outcome(changes=True, value=collection.header.packed(), result=result, expires_ms=expires_ms)
+        return Outcome(changes=True, value=value, result=result, expires_ms=expires_ms)
+
+    def _stage_inline(self, collection: Collection, *, may_convert: bool) -> Any:
+        """Return the header of an inline collection. If it has grown too large, stage its members as entries."""
+        members = collection.inline_members()
+        header = inline.packed(collection.kind, collection.generation, collection.length, members)
+        if not may_convert or inline.is_small(header, members.values()):
+            return header
+        if self.extra_rows >= MAX_EXTRA_ROWS and len(header.data) <= POSTPONED_BYTES and not collection.is_new:
+            return header
+        self.rows += collection.all_rows()
+        self.extra_rows += len(members) + 1
+        self.state.counters["inline collections converted"] += not (collection.is_new or self._is_dry)
+        collection.is_inline = False
+        return collection.header.packed()
 
     def _admit_pubsub(self, key: Key, rows: list[Row]) -> int:
         """Return the status with which `pubsub_room` answers a call that writes these members of `key`."""
@@ -234,6 +265,8 @@ class Staging:
             cursor = generation % 2**62 if verb.kind == collections.QUEUE else 0
             collection = Collection(self.state, self._shard, Header(verb.kind, generation, 0, cursor), key)
             collection.is_new, collection.earlier = True, self._streams.get(key)
+            if verb.kind in inline.KINDS and features.INLINE_COLLECTIONS in self.state.used_features:
+                collection.is_inline = self.may_inline and not is_pubsub(key)  # the registry accounts for Pub/Sub data
         else:
             collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header, key)
         self._collections[collection.generation] = collection
@@ -260,7 +293,7 @@ class Staging:
     def without_collections(self, keys: Iterable[Key]) -> set[Key]:
         """Return `keys` without the stored collections that the staged calls change, but do not replace."""
         is_live = self._store.collections.is_live
-        changed = (each for each in self._collections.values() if is_live(self._shard, each.prefix))
+        changed = (each for each in self._collections.values() if each.was_inline or is_live(self._shard, each.prefix))
         return set(keys).difference(each.name for each in changed if not each.is_cleared)
 
     def is_by_worker(self) -> bool:

@@ -433,9 +433,6 @@ class StepExecutor:
         """Apply and replicate the entries of a step as one part (SAFETY 42), and return `result`."""
         if not rows:
             return result
-        if self._applied_ms != self.state.now_ms:
-            self._applied_ms, self._applied_rows = self.state.now_ms, 0
-        self._applied_rows += len(rows)
         keys, values, expiries = zip(*rows, strict=True)
         shards = [shard] * len(rows)
         part = WritesPart(
@@ -448,10 +445,18 @@ class StepExecutor:
             None if result is None else [None] * (len(rows) - 1) + [result],
             expiries if any(expiries) else None,
         )
+        self.write(part)
+        return result
+
+    def write(self, part: WritesPart) -> None:
+        """Apply and replicate a part that consists of whole steps."""
+        keys = part.keys
+        if self._applied_ms != self.state.now_ms:
+            self._applied_ms, self._applied_rows = self.state.now_ms, 0
+        self._applied_rows += len(keys)
         self.primary.write({}, part)
         self.drafts.discard(owner_of_parts(keys[-1]))  # parts end with any change of their record or intent
         if self.item_waits.by_key:
             self.item_waits.on_writes(keys)
         if self.lock_queue.places:
             self.lock_queue.after_step()
-        return result

@@ -28,7 +28,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv.core import features
-from zkv.core.node.entries import SPILLED, is_large
+from zkv.core.node.entries import SPILLED, is_spillable
 from zkv.core.node.memory.eviction_share import Share
 from zkv.core.node.memory.evictor import (
     EVICTED_AT_ONCE,
@@ -318,7 +318,7 @@ class MemoryLimit:
 
     def size_of_new(self, key: Key, value: Any, expires_ms: int) -> int:
         """Return the memory that an entry will still use after its value has been spilled, if it can be."""
-        is_spilled = self.state.storage.overflow.max_bytes and is_large(value)
+        is_spilled = self.state.storage.overflow.max_bytes and is_spillable(value)
         return size_in_memory(key, SPILLED if is_spilled else value, expires_ms)
 
     def growth(self, shard: int, key: Key, old: Sequence[Any], new: Sequence[Any]) -> int:

@@ -15,11 +15,13 @@ from zkv.core.node.entries import (
     SPILLED_MARK,
     VALUE_OFFSET,
     StoredEntry,
-    packed_values,
+    packed_for_client,
     size_of_all_stored,
     size_of_stored,
 )
 from zkv.core.protocol import messages, wire
+from zkv.core.protocol.collections import INLINE_MARK
+from zkv.core.protocol.inline import bare
 from zkv.core.protocol.messages import packed
 
 MAX_REPLY_BYTES: Final = 8 * 1024 * 1024
@@ -109,7 +111,7 @@ class PendingReply:
         body = packed(messages.Reply(self.request, self.attempt, int(now_ms), statuses, versions, values))
         # With `entries`, the values are None, so the body ends with a one-byte nil that can be replaced.
         assert self.entries is None or self.values is None
-        return body if self.entries is None else body[:-1] + packed_values(self.entries)
+        return body if self.entries is None else body[:-1] + packed_for_client(self.entries)
 
     def columns(self) -> tuple[MutableSequence[int], list[Any]]:
         """Return the versions and the values, with a place for each operation, for the caller to fill in."""
@@ -172,7 +174,8 @@ def single_get_body(request: int, entry: StoredEntry, now_ms: float) -> bytes | 
     if type(entry) is bytes:
         if entry[VALUE_OFFSET] == SPILLED_MARK:
             return None
-        return wire.pack((request, 1, int(now_ms), None, entry[:8], None))[:-1] + _ARRAY_OF_ONE + entry[VALUE_OFFSET:]
+        values = packed_for_client([entry]) if INLINE_MARK in entry else _ARRAY_OF_ONE + entry[VALUE_OFFSET:]
+        return wire.pack((request, 1, int(now_ms), None, entry[:8], None))[:-1] + values
     if size_of_stored(entry) > wire.SMALL_BYTES:
         return None
-    return wire.pack((request, 1, int(now_ms), None, wire.ONE_U64.pack(entry[0]), (entry[1],)))
+    return wire.pack((request, 1, int(now_ms), None, wire.ONE_U64.pack(entry[0]), (bare(entry[1]),)))

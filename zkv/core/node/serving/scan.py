@@ -28,8 +28,8 @@ from typing import Any, Final
 from zkv.core.gateway_keys import is_subscribers
 from zkv.core.keys import EPHEMERAL_LIST, is_internal
 from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
-from zkv.core.node.collections.dumped_members import DumpedMembers
-from zkv.core.node.entries import StoredEntry, are_live, columns_of
+from zkv.core.node.collections.dumped_members import DumpedMembers, with_inline_members
+from zkv.core.node.entries import StoredEntry, are_live, columns_of, count_inline_members
 from zkv.core.node.execution.dump_barrier import DumpBarrier, Snapshot
 from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.sizes import size_of_all
@@ -47,6 +47,7 @@ from zkv.core.node.storage.selections import (
 )
 from zkv.core.node.storage.split_dict import SplitDict
 from zkv.core.protocol import wire
+from zkv.core.protocol.inline import all_bare
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.stand_ins import with_stand_ins
 from zkv.core.shardmap import scan_hash_of
@@ -117,6 +118,7 @@ class ShardScan:
         "_unlearned",
         "_unsorted",
         "epoch",
+        "lists_members",
         "mark",
         "mode",
         "position",
@@ -140,7 +142,8 @@ class ShardScan:
         frozen = mode == wire.SCAN_FROZEN
         self._selects = _frozen_selection(prefix, is_dump=is_dump)
         self._members = DumpedMembers(self._selects)
-        self._unlearned = copy.items() if frozen and has_members and (is_dump or not prefix) else None
+        self.lists_members = frozen and (is_dump or not prefix)
+        self._unlearned = copy.items() if self.lists_members and has_members else None
         """The items that `_members` has yet to read, or None."""
         self._unsorted: Iterator[Any] | None = copy.items() if frozen else copy.take_keys()
         """The keys, or items in a frozen scan, that are not distributed into parts yet. None once all are."""
@@ -250,6 +253,8 @@ class ShardScan:
                 keys += chunk_keys
                 entries += chunk_entries
                 examined += end - first
+                if self.lists_members:
+                    examined += count_inline_members(chunk_entries)
                 size += grown
                 first = end
         return keys, entries, None, examined
@@ -299,7 +304,7 @@ def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int 
     if entries is None:
         return Page(keys, next=cursor)
     versions, values, expiries = columns_of(entries)
-    return Page(keys, wire.pack_u64(versions), values, wire.pack_u64(expiries), cursor)
+    return Page(keys, wire.pack_u64(versions), all_bare(values), wire.pack_u64(expiries), cursor)
 
 
 def _part_bits(keys: int) -> int:
@@ -394,11 +399,12 @@ class Scans:
             if values is None:
                 self._scans[name] = scan
                 return position, retry_page
-        result = page_of(keys, values, after)
+        if scan.lists_members and not is_dump and count_inline_members(entries):
+            self.dumps.unsafe_clients.append(client)
+            return 0, retry_page
+        result = self._with_collections(scan, shard, page_of(keys, values, after), entries)
         if is_dump:
             result = result._replace(count=scan.mark)
-        if result.values and scan.mode == wire.SCAN_ENTRIES:
-            result = result._replace(values=with_stand_ins(state.settings, prefix, result.values))
         budget.bytes -= size_of_all(result.keys or ()) + size_of_all(result.values or ())
         if result.next is not None:
             self._scans[name] = scan
@@ -414,6 +420,14 @@ class Scans:
         else:
             is_empty = not shards_to_scan(store, (shard,), prefix)
         return page_of([], None if mode == wire.SCAN_KEYS else []) if is_empty else None
+
+    def _with_collections(self, scan: ShardScan, shard: int, page: Page, entries: Sequence[StoredEntry]) -> Page:
+        """Return the page of `entries` with its collections in the form that the scan's client needs."""
+        if scan.lists_members and count_inline_members(entries):
+            return with_inline_members(page, shard, entries)
+        if page.values and scan.mode == wire.SCAN_ENTRIES:
+            return page._replace(values=with_stand_ins(self.state.settings, scan.prefix, page.values))
+        return page
 
     def _start(self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int) -> ShardScan | None:
         """Return a new scan, or None if it must wait. Unless it is frozen, it needs a copy of only the keys."""

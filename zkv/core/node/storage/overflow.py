@@ -24,7 +24,7 @@ from zkv.core.node.entries import (
     StoredEntry,
     WalLocation,
     expires_ms_of,
-    is_large,
+    is_spillable,
     location_of,
     size_of_all_stored,
     size_of_stored,
@@ -380,8 +380,8 @@ def _freed_by(item: bytes) -> int:
 
 
 def _may_spill(key: object, value: object) -> bool:
-    """Return whether a value may be spilled. Records, intents and anchors never are."""
-    return is_large(value) and (
+    """Return whether a value may be spilled. Headers, records, intents and anchors never are."""
+    return is_spillable(value) and (
         not is_internal(key) or (isinstance(key, bytes) and is_member(key) and not is_anchor(key))
     )
 

@@ -23,7 +23,7 @@ from xxhash import xxh3_64_intdigest
 
 from zkv.core.key_names import namespace_of
 from zkv.core.keys import is_internal, is_tuple
-from zkv.core.node.entries import is_tombstone, spilled_length
+from zkv.core.node.entries import header_in, is_tombstone, spilled_length
 from zkv.core.node.storage.store import Store
 
 SAMPLED_KEYS: Final = 20_000
@@ -110,14 +110,14 @@ class Census:
         self.is_exact &= len(keys) == others or (stride == 1 and entries <= VISITED_ENTRIES)
         yield SHARD_US + FILTERED_US * len(sample) + SKIPPED_US * min(entries, VISITED_ENTRIES)
         for first in range(0, len(keys), PORTION_KEYS):
-            portion, found = keys[first : first + PORTION_KEYS], []
+            portion, found, inline = keys[first : first + PORTION_KEYS], list[Sized](), list[Sized]()
             for key, entry in zip(portion, store.entries_in(shard, portion), strict=True):
                 if not is_tombstone(entry) and key not in self._counted:
                     disk_bytes = spilled_length(entry) if store.spilled_bytes else 0
                     size = store.size_of_entry(key, entry) + disk_bytes
                     self._add(shard, key, weight, size, disk_bytes)
-                    found.append((size, shard, key))
-            self.values = _largest(self.values, found)
+                    (inline if header_in(entry) else found).append((size, shard, key))
+            self.values, self.collections = _largest(self.values, found), _largest(self.collections, inline)
             yield self._measured_us * len(portion)
 
     def _count_collections(self, shard: int, stride: int) -> Iterator[float]:

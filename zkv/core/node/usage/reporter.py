@@ -14,6 +14,7 @@ from math import inf
 from typing import Any, Final, Protocol
 
 from zkv.core.key_names import abbreviated
+from zkv.core.node.entries import header_in
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.usage.census import Census, Key, Sized
 from zkv.core.protocol.collections import header_of
@@ -144,7 +145,10 @@ class UsageReporter:
         """Return the part of a report that needs no census, and the number of rows that were examined for it."""
         store, census = self._state.storage.store, self._census
         traffic = self._state.stats.traffic.summary(self._state.now_ms)
-        values, collections = store.large_values.ranked(), store.collections.largest()
+        values, collections = list[Sized](), store.collections.largest()
+        for row in store.large_values.ranked():  # an inline collection is a single entry
+            (collections if header_in(store.entry(*row[1:])) else values).append(row)
+        collections.sort(key=lambda row: row[0], reverse=True)
         hot = nlargest(REPORTED_KEYS, traffic.keys.items(), key=lambda item: sum(item[1]))
         busy = nlargest(REPORTED_BUSY_NAMESPACES, traffic.namespaces.items(), key=lambda item: item[1])
         report = {

@@ -36,6 +36,7 @@ from zkv.core.node.state import NodeState
 from zkv.core.node.storage.watch_history import Event, Track
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address, user_of
+from zkv.core.protocol.inline import all_bare
 from zkv.core.protocol.messages import WatchEvents
 from zkv.core.protocol.stand_ins import with_stand_ins
 from zkv.core.shares import Shares
@@ -344,7 +345,7 @@ class Watches:
         if not found:
             return token, None, 0
         versions, kinds, keys, values, expiries = zip(*found, strict=True)
-        shown = with_stand_ins(self.state.settings, prefix, values)
+        shown = with_stand_ins(self.state.settings, prefix, all_bare(values))
         return token, WatchEvents(wire.pack_u64(versions), bytes(kinds), keys, shown, wire.pack_u64(expiries)), size
 
     def _send_reply(self, poll: Poll) -> None:

@@ -15,6 +15,7 @@ from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.cache_grants import CacheGrants
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.keys import KeyHandler
+from zkv.core.protocol.inline import all_bare
 from zkv.core.protocol.wire import Malformed
 
 MAX_LEASED: Final = 2048
@@ -47,7 +48,7 @@ class CachedReadHandler(KeyHandler):
         stored = reply.entries or self.state.storage.store.entries(request.shards, request.keys)
         entries = list(map(unpack_entry, stored))
         if reply.entries is not None:
-            reply.values, reply.entries = [value for _, value, _ in entries], None
+            reply.values, reply.entries = [*all_bare([value for _, value, _ in entries])], None
         (_, results), statuses, lease = reply.columns(), reply.statuses, self._grants.lease
         renewed: set[str | None] = set()
         for at in chosen[:MAX_LEASED]:
