@@ -38,6 +38,8 @@ SHARDS_AT_ONCE: Final = 16
 
 A node examines a bounded number of keys per request, so with more shards most pages would be empty.
 """
+BUSY_NODE_KEYS: Final = 400
+"""A node that has more keys to list, but lists no more than this at a time, is probably yielding to other requests."""
 SCAN_ID_BITS: Final = 40
 CURSOR_BITS: Final = 52
 """`keys_page` divides its cursors evenly among the shards that it reads, and those of a shard among the hashes of keys.
@@ -165,9 +167,9 @@ class ScanOperations:
         A prefix selects keys of its own type: str, bytes or tuple. `flush()`, `flush(b"")` and `flush(())` together
         delete all keys in the client's namespace, or all keys without a namespace if the client has none.
 
-        Keys are deleted in batches of a few thousand, and `timeout_s` applies to each request. After each batch,
-        `progress` is called with the number of keys deleted so far. Keys that are written meanwhile may remain. After
-        an error, only some keys may have been deleted; call `flush` again to continue.
+        Keys are deleted in batches of up to a few thousand, and `timeout_s` applies to each request. After each
+        batch, `progress` is called with the number of keys deleted so far. Keys that are written meanwhile may remain.
+        After an error, only some keys may have been deleted; call `flush` again to continue.
 
         Locks, queues and cached results are stored in keys that begin with `zkv:`. An empty prefix deletes these too,
         which frees any lock that is held.
@@ -220,8 +222,7 @@ class ScanOperations:
         deleted = 0
         scan = Scan(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
         while not scan.done:
-            keys = [key for page in (yield from scan.steps(self)) for key in page.keys]
-            if keys:
+            for keys in _batches_to_delete((yield from scan.steps(self)), is_last=scan.done):
                 deleted += yield Many(operations.DELETE, keys, self._count_deleted, timeout_s=timeout_s, stored=stored)
                 if progress is not None:
                     progress(deleted)
@@ -325,6 +326,19 @@ class Scan:
         else:
             self.position = dict.fromkeys(_interleave(shard_groups), 0)
         return list(pages)
+
+
+def _batches_to_delete(pages: Sequence[ShardPage], *, is_last: bool) -> list[list[StoredKey]]:
+    """Return the keys of these pages as one batch, or as one batch for each node if the nodes are busy.
+
+    If all busy nodes deleted at once, a write of another client could wait for a batch of each at its backups.
+    """
+    by_node: dict[str, list[StoredKey]] = {}
+    for page in pages:
+        by_node.setdefault(page.server, []).extend(page.keys)
+    batches = list(filter(None, by_node.values()))
+    are_busy = not is_last and all(len(keys) <= BUSY_NODE_KEYS for keys in batches)
+    return batches if are_busy or not batches else [list(chain.from_iterable(batches))]
 
 
 def _keys_page_steps(

@@ -9,6 +9,7 @@ from zkv.core import operations
 from zkv.core.node.entries import WalLocation
 from zkv.core.node.events import ValuesRead
 from zkv.core.node.node import Node
+from zkv.core.node.pacing import FULL_SLICE_MS
 from zkv.core.node.storage.wal_records import entries_in
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
@@ -59,6 +60,11 @@ class Disk:
         return self.node.state.storage.store.spilled_bytes // len(LONG)
 
 
+def scan_frozen(bench, flags=0):
+    bench.advance(2 * FULL_SLICE_MS)  # the writes have made the node busy, so it rests after each page
+    return bench.scan("P", mode=wire.SCAN_FROZEN | flags)
+
+
 @pytest.fixture
 def bench() -> Bench:
     return Bench(s="PB", t="PB", memory_limit_bytes=10**6, overflow="disk")
@@ -87,9 +93,9 @@ def test_dump_has_the_spilled_members_of_a_collection_with_a_long_name(bench: Be
     assert bench.op(operations.COLLECTION, "P", [name], [push]).status == "OK"
     disk.write()
     assert disk.node.state.storage.store.count_keys() == keys + 1
-    bench.scan("P", mode=wire.SCAN_FROZEN | wire.FOR_DUMP)
+    scan_frozen(bench, wire.FOR_DUMP)
     disk.read()
-    assert f"item{LONG}" in bench.scan("P", mode=wire.SCAN_FROZEN | wire.FOR_DUMP).value[2]
+    assert f"item{LONG}" in scan_frozen(bench, wire.FOR_DUMP).value[2]
 
 
 def waits(ask: Ask) -> bool:
@@ -166,31 +172,31 @@ def test_scan_of_entries_reads_spilled_values(bench: Bench, disk: Disk) -> None:
 
 
 def test_frozen_scan_restarts_after_compaction_drops_its_values(bench: Bench, disk: Disk) -> None:
-    first = bench.scan("P", mode=wire.SCAN_FROZEN)
+    first = scan_frozen(bench)
     assert first.version
     for segment in (1, 2, 3):
         disk.clean(segment)
     bench.put("P", S, "new")
     disk.read()
-    again = bench.scan("P", mode=wire.SCAN_FROZEN)
+    again = scan_frozen(bench)
     assert again.version == 0
     assert again.value[0] == []
-    bench.scan("P", mode=wire.SCAN_FROZEN)
+    scan_frozen(bench)
     disk.read()
-    last = bench.scan("P", mode=wire.SCAN_FROZEN)
+    last = scan_frozen(bench)
     assert last.version > first.version
     assert sorted(last.value[2]) == [f"1{LONG}", f"2{LONG}", "new"]
 
 
 def test_frozen_scan_reads_values_that_were_moved_or_are_in_a_retired_segment(bench: Bench, disk: Disk) -> None:
-    first, retired = bench.scan("P", mode=wire.SCAN_FROZEN), disk.segments[3]
+    first, retired = scan_frozen(bench), disk.segments[3]
     bench.put("P", S3, "new")
     for segment in (1, 2, 3):
         disk.clean(segment)
     disk.segments[3] = retired
     for _ in range(2):
         disk.read()
-        last = bench.scan("P", mode=wire.SCAN_FROZEN)
+        last = scan_frozen(bench)
     assert (last.version, sorted(last.value[2])) == (first.version, [f"{number}{LONG}" for number in range(3)])
 
 

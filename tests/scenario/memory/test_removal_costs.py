@@ -55,7 +55,8 @@ def test_slices_of_expiry_are_small_only_beside_a_busy_client(is_busy):
     assert max(sizes) == expiration.RECLAIMED_AT_ONCE // (pacing.MAX_DIVISOR if is_busy else 1)
 
 
-def test_expiry_waits_for_a_backup_that_lags_and_keeps_its_tombstones_together():
+def test_expiry_waits_for_a_backup_that_lags_and_keeps_its_tombstones_together(monkeypatch):
+    monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 2048)  # so that one slice is a backlog
     bench = loaded()
     state = bench.node("P").state
     bench.hold("B", "P", "ACK")

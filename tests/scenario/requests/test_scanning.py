@@ -179,7 +179,7 @@ def make_busy(bench, client="y"):
     """Send enough requests for the smallest slices, and return the interval between two slices."""
     for _ in range(pacing.MAX_DIVISOR * pacing.QUIET_REQUESTS):
         bench.get("P", KEYS[0], client=client)
-    return bench.node("P").state.client_load.interval_ms()
+    return bench.node("P").state.client_load.interval_ms(1.0)
 
 
 @pytest.mark.parametrize("client", ["x", "y"], ids=["the scanning gateway", "another client"])

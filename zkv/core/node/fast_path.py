@@ -46,7 +46,6 @@ from zkv.core.node.serving.dispatcher import Dispatcher
 from zkv.core.node.serving.handlers.steps import logged_key
 from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.sessions import admission_status
-from zkv.core.node.storage.store import FEW_ROWS
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.operations import CACHED_GET, COLLECTION, EVALUATE, GET, LOCK, PUT, STEPS, WRITES, Arguments
 from zkv.core.protocol import messages, wire
@@ -481,8 +480,6 @@ class FastPath:
             return False
         stream.accept(seq)
         self.backup.apply_single_write(source, sender, seq, committed, part)
-        if part.client != SYSTEM and len(part.keys) <= FEW_ROWS:  # neither cleanup nor a flush
-            self.state.client_load.requests += 1
         self.manager_link.record_peer_activity(sender, self.state.now_ms)
         return True
 

@@ -2,9 +2,10 @@
 
 Such work is done in *slices*, and a request that arrives during a slice waits for its end. While requests are rare,
 slices have their full size and follow each other at once. The more requests arrive, the smaller a slice becomes, and
-the longer the node rests after it. Both are bounded, so background work finishes under any load.
+the smaller is the share of the time that slices get.
 
-The load is estimated from counts and not from a clock, so the simulator sees the same pace as a real node.
+After a slice, the node rests in proportion to the duration of the whole step. It therefore rests longer if the step has
+also served requests, or has waited for a processor. A rest is bounded, so background work finishes under any load.
 """
 
 from __future__ import annotations
@@ -13,26 +14,23 @@ from math import ceil, inf
 from typing import Final
 
 from zkv.core.node.context import NodeContext
+from zkv.core.node.tick_timer import TickTimer
 
 WINDOW_MS: Final = 500.0
 """The load is that of the present or the previous window of this length, whichever is higher. In much shorter windows,
 a client that waits for other nodes would seem to have stopped.
 """
 QUIET_REQUESTS: Final = 4
-"""So many requests in a window slow nothing down. Twice as many halve the slices, and so on."""
+"""So many requests in a window slow nothing down. Twice as many halve the slices and their share, and so on."""
 MAX_DIVISOR: Final = 8
 """The smallest slice is this many times smaller than a full one."""
 FULL_SLICE_MS: Final = 8.0
-"""Each kind of work chooses the size of its full slice so that it takes about this long on a slow processor."""
-BUSY_SHARE: Final = 0.25
-"""The part of the free time that one kind of work gets beside frequent requests. The rest is for what a slice causes at
-the backups and at its client, and for the slices of other primaries.
-"""
-MIN_FREE_SHARE: Final = 0.25
-"""At least this part of the time counts as free."""
-REQUEST_MS: Final = 0.1
-OPERATION_MS: Final = 0.01
-"""The estimated time that a node needs for a request, and for each further operation in it."""
+"""Each kind of work chooses the size of its full slice so that it takes roughly this long."""
+MIN_SHARE: Final = 0.25
+"""The part of the time that all kinds of work together get beside frequent requests."""
+MAX_REST_MS: Final = 20.0
+WRITE_WEIGHT: Final = 3
+"""The rest after a slice that writes is this many times as long, because the backups repeat its work."""
 BACKLOGGED_MS: Final = 16.0
 """The shortest interval after a slice whose writes queue behind earlier ones. Waiting until none is left would starve
 the cleanup, because busy writers always have some.
@@ -42,20 +40,32 @@ the cleanup, because busy writers always have some.
 class ClientLoad:
     """The recent requests of one node's clients, other than those that are themselves background work."""
 
-    __slots__ = ("_context", "_previous_operations", "_previous_requests", "_since_ms", "operations", "requests")
+    __slots__ = ("_context", "_previous_requests", "_resting", "_since_ms", "requests", "running")
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._since_ms = -inf
-        self.requests = self.operations = 0
-        """The counts of the present window, to which the components add. A request's first operation is not counted."""
-        self._previous_requests = self._previous_operations = 0.0
+        self.requests = 0
+        """The count of the present window, to which the components add."""
+        self._previous_requests = 0.0
+        self.running: set[Pace] = set()
+        """The kinds of work that have begun a slice whose duration is not known yet."""
+        self._resting: set[Pace] = set()
 
     def tick(self) -> None:
         """Begin a new window if the present one is over."""
         if (windows := (self._context.now_ms - self._since_ms) / WINDOW_MS) >= 1:
-            self._previous_requests, self._previous_operations = self.requests / windows, self.operations / windows
-            self._since_ms, self.requests, self.operations = self._context.now_ms, 0, 0
+            self._previous_requests, self._since_ms, self.requests = self.requests / windows, self._context.now_ms, 0
+
+    def end_slices(self, now_ms: float) -> None:
+        """Record that the step of the running slices has ended at `now_ms`."""
+        while self.running:
+            self.running.pop().end(now_ms - self._context.now_ms)
+
+    def count_active(self, pace: Pace) -> int:
+        """Record that a kind of work begins to rest, and return how many kinds share the time now."""
+        self._resting = {pace, *(other for other in self._resting if not other.is_due)}
+        return len(self._resting)
 
     @property
     def recent_requests(self) -> float:
@@ -71,27 +81,30 @@ class ClientLoad:
     def _divisor(self) -> float:
         return min(max(1, self.recent_requests / QUIET_REQUESTS), MAX_DIVISOR)
 
+    @property
+    def slice_ms(self) -> float:
+        """The time that a slice may take now."""
+        return FULL_SLICE_MS / self._divisor
+
     def slice_of(self, full_size: int) -> int:
         """Return the size that a slice may have now, which is at least 1."""
         return ceil(full_size / self._divisor)
 
-    def interval_ms(self) -> float:
-        """Return the time from the start of one slice to that of the next."""
-        if not self.is_busy:
-            return 0.0
-        used_ms = REQUEST_MS * self.recent_requests + OPERATION_MS * max(self.operations, self._previous_operations)
-        share = max(1 / self._divisor, BUSY_SHARE) * max(1 - used_ms / WINDOW_MS, MIN_FREE_SHARE)
-        return FULL_SLICE_MS / self._divisor / share
+    def interval_ms(self, took_ms: float, *, kinds: int = 1, writes: bool = False) -> float:
+        """Return the time from the start of a slice that took `took_ms` to that of the next."""
+        rest_ms = min(kinds * took_ms * (min(self._divisor, 1 / MIN_SHARE) - 1), MAX_REST_MS)
+        return took_ms + rest_ms * (WRITE_WEIGHT if writes else 1) if rest_ms else 0.0
 
 
 class Pace:
     """Decides when one kind of background work runs its next slice. Each kind has its own, so none starves another."""
 
-    __slots__ = ("_context", "_load", "due_ms")
+    __slots__ = ("_context", "_load", "_writes", "due_ms")
 
     def __init__(self, context: NodeContext, load: ClientLoad) -> None:
         self._context = context
         self._load = load
+        self._writes = False
         self.due_ms = -inf
         """The earliest time of the next slice. Read-only for other classes."""
 
@@ -100,6 +113,41 @@ class Pace:
         """Whether this step may run a slice."""
         return self._context.now_ms >= self.due_ms
 
-    def begin(self, *, is_backlogged: bool = False) -> None:
-        """Record that this step runs a slice. `is_backlogged` means that the backups lag behind earlier writes."""
-        self.due_ms = self._context.now_ms + max(self._load.interval_ms(), BACKLOGGED_MS if is_backlogged else 0.0)
+    def begin(self, *, writes: bool = False, is_backlogged: bool = False) -> None:
+        """Record that this step runs a slice. `is_backlogged` means that the backups lag behind earlier writes.
+
+        The interval is at least that after a slice of the expected duration.
+        """
+        load, self._writes = self._load, writes
+        self.due_ms = self._context.now_ms + max(load.interval_ms(load.slice_ms), BACKLOGGED_MS if is_backlogged else 0)
+        if load.is_busy:
+            load.running.add(self)
+
+    def end(self, took_ms: float) -> None:
+        """Record how long the last slice has taken."""
+        interval_ms = self._load.interval_ms(took_ms, kinds=self._load.count_active(self), writes=self._writes)
+        self.due_ms = max(self.due_ms, self._context.now_ms + interval_ms)
+
+
+class UpkeepPace(Pace):
+    """The pace of work that the runtime does between two steps, and for which the node's ticks do not wake it."""
+
+    __slots__ = ("_timer",)
+
+    def __init__(self, context: NodeContext, load: ClientLoad, timer: TickTimer) -> None:
+        super().__init__(context, load)
+        self._timer = timer
+        self._writes = True  # all replicas have the same upkeep at about the same time
+
+    def allowed_ms(self, most_ms: float) -> float:
+        """Return how long a slice may take now. If that is 0, have the node wake when its rest is over."""
+        if self.is_due:
+            return min(most_ms, self._load.slice_ms)
+        self._timer.advance(self.due_ms)
+        return 0.0
+
+    def end(self, took_ms: float) -> None:
+        """Record how long a slice has taken, and have the node wake for the next."""
+        super().end(took_ms)
+        if not self.is_due:
+            self._timer.advance(self.due_ms)

@@ -74,6 +74,7 @@ class Reclaimer:
         """The size of the process without data. It is 0 if the system does not report it, which disables passes."""
         self._pass: Iterator[None] | None = None
         """The pass in progress, or None."""
+        self._is_resting = False
         self._spent_ms = self._check_ms = self._retry_ms = 0.0
         self._left_bytes = 0
         """The lowest waste measured since the last pass finished. Growth is measured from here, because the waste
@@ -88,8 +89,8 @@ class Reclaimer:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a pass is in progress, so that the node should not wait for frames."""
-        return self._pass is not None
+        """Whether a pass can continue at once, so that the node should not wait for frames."""
+        return self._pass is not None and not self._is_resting
 
     def step(self, heap: MemoryPort, time_ms: float) -> None:
         """Start a pass if one is needed, and continue the pass that is in progress."""
@@ -106,11 +107,15 @@ class Reclaimer:
             if self._is_shrinking(heap, time_ms) and not self._is_urgent(heap):
                 return
             self._pass, self._spent_ms, self._changes = self._reclaim(heap), 0.0, heap.change_count()
+        step_ms = URGENT_STEP_MS if self._is_urgent(heap) else heap.pace.allowed_ms(STEP_MS)
+        self._is_resting = not step_ms
+        if self._is_resting:
+            return
         began_ms = self._clock()
-        until_ms = began_ms + (URGENT_STEP_MS if self._is_urgent(heap) else STEP_MS)
         for _ in self._pass:
-            if self._clock() >= until_ms:
-                self._spent_ms += self._clock() - began_ms
+            if (took_ms := self._clock() - began_ms) >= step_ms:
+                self._spent_ms += took_ms
+                heap.pace.end(took_ms)
                 return
         self._spent_ms += self._clock() - began_ms
         self._pass, self._left_bytes = None, max(0, self._waste_bytes(heap))

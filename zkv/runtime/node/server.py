@@ -260,8 +260,7 @@ class NodeServer:
         self._stall_log.update(self.core.stall_monitor.stalls, self.core.map)
         self._update_sockets(woke_ms)
         self._send(out)
-        if out:
-            self.core.record_sent(now_ms())
+        self.core.record_sent(now_ms())
         has_worked = self._written_bytes or self._was_direct or self._has_work() or not self._is_resting()
         if has_worked or self._listeners.needs_tick(self.core.rejections, woke_ms):
             self._run_upkeep(woke_ms)

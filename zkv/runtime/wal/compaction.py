@@ -7,7 +7,7 @@ In the worst case all old segments are live, and must be copied before any space
 processes `PACE` bytes for each byte that is written in the meantime. If it falls behind, large requests and batches
 wait for a few steps. Small requests do not, because most of them are reads. After each step, compaction then continues
 until it has made up for the writes among them and those of cleanup. It then works for its usual time, so that it
-catches up even if every step writes.
+catches up even if every step writes. While it owes little, it yields to clients (see `zkv.core.node.pacing`).
 """
 
 from __future__ import annotations
@@ -62,12 +62,17 @@ class Compactor:
     @property
     def is_busy(self) -> bool:
         """Whether the next step should follow without a wait."""
-        return self._work is not None
+        return self._work is not None and (self._is_urgent or self._node.compaction_pace.is_due)
 
     @property
     def is_behind(self) -> bool:
         """Whether writes arrive faster than they are compacted, so that the node must slow them down."""
         return self._owed_bytes > writer.SEGMENT_BYTES // 4
+
+    @property
+    def _is_urgent(self) -> bool:
+        """Whether compaction must not rest, because writers would soon have to wait for it."""
+        return self._owed_bytes > writer.SEGMENT_BYTES // 8 or self._node.lacks_locations
 
     def abandon(self) -> None:
         """Drop the work in progress, because the WAL has failed."""
@@ -88,8 +93,11 @@ class Compactor:
             return
         most_owed_bytes = self._owed_bytes if self.is_behind else inf
         self._owed_bytes = max(0, self._owed_bytes) + PACE * written_bytes
-        began_s = time.monotonic()
-        until_s, is_making_up = began_s + STEP_S, self._owed_bytes > most_owed_bytes
+        pace = self._node.compaction_pace
+        if not (step_s := STEP_S if self._is_urgent else pace.allowed_ms(1000 * STEP_S) / 1000):
+            return
+        began_s = now_s = time.monotonic()
+        until_s, is_making_up = began_s + step_s, self._owed_bytes > most_owed_bytes
         for _ in self._work:
             now_s = time.monotonic()
             if is_making_up:
@@ -99,6 +107,7 @@ class Compactor:
                 break
         else:
             self._work, self._owed_bytes = None, 0
+        pace.end(1000 * (now_s - began_s))
 
     def _is_due(self) -> bool:
         wal, node = self._wal, self._node

@@ -48,7 +48,8 @@ def read(path: Path) -> list[bytes]:
 
 def finish(compactor: Compactor) -> None:
     compactor.step(0, float("inf"))
-    while compactor.is_busy:
+    while compactor._work is not None:
+        compactor._node.state.now_ms += 0 if compactor.is_busy else 1
         compactor.step(0, 0.0)
 
 

@@ -30,7 +30,9 @@ class SliceTimer:
     def begin(self, *, is_blocked: bool = False) -> None:
         """Record a slice. `is_blocked` means that it could do nothing, so the next must not follow at once."""
         state = self._state
-        self.pace.begin(is_backlogged=is_blocked or state.peers.is_backlogged or state.wal.is_compaction_behind)
+        self.pace.begin(
+            writes=True, is_backlogged=is_blocked or state.peers.is_backlogged or state.wal.is_compaction_behind
+        )
 
 
 def accepts_writes(primary: Primary, shard: int) -> bool:

@@ -29,7 +29,7 @@ from zkv.core.node.state import NodeState
 from zkv.core.node.storage.timing_wheel import Key
 from zkv.core.protocol import wire
 
-RECLAIMED_AT_ONCE: Final = 2048
+RECLAIMED_AT_ONCE: Final = 1024
 """The number of entries that a full slice deletes or parks (see `pacing`)."""
 INTERVAL_MS: Final = 30
 """Interval between a node's reclaim runs, unless the last run left expired entries."""
@@ -104,7 +104,7 @@ class Expiration:
                 expiry.unpark(shard)
         debt = state.storage.debts.expiry
         limit = debt.enlarge(state.client_load.slice_of(RECLAIMED_AT_ONCE), RECLAIMED_AT_ONCE)
-        self._pace.begin(is_backlogged=state.peers.is_backlogged)
+        self._pace.begin(writes=True, is_backlogged=state.peers.is_backlogged)
         due = expiry.take(cluster_ms, limit, exactly=exactly)
         if due:
             active = self.primary.active
@@ -130,7 +130,7 @@ class Expiration:
 
     def catch_up(self, shards: Iterable[int]) -> bool:
         """Try to delete all expired entries, at most once per step. Return whether none remain in `shards`."""
-        if self._caught_up_ms != self.state.now_ms and (self._pace.is_due or not self._has_leftovers):
+        if self._caught_up_ms != self.state.now_ms:  # the scan that calls this has its own pace
             self._caught_up_ms = self.state.now_ms
             self.reclaim(exactly=True)
         is_crowded = self.state.storage.store.expiry.is_crowded(self.state.cluster_ms)

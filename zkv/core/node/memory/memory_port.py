@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from zkv.core.node.pacing import UpkeepPace
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.defragmentation import defragment
 
@@ -13,6 +14,7 @@ class MemoryPort:
 
     def __init__(self, state: NodeState) -> None:
         self._state = state
+        self.pace = UpkeepPace(state, state.client_load, state.timer)
 
     @property
     def is_configured(self) -> bool:

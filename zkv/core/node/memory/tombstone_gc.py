@@ -35,7 +35,7 @@ DROP_MS: Final = 50.0
 """Interval between drops. Each drop is replicated, so it pays to drop many tombstones at once."""
 MAX_RECHECK_MS: Final = 250.0
 """The interval between the checks of a shard's postponed tombstones doubles up to this limit."""
-CHECKED_PER_STEP: Final = 2048
+CHECKED_PER_STEP: Final = 1024
 """A full slice (see `pacing`) begins no further batch once it has checked this many tombstones."""
 MAX_LAG_MS: Final = 5000.0
 """Up to this age, a large batch that is not committed holds up its queue, unless memory is short. Usually the backups
@@ -91,7 +91,7 @@ class TombstoneCollector:
             else:
                 self._drop_oldest(queue, now_ms - keep_ms)
         if self._budget <= 0:
-            self._pace.begin()
+            self._pace.begin(writes=True)
         self.state.storage.debts.tombstones.pay(budget - self._budget, is_behind=self._budget <= 0)
 
     def _slice_size(self) -> int:

@@ -18,8 +18,9 @@ from zkv.core.columns import rows_where
 from zkv.core.node.entries import StoredEntry
 from zkv.core.node.peers.streams import InStream
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.store import FEW_ROWS
 from zkv.core.node.storage.suffixes import Name, expand, stored_bases
-from zkv.core.node.storage.watch_history import Event
+from zkv.core.node.storage.watch_history import SYSTEM, Event
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import (
@@ -109,6 +110,7 @@ class Backup:
         state = self.state
         self._acks_due[sender] = route
         state.storage.apply(part)
+        state.client_load.requests += len(part.keys) <= FEW_ROWS and part.client != SYSTEM  # as in `_apply_writes`
         state.storage.tails.keep(sender, seq, [part])
         state.storage.tails.release(sender, committed)
 
@@ -177,6 +179,8 @@ class Backup:
             if len(accepted) < len(part.shards):
                 part = part.pick(accepted)
         state.storage.apply(part)
+        # A client waits for this backup. Longer parts may be those of a flush, which must not slow itself down.
+        state.client_load.requests += len(part.keys) <= FEW_ROWS and part.client != SYSTEM
         return part
 
     def _expand(self, header: wire.Header, parts: Sequence[Part]) -> list[WritesPart]:

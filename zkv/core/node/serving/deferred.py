@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Final, NamedTuple
 
 from zkv.core import operations
@@ -59,8 +60,8 @@ class DeferredRequests:
         self._bytes = 0
         self._shares = Shares()
         self._pace = Pace(state, state.client_load)
-        self._scanner = 0
-        """The client of the last scan that was paced."""
+        self._scanner, self._scanned_ms = 0, -inf
+        """The client and the time of the last scan that was paced."""
 
     def tick(self, work_queue: FairQueue) -> float:
         """Execute the requests whose wait is over, and then the next scan if it is due. Return the time of the next
@@ -136,12 +137,14 @@ class DeferredRequests:
 
     def record_scan(self, client: int) -> None:
         """Record that a scan is being executed, which may delay the next one."""
-        self._scanner = client
+        self._scanner, self._scanned_ms = client, self.state.now_ms
         self._pace.begin()
 
     def record_request(self, request: ClientRequest) -> None:
         """Add a request to the load of the clients, unless it is a flush that deletes what it has just listed."""
-        is_scanning = request.client == self._scanner and self.state.now_ms < self._pace.due_ms + WINDOW_MS
-        if not (is_scanning and request.op == operations.DELETE):
+        is_scanning = request.client == self._scanner and self.state.now_ms < self._scanned_ms + WINDOW_MS
+        if is_scanning and request.op == operations.DELETE and len(request.keys) > 1:
+            if not self._scans:  # a gateway's other deletes must not keep postponing a scan
+                self._pace.begin(writes=True)
+        else:
             self.state.client_load.requests += 1
-            self.state.client_load.operations += len(request.keys) - 1

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
 
-BATCH_TOMBSTONES: Final = 256
+BATCH_TOMBSTONES: Final = 128
 """Maximum number of tombstones in a batch. The smallest slice of `tombstone_gc` is one batch."""
 SAMPLE_STRIDE: Final = 32
 """Of this many expired or evicted entries that are removed together, one is a sample."""

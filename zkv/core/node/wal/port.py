@@ -20,6 +20,7 @@ from zkv.core.keys import is_internal
 from zkv.core.node.entries import WalLocation, is_tombstone
 from zkv.core.node.events import DiskReport
 from zkv.core.node.manager_link import ManagerLink
+from zkv.core.node.pacing import UpkeepPace
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.stale_copies import StaleCopy
 from zkv.core.node.storage.wal_records import (
@@ -56,6 +57,7 @@ class WalPort:
         self._reset = reset
         self.recovered = RecoveredShards()
         self.health = DiskHealth()
+        self.compaction_pace = UpkeepPace(state, state.client_load, state.timer)
         self.needs_header = False
         """Whether the settings have changed since the last `segment_header`, so that a new segment should be started.
         A restart replays the WAL under the settings in that header, and a manager without its state adopts them.

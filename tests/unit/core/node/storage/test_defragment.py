@@ -151,6 +151,7 @@ def node(monkeypatch):
     state.heap = SimpleNamespace(
         used_bytes=0, limit_bytes=0, history_bytes=0, defragment=move_entries, change_count=lambda: state.changes
     )
+    state.heap.pace = SimpleNamespace(allowed_ms=lambda most_ms: most_ms, end=lambda _: None)
     reclaimer = Reclaimer(lambda: state.rss, lambda: state.ms)
     state.step = step
     return state
