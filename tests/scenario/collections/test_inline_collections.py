@@ -14,7 +14,7 @@ from tests.scenario.transaction_calls import PARTITION, Steps, ask_range, cluste
 from tests.scenario.transactions.test_transaction_drafts import send_draft
 from zkv.core import features, operations
 from zkv.core.keys import is_member, pack_element, split_member
-from zkv.core.node.execution import staging
+from zkv.core.node.execution import parts, staging
 from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
 from zkv.core.protocol import inline, wire
 from zkv.core.protocol.collections import ALONE, HASH, INLINE_MARK, PACKED_HEADER_START, header_of
@@ -144,8 +144,49 @@ def test_step_that_outgrows_many_hashes_leaves_some_conversions_to_later_writes(
     assert Steps(bench).atomic("s", *(op(*ONE_MORE, key=key) for key in keys)).status == "OK"
     assert [is_inline(bench, key) for key in keys] == [False] * 2 + [True] * 8
     assert fields(bench, key=keys[-1]) == fields(bench, key=keys[0])
-    call(bench, *ONE_MORE, key=keys[-1])
+    call(bench, "hash.incr", b"more", 1, key=keys[-1])
+    assert is_inline(bench, keys[-1]), "a full node would refuse the conversion"
+    call(bench, "hash.incr", b"new", 1, key=keys[-1])
     assert not is_inline(bench, keys[-1])
+
+
+@pytest.mark.parametrize("added", [{b"long": "x" * 5000}, filled(3 * MAX_ITEMS)], ids=["spillable", "items"])
+def test_conversion_of_a_much_larger_hash_is_not_postponed(added, monkeypatch):
+    bench = cluster()
+    fill(bench, 5)
+    monkeypatch.setattr(staging, "MAX_EXTRA_ROWS", -staging.MAX_ROWS)
+    call(bench, "hash.update", [*added.items()])
+    assert not is_inline(bench)
+
+
+def test_intent_with_many_calls_on_a_hash_has_its_members_once():
+    bench = cluster()
+    fill(bench, MAX_ITEMS)
+    steps = Steps(bench)
+    assert steps.prepare("s", *[op("hash.incr", b"f0", 1)] * 100).status == "OK"
+    assert bench.node("P").state.storage.store.locks.size < 10 * inline.MAX_BYTES
+    assert steps.commit().status == "OK"
+    assert fields(bench) == filled(MAX_ITEMS) | {b"f0": 100}
+
+
+def test_parts_count_the_members_of_a_hash_once_and_keep_them_after_an_undo(monkeypatch):
+    bench = cluster()
+    fill(bench, MAX_ITEMS)
+    monkeypatch.setattr(parts, "SHARE_BYTES", 20 * inline.MAX_BYTES)
+    monkeypatch.setattr(staging, "MAX_ROWS", 200)
+    step = parts.Parts(staging.Staging(bench.node("P").primary, bench.node("P").memory, 0), ())
+    assert step.add([Op(operations.COLLECTION, C, ("hash.incr", b"f0", 1))] * 101) == 100
+    ((_, header, _),), _ = step.outcome()
+    assert inline.members_of(header) == filled(MAX_ITEMS) | {b"f0": 100}
+
+
+def test_members_take_no_room_in_the_watch_history():
+    bench = cluster(history_bytes=20_000)
+    fill(bench, MAX_ITEMS)
+    token = bench.get("P", C).version
+    for _ in range(30):
+        call(bench, "hash.incr", b"f0", 1)
+    assert all(bench.node(name).state.storage.history.floor(0) <= token for name in "PB")
 
 
 # --- what clients see -------------------------------------------------------------------------------------------------
@@ -260,9 +301,9 @@ def test_rule_50_joined_calls_keep_their_order_and_their_results():
 
 
 def test_calls_on_many_hashes_are_one_part_while_they_have_room():
-    bench, keys, parts = admission.limited(), keys_of(0, 300), []
-    bench.node("P").primary.before_dumped_write = parts.append
+    bench, keys, written = admission.limited(), keys_of(0, 300), []
+    bench.node("P").primary.before_dumped_write = written.append
     ask = update_all(bench, keys, [(b"%d" % number, "x" * 200) for number in range(4)])
-    assert len(parts[0].keys) > 100
+    assert len(written[0].keys) > 100
     assert set(ask.statuses) == {"OK", "NO_ROOM"}
     assert used(bench) <= WRITE_THRESHOLD * admission.LIMIT

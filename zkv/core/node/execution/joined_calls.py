@@ -56,10 +56,10 @@ class JoinedCalls:
         return not memory.policies.quota_of(key) and memory.has_room(self._bytes)
 
     def add(self, at: int, shard: int, rows: Sequence[Row], result: bytes) -> None:
-        """Add the admitted rows of the operation at a position. Only watches see those before the last."""
+        """Add the admitted rows of the operation at a position."""
         place, versions = self._request.index_at(at), self._steps.primary.next_versions([shard] * len(rows))
         for version, (key, value, expires_ms) in zip(versions, rows[:-1], strict=False):
-            self._rows.append((place, shard, version, key, inline.bare(value), None, expires_ms))
+            self._rows.append((place, shard, version, key, value, None, expires_ms))
         key, value, expires_ms = rows[-1]
         self._rows.append((place, shard, versions[-1], key, value, result, expires_ms))
         self.versions[key] = versions[-1]

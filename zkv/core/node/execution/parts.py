@@ -28,6 +28,7 @@ from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import ALONE, header_of
+from zkv.core.protocol.inline import is_inline
 from zkv.core.protocol.steps import Op
 
 Result = tuple[int, int, Any]
@@ -71,6 +72,8 @@ class Parts(Draft):
         self._is_kept: list[bool] = []
         """For each staged row, False if a later one makes it unnecessary."""
         self._kept = self._bytes = 0
+        self._inline_bytes: dict[Key, int] = {}
+        """The size of each key's last inline header. `Staging` does not keep the members of earlier ones."""
         self._new_members: dict[int, Collection] = {}
         """The index of each kept row that may be written ahead -> its collection."""
         self._written_ahead = 0
@@ -128,6 +131,9 @@ class Parts(Draft):
                 self._new_members[at] = collection
             self._is_kept.append(True)
             self._bytes += len(key) + size_of(value)
+            if is_inline(value):
+                self._bytes -= self._inline_bytes.get(key, 0)
+                self._inline_bytes[key] = len(value.data)
         if step_op.op == operations.COLLECTION:
             self._bytes += size_of(result[2])
 

@@ -9,7 +9,7 @@ from zkv.core import features, operations
 from zkv.core.gateway_keys import is_pubsub
 from zkv.core.keys import anchor_of, is_member, member_prefix, split_member
 from zkv.core.library_keys import is_worker_key
-from zkv.core.limits import KIB, MIB
+from zkv.core.limits import MIB
 from zkv.core.node.collections import consumers, deques, groups, hashes, pubsub_room, queues, sets, sorted_sets, streams
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.node.entries import SPILLED, Entry, unpack_entry
@@ -36,9 +36,12 @@ MAX_ROWS: Final = 4 * MAX_ITEMS
 MAX_WORK_BYTES: Final = 16 * MIB
 """Limit on `Staging.work_bytes`, so that the calls of one step cannot occupy the node for seconds."""
 MAX_EXTRA_ROWS: Final = 1024
-POSTPONED_BYTES: Final = 16 * KIB
-"""A step with so many `Staging.extra_rows` converts no further inline collection of up to this size. A later write does
-that. Otherwise a transaction that adds one field to each of many hashes might have to write all their fields."""
+"""A step with so many `Staging.extra_rows` leaves further conversions of inline collections to later writes. Otherwise
+a transaction that adds one field to each of many hashes might have to write all their fields."""
+POSTPONED_ITEMS: Final = 2 * inline.MAX_ITEMS
+POSTPONED_ITEM_BYTES: Final = 160
+"""A collection with more items, or more bytes per item, is converted anyway. A header is never spilled to disk, so it
+must not take more memory than entries without their values."""
 
 
 def _function_of(verb: str) -> Callable[..., Any]:
@@ -76,7 +79,7 @@ class Staging:
         self._shard = shard
         self._store = self.state.storage.store
         self.rows: list[Row] = []
-        """The entries to write, in order."""
+        """The entries to write, in order. A header that a later row replaces is bare, because only watches see it."""
         self.pops = False
         """Whether a call has removed what it returns."""
         self.copied_bytes = 0
@@ -120,6 +123,8 @@ class Staging:
         if outcome.status and (step_op.op not in UNCONDITIONAL or outcome.status != wire.UNMET):
             raise Failed(outcome.status, [self._evaluated, limit_details(outcome.status, self._memory, step_op.key)])
         if outcome.changes:
+            if entry[0] < 0:
+                self.rows[-1 - entry[0]] = step_op.key, inline.bare(entry[1]), entry[2]
             self.rows.append((step_op.key, outcome.value, outcome.expires_ms))
             entry = self._entries[step_op.key] = -len(self.rows), outcome.value, outcome.expires_ms
         if len(self.rows) - self.extra_rows > self._most_rows or self.work_bytes > MAX_WORK_BYTES:
@@ -137,6 +142,7 @@ class Staging:
             self._entries.pop(key, None)
             if entry is not None:
                 self._entries[key] = entry
+                self.rows[-1 - entry[0]] = key, entry[1], entry[2]
             if self._called is not None:
                 self._called.undo_call()
             self._evaluated, self.extra_rows, (self.copied_bytes, self.work_bytes) = evaluated, extra_rows, totals
@@ -216,7 +222,7 @@ class Staging:
             changed.append((collection.prefix, step_op.key if exists else None, 0))  # the anchor
         if collection.is_inline:
             self.extra_rows -= len(changed)
-            value = self._stage_inline(collection, may_convert=verb.effect == collections.GROWS)
+            value = self._stage_inline(collection, 0 if header is None else len(entry[1].data))
         else:
             self.rows += changed
             value = collection.header.packed()
@@ -226,13 +232,17 @@ class Staging:
         expires_ms = now_ms + ttl_ms if ttl_ms else 0 if header is None else entry[2]
         return Outcome(changes=True, value=value, result=result, expires_ms=expires_ms)
 
-    def _stage_inline(self, collection: Collection, *, may_convert: bool) -> Any:
-        """Return the header of an inline collection. If it has grown too large, stage its members as entries."""
+    def _stage_inline(self, collection: Collection, former_bytes: int) -> Any:
+        """Return the header of an inline collection. If it has grown too large, stage its members as entries.
+
+        A write that does not enlarge the header converts nothing, because it must succeed on a full node.
+        """
         members = collection.inline_members()
         header = inline.packed(collection.kind, collection.generation, collection.length, members)
-        if not may_convert or inline.is_small(header, members.values()):
+        if len(header.data) <= former_bytes or inline.is_small(header, members.values()):
             return header
-        if self.extra_rows >= MAX_EXTRA_ROWS and len(header.data) <= POSTPONED_BYTES and not collection.is_new:
+        may_wait = len(members) <= POSTPONED_ITEMS and len(header.data) <= POSTPONED_ITEM_BYTES * len(members)
+        if self.extra_rows >= MAX_EXTRA_ROWS and may_wait and not collection.is_new:
             return header
         self.rows += collection.all_rows()
         self.extra_rows += len(members) + 1

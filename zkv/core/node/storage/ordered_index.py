@@ -33,7 +33,8 @@ def _remove_all(keys: SortedList, removed: list[bytes]) -> None:
     """Remove keys, which are in ascending order. If they are adjacent, they are cut out of the sublists.
 
     SortedList has no public method for that: it deletes a slice key by key. The last key of each cut is left to
-    `remove`, which updates the maximum of the sublist, and merges the sublist if it has become short.
+    `remove`, which updates the maximum of the sublist, and merges the sublist if it has become short. This uses private
+    attributes, so setup.cfg allows only the minor version that is tested.
     """
     while removed:
         sublist = keys._lists[bisect_left(keys._maxes, removed[0])]

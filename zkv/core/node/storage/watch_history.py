@@ -21,11 +21,13 @@ from itertools import compress, islice, repeat
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from msgpack import ExtType
+
 from zkv.core.columns import has_none, picker
 from zkv.core.keys import INTERNAL_PREFIX
-from zkv.core.node.sizes import size_of
+from zkv.core.node.sizes import size_of, size_of_all
 from zkv.core.operations import RENEWED
-from zkv.core.protocol import wire
+from zkv.core.protocol import inline, wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.wire import new_tuple
 
@@ -149,10 +151,13 @@ class History:
             left -= len(self._to_free.pop().shards)
 
     def add(self, part: WritesPart, value_bytes: int) -> None:
-        """Add a part that has been applied to the store."""
-        segment = self._segments[-1]
+        """Add a part that has been applied to the store. Long inline headers are kept bare, as watches get them."""
+        segment, rows_bytes = self._segments[-1], ROW_BYTES * len(part.shards)
+        if value_bytes > rows_bytes and ExtType in map(type, part.values) and any(map(inline.is_inline, part.values)):
+            part = part._replace(values=inline.all_bare(part.values))
+            value_bytes = size_of_all(part.values)
         segment.parts.append(part)
-        segment.bytes += value_bytes + ROW_BYTES * len(part.shards)
+        segment.bytes += value_bytes + rows_bytes
         self._count += 1
         if self.tracks and not self.tracks.keys().isdisjoint(part.shards):
             self._track(part, self.tracks)
