@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import threading
 import time
@@ -16,6 +17,7 @@ from tests.process.support import STEADY, WAIT_S, eventually
 from tests.support.wording import raises
 from zkv import Client, ClosedError, Event, LocalCluster, UsageError, WatchLost, WrongType, ZkvError
 from zkv.client.watch import Watch
+from zkv.runtime.client.sync_connection import PendingCall
 
 pytestmark = pytest.mark.process
 
@@ -434,3 +436,20 @@ def test_threads_share_client_for_watches_and_writes(cluster: LocalCluster) -> N
         for events in watches:
             events.close()
         kv.flush("thread:")
+
+
+def test_finished_polls_are_freed_without_the_garbage_collector(other: Client) -> None:
+    def count_calls() -> int:
+        return sum(type(item) is PendingCall for item in gc.get_objects())
+
+    gc.disable()
+    try:
+        with other.watch(("freed",)) as watch:
+            before = count_calls()
+            for number in range(20):
+                other.put(("freed", 1), number)
+                next_events(watch, 1)
+            assert count_calls() < before + 10
+    finally:
+        gc.enable()
+        other.delete(("freed", 1))

@@ -293,6 +293,7 @@ class Connection(BaseConnection):
         for pending_call in pending:
             pending_call.watcher = watcher
         if any(pending_call.done or pending_call.abandoned for pending_call in pending):
+            watcher.pending = ()
             return
         try:
             try:
@@ -309,6 +310,7 @@ class Connection(BaseConnection):
         finally:
             if not watcher.has_left:
                 self._leave(watcher)  # a signal interrupted the first attempt
+            watcher.pending = ()  # break a reference cycle, so that the results are freed immediately
 
     def give_up(self, pending: Sequence[PendingCall]) -> None:
         """Abandon these calls. Threads stop waiting for them, and the next step removes them from the core."""
