@@ -5,8 +5,12 @@ from cProfile import Profile
 import pytest
 
 from tests.scenario.harness import Bench, S, T
+from tests.scenario.requests.test_multi_shard_scan import left, survey
+from tests.scenario.requests.test_scanning import make_busy
+from zkv.core.namespaces import prefix_of
 from zkv.core.node import pacing
 from zkv.core.node.memory import expiration, tombstone_gc
+from zkv.core.protocol import wire
 
 KEYS = [f"session:{number:040}" for number in range(6000)]
 TTL_MS = 100
@@ -77,3 +81,31 @@ def test_uncommitted_batch_holds_up_the_tombstones_of_other_groups_for_a_limited
     bench.hold("B", "P", "ACK")
     bench.advance(600)
     assert (store.count_in(0), store.count_in(1)) == (uncommitted, 0)
+
+
+def test_busy_node_that_is_short_of_memory_expires_keys_at_full_speed():
+    bench = loaded()
+    state = bench.node("P").state
+    state.storage.limit_bytes = state.storage.used_bytes // 2
+    make_busy(bench)
+    while state.stats.expired == 1:
+        bench.advance(1)
+    bench.advance(10)
+    assert state.stats.expired > 2 * expiration.RECLAIMED_AT_ONCE
+
+
+def test_busy_node_answers_a_count_at_once_beside_a_few_hundred_expired_keys():
+    bench = loaded(KEYS[:500])
+    make_busy(bench)
+    bench.advance(TTL_MS)
+    ask = survey(bench, "P", mode=wire.SCAN_COUNT, prefix="session:")
+    assert (left(ask), ask.value[5]) == ([], 0)
+
+
+@pytest.mark.parametrize("prefix", ["zkv:queue:mail:job:", b"", prefix_of("other")])
+def test_mass_expiry_does_not_hold_up_a_scan_that_has_no_keys_to_look_at(prefix):
+    bench = loaded()
+    make_busy(bench)
+    bench.advance(TTL_MS + 10)
+    assert left(survey(bench, "P", prefix=prefix)) == []
+    assert left(survey(bench, "P")) == [0, 1]

@@ -10,6 +10,7 @@ from tests.scenario.harness import S2, Ask, Bench, S, T
 from tests.scenario.requests.test_scanning import make_busy
 from zkv.core import operations
 from zkv.core.namespaces import prefix_of
+from zkv.core.node.serving.deferred import MAX_WAIT_MS
 from zkv.core.node.serving.handlers import multi_shard_scans
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
@@ -143,6 +144,17 @@ def test_only_large_multi_shard_scans_are_paced(monkeypatch: pytest.MonkeyPatch)
     assert len(asks[1].value[0]) == 20
 
 
+def test_scans_that_queue_up_wait_for_a_limited_time_and_get_full_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(multi_shard_scans, "SMALL_SCAN_KEYS", 10)
+    bench = Bench(s="PB", t="PB")
+    bench.put("P", OTHERS, OTHERS)
+    make_busy(bench)
+    asks = [survey(bench, "P") for _ in range(100)]
+    bench.advance(2 * MAX_WAIT_MS)
+    assert {ask.status for ask in asks} == {"OK"}
+    assert (left(asks[1]), left(asks[-1])) == ([1], [])
+
+
 def test_expired_keys_are_not_returned() -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, T], ["v", "w"], ttls=[100, 0])
@@ -193,3 +205,14 @@ def test_scan_for_old_jobs_examines_only_the_shards_that_have_some(prefix: str) 
     bench.change(s="BP", t="BP")
     bench.advance(1000)
     assert scan("B") == found
+
+
+def test_scan_does_not_pass_the_expired_keys_of_a_shard_taken_over_in_its_step() -> None:
+    bench = Bench(s="PB", t="BP")
+    bench.put("P", S, "v", ttls=[10])
+    bench.hold("P", "B", "BATCH")
+    bench.advance(100)
+    node = bench.node("B")
+    assert node.expiration.catch_up([1])
+    node.state.storage.store.expiry.unpark(0)  # as a takeover does
+    assert not node.expiration.catch_up([0])

@@ -40,7 +40,7 @@ the cleanup, because busy writers always have some.
 class ClientLoad:
     """The recent requests of one node's clients, other than those that are themselves background work."""
 
-    __slots__ = ("_context", "_previous_requests", "_resting", "_since_ms", "requests", "running")
+    __slots__ = ("_context", "_previous_requests", "_resting", "_since_ms", "is_overdue", "requests", "running")
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
@@ -51,6 +51,8 @@ class ClientLoad:
         self.running: set[Pace] = set()
         """The kinds of work that have begun a slice whose duration is not known yet."""
         self._resting: set[Pace] = set()
+        self.is_overdue = False
+        """Set during work for which a client has waited too long already. Its slice has the full size."""
 
     def tick(self) -> None:
         """Begin a new window if the present one is over."""
@@ -88,7 +90,7 @@ class ClientLoad:
 
     def slice_of(self, full_size: int) -> int:
         """Return the size that a slice may have now, which is at least 1."""
-        return ceil(full_size / self._divisor)
+        return full_size if self.is_overdue else ceil(full_size / self._divisor)
 
     def interval_ms(self, took_ms: float, *, kinds: int = 1, writes: bool = False) -> float:
         """Return the time from the start of a slice that took `took_ms` to that of the next."""

@@ -57,6 +57,8 @@ class Expiration:
         self._caught_up_ms = float("-inf")
         self._has_leftovers = False
         """Whether the last reclaim run left expired entries."""
+        self._taken = 0
+        """The number of entries that runs have taken since the last one that left none."""
         self._blocked: set[int] = set()
         """Active shards whose expired entries cannot be deleted yet, because they are pinned or a stream is full."""
         self._lags: Counter[int] = Counter()
@@ -84,8 +86,9 @@ class Expiration:
         if state.wal.is_compaction_behind:
             return self._pace.due_ms + COMPACTION_WAIT_MS
         oldest = (group.pending[0][0] for group in self.primary.groups if group.pending)
-        is_ahead = state.peers.is_backlogged and min(oldest, default=inf) <= self._counter
-        return self._pace.due_ms + COMMIT_WAIT_MS * is_ahead
+        if state.peers.is_backlogged and min(oldest, default=inf) <= self._counter:
+            return self._pace.due_ms + COMMIT_WAIT_MS
+        return state.now_ms if state.storage.is_under_pressure else self._pace.due_ms
 
     def reclaim(self, *, exactly: bool = False) -> None:
         """Delete the expired entries in the wheel's elapsed slots, and in its current slot too if `exactly` is true."""
@@ -102,8 +105,7 @@ class Expiration:
             self._blocked -= free
             for shard in sorted(free):
                 expiry.unpark(shard)
-        debt = state.storage.debts.expiry
-        limit = debt.enlarge(state.client_load.slice_of(RECLAIMED_AT_ONCE), RECLAIMED_AT_ONCE)
+        limit = self._slice_size(is_for_scan=exactly)
         self._pace.begin(writes=True, is_backlogged=state.peers.is_backlogged)
         due = expiry.take(cluster_ms, limit, exactly=exactly)
         if due:
@@ -112,7 +114,18 @@ class Expiration:
             self._expire(self._park_blocked([row for row in due if row[0] in active]), cluster_ms)
         self._counter = self.primary.counter
         self._has_leftovers = expiry.has_elapsed_slots(cluster_ms) or len(due) >= limit
-        debt.pay(limit, is_behind=self._has_leftovers)
+        self._taken = self._taken + len(due) if self._has_leftovers else 0
+        state.storage.debts.expiry.pay(limit, is_behind=self._has_leftovers)
+
+    def _slice_size(self, *, is_for_scan: bool) -> int:
+        """Return the paced size, or the full one if writers need the memory or it may let a scan proceed.
+
+        Under steady expiry, more than a small slice is due at most times. In a mass expiry, the scan must wait anyway.
+        """
+        storage = self.state.storage
+        if storage.is_under_pressure or (is_for_scan and self._taken < RECLAIMED_AT_ONCE):
+            return RECLAIMED_AT_ONCE
+        return storage.debts.expiry.enlarge(self.state.client_load.slice_of(RECLAIMED_AT_ONCE), RECLAIMED_AT_ONCE)
 
     def _park_blocked(self, rows: list[tuple[int, Key]]) -> list[tuple[int, Key]]:
         """Park those expired entries of active shards that cannot be deleted yet, and return the others."""
@@ -133,8 +146,9 @@ class Expiration:
         if self._caught_up_ms != self.state.now_ms:  # the scan that calls this has its own pace
             self._caught_up_ms = self.state.now_ms
             self.reclaim(exactly=True)
-        is_crowded = self.state.storage.store.expiry.is_crowded(self.state.cluster_ms)
-        return not self._has_leftovers and not is_crowded and self._blocked.isdisjoint(shards)
+        expiry, cluster_ms = self.state.storage.store.expiry, self.state.cluster_ms
+        has_more = expiry.is_crowded(cluster_ms) or expiry.has_elapsed_slots(cluster_ms)  # a takeover may have followed
+        return not self._has_leftovers and not has_more and self._blocked.isdisjoint(shards)
 
     @property
     def is_behind(self) -> bool:

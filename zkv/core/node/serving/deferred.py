@@ -30,7 +30,8 @@ from zkv.core.shares import Shares
 
 MAX_WAIT_MS: Final = 100.0
 """Maximum wait for a takeover, after which the request is refused, or for a lease recall, after which the write is
-acknowledged only on commit.
+acknowledged only on commit. A scan waits this long only behind many others. It then gets a full slice without a rest,
+because their callers would time out if they all shared the time of one scan.
 """
 MAX_ORDER_WAIT_MS: Final = 5000.0
 """Maximum wait for earlier writes. It is long, because a refused request returns behind its client's newer writes."""
@@ -74,10 +75,9 @@ class DeferredRequests:
         if self.waiting:
             due_ms = min(request.until_ms for request in self.waiting) if work_queue.has_time else self.state.now_ms
         if self._scans:
-            if self._pace.is_due:
-                self._release(self._scans.popleft())
+            self._serve_scan()
             if self._scans:
-                due_ms = min(due_ms, self._pace.due_ms)
+                due_ms = min(due_ms, self._pace.due_ms, max(self._scans[0].until_ms, self.state.now_ms))
         if self.waiting or self._scans:
             self.state.timer.request()  # any frame may end their wait
         return due_ms
@@ -96,6 +96,15 @@ class DeferredRequests:
             else:
                 is_first = False
                 self._release(request)
+
+    def _serve_scan(self) -> None:
+        load = self.state.client_load
+        load.is_overdue = self.state.now_ms >= self._scans[0].until_ms
+        try:
+            if load.is_overdue or self._pace.is_due:
+                self._release(self._scans.popleft())
+        finally:
+            load.is_overdue = False
 
     def _release(self, request: DeferredRequest) -> None:
         self._bytes -= len(request.arrival.frame)
@@ -120,7 +129,7 @@ class DeferredRequests:
         """Defer a scan while the node rests after the last one. Return whether it was deferred."""
         if self._pace.is_due:
             return False
-        request = DeferredRequest(self._pace.due_ms, self.primary.is_activating, shards, arrival)
+        request = DeferredRequest(self.state.now_ms + MAX_WAIT_MS, self.primary.is_activating, shards, arrival)
         return self._enqueue(self._scans, request, "scans throttled")
 
     def _enqueue(self, queue: deque[DeferredRequest], request: DeferredRequest, counter: str) -> bool:

@@ -133,7 +133,7 @@ class MultiScanHandler(RequestHandler):
             room = self.scans.remaining_keys()
         else:
             room = SMALL_SCAN_KEYS
-        omitted = self._unserved(reply.shards, request.routed_by)
+        omitted = self._unserved(reply.shards, request.routed_by) | self._with_expired_keys(request)
         reply.values = []
         for shards, prefix, mode in zip(reply.shard_lists, request.keys, request.operands or (), strict=True):
             served = [shard for shard in shards if shard not in omitted] if omitted else shards
@@ -152,13 +152,20 @@ class MultiScanHandler(RequestHandler):
         self.state.stats.traffic.add(request.op, request.keys, None)
         self.primary.reply_after_commit(reply, waits)
 
+    def _with_expired_keys(self, request: ClientRequest) -> set[int]:
+        """Return the shards in which a scan may meet an expired entry, which must be deleted before it can pass."""
+        if not self.expiration.is_behind:
+            return set()
+        store, scans = self.state.storage.store, zip(request.values or (), request.keys, strict=True)
+        shards = set(chain.from_iterable(shards_to_scan(store, listed, prefix) for listed, prefix in scans))
+        return shards if shards and not self.expiration.catch_up(shards) else set()
+
     def _unserved(self, shards: Sequence[int], routed_by: int) -> set[int]:
         """Return those of `shards` that cannot be scanned now."""
         state, primary = self.state, self.primary
         lacks_clock = not state.cluster_ms and state.storage.store.expiry.count > 0
-        has_overdue = self.expiration.is_behind and not self.expiration.catch_up(shards)
-        if lacks_clock or has_overdue or len(primary.waiting) >= REPLIES_LIMIT:
-            return set(shards)  # an expired entry must be deleted before a scan can pass it
+        if lacks_clock or len(primary.waiting) >= REPLIES_LIMIT:
+            return set(shards)
         if routed_by >= primary.newest_term_start and primary.covers(shards):
             return set()
         return {
@@ -179,7 +186,7 @@ class MultiScanHandler(RequestHandler):
                 left.append(shard)
                 continue
             keys = matching(prefix, selection.keys_in(shard))
-            has_tombstones = shard in store.tombstone_bytes  # `_unserved` has left no expired key
+            has_tombstones = shard in store.tombstone_bytes  # shards with expired keys are omitted
             handled = len(keys) if has_tombstones or mode != wire.SCAN_COUNT else 0
             if cost + handled > max_cost:
                 handled = 0
