@@ -249,7 +249,7 @@ def run(groups: Groups, plan: Plan, turns: Sequence[str], namespace: str) -> Fig
 @click.option("--one-shard", is_flag=True, help="Keep the keys in a namespace that has one shard.")
 @click.option("--rounds", type=click.IntRange(1), default=1, show_default=True, help="Turns of each side.")
 @click.option("--zkv-only", is_flag=True, help="Do not measure Redis.")
-@click.option("--rate", type=click.IntRange(1), default=500, show_default=True, help="Steady calls per second.")
+@click.option("--rate", type=click.IntRange(1), default=200, show_default=True, help="Steady calls per second.")
 @click.option("--callers", type=click.IntRange(1), default=4, show_default=True, help="Threads of the steady client.")
 @click.option("--seconds", type=click.FloatRange(0.1), default=MIN_RUN_S, show_default=True, help="See latency.")
 def main(
