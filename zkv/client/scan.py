@@ -132,9 +132,9 @@ class ScanOperations:
     ) -> Generator[Step, Any, tuple[list[Any], int]]:
         """Return one page of the keys that begin with `prefix`, and the cursor of the next page.
 
-        Start with the cursor 0, and repeat the call with each returned cursor until that is 0 again. A page has roughly
-        `limit` keys, but it can be larger, and it can be empty although more pages follow. A key that exists throughout
-        the listing is returned at least once.
+        Start with the cursor 0, and repeat the call with each returned cursor until that is 0 again. `limit` is only a
+        hint. A page can have a few thousand keys more, because small shards are returned whole, and it can be empty
+        although more pages follow. A key that exists throughout the listing is returned at least once.
 
         A cursor is an int below 2**52, and another client can continue with it.
 

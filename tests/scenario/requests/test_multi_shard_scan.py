@@ -216,3 +216,13 @@ def test_scan_does_not_pass_the_expired_keys_of_a_shard_taken_over_in_its_step()
     assert node.expiration.catch_up([1])
     node.state.storage.store.expiry.unpark(0)  # as a takeover does
     assert not node.expiration.catch_up([0])
+
+
+def test_busy_node_lists_a_small_shard_whole_unless_its_keys_will_be_deleted() -> None:
+    bench, keys = Bench(s="PB", t="PB"), [f"k{number}" for number in range(1200)]
+    bench.put("P", keys, ["v"] * len(keys))
+    make_busy(bench)
+    assert left(survey(bench, "P")) == [1]
+    bench.delete("P", keys[:2])
+    bench.advance(20)
+    assert left(survey(bench, "P")) == BOTH

@@ -63,6 +63,8 @@ class DeferredRequests:
         self._pace = Pace(state, state.client_load)
         self._scanner, self._scanned_ms = 0, -inf
         """The client and the time of the last scan that was paced."""
+        self._flusher, self._flushed_ms = 0, -inf
+        """The same for the last delete that has followed a scan of its client."""
 
     def tick(self, work_queue: FairQueue) -> float:
         """Execute the requests whose wait is over, and then the next scan if it is due. Return the time of the next
@@ -149,10 +151,15 @@ class DeferredRequests:
         self._scanner, self._scanned_ms = client, self.state.now_ms
         self._pace.begin()
 
+    def is_flushing(self, client: int) -> bool:
+        """Return whether a client will probably delete the keys that it lists next."""
+        return client == self._flusher and self.state.now_ms < self._flushed_ms + WINDOW_MS
+
     def record_request(self, request: ClientRequest) -> None:
         """Add a request to the load of the clients, unless it is a flush that deletes what it has just listed."""
         is_scanning = request.client == self._scanner and self.state.now_ms < self._scanned_ms + WINDOW_MS
         if is_scanning and request.op == operations.DELETE and len(request.keys) > 1:
+            self._flusher, self._flushed_ms = request.client, self.state.now_ms
             if not self._scans:  # a gateway's other deletes must not keep postponing a scan
                 self._pace.begin(writes=True)
         else:

@@ -137,7 +137,11 @@ class MultiScanHandler(RequestHandler):
         reply.values = []
         for shards, prefix, mode in zip(reply.shard_lists, request.keys, request.operands or (), strict=True):
             served = [shard for shard in shards if shard not in omitted] if omitted else shards
-            result, left, examined = self._scan_shards(served, prefix, mode, room)
+            # Listing a small shard costs less than sorting it for pages. Its values, or deleting its keys, cost more.
+            is_cheap = mode != wire.SCAN_ENTRIES and not self.deferred.is_flushing(request.client)
+            result, left, examined = self._scan_shards(
+                served, prefix, mode, room, 2 * SMALL_SCAN_KEYS if is_cheap else 0
+            )
             self.scans.examined += examined
             room -= examined
             omitted.update(left)
@@ -172,8 +176,13 @@ class MultiScanHandler(RequestHandler):
             shard for shard in shards if routed_by < primary.term_start.get(shard, 0) or not primary.covers((shard,))
         }
 
-    def _scan_shards(self, shards: Sequence[int], prefix: Key, mode: int, max_cost: int) -> tuple[Page, list[int], int]:
-        """Return the result of one scan, the omitted shards, and the cost (at most `max_cost`; see `scan.cost_of`)."""
+    def _scan_shards(
+        self, shards: Sequence[int], prefix: Key, mode: int, max_cost: int, first_keys: int
+    ) -> tuple[Page, list[int], int]:
+        """Return the result of one scan, the omitted shards, and the cost (see `scan.cost_of`).
+
+        The cost is at most `max_cost`, except that the first shard may have up to `first_keys` matching keys.
+        """
         store = self.state.storage.store
         if mode == wire.SCAN_COUNT and is_whole_namespace(prefix):
             return count_namespace(store, shards, prefix), [], 0
@@ -188,7 +197,7 @@ class MultiScanHandler(RequestHandler):
             keys = matching(prefix, selection.keys_in(shard))
             has_tombstones = shard in store.tombstone_bytes  # shards with expired keys are omitted
             handled = len(keys) if has_tombstones or mode != wire.SCAN_COUNT else 0
-            if cost + handled > max_cost:
+            if cost + handled > max_cost and (cost or handled > first_keys):
                 handled = 0
                 left.append(shard)
             elif keys and has_tombstones:
