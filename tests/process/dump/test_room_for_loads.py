@@ -54,3 +54,14 @@ def test_node_needs_room_for_the_old_and_the_new_collection(steady_cluster, tool
         assert (status, result["done"], kv.get("plain"), len(kv.deque("line"))) == (3, 0, "newer", 2000)
         kv.delete("line")
         assert (restore(kv)[0], len(kv.deque("line"))) == (0, 2000)
+
+
+def test_dry_run_warns_of_a_load_that_lacks_room(steady_cluster, tmp_path):
+    cluster = steady_cluster(1, shards=4, memory_limit_bytes=4 * 2**20)
+    words = str(tmp_path / "file"), "--json", "--manager", cluster.manager
+    with cluster.client(timeout_s=WAIT_S) as kv:
+        kv.deque("line").extend([KILOBYTE] * 2000)
+        succeed("admin", "dump", *words)
+        assert "--memory-limit" in json.loads(run("admin", "load", *words, "--dry-run").stdout)["warning"]
+        kv.delete("line")
+        assert json.loads(run("admin", "load", *words, "--dry-run").stdout)["warning"] is None

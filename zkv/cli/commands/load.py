@@ -41,7 +41,7 @@ from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import describe_tally, report_on_failure
 from zkv.core.key_names import name_of
 from zkv.dump.tally import WriteTally
-from zkv.errors import AccessDenied, ManagerUnreachable, Unavailable, UsageError, ZkvError
+from zkv.errors import AccessDenied, ManagerUnreachable, OutOfMemory, Unavailable, UsageError, ZkvError
 from zkv.runtime.clock import now_ms
 from zkv.text.key_lines import Key, is_quoted, parse_key
 from zkv.text.render import as_json, byte_count, counted
@@ -153,10 +153,12 @@ def load(
         _require_keys(dump, selection)
         compare = partial(_preview, dump, selection, timeout_s=timeout, if_absent=if_absent, quiet=json_)
         preview, obstacle, evictions, late = None, "", Evictions(), 0
+        warning = None
         if dry_run:
             try:
-                preview = compare(_responding(find_cluster(), timeout))
+                preview = compare(to := _responding(find_cluster(), timeout))
                 done = preview.outcome
+                warning = _lack_of_room(dump, selection, to, timeout, if_absent=if_absent)
             except (ZkvError, CommandFailure) as error:  # a dry run needs no cluster
                 obstacle = "none can be reached" if isinstance(error, ManagerUnreachable) else str(error)
                 with _key_bar("counted", json_) as show:
@@ -173,7 +175,6 @@ def load(
                 done = _load(dump, to, timeout, selection, if_absent=if_absent, show=show, tally=tally)
             evictions = room.evictions()
         seconds = time.monotonic() - started_s
-        warning = None
         if selection.is_partial and done.left_out == contents.keys:
             warning = f"the selection matches nothing: {_describe_contents(dump, selection)}"
         elif preview and contents.has_collections and (late := done.kept - preview.outcome.kept) > 0:
@@ -351,6 +352,18 @@ def _room_check(dump: _Dump, selection: Selection, manager: str, timeout_s: floa
     namespaces = [target or ""] if selection.is_partial else list(dump.contents.namespaces)
     with Client(manager, timeout_s=timeout_s) as kv:
         yield RoomCheck(kv, lambda: writes_of(dump.rewind(), dump.contents, selection, clock), namespaces, clock)
+
+
+def _lack_of_room(dump: _Dump, selection: Selection, manager: str, timeout_s: float, *, if_absent: bool) -> str | None:
+    """Return the warning of a dry run whose load would be refused for the lack of room, or None."""
+    try:
+        with _room_check(dump, selection, manager, timeout_s) as room:
+            room.require(if_absent=if_absent)
+    except OutOfMemory as error:
+        return f"the load would be refused, because {error}"
+    except ZkvError as error:
+        return f"the room for the load was not checked: {error}"
+    return None
 
 
 def _shortfall(
