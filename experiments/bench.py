@@ -54,7 +54,14 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     ],
     "items": [("memory/items.py", 120)],
     "collections": [("speed/collection_sizes.py --part largest --items 100000 --rounds 3", 200)],
-    "many_keys": [("memory/many_keys.py --rounds 3", 600), ("memory/many_keys.py --part latency", 900)],
+    "many_keys": [
+        ("memory/many_keys.py --rounds 3", 600),
+        (
+            "memory/many_keys.py --part latency --size 1000000 "
+            "--step dbsize --step keys --step scan --step dump --step flush",
+            900,
+        ),
+    ],
     "backup_delay": [("latency/backup_delay.py --keys 300000", 200)],
     "large_shard": [("memory/large_shard.py --keys 100000", 300)],
     "idle": [("latency/idle.py --gets 0 --seconds 10 --wal --secret", 60)],

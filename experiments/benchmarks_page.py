@@ -328,7 +328,7 @@ def many_keys() -> str:
         )
         rows = [bulk_cells(line, step) for step in line["steps"]]
         blocks.append(table(list(rows[0]), (list(row.values()) for row in rows)))
-    return "\n\n".join(blocks) or "`make bench ONLY=many_keys` measures these figures."
+    return "\n\n".join(blocks)
 
 
 def collections() -> str:

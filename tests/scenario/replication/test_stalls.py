@@ -207,7 +207,7 @@ def test_idle_and_busy_clusters_and_a_long_backfill_have_no_stall(round_trip_ms)
     managed.network.latency_ms = (round_trip_ms / 2, round_trip_ms / 2 + 0.5)
     managed.advance(4 * STALL_MS)
     client = managed.client()
-    managed.put(client, {f"key{number}": bytes(8192) for number in range(40)})
+    managed.put(client, {f"key{number}": bytes(8192) for number in range(64)})
     managed.start_node("server3")
     managed.send_admin("drain", name="server1", force=True)
     began_ms = managed.clock.now_ms
