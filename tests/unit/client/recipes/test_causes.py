@@ -54,8 +54,38 @@ def test_long_message_and_deep_traceback_keep_the_last_frame(character):
     error = stored(ValueError(character * 10**6), depth=200)
     assert error.type == "ValueError"
     assert MESSAGE_BYTES - 4 < len(error.message.encode()) <= MESSAGE_BYTES
-    assert error.traceback.startswith("...\n")
+    assert "\n  ...\n" in error.traceback
     assert "    raise error\nValueError: " in error.traceback
+
+
+LIBRARY = """
+def query(depth, wrap):
+    try:
+        connect(depth)
+    except OSError as error:
+        raise wrap(error) from error
+def connect(depth):
+    retry(depth - 1)
+def retry(depth):
+    if not depth:
+        raise OSError("refused " * 500)
+    connect(depth)
+"""
+
+
+@pytest.mark.parametrize("folder", ["/srv/shop", "/venv/site-packages/shop"])
+@pytest.mark.parametrize(
+    "call", ["connect(200)", "query(200, KeyError)", "query(50, lambda error: ExceptionGroup('tasks', [error] * 9))"]
+)
+def test_long_traceback_of_a_library_keeps_the_frame_of_the_job(folder, call):
+    names = {}
+    exec(compile(LIBRARY, "/venv/site-packages/database/pool.py", "exec"), names)
+    exec(compile(f"def write_invoice(): {call}", f"{folder}/jobs.py", "exec"), names)
+    with pytest.raises((OSError, KeyError, ExceptionGroup)) as raised:
+        names["write_invoice"]()
+    assert len(cause := cause_of(raised.value)) <= CAUSE_BYTES
+    assert "line 1, in write_invoice" in error_of(cause).traceback
+    assert "OSError: refused" in error_of(cause).traceback
 
 
 @pytest.mark.parametrize("kind", [UnprintableError, BrokenNotesError, type("E" * 9999, (Exception,), {})])

@@ -14,6 +14,7 @@ operations      the operations that they share
 worker          takes, completes and releases jobs, for queues and for the consumer groups of streams
 job             `Job` and its `with` block
 causes          `JobError`, and the bytes in which a failed job stores it
+tracebacks      shortens the traceback in these bytes
 stops           tells a worker that is stopped from a job that fails
 stop_counts     limits the stops of a job that use no attempt
 waiting         `wait_for_any`

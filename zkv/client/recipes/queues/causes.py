@@ -9,14 +9,15 @@ from collections.abc import Callable
 from traceback import format_exception, format_tb
 from typing import Final, NamedTuple, TypeVar
 
+from zkv.client.recipes.queues.tracebacks import shortened
 from zkv.core.protocol.collections import CAUSE_BYTES, EXPIRED_CAUSE
 
 TYPE_BYTES: Final = 200
 MESSAGE_BYTES: Final = 1000
 PART_BYTES: Final = 500
 """Maximum size of a frame or a message in a traceback, so that a long message does not displace the frames."""
-FRAMES: Final = 40
-"""The number of frames that are formatted for each exception. More would rarely fit."""
+FRAMES: Final = 1000
+"""The number of frames that are formatted for each exception. It is Python's default limit on recursion."""
 _SEPARATOR: Final = b"\0"
 _ELLIPSIS: Final = b"..."
 _T = TypeVar("_T")
@@ -33,7 +34,7 @@ class JobError(NamedTuple):
     message: str
     """The first 1,000 bytes of the exception's message."""
     traceback: str
-    """The traceback as Python prints it. The start of a long traceback is left out."""
+    """The traceback as Python prints it. If it is too long, the frames of libraries are left out first."""
 
     def __str__(self) -> str:
         return f"{self.type}: {self.message}" if self.message else self.type
@@ -45,8 +46,8 @@ EXPIRED: Final = JobError("ClaimExpired", "the worker did not complete or extend
 def cause_of(error: BaseException) -> bytes:
     """Return the cause that describes an exception. It has at most `CAUSE_BYTES`."""
     head = _start(_type_name(error), TYPE_BYTES) + _SEPARATOR + _start(_message(error), MESSAGE_BYTES) + _SEPARATOR
-    parts = (_start(part.removesuffix("\n"), PART_BYTES) + b"\n" for part in _traceback_parts(error))
-    return head + _end(b"".join(parts), CAUSE_BYTES - len(head))
+    parts = [_start(part.removesuffix("\n"), PART_BYTES) + b"\n" for part in _traceback_parts(error)]
+    return head + shortened(parts, CAUSE_BYTES - len(head))
 
 
 def error_of(cause: bytes) -> JobError | None:
@@ -95,13 +96,6 @@ def _start(text: str, most_bytes: int) -> bytes:
     """Encode as much of the start of a text as fits. NUL and surrogates become escape sequences."""
     data = text[: most_bytes + 1].replace("\0", "\\x00").encode(errors="backslashreplace")
     return data if len(data) <= most_bytes else _whole_characters(data[: most_bytes - len(_ELLIPSIS)]) + _ELLIPSIS
-
-
-def _end(lines: bytes, most_bytes: int) -> bytes:
-    """Return as many of the last lines as fit."""
-    if len(lines) <= most_bytes:
-        return lines
-    return _ELLIPSIS + b"\n" + lines[len(_ELLIPSIS) - most_bytes :].partition(b"\n")[2]
 
 
 def _whole_characters(data: bytes) -> bytes:
