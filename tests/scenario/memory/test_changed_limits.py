@@ -6,6 +6,7 @@ import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
+from zkv.core.keys import pack_tuple
 from zkv.core.manager.admin.commands import execute
 from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
 from zkv.core.protocol import wire
@@ -66,12 +67,13 @@ def test_full_cluster_accepts_writes_once_its_policy_finds_victims(policy):
 
 def test_cache_shrinks_to_a_lower_limit_without_a_write_and_keeps_its_locks():
     cluster = Cluster(eviction="lru")
-    cluster.put(cluster.writer, {"zkv:lock:leader": "held"})
+    protected = {"zkv:lock:leader": "held", pack_tuple(("zkv:queue:a:stops",)): 1, pack_tuple(("zkv:group:b:stops",)): 2}
+    cluster.put(cluster.writer, protected)
     cluster.write(250)
     cluster.set(memory_limit_bytes=LIMIT)
     cluster.advance(10_000)
     assert 0.7 * LIMIT < cluster.used_bytes <= WRITE_THRESHOLD * LIMIT
-    assert cluster.get(cluster.writer, ["zkv:lock:leader"]) == {"zkv:lock:leader": "held"}
+    assert cluster.get(cluster.writer, list(protected)) == protected
 
 
 def test_lower_limit_without_eviction_refuses_writes_and_loses_nothing():

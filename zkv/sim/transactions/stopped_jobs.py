@@ -12,7 +12,7 @@ from zkv.checkers.violations import Violation
 from zkv.client.plans import FullClient, Procedure
 from zkv.client.recipes.queues.layout import JobRow
 from zkv.client.recipes.queues.operations import QueueOperations
-from zkv.client.recipes.queues.stop_counts import FREE_STOPS, StopCounts
+from zkv.client.recipes.queues.stop_counts import FREE_STOPS
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Actions
 from zkv.sim.transactions.model_calls import CLIENT
 
@@ -28,7 +28,7 @@ def _new_worker() -> QueueOperations:
     """Return a queue object that has bytes keys, like the rest of this workload."""
     worker = QueueOperations(cast("FullClient", CLIENT), "stopped", HIDE_S, TRIES)
     worker._keys.collection = cast("str", QUEUE_KEY)
-    worker._stops = StopCounts(CLIENT, cast("str", COUNTS_KEY))
+    worker._stops._key = COUNTS_KEY
     return worker
 
 

@@ -29,6 +29,7 @@ def kv(shared):
     with shared.client(timeout_s=WAIT_S) as client:
         yield client
         client.flush()
+        client.flush(())
 
 
 # --- ids --------------------------------------------------------------------------------------------------------------
@@ -226,11 +227,12 @@ def test_counts_of_stops_are_bounded_and_expire(kv, monkeypatch):
         jobs.put(number)
         stop(jobs.take(0))
         jobs.done(jobs.take(0))
-        sizes.append(len(kv.hash("zkv:queue:jobs:stops")))
+        sizes.append(len(kv.hash(("zkv:queue:jobs:stops",))))
     assert sizes == [1, 2, 3, 1, 2, 3, 1]
-    assert 34 * 86_400 < kv.ttl("zkv:queue:jobs:stops") <= 35 * 86_400
+    assert 34 * 86_400 < kv.ttl(("zkv:queue:jobs:stops",)) <= 35 * 86_400
+    assert kv.keys() == kv.keys(b"") == []
     jobs.clear()
-    assert kv.count() == 0
+    assert kv.count(()) == 0
 
 
 def test_batch_can_be_given_back_unused(kv):

@@ -7,6 +7,8 @@ The counts of a queue are a hash from id to number, because a job's stored state
 of a job increments its count, before it releases the job. Most counts outlive their jobs, so that completing a job
 needs no further request. The hash therefore expires, and is emptied when it has `MAX_COUNTED_JOBS` fields. A stopped
 job keeps its place in the queue, so it reaches the limit before that, unless about so many jobs run at once.
+
+The hash has a tuple key with a partition of its own, so that it does not appear among the application's keys.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from zkv.client.collections.elements import packed_element
 from zkv.client.plans import ClientIdentity, One, Procedure
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.core import operations
+from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import PUT_BACK
 from zkv.errors import OutOfMemory, Unsupported, ZkvError
@@ -39,16 +42,17 @@ def is_free_stop(number: int) -> bool:
 class StopCounts:
     """The counts of one queue."""
 
-    def __init__(self, client: ClientIdentity, key: str) -> None:
-        self._client, self._key = client, key
+    def __init__(self, client: ClientIdentity, name: str) -> None:
+        self._client, self._name, self._key = client, name, pack_tuple((name,))
 
     def add(self, job_id: str) -> Procedure[bool]:
         """Count a stop, and return whether it is free. One that a node has no memory to count is not."""
+        key: str | bytes
         try:
             try:
                 key, number = self._key, (yield from self._increment_field(job_id))
             except Unsupported:  # a cluster without collections gets a key for each job
-                key = f"{self._key}:{job_id}"
+                key = f"{self._name}:{job_id}"
                 number = raise_errors((yield raw_plan(self._client, operations.INCR, [key], values=[1])))[0].value
         except OutOfMemory:
             return False

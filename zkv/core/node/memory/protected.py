@@ -11,7 +11,7 @@ from typing import Final
 
 from zkv.core import namespaces
 from zkv.core.gateway_keys import SCRIPTS_SHARE, is_pubsub, is_script
-from zkv.core.keys import member_prefix
+from zkv.core.keys import PARTITION_TYPES, member_prefix
 from zkv.core.library_keys import is_never_evicted
 from zkv.core.node.collections.pubsub_room import least_limit_bytes
 from zkv.core.node.entries import StoredEntry, pack_entry, unpack_entry
@@ -27,6 +27,8 @@ PROTECTED_PREFIXES: Final = (
     "zkv:drill",
 )
 """In any namespace. These are stored formats of the client's recipes."""
+STOP_COUNT_PREFIXES: Final = tuple(PARTITION_TYPES[0] + start for start in (b"zkv:queue:", b"zkv:group:"))
+"""Of the tuple keys that count how often jobs were stopped (SAFETY 53)."""
 MAX_EPHEMERAL_KEYS: Final = 2**16
 """Beyond this number, the keys that were renewed longest ago lose their protection."""
 RENEWAL_SLACK_MS: Final = 2000
@@ -41,7 +43,7 @@ def has_protected_name(key: Key) -> bool:
     """Return whether a stored key is a lock, a claim to compute a cached value, published messages, or the like."""
     name = namespaces.split(key)[1]
     if not isinstance(name, str):
-        return is_pubsub(key)
+        return is_pubsub(key) or name.startswith(STOP_COUNT_PREFIXES)
     is_claim = name.startswith("zkv:cached:") and name.endswith(":claim")
     return is_claim or name.startswith(PROTECTED_PREFIXES) or is_never_evicted(name)
 
