@@ -1,7 +1,7 @@
 """Decode values for display without their classes or codecs.
 
 The commands and the web page never import a user's code. They show an object by its fields, an Enum member by its name,
-and the output of a codec as bytes.
+and the output of a codec as bytes. Like pydantic, they mask a model's secrets and omit its private attributes.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from zkv.values import Typed, encoding_of
+from zkv.values.models.field_types import SECRET, TEXT
+from zkv.values.models.state import EXTRA, SPECIAL_FIELDS
 
 
 class _Record(dict[str, Any]):
@@ -40,7 +42,14 @@ class _Encoded:
 
 def _record_from(head: str, values: Sequence[Any]) -> Any:
     name, *fields = head.split(" ")
-    return _stub_class(name, _Record)(zip(fields, values, strict=True))
+    stored = dict(zip(fields, values, strict=True))
+    if SECRET in stored:
+        return "**********"
+    if TEXT in stored:
+        return stored[TEXT]
+    shown = {field: value for field, value in stored.items() if field not in SPECIAL_FIELDS}
+    shown.update((field, value) for field, value in stored.get(EXTRA, {}).items() if field not in stored)
+    return _stub_class(name, _Record)(shown)
 
 
 def _member_from(text: str) -> Any:

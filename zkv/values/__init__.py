@@ -4,7 +4,7 @@ A value is returned as the type that was stored. bytes, str, int (64 bits), floa
 and are sent unchanged after one type check per column. Everything else is an extension type, which is opaque to the
 nodes. A nil in a column of values means "missing", so a stored None is `ExtType(1, b"\\xc0")`.
 
-Stored data never causes anything to be unpickled, imported or executed. A value of an unsupported type raises
+Stored data never causes anything to be unpickled, imported or evaluated. A value of an unsupported type raises
 `UsageError` before anything is sent, unless the client has a codec for it (`zkv.codecs`). An instance of a subclass,
 such as an OrderedDict, is stored as its base type unless the codec accepts it. Subclasses of str, bytes, int and float
 are never passed to the codec.
@@ -18,6 +18,9 @@ returns bytes. Both encodings represent bytes identically on the wire.
     codes       the extension type codes
     forms       how each supported type is packed: sets, dates, Decimal, UUID and so on
     classes     enums, named tuples and dataclasses
+    names       finds the class that a value names
+    evolution   the rules for a class whose fields have changed
+    models      pydantic models
     subclasses  subclasses of containers and standard types
     arrays      numpy arrays and scalars
 """
@@ -27,11 +30,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from zkv.values.codes import Wire
+from zkv.values.codes import DEPTH_LIMIT, Wire
 from zkv.values.forms import plain
 from zkv.values.keys import check_keys
 from zkv.values.raw import decode_raw, decode_raw_column, encode_raw, encode_raw_column
-from zkv.values.typed import DEPTH_LIMIT, Typed
+from zkv.values.typed import Typed
 
 __all__ = ["DEPTH_LIMIT", "RAW", "TYPED", "Encoding", "Typed", "Wire", "check_keys", "encoding_of", "plain"]
 

@@ -1,27 +1,23 @@
 """Encode instances of an application's own classes: Enum members, named tuples and dataclasses.
 
 A value is stored as the name of its class, followed by the member's name or by the names and values of the fields. The
-reader must have imported the class, because a stored name never causes an import. A name can resolve only to an Enum, a
-named tuple or a dataclass. The object is created without running code of the class: `__new__`, `__init__` and
-`__post_init__` are not called.
-
-`__main__` stands for whichever script is running, so one script can read what another has stored if both define the
-class.
+reader must have imported the class. A name can resolve only to an Enum, a named tuple, a dataclass or one of the types
+of `zkv.values.models`. The object is created without calling `__new__`, `__init__` or `__post_init__`. If the class has
+gained a field, its `default_factory` is called.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import sys
 from collections.abc import Callable, Sequence
 from enum import Enum, Flag
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from zkv.errors import UsageError, ZkvError
-
-SCRIPT: Final = "__main__"
-_SCRIPTS: Final = frozenset((SCRIPT, "__mp_main__"))
-"""multiprocessing uses the second name in its child processes."""
+from zkv.values.evolution import check_change
+from zkv.values.models import state
+from zkv.values.models.field_types import field_type_of
+from zkv.values.names import UnknownName, class_of, display_name, is_findable, stored_name
 
 
 class RecordLayout(NamedTuple):
@@ -41,7 +37,7 @@ def record_of(kind: type) -> RecordLayout | None:
     fields = _fields_of(kind)
     if fields is None or not is_findable(kind):
         return None
-    head = " ".join((_name_of(kind), *fields))
+    head = " ".join((stored_name(kind), *fields))
     if issubclass(kind, tuple):
         return RecordLayout(head, tuple)
 
@@ -49,7 +45,9 @@ def record_of(kind: type) -> RecordLayout | None:
         try:
             return [getattr(value, name) for name in fields]
         except AttributeError as error:
-            raise UsageError(f"cannot store a {_display_name(_name_of(kind))} with a missing field: {error}") from None
+            raise UsageError(
+                f"cannot store a {display_name(stored_name(kind))} with a missing field: {error}"
+            ) from None
 
     return RecordLayout(head, values)
 
@@ -57,48 +55,82 @@ def record_of(kind: type) -> RecordLayout | None:
 def record_from(head: str, values: Sequence[Any]) -> Any:
     """Return an instance of the class that `head` names.
 
-    Raise ZkvError if no class with that name and fields exists.
+    Raise ZkvError if no class has that name, or if the values do not fit it.
     """
     name, *fields = head.split(" ")
-    kind = _class_of(name)
+    kind = class_of(name)
     known = _fields_of(kind)
     if known is None:
-        raise ZkvError(f"cannot decode a {_display_name(name)}: in this program it is not a named tuple or a dataclass")
+        return _other_record_from(kind, name, dict(zip(fields, values, strict=True)))
     if fields != list(known) or len(fields) != len(values):
-        raise ZkvError(
-            f"cannot decode a {_display_name(name)} with the fields {', '.join(fields)}: the class now has "
-            f"{', '.join(known)}; read it with the old class, or store it again"
-        )
+        values = _adapted(kind, known, dict(zip(fields, values, strict=True)))
     if issubclass(kind, tuple):
         return tuple.__new__(kind, values)
     record = object.__new__(kind)
-    for field, value in zip(fields, values, strict=True):
+    for field, value in zip(known, values, strict=True):
         object.__setattr__(record, field, value)  # also works for a frozen dataclass
     return record
+
+
+def ignores_field(name: str, field: str) -> bool:
+    """Return whether the class called `name` can be read without the stored `field`, because it has no such field."""
+    kind = class_of(name)
+    known = state.names_read_by(kind) if state.is_model(kind) else _fields_of(kind)
+    return known is not None and field not in known
+
+
+def _other_record_from(kind: type, name: str, stored: dict[str, Any]) -> Any:
+    if state.is_model(kind):
+        return state.model_from(kind, stored)
+    field_type = field_type_of(kind)
+    if field_type is not None and field_type.field in stored:
+        return field_type.restore(kind, stored[field_type.field])
+    raise ZkvError(
+        f"cannot decode a {display_name(name)}: in this program it is not a named tuple, dataclass or pydantic model"
+    )
+
+
+def _adapted(kind: type, known: Sequence[str], stored: dict[str, Any]) -> list[Any]:
+    """Return the values of the `known` fields, given those that another version of the class has stored."""
+    values: dict[str, Any] = {}
+    factories = {name: _default_factory(kind, name, values) for name in known if name not in stored}
+    check_change(kind, stored, known, [name for name, factory in factories.items() if factory is None])
+    for name in known:
+        factory = factories.get(name)
+        values[name] = stored[name] if factory is None else factory()
+    return list(values.values())
+
+
+def _default_factory(kind: Any, name: str, earlier: dict[str, Any]) -> Callable[[], Any] | None:
+    """Return a function that returns the default of a field, or None if the field has no default."""
+    if issubclass(kind, tuple):
+        defaults = getattr(kind, "_field_defaults", {})
+        return (lambda: defaults[name]) if name in defaults else None
+    if field := getattr(kind, "__pydantic_fields__", {}).get(name):  # the dataclass's own default may be a `Field(…)`
+        return None if field.is_required() else lambda: state.default_of(field, earlier)
+    field = kind.__dataclass_fields__[name]
+    if field.default is not dataclasses.MISSING:
+        return lambda: field.default
+    return None if field.default_factory is dataclasses.MISSING else field.default_factory
 
 
 def member_to_text(member: Enum) -> str:
     """Return `MODULE:CLASS MEMBER`. A combination of flags has no name and is written as its number."""
     kind = type(member)
     name = member.name if member.name in kind.__members__ else member.value
-    return f"{_name_of(kind)} {name}"
+    return f"{stored_name(kind)} {name}"
 
 
 def member_from(text: str) -> Any:
     """Decode the result of `member_to_text`. Raise ZkvError if the class or the member does not exist."""
     name, _, member = text.partition(" ")
-    kind = _class_of(name)
+    kind = class_of(name)
     if issubclass(kind, Enum):
         if member in kind.__members__:
             return kind.__members__[member]
         if issubclass(kind, Flag) and member.isdecimal():
             return kind(int(member))
-    raise ZkvError(f"cannot decode an Enum value: in this program, {_display_name(name)} has no member {member}")
-
-
-def is_findable(kind: type) -> bool:
-    """Return whether a reader can find the class by name. It cannot if the class is local or bound to another name."""
-    return isinstance(_look_up(_name_of(kind)), type)
+    raise UnknownName(f"cannot decode an Enum value: in this program, {display_name(name)} has no member {member}")
 
 
 def _fields_of(kind: type) -> tuple[str, ...] | None:
@@ -110,38 +142,3 @@ def _fields_of(kind: type) -> tuple[str, ...] | None:
     if dataclasses.is_dataclass(kind) and kind.__new__ is object.__new__:
         return tuple(field.name for field in dataclasses.fields(kind))
     return None
-
-
-def _name_of(kind: type) -> str:
-    return f"{SCRIPT if kind.__module__ in _SCRIPTS else kind.__module__}:{kind.__qualname__}"
-
-
-def _class_of(name: str) -> type:
-    found = _look_up(name)
-    if isinstance(found, type):
-        return found
-    module, _, path = name.partition(":")
-    if module == SCRIPT:
-        raise ZkvError(
-            f"cannot decode a {path}, which is a class of the script that stored it: define the same class in this "
-            "script, or import it from a module in both"
-        )
-    if module in sys.modules:
-        raise ZkvError(f"cannot decode a {_display_name(name)}: the module {module} has no such class")
-    raise ZkvError(f"cannot decode a {_display_name(name)}: its module is not loaded; import {module} first")
-
-
-def _look_up(name: str) -> Any:
-    """Return the object called `name` in a module that is already imported, or None.
-
-    Search only the dicts of modules and classes, because a `__getattr__` might trigger an import.
-    """
-    module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
-    for part in path.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    return found
-
-
-def _display_name(name: str) -> str:
-    return name.replace(":", ".")

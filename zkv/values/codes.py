@@ -9,10 +9,13 @@ from typing import Any, Final, TypeAlias
 from msgpack import ExtType
 
 from zkv.core.protocol import collections
-from zkv.errors import ProtocolError, WrongType
+from zkv.errors import ProtocolError, UsageError, WrongType
 
 Wire: TypeAlias = bytes | str | int | float | bool | ExtType
 """The wire form of a value."""
+
+DEPTH_LIMIT: Final = 64
+"""The maximum nesting depth of containers in one value."""
 
 CODE_PACKED: Final = 1
 """A value that MessagePack encodes as nil, an array or a map, including everything that it contains."""
@@ -24,7 +27,7 @@ CODE_TUPLE: Final = 3
 CODE_SET: Final = 4
 CODE_FROZENSET: Final = 5
 CODE_RECORD: Final = 6
-"""A dataclass or a named tuple."""
+"""A dataclass, a named tuple or a pydantic model."""
 
 # These codes appear as a whole value or within CODE_PACKED.
 CODE_MEMBER: Final = 7
@@ -49,6 +52,11 @@ def not_a_value(data: bytes) -> WrongType:
     header = collections.header_of(ExtType(CODE_COLLECTION, data))
     kind = "collection" if header is None else collections.KIND_NAMES.get(header.kind, "collection")
     return WrongType(f"the key holds a {kind}, not a value: open it with {kind.replace(' ', '_')}(name)")
+
+
+def too_deep() -> UsageError:
+    """Return the error for a value that exceeds `DEPTH_LIMIT`."""
+    return UsageError(f"the value is nested deeper than {DEPTH_LIMIT} levels, or contains itself")
 
 
 def decoding_error(error: Exception, what: str, decode: Callable[[], object]) -> Exception:

@@ -16,7 +16,8 @@ from msgpack import ExtType, Timestamp
 from zkv.errors import ZkvError
 from zkv.values import classes, codes
 from zkv.values.arrays import array_to_wire, is_numpy
-from zkv.values.classes import is_findable
+from zkv.values.models.field_types import Wrapped
+from zkv.values.names import is_findable
 
 INT_LOW: Final = -(2**63)
 INT_HIGH: Final = 2**64 - 1
@@ -58,12 +59,18 @@ def _marked(code: int) -> Form:
     return Form(lambda value: [marker, *value], lambda value: (value,))
 
 
+def packed_record(head: str, values: Iterable[Any]) -> list[Any]:
+    """Return what to pack for a record whose head depends on the value."""
+    return [ExtType(codes.CODE_RECORD, head.encode()), *values]
+
+
 _CONTAINERS: Final[dict[type, Form]] = {
     list: Form(lambda value: value, lambda value: (value,)),
     dict: Form(lambda value: value, lambda value: (value, value.values())),
     tuple: _marked(codes.CODE_TUPLE),
     set: _marked(codes.CODE_SET),
     frozenset: _marked(codes.CODE_FROZENSET),
+    Wrapped: Form(lambda value: packed_record(value.head, [value.content]), lambda value: ([value.content],)),
 }
 
 

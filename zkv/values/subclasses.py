@@ -5,6 +5,8 @@ the value. A value that does not equal its base value, such as a pandas Timestam
 
 Subclasses of `str`, `bytes`, `int` and `float` are always stored as their base type. A codec is required for subclasses
 of numpy arrays, and for a hashable subclass of `dict`, `list` or `set` that is used in a dict key or a set member.
+
+The forms of pydantic's classes are here too, so that a program whose codec stores them keeps its encoding.
 """
 
 from __future__ import annotations
@@ -14,7 +16,8 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final
 
-from zkv.values.forms import FORMS, Form, FormTable
+from zkv.values.forms import FORMS, Form, FormTable, packed_record
+from zkv.values.models import field_types, state
 
 
 def _time_fields(value: Any) -> tuple[Any, ...]:
@@ -58,7 +61,23 @@ def _base_form(kind: type) -> Form | None:
     return None
 
 
-BASE_FORMS: Final = FormTable(_base_form)
+def _pydantic_form(kind: type) -> Form | None:
+    """Return the form of a model, or of one of pydantic's own field types, which may also occur in a dataclass."""
+    if state.is_model(kind):
+        return Form(
+            lambda model: packed_record(*state.record_of(model)), lambda model: (state.fields_of(model).values(),)
+        )
+    if any(base.__module__.startswith("pydantic") for base in kind.__mro__) and field_types.field_type_of(kind):
+        return Form(_pack_field_type, lambda value: (_pack_field_type(value)[1:],))
+    return None
+
+
+def _pack_field_type(value: Any) -> list[Any]:
+    record = field_types.wrapped(value)
+    return packed_record(record.head, [record.content])
+
+
+BASE_FORMS: Final = FormTable(lambda kind: _pydantic_form(kind) or _base_form(kind))
 
 
 def loses_hash(kind: type) -> bool:

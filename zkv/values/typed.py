@@ -24,21 +24,21 @@ from zkv.values.codes import (
     CODE_RECORD,
     CODE_SET,
     CODE_TUPLE,
+    DEPTH_LIMIT,
     Wire,
     decoding_error,
     name_of,
     not_a_value,
     short,
+    too_deep,
 )
 from zkv.values.forms import FORMS, INT_HIGH, INT_LOW, NATIVE, Form, atom_from
 from zkv.values.keys import utf8_length
+from zkv.values.names import UnknownName, is_findable
 from zkv.values.subclasses import BASE_FORMS, loses_hash
 
 if TYPE_CHECKING:
     from zkv.codecs import Codec
-
-DEPTH_LIMIT: Final = 64
-"""The maximum nesting depth of containers in one value."""
 
 NONE: Final = ExtType(CODE_PACKED, b"\xc0")
 
@@ -189,7 +189,7 @@ class Typed:
                     _check_hashable(keys)
                 return
             level = below.values()
-        raise UsageError(f"the value is nested deeper than {DEPTH_LIMIT} levels, or contains itself")
+        raise too_deep()
 
     # --- decoding -----------------------------------------------------------------------------------------------------
 
@@ -227,7 +227,32 @@ class Typed:
 
     def _unpack_unchecked(self, packed: bytes) -> Any:
         # unpackb limits lengths to that of the input, and nesting to the size of its stack.
-        return msgpack.unpackb(packed, ext_hook=self._from_extension, list_hook=_from_array, strict_map_key=False)
+        try:
+            return msgpack.unpackb(packed, ext_hook=self._from_extension, list_hook=_from_array, strict_map_key=False)
+        except UnknownName:
+            # The unpacker builds the fields before their record, so the name may be in a field that is ignored.
+            tree = msgpack.unpackb(packed, object_pairs_hook=tuple, strict_map_key=False)
+        return self._from_tree(tree)
+
+    def _from_tree(self, node: Any) -> Any:
+        """Decode unpacked data from the top down. Its maps are tuples of pairs, and its extensions are encoded."""
+        if type(node) is ExtType:
+            return self._from_extension(*node)
+        if type(node) is tuple:
+            return {self._from_tree(key): self._from_tree(value) for key, value in node}
+        if type(node) is not list:
+            return node
+        if not node or type(node[0]) is not ExtType or node[0].code != CODE_RECORD:
+            return _from_array(list(map(self._from_tree, node)))
+        name, *fields = node[0].data.decode().split(" ")
+        values = {}
+        for field, item in zip(fields, node[1:], strict=True):
+            try:
+                values[field] = self._from_tree(item)
+            except UnknownName:
+                if not classes.ignores_field(name, field):
+                    raise
+        return self._record_from(" ".join((name, *values)), list(values.values()))
 
     def _from_extension(self, code: int, data: bytes) -> Any:
         marker = _MARKERS.get(code)
@@ -318,12 +343,13 @@ def _unsupported(value: Any) -> UsageError:
     reason = ""
     if BASE_FORMS[kind] is not None:
         reason = ", because converting it to its base type would change it"
-    elif kind.__module__ not in ("builtins", "numpy") and not classes.is_findable(kind):
+    elif kind.__module__ not in ("builtins", "numpy") and not is_findable(kind):
         reason = ", because a reader could not find its class by name at the top level of a module"
     elif kind.__module__ == "numpy" and hasattr(value, "dtype"):
         reason = f" and dtype {value.dtype}"
     return UsageError(
         f"cannot store a value of type {name_of(kind)}{reason}. The supported types are str, bytes, numbers, bool, "
-        "None, dates and times, Decimal, UUID, Enum, lists, tuples, sets, dicts, dataclasses, named tuples and numpy "
-        "arrays. For other types, open the client with a codec (see zkv.codecs) or convert the value to bytes"
+        "None, dates and times, Decimal, UUID, Enum, lists, tuples, sets, dicts, dataclasses, named tuples, pydantic "
+        "2 models and numpy arrays. For other types, open the client with a codec (see zkv.codecs) or convert the "
+        "value to bytes"
     )

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import pickle
+import sys
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import make_dataclass
 from datetime import date, datetime
 from typing import Any
 
@@ -12,6 +14,7 @@ import pytest
 
 from tests.process.client.front_ends import FrontEnd, quick_tiers_use
 from tests.process.support import STEADY
+from tests.unit.values.test_models import ACCOUNT
 from tests.unit.values.test_types import BERLIN, Color, Point, Topic, User
 from zkv import Client, LocalCluster, PutResult, TooLarge, UsageError, WrongType, ZkvError
 from zkv.codecs import PickleCodec
@@ -21,6 +24,7 @@ pytestmark = pytest.mark.process
 MIB = 2**20
 VALUES: dict[str, Any] = {
     "user": User("ada", date(1815, 12, 10), [User("charles")]),
+    "account": ACCOUNT,
     "color": Color.RED,
     "at": datetime(2026, 7, 1, tzinfo=BERLIN),
     "seen": {Point(1, 2), 2**70},
@@ -45,6 +49,42 @@ def test_types_are_preserved_by_every_read_operation(kv: Client) -> None:
         entry = kv.entry(name)
         assert entry is not None
         assert type(entry.value) is type(value)
+
+
+def test_models_work_in_structures_and_cached_functions(cluster: LocalCluster) -> None:
+    with cluster.client(namespace="models", timeout_s=30) as kv:
+        kv.queue("jobs").put(ACCOUNT)
+        with kv.queue("jobs").take() as job:
+            assert job.value == ACCOUNT
+        kv.stream("events").add(ACCOUNT)
+        assert [entry.value for entry in kv.stream("events").read()] == [ACCOUNT]
+        kv.deque("recent").append(ACCOUNT)
+        assert kv.deque("recent").count(ACCOUNT) == 1
+        kv.put("account", ACCOUNT)
+        assert kv.update("account", lambda account: account) == kv.get("account") == ACCOUNT
+        calls = []
+        echo = kv.cached(ttl_s=600, name="echo")(lambda account: calls.append(account) or account)
+        assert [echo(ACCOUNT)] == [echo(ACCOUNT)] == calls
+
+
+def test_new_field_survives_old_worker_and_is_not_defaulted_in_cache(cluster: LocalCluster, monkeypatch) -> None:
+    def deploy(*fields):
+        kind = make_dataclass("Mail", ["to", *fields])
+        kind.__module__ = __name__
+        monkeypatch.setattr(sys.modules[__name__], "Mail", kind, raising=False)
+        return kind
+
+    language = ("language", str, "en")
+    with cluster.client(namespace="deployment", timeout_s=30) as kv:
+        jobs, latest = kv.queue("mail"), kv.cached(ttl_s=600, name="latest")(lambda: mail)
+        jobs.put(deploy(language)("ada", "fr"))
+        mail = deploy()("ada")
+        job = jobs.take()
+        assert job.value == latest() == mail
+        jobs.release(job)
+        mail = deploy(language)("ada", "fr")
+        with jobs.take() as job:
+            assert job.value == latest() == mail
 
 
 def test_str_subclass_works_as_key(kv: Client) -> None:

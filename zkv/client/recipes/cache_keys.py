@@ -28,6 +28,8 @@ from typing import Any, Final
 from zkv.core.protocol import wire
 from zkv.errors import UsageError
 from zkv.values import TYPED
+from zkv.values.models.field_types import Wrapped
+from zkv.values.models.state import is_model, record_of
 
 _SCRIPTS: Final = ("__main__", "__mp_main__")
 _STANDARD_MODULES: Final = frozenset(("builtins", "datetime", "decimal", "uuid", "numpy"))
@@ -51,6 +53,12 @@ def _digest(data: bytes) -> str:
 
 def _canonical(value: Any) -> bytes:
     """Return bytes that identify the value in any process."""
+    if isinstance(value, Wrapped):
+        return wire.pack([value.head, _canonical(value.content)])
+    if is_model(type(value)):
+        TYPED.encode(value)  # rejects a model that contains itself
+        head, values = record_of(value)
+        return wire.pack([head, _canonical(values)])
     if isinstance(value, dict):
         parts = list(map(_canonical, value.items()))
     elif isinstance(value, set | frozenset):
@@ -71,6 +79,8 @@ def _details(value: Any) -> list[Any]:
     details: list[Any] = []
     if isinstance(value, Enum):
         return details
+    if is_model(kind):
+        return [_canonical(value)]
     if isinstance(value, datetime | time):
         zone = value.tzinfo
         is_offset = isinstance(zone, timezone) and zone.tzname(None) == timezone(zone.utcoffset(None)).tzname(None)

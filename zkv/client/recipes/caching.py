@@ -25,6 +25,7 @@ from zkv.client.recipes.raw_ops import checked_ms, raise_errors, raw_plan
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable, UsageError, ZkvError
+from zkv.values.evolution import decode_without_defaults
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -119,7 +120,8 @@ class _CachedCall:
         )
         with suppress(ZkvError):  # recompute a value that this version of the program cannot decode
             if found.value is not None:
-                return self._client._codec.decode(found.value), all((ttl.value or 0) > self._stale_ms for ttl in ttls)
+                result = decode_without_defaults(self._client._codec.decode, found.value)
+                return result, all((ttl.value or 0) > self._stale_ms for ttl in ttls)
         return _MISSING, False
 
     def _renew_steps(self) -> Generator[Step, Any, bool]:

@@ -1,0 +1,138 @@
+"""One version of a program reads the values of another."""
+
+import sys
+from types import ModuleType
+
+import pytest
+
+from zkv import ZkvError
+from zkv.values import TYPED
+from zkv.values.evolution import decode_without_defaults
+
+IMPORTS = """
+import enum, pathlib, typing, pydantic.dataclasses
+from dataclasses import dataclass, field
+from pydantic import AliasChoices, BaseModel, Field, HttpUrl, SecretStr
+"""
+DATACLASS = "@dataclass\nclass Mail:"
+PYDANTIC_DATACLASS = "@pydantic.dataclasses.dataclass\nclass Mail:"
+MODEL = "class Mail(BaseModel):"
+KINDS = [
+    DATACLASS,
+    "@dataclass(slots=True, frozen=True, kw_only=True)\nclass Mail:",
+    "class Mail(typing.NamedTuple):",
+    PYDANTIC_DATACLASS,
+    MODEL,
+    "class Mail(BaseModel, extra='forbid', strict=True, frozen=True, defer_build=True):",
+]
+encode, decode = TYPED.encode, TYPED.decode
+
+
+@pytest.fixture
+def deploy(monkeypatch):
+    def deploy(source):
+        module = ModuleType("post")
+        monkeypatch.setitem(sys.modules, "post", module)
+        exec(IMPORTS + source, vars(module))
+        return module.Mail
+
+    return deploy
+
+
+@pytest.mark.parametrize("old", [DATACLASS, MODEL])
+@pytest.mark.parametrize("new", KINDS)
+def test_fields_are_matched_by_name_and_new_ones_get_defaults(deploy, old, new):
+    stored = encode({"out": [deploy(f"{old} to: str; size: int = 1")(to="ada")]})
+    mail = deploy(f"{new} size: int; to: str; language: str = 'en'")
+    assert decode(stored) == {"out": [mail(to="ada", size=1)]}
+    with pytest.raises(ZkvError):
+        decode_without_defaults(decode, stored)
+    deploy(f"{new} to: str; language: str")
+    with pytest.raises(ZkvError, match="language"):
+        decode(stored)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_old_class_ignores_new_field_of_new_type_and_does_not_write_it(deploy, kind):
+    new = deploy(f"class Speed(enum.Enum): FAST = 1\n{kind} to: str; speed: Speed = Speed.FAST")
+    stored = encode({(1, 2): [new(to="ada"), {3}, []]})
+    old = deploy(f"{kind} to: str")
+    assert encode(decode(stored)) == encode({(1, 2): [old(to="ada"), {3}, []]})
+    deploy(f"{kind} to: str; speed: object = None")
+    with pytest.raises(ZkvError, match="Speed"):
+        decode(stored)
+
+
+@pytest.mark.parametrize(
+    ("kind", "default"),
+    [
+        (DATACLASS, "field(default_factory=lambda: ['ada'], init=False)"),
+        (PYDANTIC_DATACLASS, "Field(default_factory=lambda: ['ada'])"),
+        (MODEL, "['ada']"),
+        (MODEL, "Field(default_factory=lambda data: [data['to']])"),
+    ],
+)
+def test_each_read_gets_its_own_default(deploy, kind, default):
+    stored = encode(deploy(f"{kind} to: str")(to="ada"))
+    deploy(f"{kind} to: str; copies: list = {default}")
+    decode(stored).copies.clear()
+    assert decode(stored).copies == ["ada"]
+
+
+def test_old_model_that_allows_extras_keeps_new_field(deploy):
+    new = f"{MODEL} to: str; language: str = 'en'"
+    stored = encode(deploy(new)(to="ada", language="fr"))
+    deploy("class Mail(BaseModel, extra='allow'): to: str")
+    stored = encode(decode(stored))
+    deploy(new)
+    assert decode(stored).language == "fr"
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        "to: bytes",
+        "to: HttpUrl",
+        "to: SecretStr",
+        "to: pathlib.Path",
+        "to: str; _seen: list = []",
+        "to: str; home: HttpUrl = Field('https://example.com', validate_default=True)",
+        "target: str = Field(validation_alias=AliasChoices('target', 'to'))",
+    ],
+)
+def test_changed_model_is_read_as_pydantic_would_build_it(deploy, fields):
+    stored = encode(deploy(f"{MODEL} to: str")(to="https://example.com"))
+    assert deploy(f"{MODEL} {fields}")(to="https://example.com") == decode(stored)
+
+
+@pytest.mark.parametrize("annotation", ["int", "str = Field(max_length=2)", "list[str] | None", "'Mail'"])
+def test_invalid_field_is_named_without_its_value(deploy, annotation):
+    stored = encode(deploy(f"{MODEL} to: str")(to="sesame"))
+    deploy(f"{MODEL} to: {annotation}")
+    with pytest.raises(ZkvError, match="field to") as caught:
+        decode(stored)
+    assert "sesame" not in str(caught.value)
+
+
+def test_stored_text_is_not_imported(deploy):
+    stored = encode(deploy(f"{MODEL} to: str")(to="this"))
+    deploy(f"{MODEL} to: pydantic.ImportString")
+    modules = set(sys.modules)
+    assert decode(stored).to == "this"
+    assert set(sys.modules) == modules
+
+
+def test_model_has_fixed_bytes(deploy):
+    mail = deploy(
+        "T = typing.TypeVar('T')\n"
+        "class Mail(BaseModel, typing.Generic[T], extra='allow'): key: SecretStr; url: HttpUrl; n: T = 1; _seen = 2"
+    )[int](key="k", url="http://a/", x=3)
+    stored = encode(mail)
+    assert stored == (
+        1,
+        b"\x98\xc7\x35\x06post:Mail key url n *unset *extra *private *arguments"
+        b"\x92\xc7\x20\x06pydantic.types:SecretStr *secret\xa1k"
+        b"\x92\xc7\x1f\x06pydantic.networks:HttpUrl *text\xa9http://a/"
+        b"\x01\x91\xa1n\x81\xa1x\x03\x81\xa5_seen\x02\xad<class 'int'>",
+    )
+    assert decode(stored) == mail

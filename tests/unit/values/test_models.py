@@ -1,0 +1,190 @@
+"""pydantic models are read back as they were stored."""
+
+import re
+import subprocess
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Mapping, Sequence
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+from fractions import Fraction
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, HttpUrl, RootModel, SecretStr
+
+from zkv import UsageError
+from zkv.client.recipes.cache_keys import digest_of_value
+from zkv.codecs import PickleCodec
+from zkv.text.opaque_values import DISPLAY_ENCODING
+from zkv.transfer.json_types import from_json, to_json
+from zkv.values import TYPED, Typed
+from zkv.values.codes import CODE_CODEC
+
+T = TypeVar("T")
+
+
+class Box(BaseModel, Generic[T]):
+    item: T
+
+
+class StrictBox(BaseModel, Generic[T], strict=True):
+    item: T
+
+
+class Pet(BaseModel, frozen=True):
+    kind: Literal["pet"] = "pet"
+
+
+class Dog(Pet):
+    kind: Literal["dog"] = "dog"
+    friend: "Dog | None" = None
+
+
+class Size(Enum):
+    BIG = 1
+
+
+class Point(NamedTuple):
+    x: int
+
+
+class Birthday(pydantic.Secret[date]):
+    pass
+
+
+@pydantic.dataclasses.dataclass
+class Link:
+    url: HttpUrl
+
+
+class Account(BaseModel, extra="allow"):
+    name: str = Field(alias="userName")
+    token: SecretStr = Field(exclude=True)
+    limit: int = None
+    _runs: int = 0
+
+    def model_post_init(self, context):
+        self._runs += 1
+
+    @pydantic.model_validator(mode="after")
+    def mark(self):
+        self.name += "!"
+        return self
+
+    @pydantic.computed_field
+    def initial(self) -> str:
+        return self.name[0]
+
+
+ACCOUNT = Account(userName="ada", token="sesame", home=Path("/ada"))
+FIELDS = [
+    (bytes, b"\xff"),
+    (float, float("inf")),
+    (int, 2**80),
+    (Decimal, "1.10"),
+    (datetime, datetime(2026, 7, 1, tzinfo=ZoneInfo("Europe/Berlin"))),
+    (ZoneInfo, "Europe/Berlin"),
+    (Size, 1),
+    (Point, (1,)),
+    (HttpUrl, "https://example.com"),
+    (pydantic.PostgresDsn, "postgres://ada:sesame@a,b/shop"),
+    (HttpUrl | str, "https://example.com"),
+    (str | HttpUrl, HttpUrl("https://example.com")),
+    (Path | str, "a"),
+    (str | Path, Path("a")),
+    (IPv4Address | str, "127.0.0.1"),
+    (Size | int, 1),
+    (deque[int] | list[int], [1]),
+    (Fraction | Decimal | str, "1"),
+    (SecretStr | str, "a"),
+    (str | SecretStr, SecretStr("a")),
+    (float | int, 1),
+    (date | str, "2026-01-01"),
+    (list[int] | tuple[int, ...], (1,)),
+    (dict[Path, list[pydantic.SecretBytes]], {"a": [b"sesame"]}),
+    (Birthday, "1815-12-10"),
+    (pydantic.Secret[int], 1),
+    (pydantic.IPvAnyAddress, "::1"),
+    (pydantic.Json[list[int]], "[1]"),
+    (pydantic.Base64Bytes, b"YWRh"),
+    (pydantic.ByteSize, "1KiB"),
+    (pydantic.JsonValue, {"a": [1, None]}),
+    (re.Pattern, re.compile("a", re.IGNORECASE)),
+    (Fraction, "1/3"),
+    (deque[int], deque([1], 3)),
+    (OrderedDict[str, int], {"a": 1}),
+    (defaultdict[str, list[int]], {"a": [1]}),
+    (Counter[str], {"a": 1}),
+    (Sequence[int], (1,)),
+    (Mapping[str, int], {"a": 1}),
+    (Annotated[int, Field(le=3), AfterValidator(lambda n: n * 2)], 3),
+    (Annotated[list[str], BeforeValidator(str.split)], "a b"),
+    (Pet, Dog(friend=Dog())),
+    (set[Pet], {Dog()}),
+    (Annotated[Pet | Dog, Field(discriminator="kind")], {"kind": "dog"}),
+    (Box[int], {"item": 1}),
+    (RootModel[list[int]], [1]),
+    (Link, {"url": "https://example.com"}),
+    (Any, ACCOUNT),
+]
+
+
+@pytest.mark.parametrize(("annotation", "given"), FIELDS)
+def test_field_keeps_its_value_and_type(annotation, given):
+    lax = Box[annotation](item=given)
+    for model in (lax, StrictBox[annotation].model_construct(item=lax.item)):
+        stored = TYPED.encode(model)
+        read = TYPED.decode(from_json(*to_json(stored)))
+        assert (read, type(read), type(read.item), repr(read)) == (model, type(model), type(model.item), repr(model))
+        assert TYPED.encode(read) == stored
+        assert digest_of_value(read) == digest_of_value(model)
+        assert "sesame'" not in repr(DISPLAY_ENCODING.decode(stored))
+
+
+def test_display_shows_fields_and_extras():
+    shown = DISPLAY_ENCODING.decode(TYPED.encode(ACCOUNT))
+    assert repr(shown) == "Account(name='ada!', token='**********', limit=None, home='/ada')"
+
+
+def test_model_that_could_not_be_read_is_refused():
+    class Local(BaseModel):
+        pass
+
+    cycle, list_cycle = Box(item=None), Box(item=[])
+    cycle.item = cycle
+    list_cycle.item.append(list_cycle.item)
+    invalid = Box[int].model_construct(item="many")
+    for model in (Local(), cycle, list_cycle, invalid, Box.model_construct(), Box(item=object())):
+        for function in (TYPED.encode, digest_of_value):
+            with pytest.raises(UsageError):
+                function(model)
+
+
+def test_codec_is_offered_the_model_and_then_its_fields():
+    class Ranges(PickleCodec):
+        def encode(self, value):
+            return super().encode(range(value.start, value.stop))
+
+    assert Typed(PickleCodec()).encode(ACCOUNT).code == CODE_CODEC
+    typed, model = Typed(Ranges()), Box(item=[range(3), ACCOUNT])
+    assert typed.decode(typed.encode(model)) == model
+
+
+def test_cache_keys_tell_models_apart_except_by_the_order_of_sets():
+    items = [SecretStr("a"), SecretStr("b"), "a", Path("a"), {}, OrderedDict(), Pet(), Pet(kind="pet"), Dog()]
+    assert len({digest_of_value(Box(item=item)) for item in items}) == len(items)
+    assert digest_of_value(Box(item=set(range(0, 9, 8)))) == digest_of_value(Box(item=set(range(8, -1, -8))))
+
+
+def test_pydantic_is_not_imported():
+    program = (
+        "import sys; from msgpack import ExtType; from zkv.values.opaque import KEEPING_OPAQUE as e\n"
+        f"e.decode({TYPED.encode(ACCOUNT)!r}); sys.exit(any('pydantic' in name for name in sys.modules))"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

@@ -1,0 +1,36 @@
+"""Decide whether a record can be read with a class whose fields have changed.
+
+Fields are matched by name. One that the record lacks gets its default, and one that the class lacks is ignored.
+
+An ignored field is lost if the reader stores the object again. Hiding it in the object would keep it only sometimes:
+named tuples and classes with slots have no room for it, and `dataclasses.replace` would not copy it. A field that was
+removed on purpose would also never leave the stored data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextvars import ContextVar, copy_context
+from typing import Any, Final
+
+from zkv.errors import ZkvError
+from zkv.values.codes import name_of
+
+_NEEDS_ALL_FIELDS: Final = ContextVar("needs_all_fields", default=False)
+
+
+def decode_without_defaults(decode: Callable[[Any], Any], wire: Any) -> Any:
+    """Return `decode(wire)`, but raise ZkvError if a record lacks a field, for a caller that can compute it again."""
+    context = copy_context()
+    context.run(_NEEDS_ALL_FIELDS.set, True)
+    return context.run(decode, wire)
+
+
+def check_change(kind: type, stored: Collection[str], known: Collection[str], required: Sequence[str]) -> None:
+    """Raise ZkvError if the record cannot be read. `required` names the missing fields that have no default."""
+    lacking = [name for name in known if name not in stored] if _NEEDS_ALL_FIELDS.get() else required
+    if lacking:
+        raise ZkvError(
+            f"cannot decode a {name_of(kind)} with the fields {', '.join(stored)}: the class now has "
+            f"{', '.join(known)}; give {', '.join(lacking)} a default, or read it with the old class"
+        )

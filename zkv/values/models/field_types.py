@@ -1,0 +1,102 @@
+"""Store the types that pydantic allows in fields and that have no encoding of their own, as records with one field.
+
+The record names the class, so a value keeps its type in a union or in a field of the type `Any`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import lru_cache
+from operator import is_
+from typing import Any, Final, NamedTuple
+
+from zkv.values.codes import DEPTH_LIMIT, too_deep
+from zkv.values.names import is_findable, stored_name
+
+TEXT: Final = "*text"
+SECRET: Final = "*secret"
+PARTS: Final = "*parts"
+
+
+class FieldType(NamedTuple):
+    """Describes the record of one type."""
+
+    field: str = TEXT
+    content: Callable[[Any], Any] = str
+    restore: Callable[[Any, Any], Any] = lambda kind, content: kind(content)
+
+
+@dataclass(eq=False)
+class Wrapped:
+    """The record that is packed in place of a value."""
+
+    head: str
+    content: Any
+
+
+_TYPES: Final = {
+    **{f"pathlib:{pure}{system}Path": FieldType() for pure in ("", "Pure") for system in ("Posix", "Windows")},
+    **{f"ipaddress:IPv{v}{what}": FieldType() for v in (4, 6) for what in ("Address", "Network", "Interface")},
+    "pydantic_core:Url": FieldType(),
+    "pydantic_core:MultiHostUrl": FieldType(),
+    "pydantic.types:ByteSize": FieldType(),
+    "zoneinfo:ZoneInfo": FieldType(),
+    "fractions:Fraction": FieldType(PARTS, lambda x: [x.numerator, x.denominator], lambda kind, parts: kind(*parts)),
+    "collections:deque": FieldType(PARTS, lambda x: [list(x), x.maxlen], lambda _, parts: deque(*parts)),
+    "re:Pattern": FieldType(PARTS, lambda x: [x.pattern, x.flags], lambda _, parts: re.compile(*parts)),
+    "pydantic.networks:NameEmail": FieldType(PARTS, lambda x: [x.name, x.email], lambda kind, parts: kind(*parts)),
+}
+_URL_BASES: Final = ("pydantic.networks:_BaseUrl", "pydantic.networks:_BaseMultiHostUrl")
+_SECRET_BASES: Final = ("pydantic.types:Secret", "pydantic.types:SecretStr", "pydantic.types:SecretBytes")
+_SCALARS: Final = frozenset((str, bytes, int, float, bool, type(None)))
+
+
+@lru_cache(maxsize=1024)
+def field_type_of(kind: type) -> FieldType | None:
+    """Return how values of `kind` are stored, or None if this module does not store them."""
+    if (listed := _TYPES.get(_public_name(kind))) is not None:
+        return listed
+    for base in kind.__mro__:
+        if stored_name(base) in _URL_BASES + _SECRET_BASES and is_findable(kind):
+            return _inherited_from(base)
+    return None
+
+
+def _inherited_from(base: Any) -> FieldType:
+    def restore(kind: Any, content: Any) -> Any:
+        value = object.__new__(kind)
+        base.__init__(value, content)  # the constructor of a subclass would be code of the application
+        return value
+
+    if stored_name(base) in _URL_BASES:
+        return FieldType(TEXT, base.__str__, restore)
+    return FieldType(SECRET, base.get_secret_value, restore)
+
+
+def _public_name(kind: type) -> str:
+    """Return the stored name of a type. Some versions define listed types in a submodule, such as `pathlib._local`."""
+    public = f"{kind.__module__.partition('._')[0]}:{kind.__qualname__}"
+    return public if public in _TYPES else stored_name(kind)
+
+
+def wrapped(value: Any, depth: int = 0) -> Any:
+    """Return `value` with each instance of these types replaced by a `Wrapped`, also within containers."""
+    kind: type = type(value)
+    if kind in _SCALARS:
+        return value
+    if depth > DEPTH_LIMIT:
+        raise too_deep()
+    if isinstance(value, dict):
+        pairs = list(value.items())
+        new_pairs = [wrapped(pair, depth) for pair in pairs]
+        return value if all(map(is_, pairs, new_pairs)) else dict(new_pairs)
+    if kind in (list, tuple, set, frozenset):
+        items = [wrapped(item, depth + 1) for item in value]
+        return value if all(map(is_, value, items)) else kind(items)
+    field_type = field_type_of(kind)
+    if field_type is None:
+        return value
+    return Wrapped(f"{_public_name(kind)} {field_type.field}", wrapped(field_type.content(value), depth + 1))

@@ -1,0 +1,176 @@
+"""Convert a pydantic model to the fields of a record, and back (see docs/internals/formats.md).
+
+The record holds the state that pydantic gives to pickle. `model_dump` is unsuitable, because it is meant for output: it
+masks secrets, omits excluded fields, and forgets the classes of nested models.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import Any, Final
+
+from zkv.errors import UsageError, ZkvError
+from zkv.values.codes import name_of
+from zkv.values.evolution import check_change
+from zkv.values.models.field_types import wrapped
+from zkv.values.models.validation import validators_of
+from zkv.values.names import SCRIPT, is_findable, stored_name
+
+UNSET: Final = "*unset"
+EXTRA: Final = "*extra"
+PRIVATE: Final = "*private"
+ARGUMENTS: Final = "*arguments"
+SPECIAL_FIELDS: Final = (UNSET, EXTRA, PRIVATE, ARGUMENTS)
+
+
+def is_model(kind: Any) -> bool:
+    """Return whether `kind` is a pydantic 2 model whose class and fields a record can name."""
+    return (
+        _base_model() in kind.__mro__[1:]
+        and hasattr(kind, "__pydantic_generic_metadata__")
+        and is_findable(_origin(kind))
+        and not any(" " in name or name in SPECIAL_FIELDS for name in kind.model_fields)
+    )
+
+
+def fields_of(model: Any) -> dict[str, Any]:
+    """Return the fields of the model's record. Raise UsageError if the model lacks one."""
+    kind = type(model)
+    state = _base_model().__getstate__(model)
+    try:
+        fields = {name: state["__dict__"][name] for name in kind.model_fields}
+    except KeyError as error:
+        raise UsageError(f"cannot store a {name_of(kind)} with a missing field: {error}") from None
+    special = {
+        UNSET: [name for name in fields if name not in state["__pydantic_fields_set__"]],
+        EXTRA: state["__pydantic_extra__"],
+        PRIVATE: state["__pydantic_private__"],
+        ARGUMENTS: _arguments(kind),
+    }
+    fields.update((name, value) for name, value in special.items() if value)
+    return {name: wrapped(value) for name, value in fields.items()}
+
+
+def record_of(model: Any) -> tuple[str, list[Any]]:
+    """Return the head and the values of the model's record. Raise UsageError if a reader would reject it."""
+    kind, fields = type(model), fields_of(model)
+    try:
+        _validated(kind, vars(model), fields.get(UNSET, ()))
+    except ValueError as error:
+        raise UsageError(f"cannot store a {name_of(kind)}: {error}") from None
+    return " ".join((stored_name(_origin(kind)), *fields)), list(fields.values())
+
+
+def model_from(kind: Any, stored: dict[str, Any]) -> Any:
+    """Return the model with the `stored` fields. Raise ZkvError if they do not fit today's class."""
+    unset, extra, private = stored.pop(UNSET, ()), stored.pop(EXTRA, {}), stored.pop(PRIVATE, {})
+    if arguments := stored.pop(ARGUMENTS, None):
+        kind = next((known for known in kind.__subclasses__() if _arguments(known) == arguments), kind)
+    validators_of(kind)  # completes the fields of a class with forward references
+    if stored.keys() != kind.model_fields.keys():
+        stored, extra = _matched(kind, stored, extra)
+    try:
+        values = _with_defaults(kind, _validated(kind, stored, unset))
+    except ValueError as error:
+        raise ZkvError(f"cannot decode a {name_of(kind)}: {error}; read it with the class that stored it") from None
+    extra = extra if kind.model_config.get("extra") == "allow" else None
+    state = {
+        "__dict__": values,
+        "__pydantic_fields_set__": {*stored, *(extra or ())}.difference(unset),
+        "__pydantic_extra__": extra,
+        "__pydantic_private__": _private_attributes(kind, private, values),
+    }
+    model = object.__new__(kind)
+    for name, part in state.items():
+        # A RootModel has None as a class attribute, and setting that would add it to the fields.
+        if part is not None or getattr(kind, name) is not None:
+            object.__setattr__(model, name, part)
+    return model
+
+
+def default_of(field: Any, earlier: dict[str, Any]) -> Any:
+    """Return the default of a pydantic field or private attribute, whose factory may take the `earlier` fields."""
+    if field.default_factory is None:
+        return field.get_default()
+    takes_data = getattr(field, "default_factory_takes_validated_data", False)
+    return field.default_factory(earlier) if takes_data else field.default_factory()
+
+
+def names_read_by(kind: Any) -> set[str]:
+    """Return the names of the stored fields from which a model class takes its state."""
+    return {*SPECIAL_FIELDS, *(alias for item in kind.model_fields.items() for alias in _names(*item))}
+
+
+def _names(name: str, field: Any) -> list[str]:
+    """Return the names under which another version of the class may have stored a field."""
+    aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
+    return [name, *(alias for alias in aliases if isinstance(alias, str))]
+
+
+def _matched(kind: Any, stored: dict[str, Any], extra: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Divide what another version of the class has stored into today's fields and the rest."""
+    fields, rest = kind.model_fields, extra | stored
+    found = {name: rest.pop(name) for name in fields if name in stored}
+    for name, field in fields.items():
+        for alias in _names(name, field):
+            if name not in found and alias in rest:
+                found[name] = rest.pop(alias)
+    check_change(kind, stored, fields, [name for name in fields if name not in found and fields[name].is_required()])
+    return found, rest
+
+
+def _validated(kind: Any, values: dict[str, Any], unset: Any) -> dict[str, Any]:
+    """Return the values as the types of their fields. Raise ValueError, without the value, if one is invalid.
+
+    pydantic does not validate defaults, so an unset field may hold anything, as in `limit: int = None`. It is converted
+    only if it is a dict, which may stand for a subclass such as defaultdict.
+    """
+    valid = dict(values)
+    for name, validate in validators_of(kind).items():
+        if name in values and (name not in unset or type(values[name]) is dict):
+            try:
+                valid[name] = validate(values[name])
+            except sys.modules["pydantic_core"].ValidationError as error:
+                if name not in unset:
+                    raise ValueError(f"the field {name} is invalid: {error.errors()[0]['msg']}") from None
+    return valid
+
+
+def _with_defaults(kind: Any, stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the values of all fields, in the order of the class."""
+    values: dict[str, Any] = {}
+    for name, field in kind.model_fields.items():
+        if name in stored:
+            values[name] = stored[name]
+        elif kind.model_config.get("validate_default") if field.validate_default is None else field.validate_default:
+            values |= _validated(kind, {name: default_of(field, values)}, unset=())
+        else:
+            values[name] = default_of(field, values)
+    return values
+
+
+def _private_attributes(kind: Any, stored: dict[str, Any], values: dict[str, Any]) -> dict[str, Any] | None:
+    if not kind.__private_attributes__:
+        return None
+    private: dict[str, Any] = {}
+    for name, attribute in kind.__private_attributes__.items():
+        value = stored[name] if name in stored else default_of(attribute, values | private)
+        if value is not sys.modules["pydantic_core"].PydanticUndefined:
+            private[name] = value
+    return private
+
+
+def _base_model() -> Any:
+    return getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+
+
+def _origin(kind: Any) -> Any:
+    """Return `Page` for `Page[int]`, and any other model class itself."""
+    return kind.__pydantic_generic_metadata__["origin"] or kind
+
+
+def _arguments(kind: Any) -> str:
+    """Return text that identifies the type arguments of a generic model. It is compared, and never evaluated."""
+    text = ", ".join(map(repr, kind.__pydantic_generic_metadata__["args"]))
+    return text and re.sub(r" at 0x[0-9a-f]+", "", text).replace("__mp_main__", SCRIPT)

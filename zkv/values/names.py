@@ -1,0 +1,63 @@
+"""Name classes in stored data, and find them again. A stored name never causes an import.
+
+`__main__` stands for whichever script is running, so one script can read what another has stored if both define the
+class.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Final
+
+from zkv.errors import ZkvError
+
+SCRIPT: Final = "__main__"
+_SCRIPTS: Final = frozenset((SCRIPT, "__mp_main__"))
+"""multiprocessing uses the second name in its child processes."""
+
+
+class UnknownName(ZkvError):
+    """A value names a class or an Enum member that this program lacks."""
+
+
+def is_findable(kind: type) -> bool:
+    """Return whether a reader can find the class by name. It cannot if the class is local or bound to another name."""
+    return isinstance(_look_up(stored_name(kind)), type)
+
+
+def stored_name(kind: type) -> str:
+    """Return `MODULE:CLASS`."""
+    return f"{SCRIPT if kind.__module__ in _SCRIPTS else kind.__module__}:{kind.__qualname__}"
+
+
+def class_of(name: str) -> type:
+    """Return the class with a stored name. Raise UnknownName if it is not loaded."""
+    found = _look_up(name)
+    if isinstance(found, type):
+        return found
+    module, _, path = name.partition(":")
+    if module == SCRIPT:
+        raise UnknownName(
+            f"cannot decode a {path}, which is a class of the script that stored it: define the same class in this "
+            "script, or import it from a module in both"
+        )
+    if module in sys.modules:
+        raise UnknownName(f"cannot decode a {display_name(name)}: the module {module} has no such class")
+    raise UnknownName(f"cannot decode a {display_name(name)}: its module is not loaded; import {module} first")
+
+
+def _look_up(name: str) -> Any:
+    """Return the object called `name` in a module that is already imported, or None.
+
+    Search only the dicts of modules and classes, because a `__getattr__` might trigger an import.
+    """
+    module, _, path = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    return found
+
+
+def display_name(name: str) -> str:
+    """Return a stored name as Python writes it."""
+    return name.replace(":", ".")
