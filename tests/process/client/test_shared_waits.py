@@ -7,8 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.process.support import STEADY, WAIT_S, eventually
-from zkv import AsyncClient, Client, ClosedError, LocalCluster, UsageError, WrongType
-from zkv.client.polling.interests import WakeUp, wait_for
+from zkv import AsyncClient, ClosedError, LocalCluster, UsageError, WrongType
 from zkv.core import operations
 from zkv.core.client.waits import waits
 
@@ -130,20 +129,6 @@ def test_wait_for_change_of_a_missing_key_notices_one_that_comes_and_goes(kv):
     p = kv.pipeline(atomic=True)
     p.put("k", 1), p.delete("k")
     assert once_waiting(kv, lambda: kv.wait_for_change("k"), p.execute)
-
-
-def test_wait_for_change_of_a_missing_key_stops_naming_its_tombstone_to_a_node_that_ends_such_a_wait(kv, monkeypatch):
-    awaited = []
-
-    def wait_at_older_node(client, interests, wait_s):
-        awaited.append(interests[0].version)
-        if awaited[-1] < 0:
-            return [WakeUp(is_known=True)]
-        kv.put("unwritten", 1)
-        return (yield from wait_for(client, interests, wait_s))
-
-    monkeypatch.setattr(Client, "_wait_for", wait_at_older_node)
-    assert (kv.wait_for_change("unwritten", timeout_s=WAIT_S), awaited) == (True, [~0, 0])
 
 
 def test_closing_the_client_ends_its_waits(cluster):

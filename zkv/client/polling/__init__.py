@@ -5,5 +5,6 @@ tokens        the tokens of a watch
 joint_starts  one request for the tokens of the asyncio watches that start together
 polls         the polls that advance them; `zkv.client.watch` delivers the events
 key_watch     the watch of a set of keys
+missing_key   the wait for a write to a key that does not exist
 first         `wait_any` and `wait_for_change`
 """

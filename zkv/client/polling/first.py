@@ -1,22 +1,24 @@
 """Wait for the first of several collections to have an item, or for a change of one key.
 
 Each reads the present state with an ordinary request, and then waits. A wake-up is only a hint to read
-again. Failovers and their errors are thus those of ordinary requests.
+again. Failovers and their errors are thus those of ordinary requests. A missing key is watched instead, because
+it may be missing again by the time of the next read.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
 from math import inf
-from typing import Any
+from typing import Any, cast
 
 from zkv.client.arguments import checked_key, checked_version
 from zkv.client.collections.calls import CollectionCalls, result_of
-from zkv.client.plans import Many, One, Step, operation
+from zkv.client.plans import FullClient, Many, One, Step, operation
 from zkv.client.polling.interests import Change, Item
+from zkv.client.polling.missing_key import MissingKeyWatch
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.client.results import Key, StoredKey
-from zkv.client.translate import call_error
+from zkv.client.translate import call_error, live_version
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
@@ -81,6 +83,9 @@ class FirstOperations(CollectionCalls):
         Version 0 means that the key does not exist. If `version` is None, the call waits for the next change of the
         key. Every write is a change, including a write to a collection, and so are expiry and eviction.
 
+        A missing key that is written during the wait has changed, even if it is removed again at once. If the client
+        falls behind the nodes' `--watch-history` and they cannot rule out such a write, the call also returns True.
+
         Return False if the key does not change within `timeout_s` seconds. By default, wait indefinitely.
 
         >>> put = kv.put("state", "starting")
@@ -90,19 +95,34 @@ class FirstOperations(CollectionCalls):
         checked, until_s = checked_key(key), now_s() + checked_wait_s(timeout_s, inf)
         expected = None if version is None else checked_version(version)
         read = One(operations.EXISTS, checked, lambda reply, _: (bool(reply.value), reply.version))
-        existed, before = yield read
-        if expected is not None and not operations.matches_version(before, existed or None, expected):
+
+        def is_unexpected(exists: bool, current: int) -> bool:
+            return expected is not None and not operations.matches_version(current, exists or None, expected)
+
+        if now_s() >= until_s:
+            return is_unexpected(*(yield read))
+        if expected:  # the key probably exists, and then needs no watch
+            exists, current = yield read
+            if is_unexpected(exists, current):
+                return True
+            if exists:
+                return (yield from self._loses_version_steps(checked, current, until_s))
+        watch = MissingKeyWatch(cast("FullClient", self), checked)
+        yield from watch.start_steps()  # before the read, so that no write after the read is missed
+        exists, current = yield read
+        if is_unexpected(exists, current):
             return True
-        awaited = before if existed else ~before  # see `zkv.core.protocol.waits.KEY`
+        if exists:
+            return current > watch.token or (yield from self._loses_version_steps(checked, current, until_s))
+        return (yield from watch.is_written_steps(until_s))
+
+    def _loses_version_steps(self, key: StoredKey, version: int, until_s: float) -> Generator[Step, Any, bool]:
+        """Return whether an existing key changes by `until_s`. It never gets a version back, so a read can tell."""
         while (left_s := until_s - now_s()) > 0:
-            (change,) = yield from self._wait_for([Change(checked, awaited)], left_s)
+            (change,) = yield from self._wait_for([Change(key, version)], left_s)
             if change is None and now_s() >= until_s:
                 break
-            if change is not None and change.is_known:
-                awaited = max(awaited, 0)  # a node of zkv 0.3 would end the same wait at once again
-            exists, current = yield read
-            # The version of a missing key is that of its tombstone, and falls to 0 when that is dropped.
-            if exists != existed or (current != before if exists else current > before):
+            if (yield One(operations.EXISTS, key, live_version)) != version:
                 return True
         return False
 

@@ -110,13 +110,19 @@ def wait_through_outage(
     until_s = now_s() + wait_s
     wake_ups = yield from wait_for(client, interests, wait_s)
     keys = [interest.key for interest, wake_up in zip(interests, wake_ups, strict=True) if wake_up]
-    is_in_doubt = bool(keys) and not any(wake_up and wake_up.is_known for wake_up in wake_ups)
+    if keys and not any(wake_up and wake_up.is_known for wake_up in wake_ups):
+        yield from wait_for_nodes(client, keys, until_s)
+    return wake_ups
+
+
+def wait_for_nodes(client: WaitingClient, keys: Sequence[StoredKey], until_s: float) -> Procedure[None]:
+    """Wait until the primaries of `keys` answer or a request fails for certain, but not beyond `until_s`."""
+    is_in_doubt = True
     while is_in_doubt and (left_s := until_s - now_s()) > 0:
         timeout_s = min(left_s, client.timeout_s)
         expiry_s = now_s() + timeout_s
         has_failed = yield Many(operations.EXISTS, keys, lambda call, _: bool(call.failures), timeout_s=timeout_s)
         is_in_doubt = has_failed and now_s() >= expiry_s  # an earlier failure is certain, such as that of a lost shard
-    return wake_ups
 
 
 async def wait_in_task(client: Any, interests: Sequence[Interest], wait_s: float = LONGEST_WAIT_S) -> list[bool]:

@@ -27,8 +27,8 @@ KEY: Final = 1
 """`[id, KEY, key, version, call or None]` fires when the key changes, with `[version, packed result of the call]`.
 
 A read of a missing stream also fires if a stream has ended after the id from which it reads. Without a call, the
-version of a missing key may be `~tombstone`, so that it also fires if the key has a later tombstone. A node of zkv 0.3
-fires such an interest at once.
+version of a missing key may be `~tombstone`, so that it also fires if the key has a later tombstone. Only clients of
+zkv 0.4 send that.
 
 A call that reads the entries of a stream does not fire for a write that only changes the claims of a consumer group.
 """

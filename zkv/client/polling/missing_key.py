@@ -1,0 +1,89 @@
+"""Wait for a write to a missing key, even if the key is removed again at once (SAFETY 55).
+
+No read can show such a write, because a full node drops a tombstone as soon as it is committed. The wait therefore
+follows the events of the key's shard, which every replica has.
+
+Invariant: unless an event is ready, the key has not been written between the start of the watch and its token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from zkv.client.events import watch_plan
+from zkv.client.namespaces import stored_key
+from zkv.client.plans import FullClient, Many, One, Procedure
+from zkv.client.polling.interests import LONGEST_WAIT_S, as_shared_wait, wait_for_nodes
+from zkv.client.polling.key_watch import KeyWatch
+from zkv.client.results import StoredKey
+from zkv.core import features, operations
+from zkv.core.keys import internal_key
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import packed
+from zkv.core.protocol.steps import Read, TransactionStep
+from zkv.errors import WatchLost
+from zkv.runtime.clock import now_s
+
+_NO_TRANSACTION: Final = bytes(16)
+"""The id of a step that only reads, and so leaves neither a record nor a lock."""
+
+
+class MissingKeyWatch(KeyWatch):
+    """The watch of one key. The caller starts it, and then reads the key to see whether it is missing."""
+
+    def __init__(self, client: FullClient, key: StoredKey) -> None:
+        super().__init__(client, [key])
+        self._key = key
+
+    @property
+    def token(self) -> int:
+        """The version up to which the events of the key have been fetched."""
+        return self._tokens[self._shard_of[self._key]]
+
+    def is_written_steps(self, until_s: float) -> Procedure[bool]:
+        """Return True when the key is written, or False once its primary has ruled out a write up to `until_s`."""
+        while True:
+            left_s = until_s - now_s()
+            try:
+                if left_s <= 0:
+                    yield from self.catch_up_steps()
+                elif (yield from self._is_silent_steps(min(left_s, LONGEST_WAIT_S))) and left_s <= LONGEST_WAIT_S:
+                    return False
+            except WatchLost:
+                if self._ready or (yield from self._may_have_missed_steps()):
+                    return True
+            if self._ready or left_s <= 0:
+                return bool(self._ready)
+
+    def _is_silent_steps(self, wait_s: float) -> Procedure[bool]:
+        """Fetch the next events. Return True if the primary has confirmed that there were none for `wait_s`."""
+        shard, until_s = self._shard_of[self._key], now_s() + wait_s
+        plan = watch_plan([self._key], [self.token], [shard], self._columns, None)
+        cluster, (tokens, events, statuses, _) = yield as_shared_wait(plan, wait_s)
+        if cluster != self._cluster:
+            raise WatchLost("the watched cluster was replaced by another one")
+        self._enqueue_events(shard, tokens[0], events[0])
+        if statuses[0] != wire.OK:
+            yield from wait_for_nodes(self._client, [self._key], until_s)
+            yield from self.catch_up_steps()
+        return statuses[0] == wire.OK and events[0] is None
+
+    def _may_have_missed_steps(self) -> Procedure[bool]:
+        """Start again from now on, and return False only if the lost events had no write to the key (SAFETY 10)."""
+        client, since = self._client, self.token
+        yield from self.start_steps()
+        if not client._knows_feature(features.GATEWAY_CALLS):  # zkv 0.3 knows only the tombstones that it still has
+            return bool(
+                (yield One(operations.EXISTS, self._key, lambda reply, _: reply.value or reply.version > since))
+            )
+        shard = self._shard_of[self._key]
+        step = TransactionStep([Read(stored_key(client.namespace, self._key), 0, since)], [], [])
+        keys = [internal_key(shard, _NO_TRANSACTION)]
+        plan = Many(operations.ATOMIC, keys, self._columns, values=[packed(step)], shards=[shard], stored=True)
+        _, (_, _, statuses, _) = yield plan
+        return bool(statuses[0] != wire.OK)
+
+    def _events_of(self, shard: int, value: Any) -> Sequence[tuple[int, int, Any, Any]]:
+        # A key that had expired before the start may be deleted only now. Any other expiry follows a put.
+        return [event for event in super()._events_of(shard, value) if event[1] != wire.EXPIRE_EVENT]
