@@ -19,6 +19,7 @@ The names in `__all__` are the public interface. Each is imported on first use, 
     cli, text           the commands, and the formatting of their output
     dump, transfer      backup and restore; import and export
     gateway             the server for Redis clients
+    worker              runs the jobs of queues for `zkv worker`
     monitor, web        cluster monitoring and the dashboard
     bench               the load generator and the chaos test
     demo                the program of `make demo`

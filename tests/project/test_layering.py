@@ -24,7 +24,7 @@ LAYERS = (
     {"values", "runtime", "checkers"},
     {"text"},
     {"client"},
-    {"launcher", "dump", "monitor", "integrations"},
+    {"launcher", "dump", "monitor", "integrations", "worker"},
     {"web", "bench", "local", "remote", "transfer", "gateway"},
     {"cli"},
     {"sim", "demo", "pytest_plugin", "__main__"},

@@ -9,6 +9,7 @@
     manager     zkv-manager: run the manager
     node        zkv-node: run a storage node
     web         zkv-web: serve the web page and Prometheus metrics
+    worker      zkv worker: call a function with each job of a queue
     commands/   the subcommands, by subject
     common/     options, error handling, output and progress displays
 

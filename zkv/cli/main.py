@@ -37,6 +37,7 @@ _PROGRAMS: Final = {
     "launch": "Control the processes: add, kill, restart, upgrade, ...",
     "admin": "Administer the cluster: dump, load, drain, events, user, ...",
     "client": "The commands for keys, with more examples.",
+    "worker": "Call a function with each job of a queue.",
     "bench": "Measure throughput and latency, or run a chaos test.",
     "web": "Serve a live page of the cluster, and Prometheus metrics.",
     "gateway": "Serve Redis clients.",

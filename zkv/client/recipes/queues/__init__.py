@@ -17,6 +17,7 @@ causes          `JobError`, and the bytes in which a failed job stores it
 tracebacks      shortens the traceback in these bytes
 stops           tells a worker that is stopped from a job that fails
 stop_counts     limits the stops of a job that use no attempt
+delegation      lets `zkv worker` hold a job that another process runs
 waiting         `wait_for_any`
 fanout          `put_to_all`
 transactional   the queues of a transaction

@@ -1,0 +1,130 @@
+"""`zkv worker`: call a function with each job of a work queue or a consumer group."""
+
+from __future__ import annotations
+
+import re
+import signal
+import sys
+from functools import partial
+from typing import Any
+
+import click
+
+from zkv.cli.common.client_context import ClientContext, common_options, decode_argument
+from zkv.cli.common.options import CONTEXT, named_secret
+from zkv.cli.common.server_command import ServerCommand, option_values
+from zkv.cli.common.times import Time
+from zkv.runtime.logs.options import LogOptions
+
+EPILOG = """\
+Examples:
+
+  zkv worker tasks:send --queue mail                  call send(job) of tasks.py
+  zkv worker tasks:send --queue mail --queue news --concurrency 4 --time-limit 5m
+  zkv worker shop.billing:charge --stream orders --group billing
+
+A job is completed when the function returns. If the function raises an exception, exceeds the time limit or
+crashes, the attempt fails, and the worker continues. It also waits through outages of the cluster. In the
+module, `Client()` and `AsyncClient()` use the worker's cluster, namespace and secret.
+
+The first SIGTERM or Ctrl-C lets the running jobs finish. The second kills them and gives them back.
+
+Exit status: 0 after SIGTERM, SIGINT or a burst; 2 if an option is invalid or the function cannot be imported;
+3 if no process can start, or the group was deleted; 77 if the secret does not allow taking the jobs.
+"""
+
+
+def _checked_target(_: click.Context, __: click.Parameter, text: str | None) -> str | None:
+    if text is not None and (not re.fullmatch(r"\w[\w.-]*:\w[\w.]*", text) or ".py:" in text):
+        raise click.BadParameter(
+            f"{text!r} does not name a module's member: for `send` in app/tasks.py, write app.tasks:send"
+        )
+    return text
+
+
+def _cluster_url(context: ClientContext) -> str:
+    """Return a URL with all connection options. Raises as `ClientContext.location`."""
+    from urllib.parse import quote, urlencode
+
+    options = {"secret": named_secret(context.location), "timeout_s": context.timeout_s}
+    return f"{context.manager}?{urlencode({name: value for name, value in options.items() if value}, quote_via=quote)}"
+
+
+@click.command("worker", cls=ServerCommand, epilog=EPILOG, context_settings=CONTEXT)
+@click.argument("function", metavar="MODULE:FUNCTION", callback=_checked_target)
+@click.option(
+    "--queue", "queues", metavar="NAME", multiple=True, help="A work queue. If repeated, the queues take turns."
+)
+@click.option("--stream", metavar="KEY", help="The stream of --group.")
+@click.option("--group", metavar="NAME", help="A consumer group, which is created if it does not exist.")
+@click.option("--from-start", is_flag=True, help="Give a new group the entries that the stream already has.")
+@click.option(
+    "--concurrency",
+    type=click.IntRange(1, 10_000),
+    default=1,
+    show_default=True,
+    help="How many jobs run at once: in processes for a plain function, in tasks for an async one.",
+)
+@click.option(
+    "--tries",
+    type=click.IntRange(min=1),
+    default=5,
+    show_default=True,
+    help="The number of attempts after which a job becomes a dead letter.",
+)
+@click.option(
+    "--backoff",
+    "backoff_s",
+    type=Time(0, 86400),
+    default=1,
+    show_default=True,
+    help="The delay before the second attempt. It doubles after each further failure, up to an hour.",
+)
+@click.option(
+    "--time-limit",
+    "time_limit_s",
+    type=Time(min=0, min_open=True, finite=True),
+    help="An attempt that takes longer is stopped, and fails.  [default: none]",
+)
+@click.option(
+    "--hide",
+    "hide_s",
+    type=Time(0.1, 86400),
+    default=30,
+    show_default=True,
+    help="If this worker is killed or cut off, others get its jobs after this time.",
+)
+@click.option("--burst", is_flag=True, help="Exit when no job is ready, and those that have failed here need no retry.")
+@click.option(
+    "--codec", metavar="MODULE:NAME", callback=_checked_target, help="The codec object that decodes job.value."
+)
+@click.pass_context
+def main(ctx: click.Context, /, queues: tuple[str, ...], stream: str | None, group: str | None, **options: Any) -> None:
+    """Call a plain or async function with each job of a work queue or a consumer group.
+
+    MODULE is imported from the current directory or from the installed packages.
+    """
+    if (stream is None) != (group is None) or bool(queues) == (group is not None):
+        raise click.UsageError("pass either --queue NAME, or both --stream KEY and --group NAME")
+    if options["from_start"] and group is None:
+        raise click.UsageError("--from-start applies only to --group")
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: sys.exit(0))
+
+    import asyncio
+
+    from zkv.client.recipes.queues.job import JobSource
+    from zkv.worker.options import WorkerOptions
+    from zkv.worker.supervisor import Supervisor
+
+    connection = {name: options.pop(name) for name in ("manager", "namespace", "timeout")}
+    locate = partial(_cluster_url, ClientContext(ctx, connection | {"json_": False}))
+    sources = [JobSource(name) for name in dict.fromkeys(queues)]
+    if stream is not None and group is not None:
+        sources.append(JobSource(group, decode_argument(stream)))
+    values = option_values(ctx)
+    logs = LogOptions(values["log_level"], values["log_format"])
+    asyncio.run(Supervisor(WorkerOptions(sources=tuple(sources), logs=logs, **options), locate).run())
+
+
+main.params += [option for option in common_options() if option.name != "json_"]

@@ -1,0 +1,81 @@
+"""Let one process hold the claim on a job while another runs it. This is the interface of `zkv.worker` to claims.
+
+Both processes have a `Job` with the same claim, so either can complete it, and the primary accepts that only once
+(SAFETY 53).
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from zkv.client.plans import Pause, Procedure
+from zkv.client.recipes.background import RETRY_S
+from zkv.client.recipes.queues.job import Job, JobSource
+from zkv.client.recipes.queues.worker import AwaitingWorker, WorkerOperations
+from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable
+from zkv.runtime.clock import now_s
+
+
+class PortableJob(NamedTuple):
+    """A taken job in a form that can be pickled for a process on the same machine. Its value is still encoded."""
+
+    source: JobSource
+    arguments: tuple[Any, ...]
+
+    @classmethod
+    def of(cls, job: Job) -> PortableJob:
+        """Return the portable form of a job."""
+        arguments = job.id, job._claim, job.tries, job._stored, job._due_s, job._cause, job._stored_id
+        return cls(job._queue._source, arguments)
+
+    def attach(self, queue: WorkerOperations) -> Job:
+        """Return the job as if `queue` had taken it."""
+        return Job(queue, *self.arguments)
+
+
+class ClaimState(NamedTuple):
+    """What the process that ran a job has done with its claim."""
+
+    is_held: bool = True
+    may_be_committed: bool = False
+
+    @classmethod
+    def of(cls, job: Job) -> ClaimState:
+        """Return the state of a job's claim."""
+        return cls(job._is_held, job._may_be_committed)
+
+    def apply_to(self, job: Job) -> None:
+        """Give the holder's copy of the job this state."""
+        job._is_held, job._may_be_committed = self
+
+
+async def wait_until_ready(queue: AwaitingWorker) -> None:
+    """Wait until a take may find a job, but take none."""
+    await queue._client._run(queue._wait_steps(1, math.inf))
+
+
+async def record_failure(job: Job, cause: bytes) -> float:
+    """Release a job whose attempt has failed, and return its backoff in seconds.
+
+    An outage is retried until the claim expires. Even after an error, the end of the job's block does not complete it.
+    """
+    delay_ms: int = job._queue._backoff_after(job.tries)
+    try:
+        await job._queue._client._run(_release_steps(job, delay_ms, cause))
+    finally:
+        job._is_held = False
+    return delay_ms / 1000
+
+
+def _release_steps(job: Job, delay_ms: int, cause: bytes) -> Procedure[object]:
+    while True:
+        try:
+            with suppress(OutOfMemory, TooLarge):
+                return (yield from job._queue._change_steps([job], "release", delay_ms, False, cause))
+            return (yield from job._queue._release_steps([job], delay_ms))
+        except (Unavailable, TimedOut):
+            if now_s() > job._due_s:
+                raise
+        yield Pause(RETRY_S)

@@ -1,0 +1,67 @@
+"""Import the function that the command line names, and check that it can run jobs."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from difflib import get_close_matches
+from traceback import extract_tb
+from typing import Any
+
+from zkv.errors import TimedOut, Unavailable, UsageError
+
+Function = Callable[..., Any]
+
+
+def load(target: str) -> Any:
+    """Return the object called `module:name`. Raises UsageError, or Unavailable if the import meets an outage."""
+    module, _, path = target.partition(":")
+    try:
+        found = importlib.import_module(module)
+    except (Unavailable, TimedOut) as error:
+        raise Unavailable(f"cannot import {module!r}: {error}") from None
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - a module can raise anything
+        raise UsageError(f"cannot import {module!r}: {_describe(module, error)}") from None
+    origin = getattr(found, "__file__", None) or module
+    for name in path.split("."):
+        if not hasattr(found, name):
+            advice = "".join(f": did you mean {close!r}?" for close in get_close_matches(name, dir(found), n=1))
+            raise UsageError(f"cannot find {path!r} in {origin}{advice}")
+        found = getattr(found, name)
+    return found
+
+
+def _describe(module: str, error: BaseException) -> str:
+    if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+        return f"no such module in {os.getcwd()} or among the installed packages"
+    statements = [frame for frame in extract_tb(error.__traceback__) if frame.name == "<module>"]
+    place = f" ({statements[-1].filename}, line {statements[-1].lineno})" if statements else ""
+    return f"{type(error).__name__}: {error}{place}"
+
+
+def load_function(target: str) -> Function:
+    """Like `load`, but also raise UsageError unless the object can be called with a job."""
+    function: Function = load(target)
+    if not callable(function) or isinstance(function, type):
+        raise UsageError(f"{target!r} must be a function, but has the type {type(function).__name__}")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise UsageError(f"{target!r} is a generator function, so calling it would not run it: remove its `yield`")
+    try:
+        with suppress(ValueError):  # some built-in functions have no signature
+            inspect.signature(function, follow_wrapped=False).bind("job")  # a decorator may supply arguments
+    except TypeError as error:
+        raise UsageError(f"{target!r} must take the job as its only argument: {error}") from None
+    return function
+
+
+def is_async(function: Function) -> bool:
+    """Return whether a function, or the method `__call__` of an object, is defined with `async def`."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+def wraps_async(function: Function) -> bool:
+    """Return whether a function is async, or is what decorators have made of an async function."""
+    return is_async(inspect.unwrap(function, stop=is_async))

@@ -1,0 +1,78 @@
+"""The messages between the supervisor and a child, which are pickled over a private pair of sockets.
+
+The supervisor sends the `WorkerOptions`, and the child answers with `Loaded` or an error. The child then answers each
+`Run` with a `Finished`. It exits when the supervisor closes the socket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import socket
+import struct
+from typing import Any, Final, NamedTuple
+
+from zkv.client.recipes.queues.delegation import ClaimState, PortableJob
+
+_LENGTH: Final = struct.Struct("!I")
+
+
+class Loaded(NamedTuple):
+    """The child has imported the function."""
+
+    is_async: bool
+
+
+class Run(NamedTuple):
+    """The request to call the function with a job."""
+
+    number: int
+    job: PortableJob
+
+
+class Overdue(NamedTuple):
+    """The child is cancelling an async job at its time limit. The attempt has failed, however it ends."""
+
+    number: int
+    cause: bytes
+
+
+class Finished(NamedTuple):
+    """The function has ended. The cause is empty if it has returned."""
+
+    number: int
+    cause: bytes
+    claim: ClaimState = ClaimState()
+
+
+def encode(message: object) -> bytes:
+    """Return the bytes to send for a message."""
+    data = pickle.dumps(message)
+    return _LENGTH.pack(len(data)) + data
+
+
+async def receive(reader: asyncio.StreamReader) -> Any:
+    """Return the next message, or None if the other side has closed the socket."""
+    try:
+        (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
+        return pickle.loads(await reader.readexactly(length))
+    except (EOFError, ConnectionError):
+        return None
+
+
+def receive_blocking(channel: socket.socket) -> Any:
+    """Like `receive`, for a blocking socket."""
+    try:
+        (length,) = _LENGTH.unpack(_read_exactly(channel, _LENGTH.size))
+        return pickle.loads(_read_exactly(channel, length))
+    except (EOFError, ConnectionError):
+        return None
+
+
+def _read_exactly(channel: socket.socket, length: int) -> bytearray:
+    data = bytearray()
+    while len(data) < length:
+        if not (part := channel.recv(length - len(data), socket.MSG_WAITALL)):
+            raise EOFError
+        data += part
+    return data

@@ -1,0 +1,40 @@
+"""The options of a worker, which the supervisor passes on to its children."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from zkv.client import AsyncClient, Client
+from zkv.client.recipes.queues import AsyncWorkQueue, WorkQueue
+from zkv.client.recipes.queues.job import JobSource
+from zkv.client.streams.groups import AsyncGroup, Group
+from zkv.runtime.logs.options import LogOptions
+
+
+@dataclass(frozen=True)
+class WorkerOptions:
+    """See `zkv worker --help`."""
+
+    function: str
+    codec: str | None
+    sources: tuple[JobSource, ...]
+    from_start: bool
+    concurrency: int
+    tries: int
+    backoff_s: float
+    hide_s: float
+    time_limit_s: float | None
+    burst: bool
+    logs: LogOptions
+
+    def blocking_queue(self, kv: Client, source: JobSource) -> WorkQueue | Group:
+        """Return the queue or group of a source, without a request."""
+        if source.stream is None:
+            return WorkQueue(kv, source.name, self.hide_s, self.tries, self.backoff_s)
+        return Group(kv, source.stream, source.name, self.from_start, self.hide_s, self.tries, self.backoff_s)
+
+    def async_queue(self, kv: AsyncClient, source: JobSource) -> AsyncWorkQueue | AsyncGroup:
+        """Like `blocking_queue`, for asyncio."""
+        if source.stream is None:
+            return AsyncWorkQueue(kv, source.name, self.hide_s, self.tries, self.backoff_s)
+        return AsyncGroup(kv, source.stream, source.name, self.from_start, self.hide_s, self.tries, self.backoff_s)

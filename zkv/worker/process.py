@@ -1,0 +1,185 @@
+"""Start a child, give it jobs, and find out why it has died.
+
+Each child has a process group, which includes the programs that its jobs start and is always killed as a whole. The
+group's leader is a *guard*, a small process that kills the group when its pipe from the supervisor closes. A thread
+could not do that while a job holds the interpreter's lock, and PR_SET_PDEATHSIG reaches one process, on Linux only.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import sys
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from itertools import count
+from subprocess import DEVNULL, PIPE, Popen
+from tempfile import TemporaryFile
+from typing import IO, Final
+
+from zkv.client.recipes.queues import Job
+from zkv.client.recipes.queues.delegation import PortableJob
+from zkv.errors import LaunchError
+from zkv.worker.failures import STACK_SIGNAL, crash_cause, describe_exit, stack_of_dump, time_limit_cause
+from zkv.worker.messages import Finished, Loaded, Overdue, Run, encode, receive
+from zkv.worker.options import WorkerOptions
+
+GRACE_S: Final = 3.0
+"""How long a child may take to end a cancelled job, to write its stack, or to exit."""
+DUMP_BYTES: Final = 2**17
+_GUARD: Final = """\
+import os, signal  # the guard of a process of zkv worker
+for number in signal.SIGTERM, signal.SIGINT, signal.SIGHUP: signal.signal(number, signal.SIG_IGN)
+os.read(0, 1)
+os.killpg(0, signal.SIGKILL)
+"""
+
+log: Final = logging.getLogger("zkv.worker")
+
+
+@dataclass
+class _RunningJob:
+    outcome: asyncio.Future[Finished | None]
+    overdue_cause: bytes = b""
+    exceeded_limit_s: float | None = None
+    """Set if the child is being killed because this job has not ended in time."""
+
+
+class Child:
+    """One process that runs jobs. It starts when the object is created."""
+
+    def __init__(self, options: WorkerOptions, url: str) -> None:
+        self._options, self._url = options, url
+        self._running: dict[int, _RunningJob] = {}
+        self._numbers = count()
+        self._loop = asyncio.get_running_loop()
+        self._must_end = asyncio.Event()
+        self._loaded: asyncio.Future[Loaded | Exception] = self._loop.create_future()
+        self._has_timed_out = False
+        self.is_async = False
+        self.accepts_jobs = False
+        self.ended = asyncio.create_task(self._live())
+
+    async def wait_loaded(self) -> None:
+        """Wait until the function is imported. Raises as `loading.load`, or LaunchError if the process fails."""
+        if isinstance(answer := await asyncio.shield(self._loaded), Exception):
+            raise answer
+
+    async def run(self, job: Job) -> Finished | None:
+        """Run a job. Return None if the child has died and another job may be to blame.
+
+        A cancellation kills the child first, so that the job no longer runs when another worker takes it.
+        """
+        assert self.accepts_jobs
+        number = next(self._numbers)
+        running = self._running[number] = _RunningJob(self._loop.create_future())
+        self._writer.write(encode(Run(number, PortableJob.of(job))))
+        if (limit_s := self._options.time_limit_s) is not None:
+            timer = self._loop.call_later(limit_s + (GRACE_S if self.is_async else 0), self._time_out, running)
+            running.outcome.add_done_callback(lambda _: timer.cancel())
+        try:
+            return await asyncio.shield(running.outcome)
+        except asyncio.CancelledError:
+            self.kill()
+            await asyncio.shield(self.ended)
+            raise
+
+    def kill(self) -> None:
+        """Have the child and its process group killed. `ended` tells when they are."""
+        self.accepts_jobs = False
+        self._must_end.set()
+
+    def close(self) -> None:
+        """Let an idle child exit by itself, so that its `atexit` functions run. Kill any other."""
+        if self.accepts_jobs and not self._running:
+            self._writer.close()
+            self._kill_after_grace()
+        else:
+            self.kill()
+
+    def _kill_after_grace(self) -> None:
+        self.accepts_jobs = False
+        self._loop.call_later(GRACE_S, self.kill)
+
+    def _time_out(self, running: _RunningJob) -> None:
+        if self.accepts_jobs and not running.outcome.done():
+            self._has_timed_out, running.exceeded_limit_s = True, self._options.time_limit_s
+            self._kill_after_grace()
+            with suppress(ProcessLookupError):
+                os.kill(self._process.pid, STACK_SIGNAL)
+
+    async def _live(self) -> None:
+        try:
+            with _anonymous_file() as stack_file:
+                status = await self._run_process(stack_file.fileno())
+                self._report_death(status, os.pread(stack_file.fileno(), DUMP_BYTES, 0).decode(errors="replace"))
+            problem = f"its process {describe_exit(status)}"
+        except OSError as error:
+            problem = str(error)
+        if not self._loaded.done():
+            self._loaded.set_result(LaunchError(f"cannot import {self._options.function!r}: {problem}"))
+
+    async def _run_process(self, stack_fd: int) -> int:
+        """Run the process until it dies or must end, handle all that it has sent, and return its status."""
+        with ExitStack() as cleanup:
+            # The guard is reaped last, so its number cannot belong to another group when this one is killed.
+            guard = cleanup.enter_context(Popen([sys.executable, "-ISc", _GUARD], stdin=PIPE, process_group=0))
+            ours, theirs = socket.socketpair()
+            with theirs:
+                reader, self._writer = await asyncio.open_connection(sock=ours)
+                cleanup.callback(self._writer.close)
+                descriptors = theirs.fileno(), stack_fd
+                self._process = await asyncio.create_subprocess_exec(
+                    *(sys.executable, "-Pum", "zkv.worker.child", *map(str, descriptors)),
+                    stdin=DEVNULL,
+                    env=os.environ | {"ZKV_MANAGER": self._url},
+                    pass_fds=descriptors,
+                    process_group=guard.pid,
+                )
+            self._writer.write(encode(self._options))
+            reading, exited = asyncio.create_task(self._read(reader)), asyncio.create_task(self._process.wait())
+            exited.add_done_callback(lambda _: self.kill())
+            await self._must_end.wait()
+            with suppress(ProcessLookupError, PermissionError):  # macOS refuses a group that has only zombies
+                os.killpg(guard.pid, signal.SIGKILL)
+            with suppress(TimeoutError):  # a process that has left the group may keep the socket open
+                await asyncio.wait_for(reading, GRACE_S)
+            if self._process.returncode is None:  # it may have left the group itself
+                with suppress(ProcessLookupError):
+                    os.kill(self._process.pid, signal.SIGKILL)
+            return await exited
+
+    async def _read(self, reader: asyncio.StreamReader) -> None:
+        while (message := await receive(reader)) is not None:
+            if isinstance(message, Finished):
+                running = self._running.pop(message.number)
+                running.outcome.set_result(message._replace(cause=running.overdue_cause or message.cause))
+            elif isinstance(message, Overdue):
+                self._running[message.number].overdue_cause = message.cause
+            else:
+                if isinstance(message, Loaded):
+                    self.is_async, self.accepts_jobs = message.is_async, not self._must_end.is_set()
+                self._loaded.set_result(message)
+        self._kill_after_grace()
+
+    def _report_death(self, status: int, dump: str) -> None:
+        is_alone, stack = len(self._running) == 1, stack_of_dump(dump)
+        log.debug("process %d %s", self._process.pid, describe_exit(status))
+        for number, running in self._running.items():
+            cause = running.overdue_cause
+            if is_alone and not cause:
+                if running.exceeded_limit_s is not None:
+                    cause = time_limit_cause(running.exceeded_limit_s, stack)
+                elif not self._has_timed_out:
+                    cause = crash_cause(status, stack)
+            running.outcome.set_result(Finished(number, cause) if cause else None)
+
+
+def _anonymous_file() -> IO[bytes]:
+    """Return a file without a name. On Linux, it needs no writable directory, which a container may lack."""
+    if hasattr(os, "memfd_create"):
+        return open(os.memfd_create("stack"), "rb")
+    return TemporaryFile()

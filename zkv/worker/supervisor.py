@@ -1,0 +1,231 @@
+"""Take jobs, have the children run them, record the outcomes, and stop on signals.
+
+Each queue has a task that takes jobs, and each job has a task that holds its claim in an `async with job` block.
+Cancelling the latter gives the job back without using an attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import signal
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack, ExitStack, suppress
+from typing import Any, Final, TypeVar
+
+from zkv.client import AsyncClient
+from zkv.client.recipes.queues import AsyncWorkQueue, Job, JobError
+from zkv.client.recipes.queues.causes import error_of
+from zkv.client.recipes.queues.delegation import record_failure, wait_until_ready
+from zkv.client.recipes.queues.job import JobSource
+from zkv.client.streams.groups import AsyncGroup
+from zkv.errors import LaunchError, LockLost, OutOfMemory, TimedOut, Unavailable, UsageError
+from zkv.runtime.clock import now_s
+from zkv.runtime.signals import hangup_means_exit
+from zkv.worker.failures import CRASHED
+from zkv.worker.messages import Finished
+from zkv.worker.options import WorkerOptions
+from zkv.worker.pool import Pool
+from zkv.worker.slots import Slots
+
+RETRY_S: Final = 0.5
+BURST_CHECK_S: Final = 0.1
+SAME_SIGNAL_S: Final = 0.1
+"""Signals this close together count as one. A wrapper may forward a signal that its whole group has received."""
+GIVE_BACK_S: Final = 5.0
+"""How long the worker tries to give jobs back after the second signal."""
+_TEMPORARY: Final = Unavailable, TimedOut, OutOfMemory
+
+T = TypeVar("T")
+log: Final = logging.getLogger("zkv.worker")
+
+
+class Supervisor:
+    """One run of a worker. `locate` returns the cluster's URL, or raises Unavailable while that is unknown."""
+
+    def __init__(self, options: WorkerOptions, locate: Callable[[], str]) -> None:
+        self._options, self._locate = options, locate
+        self._slots = Slots(options.concurrency, len(options.sources))
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._holders: set[asyncio.Task[None]] = set()
+        """The tasks that hold a job."""
+        self._waiting: set[asyncio.Task[None]] = set()
+        """The holders whose jobs wait for a child."""
+        self._may_exit = asyncio.Event()
+        self._signalled_s = math.inf
+        self._error: BaseException | None = None
+        self._busy_until_s = -math.inf
+        """When the last job has ended, or if that is later, when the last retry of a failed job is due."""
+
+    async def run(self) -> None:
+        """Work until a signal or the end of a burst. Raise a permanent error after the running jobs have finished."""
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, self._on_signal)
+        loop.add_signal_handler(signal.SIGHUP, self._stop if hangup_means_exit() else lambda: None)
+        async with AsyncExitStack() as resources:
+            self._spawn(self._start(resources))
+            await self._may_exit.wait()
+        for number in (signal.SIGTERM, signal.SIGINT):  # a late signal must not change the exit status
+            loop.remove_signal_handler(number)
+            signal.signal(number, signal.SIG_IGN)
+        if self._error is not None:
+            raise self._error
+        log.info("the worker has stopped")
+
+    async def _start(self, resources: AsyncExitStack) -> None:
+        async def locate() -> str:
+            return self._locate()
+
+        options, url = self._options, await _through_outage("cluster", locate)
+        kv = await resources.enter_async_context(AsyncClient(url))
+        self._queues: dict[JobSource, AsyncWorkQueue | AsyncGroup] = {
+            source: options.async_queue(kv, source) for source in options.sources
+        }
+        self._pool = Pool(options, url)
+        resources.push_async_callback(self._pool.close)
+        await self._pool.start()
+        for source in options.sources:
+            self._spawn(self._take_jobs(source))
+        if options.burst:
+            self._spawn(self._stop_when_empty())
+
+    # --- stopping -----------------------------------------------------------------------------------------------------
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_end)
+        return task
+
+    def _on_task_end(self, task: asyncio.Task[None]) -> None:
+        self._tasks.remove(task)
+        self._holders.discard(task)
+        self._waiting.discard(task)
+        if not task.cancelled() and (error := task.exception()):
+            self._error = self._error or error
+            self._stop()
+        if not self._tasks:
+            self._may_exit.set()
+
+    def _on_signal(self) -> None:
+        if self._signalled_s == math.inf:
+            self._signalled_s = now_s()
+            log.info("stopping after the running jobs (%d); a second signal gives them back", len(self._holders))
+            self._stop()
+        elif now_s() > self._signalled_s + SAME_SIGNAL_S:
+            log.info("giving the running jobs back")
+            _cancel(self._holders)
+            asyncio.get_running_loop().call_later(GIVE_BACK_S, self._may_exit.set)
+
+    def _stop(self) -> None:
+        """Take no more jobs, and give back those that are not running."""
+        _cancel((self._tasks - self._holders) | self._waiting)
+
+    async def _stop_when_empty(self) -> None:
+        """Stop when no queue has a ready job, and the worker was idle for the whole time that it took to ask them."""
+        while True:
+            began_s = now_s()
+            await asyncio.sleep(BURST_CHECK_S)
+            if self._is_idle_since(began_s):
+                with suppress(*_TEMPORARY):
+                    ready = [(await queue.counts())["ready"] for queue in self._queues.values()]
+                    if not any(ready) and self._is_idle_since(began_s):
+                        self._stop()
+                        return
+
+    def _is_idle_since(self, time_s: float) -> bool:
+        return self._slots.free == self._options.concurrency and not self._holders and self._busy_until_s < time_s
+
+    # --- jobs ---------------------------------------------------------------------------------------------------------
+
+    async def _take_jobs(self, source: JobSource) -> None:
+        """Take jobs as slots become free. An empty or unavailable queue is waited for without a slot."""
+        queue = self._queues[source]
+        await _through_outage(source, queue.counts)
+        log.info("running %s for the %s, %d at a time", self._options.function, source, self._options.concurrency)
+        while True:
+            try:
+                if not await self._take_ready(source):
+                    await wait_until_ready(queue)
+            except _TEMPORARY as error:
+                log.warning("cannot take a job from the %s: %s", source, error)
+                await asyncio.sleep(RETRY_S)
+                await _through_outage(source, queue.counts)
+
+    async def _take_ready(self, source: JobSource) -> bool:
+        reserved, jobs = await self._slots.reserve(), []
+        try:
+            jobs = await self._queues[source].take_many(reserved, timeout_s=0)
+        finally:
+            self._slots.release(reserved - len(jobs))
+        for job in jobs:
+            self._holders.add(self._spawn(self._hold(source, job)))
+        return bool(jobs)
+
+    async def _hold(self, source: JobSource, job: Job) -> None:
+        """Keep a job's claim while it runs, and then complete or release it."""
+        retry_in_s = 0.0
+        try:
+            with ExitStack() as slot:
+                slot.callback(self._slots.release, 1)
+                async with job:
+                    finished = await self._run_in_child(source, job)
+                    slot.close()  # the next take need not wait until this outcome is stored
+                    finished.claim.apply_to(job)
+                    if failure := error_of(finished.cause):
+                        self._log_failure(source, job, failure)
+                        backoff_s = await record_failure(job, finished.cause)
+                        retry_in_s = backoff_s if job.tries < self._options.tries else 0.0
+                    else:
+                        log.debug("job %s of the %s has succeeded", job.id, source)
+        except (LockLost, *_TEMPORARY) as error:
+            log.warning("cannot record the outcome of job %s of the %s: %s", job.id, source, error)
+        self._busy_until_s = max(self._busy_until_s, now_s() + retry_in_s)
+
+    async def _run_in_child(self, source: JobSource, job: Job) -> Finished:
+        queue, alone = self._queues[source], job.error is not None and job.error.type == CRASHED
+        try:
+            while (finished := await self._run_once(job, alone=alone)) is None:
+                with suppress(*_TEMPORARY):
+                    if not await queue.extend(job):
+                        raise LockLost("its process has died, and it was already completed or taken by another worker")
+                log.warning("job %s of the %s runs again alone: a process with several jobs has ended", job.id, source)
+                alone = True
+        except (UsageError, LaunchError):  # no child can start, which is not the fault of this job
+            await queue.release(job, attempted=False)
+            raise
+        return finished
+
+    async def _run_once(self, job: Job, *, alone: bool) -> Finished | None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._waiting.add(task)
+        async with self._pool.child(alone=alone) as child:
+            self._waiting.remove(task)
+            return await child.run(job)
+
+    def _log_failure(self, source: JobSource, job: Job, error: JobError) -> None:
+        text = f"job {job.id} of the {source} failed in attempt {job.tries} of {self._options.tries}: {error}"
+        log.handle(log.makeRecord(log.name, logging.ERROR, "", 0, text, (), None, sinfo=error.traceback.rstrip()))
+
+
+def _cancel(tasks: set[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        if not task.cancelling():  # a second cancellation would interrupt its cleanup
+            task.cancel()
+
+
+async def _through_outage(subject: object, call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call until the cluster serves it, and log the start and the end of an outage."""
+    try:
+        return await call()
+    except _TEMPORARY as error:
+        log.warning("waiting for the %s: %s", subject, error)
+    while True:
+        await asyncio.sleep(RETRY_S)
+        with suppress(*_TEMPORARY):
+            result = await call()
+            log.info("the %s is available", subject)
+            return result
