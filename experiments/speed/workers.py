@@ -1,0 +1,112 @@
+"""Run empty jobs with `zkv worker` on three replicas, in turn with RQ's SimpleWorker on one Redis server.
+
+A turn fills a queue and runs a worker in burst mode. It lasts from the start of the first job to the start of the last,
+so it does not include the start of the worker. Each side also runs beside a client that reads a key every 5 ms.
+"""
+
+from __future__ import annotations
+
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from typing import Final
+
+import click
+import redis
+import rq
+
+sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared import redis_servers
+from experiments.shared.record import experiment, record
+from tests.support.processes import Children
+from zkv import Client, LocalCluster
+from zkv.launcher.ports import HOST
+
+TIMEOUT_S: Final = 120.0
+READ_EVERY_S: Final = 0.005
+MODULE: Final = """\
+import time
+
+def stamp(is_timed):
+    if is_timed:
+        with open("times", "a") as file:
+            print(time.monotonic(), file=file)
+
+def plain(job):
+    stamp(job.value)
+
+async def awaiting(job):
+    stamp(job.value)
+"""
+
+
+def values_of(jobs: int) -> list[bool]:
+    return [True, *[False] * (jobs - 2), True]
+
+
+def jobs_per_s(children: Children, arguments: str, jobs: int, read: Callable[[str], object] | None) -> float:
+    """Run a worker until its queue is empty, and call `read` meanwhile."""
+    worker = children.start("worker", [sys.executable, "-m", *arguments.split(), "--burst"])
+    until_s = time.monotonic() + TIMEOUT_S
+    while read is not None and worker.poll() is None and time.monotonic() < until_s:
+        read("key")
+        time.sleep(READ_EVERY_S)
+    if status := worker.wait(TIMEOUT_S):
+        raise subprocess.CalledProcessError(status, arguments)
+    times = children.directory / "times"
+    first_s, last_s = sorted(map(float, times.read_text().split()))
+    times.unlink()
+    return (jobs - 1) / (last_s - first_s)
+
+
+def zkv_turn(children: Children, kv: Client, arguments: str, jobs: int, has_reader: bool) -> float:
+    kv.queue("jobs").put_many(values_of(jobs))
+    command = f"zkv worker empty_jobs:{arguments} --queue jobs --manager {kv.manager}"
+    rate = jobs_per_s(children, command, jobs, kv.get if has_reader else None)
+    if any(kv.queue("jobs").counts().values()):
+        raise click.ClickException("zkv worker has left jobs in the queue")
+    return rate
+
+
+def rq_turn(children: Children, url: str, jobs: int, has_reader: bool) -> float:
+    """Like zkv, RQ neither stores a result nor logs a job that succeeds."""
+    with redis.Redis.from_url(url) as link:
+        queue = rq.Queue("jobs", connection=link)
+        queue.enqueue_many(
+            [queue.prepare_data("empty_jobs.stamp", (value,), result_ttl=0) for value in values_of(jobs)]
+        )
+        command = f"rq.cli worker jobs --url {url} --worker-class rq.SimpleWorker --quiet"
+        return jobs_per_s(children, command, jobs, link.get if has_reader else None)
+
+
+@experiment(__doc__)
+@click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True, help="Turns of each side.")
+@click.option("--jobs", type=click.IntRange(min=10), default=1000, show_default=True, help="Jobs in a turn.")
+def main(rounds: int, jobs: int) -> None:
+    if missing := redis_servers.missing():
+        raise click.ClickException(f"install {missing}")
+    with LocalCluster(nodes=3, replicas=3) as cluster, cluster.client() as kv, Children() as children:
+        (children.directory / "empty_jobs.py").write_text(MODULE)
+        url = f"redis://{HOST}:{redis_servers.start_redis(children)}"
+        sides = {
+            "RQ's SimpleWorker": partial(rq_turn, children, url, jobs),
+            "zkv, 1 process": partial(zkv_turn, children, kv, "plain", jobs),
+            "zkv, 4 processes": partial(zkv_turn, children, kv, "plain --concurrency 4", jobs),
+            "zkv, 100 async tasks": partial(zkv_turn, children, kv, "awaiting --concurrency 100", 5 * jobs),
+        }
+        for has_reader in (False, True):
+            runs = [{name: turn(has_reader) for name, turn in sides.items()} for _ in range(rounds)]
+            per_s = {name: round(statistics.median(run[name] for run in runs)) for name in sides}
+            click.echo(f"jobs per second, {'beside a reader' if has_reader else 'alone'}: {per_s}")
+            record(
+                "workers", key=("reader",), reader=has_reader, rq=version("rq"), rounds=rounds, jobs=jobs, per_s=per_s
+            )
+
+
+if __name__ == "__main__":
+    main()
