@@ -67,7 +67,11 @@ def test_full_cluster_accepts_writes_once_its_policy_finds_victims(policy):
 
 def test_cache_shrinks_to_a_lower_limit_without_a_write_and_keeps_its_locks():
     cluster = Cluster(eviction="lru")
-    protected = {"zkv:lock:leader": "held", pack_tuple(("zkv:queue:a:stops",)): 1, pack_tuple(("zkv:group:b:stops",)): 2}
+    protected = {
+        "zkv:lock:leader": "held",
+        pack_tuple(("zkv:queue:a:stops",)): 1,
+        pack_tuple(("zkv:group:b:stops",)): 2,
+    }
     cluster.put(cluster.writer, protected)
     cluster.write(250)
     cluster.set(memory_limit_bytes=LIMIT)
