@@ -30,7 +30,7 @@ def test_worker_starts_continues_and_stops_during_outages(start, port, tmp_path)
 def test_second_signal_ends_a_worker_that_cannot_give_its_job_back(start):
     with LocalCluster(1, 1, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         kv.queue("q").put("subprocess")
-        worker = start(cluster.manager, "jobs:plain --queue q --timeout 1h --hide 1h")
+        worker = start(cluster.manager, "jobs:plain --queue q --timeout 2m --hide 1h")
         kv.wait("started")
         cluster.pause(cluster.names[0])
         eventually(lambda: worker.terminate() or "giving" in worker.log, "a second signal counts")
@@ -77,6 +77,7 @@ def test_no_job_is_lost_while_nodes_children_and_supervisors_are_killed(start):
                 workers[function].kill()
                 workers[function].finish(-signal.SIGKILL)
                 workers[function] = start_worker(function)
+            eventually(lambda: not jobs.counts()["ready"], "the workers have taken these jobs")
         eventually(lambda: not any(jobs.counts().values()), "all jobs are completed")
         assert set(kv.keys("done:")) == {f"done:{number}" for number in range(10_000)}
         for worker in workers.values():
