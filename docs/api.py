@@ -29,6 +29,10 @@ In the signatures, a `Key` is a `str`, `bytes` or a [tuple](../guide/ordered-key
 seconds or a `timedelta`. In the examples, `cluster` is a running [`LocalCluster`](#localcluster) without keys, `kv` is
 its [`Client`](#client), and `...` stands for output that varies.
 
+A `ReadMode` is "primary", "any", "stale" or "cached", and an `AckLevel` is "all" or "primary". In the [generic
+classes](../guide/client.md#checking-types), `V` is the type of the values, `E` that of the fields or members, and `K`
+that of the keys. A field or member is a `str`, `bytes` or a number.
+
 A class whose name begins with `Async` is the asyncio version of the class before it. Its section describes only the
 methods that differ by more than `await`.
 """
@@ -169,7 +173,9 @@ def _fields(cls: type) -> str:
     for node, following in pairwise([*(node for definition in definitions for node in definition.body), None]):
         if isinstance(node, ast.AnnAssign):
             about = ast.literal_eval(following.value) if isinstance(following, ast.Expr) else ""
-            rows.append((f"`{ast.unparse(node.target)}`", f"`{ast.unparse(node.annotation)}`", markup.inline(about)))
+            rows.append(
+                (f"`{ast.unparse(node.target)}`", f"`{_plain(ast.unparse(node.annotation))}`", markup.inline(about))
+            )
     return markup.table(("Field", "Type", "Meaning"), rows)
 
 
@@ -199,11 +205,17 @@ def _method_sections(name: str, methods: list[str], level: str) -> list[str]:
     for method in methods:
         thing = getattr(getattr(zkv, name), method)
         if isinstance(thing, property):
-            signature = markup.fenced(f"{method}: {thing.fget.__annotations__['return']}", "python")
+            signature = markup.fenced(f"{method}: {_plain(thing.fget.__annotations__['return'])}", "python")
         else:
             signature = _signature("async " * inspect.iscoroutinefunction(thing) + method, thing)
         parts += [f"{level} {_heading(f'{name}.{method}')}", signature, *_described(name, thing)]
     return parts
+
+
+def _plain(annotation: str) -> str:
+    """Return the type of a result without the details that only a type checker needs."""
+    awaited = re.sub(r"^Coroutine\[Any, Any, (.*)\]$", r"\1", annotation)
+    return re.sub(r"_co\b", "", awaited).replace("MaybeNone", "None")
 
 
 class _Source(str):
@@ -221,4 +233,4 @@ def _signature(name: str, function: Any) -> str:
     bare = inspect.Signature([inspect.Parameter(found.name, found.kind) for found in parameters])
     words = re.findall(r"[\w*/]+", str(bare))  # the names, and the markers `*` and `/`
     shown = [re.sub(r"<object object at \w+>", "...", texts.get(word.lstrip("*"), word)) for word in words]
-    return markup.signature(name, shown, "" if inspect.isclass(function) else str(signature.return_annotation))
+    return markup.signature(name, shown, "" if inspect.isclass(function) else _plain(signature.return_annotation))

@@ -105,7 +105,7 @@ def send(port: int, order_id: str, quantity: int = 1) -> list[int]:
 
 def has_one_job_and_event_each(kv: Client, order_ids: list[str]) -> bool:
     """Return whether exactly these orders are stored, and each has one job and one event. This takes the jobs."""
-    stored = [str(key).removeprefix("order:") for key in kv.keys("order:")]
+    stored = [key.removeprefix("order:") for key in kv.keys("order:")]
     jobs: list[str] = []
     while batch := kv.queue(INVOICES, hide_s=3600).take_many(100, timeout_s=0):
         jobs += (job.value for job in batch)

@@ -20,13 +20,13 @@ JOBS = 30
 WORKERS = 2
 
 
-def add_square(tx: Transaction, job: Job) -> None:
+def add_square(tx: Transaction, job: Job[int]) -> None:
     """Add the job's square to the sum. If another worker has the job by now, the transaction does not commit."""
     tx.incr("sum", job.value**2)
     tx.queue("squares").done(job)
 
 
-def has_work(jobs: WorkQueue) -> bool:
+def has_work(jobs: WorkQueue[int]) -> bool:
     """Return whether the queue has any job that is not a dead letter."""
     return any(count for state, count in jobs.counts().items() if state != "dead")
 
@@ -34,7 +34,7 @@ def has_work(jobs: WorkQueue) -> bool:
 def work(manager: str, *, crash: bool = False) -> None:
     """Run jobs until only dead letters are left. With `crash`, die in the middle of the first job."""
     with Client(manager) as kv:
-        jobs = kv.queue("squares", hide_s=3, tries=3, backoff_s=0.1)
+        jobs: WorkQueue[int] = kv.queue("squares", hide_s=3, tries=3, backoff_s=0.1)
         while has_work(jobs):  # a permanent worker would use `for job in jobs` in place of both loops
             while job := jobs.take(timeout_s=0.2):
                 try:

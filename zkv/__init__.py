@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from zkv.client.recipes.mirrors import AsyncMirror, Mirror
     from zkv.client.recipes.queues import AsyncWorkQueue, Job, JobError, JobStatus, WorkQueue
     from zkv.client.recipes.queues.transactional import AsyncTransactionQueue, TransactionQueue
+    from zkv.client.results import AckLevel, ReadMode
     from zkv.client.streams.followers import AsyncFollower, Follower
     from zkv.client.streams.groups import AsyncGroup, AsyncTransactionGroup, Group, TransactionGroup
     from zkv.client.streams.ids import StreamEntry, StreamId
@@ -141,6 +142,8 @@ __all__ = [
     "ProtocolError",
     "PutResult",
     "CallReport",
+    "ReadMode",
+    "AckLevel",
     "SecretText",
     "SettingError",
     "ShardUnavailable",
@@ -175,6 +178,7 @@ _MODULES = {
     **dict.fromkeys(("AsyncTransactionQueue", "TransactionQueue"), "zkv.client.recipes.queues.transactional"),
     **dict.fromkeys(("AsyncPipeline", "Pipeline"), "zkv.client.pipelines"),
     **dict.fromkeys(("AsyncMirror", "Mirror"), "zkv.client.recipes.mirrors"),
+    **dict.fromkeys(("AckLevel", "ReadMode"), "zkv.client.results"),
     "Handle": "zkv.client.plans",
     "CollectionInfo": "zkv.client",
     "LocalCluster": "zkv.launcher.local_cluster",

@@ -32,13 +32,13 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
 from tests.support.measuring import summary
-from zkv import Client, LocalCluster, ZkvError
+from zkv import AckLevel, Client, LocalCluster, ZkvError
 from zkv.cli.common.live import progress
 from zkv.core.shardmap import shard_of
 from zkv.runtime.client.admin_link import AdminLink
 
 NODES: Final = 3
-ACKS: Final = ("all", "primary")
+ACKS: Final[tuple[AckLevel, ...]] = ("all", "primary")
 TURN_PUTS: Final = 250
 """Puts in one mode before switching to the other."""
 WRITERS: Final = 4
@@ -49,9 +49,9 @@ AFTER_S: Final = (0.15, 0.25)
 """Range of the time for which the writers run before the fault."""
 
 
-def latency(seconds: float) -> dict[str, list[float]]:
+def latency(seconds: float) -> dict[AckLevel, list[float]]:
     """Make single puts for at least `seconds` in each mode. Return their latencies in milliseconds."""
-    took_ms: dict[str, list[float]] = {ack: [] for ack in ACKS}
+    took_ms: dict[AckLevel, list[float]] = {ack: [] for ack in ACKS}
     with LocalCluster(NODES, NODES) as cluster, cluster.client() as kv:
         kv.mput({f"key{number}": "warm" for number in range(100)})
         while min(map(sum, took_ms.values())) < 1000 * seconds:

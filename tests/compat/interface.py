@@ -7,6 +7,7 @@ Run as a module, it prints the description of the zkv on the module path.
 """
 
 import configparser
+import dis
 import importlib.util
 import inspect
 import json
@@ -101,9 +102,16 @@ def parameters_of(function):
     ]
 
 
+def is_async_def(function):
+    """Return whether the body runs only when awaited. Marking a plain function for `inspect` does not change that."""
+    return inspect.iscoroutinefunction(function) and any(
+        instruction.opname == "RETURN_GENERATOR" for instruction in dis.get_instructions(function)
+    )
+
+
 def describe_function(function, *, is_method=False):
     parameters = parameters_of(function)[is_method:]
-    return {"async": inspect.iscoroutinefunction(function), "parameters": parameters}
+    return {"async": is_async_def(function), "parameters": parameters}
 
 
 def describe_members(path, cls):

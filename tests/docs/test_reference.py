@@ -14,7 +14,7 @@ from zkv import codecs, pytest_plugin
 from zkv.cli.common import options
 from zkv.core.settings import ClusterSettings, ManagerConfig, NodeConfig, settings_of
 
-CLASSES = [name for name in zkv.__all__ if name != "__version__"]
+CLASSES = [name for name in zkv.__all__ if inspect.isclass(getattr(zkv, name))]
 
 
 @cache
@@ -91,8 +91,8 @@ def test_exported_class_has_a_heading_and_all_its_docstrings(name):
 def test_signatures_show_markers_and_what_calls_return():
     text = words_of("api.md")
     assert "version(key: Key, *, timeout_s: Duration | None = None) -> int" in text
-    assert "update(items: Any = (), /, **more: Any)" in text
-    assert "pop(field: Element, default: Any = ...)" in text
+    assert "update(other: Mapping[K, V] | Iterable[tuple[K, V]] = (), /, **more: V)" in text
+    assert "pop(field: E, default: Any = ...)" in text
     assert not re.search(r"(One|Many|Plan|Procedure|Generator)\[| at 0x|inspect\._empty", text)
 
 

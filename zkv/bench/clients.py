@@ -17,13 +17,16 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, wait
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from zkv.bench.pacing import SECOND_NS, Due, Pace, share
 from zkv.bench.tally import GET, PUT, Tally
 from zkv.bench.workload import Choices, Workload
 from zkv.client import AsyncClient, Client
 from zkv.errors import ZkvError
+
+if TYPE_CHECKING:
+    from zkv import ReadMode
 
 Show = Callable[[int, int], object]
 """A progress callback, which is called with (done, total)."""
@@ -59,7 +62,7 @@ class Plan:
     """Total number of operations of all clients. Set either this or `seconds`."""
     per_s: float | None = None
     """Total operations per second of all clients, for an open loop. None selects a closed loop."""
-    read: str = "primary"
+    read: ReadMode = "primary"
     timeout_s: float = 5.0
     workload: Workload = field(default_factory=Workload)
 

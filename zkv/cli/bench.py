@@ -26,6 +26,7 @@ from zkv.errors import AccessDenied, TooLarge, WrongType, ZkvError
 from zkv.text.render import as_json, counted
 
 if TYPE_CHECKING:
+    from zkv import ReadMode
     from zkv.bench.clients import Plan, Show
     from zkv.bench.tally import Tally
     from zkv.bench.workload import Workload
@@ -160,7 +161,7 @@ def main(
     keys: int,
     value_bytes: int,
     per_s: float | None,
-    read: str | None,
+    read: ReadMode | None,
     zipf: float,
     prefix: str,
     keep: bool,

@@ -5,7 +5,8 @@
     options         constructor options and state that both clients share
     plans           describes an operation as a plan: what to send, and how to turn the reply into a result
     arguments       validates the arguments of operations
-    results         the types that operations return
+    results         the types that operations take and return
+    signatures      the overloads of operations, for type checkers
     translate       converts plans to calls of the client core, and failures to exceptions
     cached_reads    answers reads from the client's memory
     namespaces      adds the namespace prefix to keys, and strips it from replies

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
 from functools import cached_property
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Self, TypeVar, TypeVarTuple, overload
 
 from zkv.client.arguments import checked_prefix
 from zkv.client.cached_reads import bind_cached_reads
@@ -43,7 +43,7 @@ from zkv.client.ranges import RangeOperations
 from zkv.client.recipes.locks import AsyncLock
 from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
-from zkv.client.results import DeleteResult, Entry, Key, PutResult, StoredKey
+from zkv.client.results import AckLevel, Entry, Key, StoredKey
 from zkv.client.scan import Scan, ScanOperations
 from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
@@ -56,6 +56,7 @@ from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.read_cache import ReadCache
 from zkv.core.client.waits.results import store_doubt
 from zkv.core.durations import Duration, seconds
+from zkv.core.keys import TupleKey
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, Unavailable
@@ -66,13 +67,16 @@ from zkv.runtime.client.shared_connections import ConnectionRetired, acquire_con
 from zkv.runtime.clock import now_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-if TYPE_CHECKING:
     from zkv.client.recipes.caching import Cached, P, T
     from zkv.client.recipes.ephemeral import AsyncEphemeral
     from zkv.client.recipes.mirrors import AsyncMirror
     from zkv.client.recipes.queues import AsyncWorkQueue
+    from zkv.client.signatures import FunctionWithDefault
+
+    A = TypeVar("A")
+    B = TypeVar("B")
+    C = TypeVar("C")
+    Ts = TypeVarTuple("Ts")
 
 
 class AsyncClient(
@@ -106,52 +110,11 @@ class AsyncClient(
     _map_sources: Iterable[AsyncClient] = ()
     """The clients whose newest shard map the first connection starts with (`for_gateway.inherit_map`)."""
 
-    if TYPE_CHECKING:
-        # These overloads tell type checkers that only a conditional call can return None. `Operation` cannot express
-        # that.
-
-        @overload
-        def put(
-            self,
-            key: Key,
-            value: Any,
-            *,
-            ttl_s: Duration | None = None,
-            keep_ttl: bool = False,
-            timeout_s: Duration | None = None,
-            ack: str | None = None,
-        ) -> Coroutine[Any, Any, PutResult]: ...
-        @overload
-        def put(
-            self,
-            key: Key,
-            value: Any,
-            *,
-            if_absent: bool = False,
-            if_present: bool = False,
-            if_version: int | None = None,
-            ttl_s: Duration | None = None,
-            keep_ttl: bool = False,
-            timeout_s: Duration | None = None,
-            ack: str | None = None,
-        ) -> Coroutine[Any, Any, PutResult | None]: ...
-        def put(self, key: Key, value: Any, **options: Any) -> Any: ...
-
-        @overload  # type: ignore[override]
-        def delete(
-            self, key: Key, *, timeout_s: Duration | None = None, ack: str | None = None
-        ) -> Coroutine[Any, Any, DeleteResult]: ...
-        @overload
-        def delete(
-            self, key: Key, *, if_version: int, timeout_s: Duration | None = None, ack: str | None = None
-        ) -> Coroutine[Any, Any, DeleteResult | None]: ...
-        def delete(self, key: Key, **options: Any) -> Any: ...
-
     def pipeline(
         self,
         *,
         timeout_s: Duration | None = None,
-        ack: str | None = None,
+        ack: AckLevel | None = None,
         return_exceptions: bool = False,
         atomic: bool = False,
     ) -> AsyncPipeline:
@@ -168,7 +131,66 @@ class AsyncClient(
         """
         return AsyncPipeline(self, timeout_s, ack, return_exceptions, atomic)
 
+    # No keyword can be added to a ParamSpec, so a call with `timeout_s` has only its first three arguments checked.
+    @overload
     async def transact(
+        self,
+        function: Callable[[AsyncTransaction, *Ts], Awaitable[T]],
+        /,
+        *args: *Ts,
+        timeout_s: Duration | None = None,
+    ) -> T: ...
+    @overload
+    async def transact(
+        self,
+        function: Callable[Concatenate[AsyncTransaction, ...], Awaitable[T]],
+        /,
+        *,
+        timeout_s: Duration | None,
+        **kwargs: Any,
+    ) -> T: ...
+    @overload
+    async def transact(
+        self,
+        function: Callable[Concatenate[AsyncTransaction, A, ...], Awaitable[T]],
+        a: A,
+        /,
+        *,
+        timeout_s: Duration | None,
+        **kwargs: Any,
+    ) -> T: ...
+    @overload
+    async def transact(
+        self,
+        function: Callable[Concatenate[AsyncTransaction, A, B, ...], Awaitable[T]],
+        a: A,
+        b: B,
+        /,
+        *,
+        timeout_s: Duration | None,
+        **kwargs: Any,
+    ) -> T: ...
+    @overload
+    async def transact(
+        self,
+        function: Callable[Concatenate[AsyncTransaction, A, B, C, ...], Awaitable[T]],
+        a: A,
+        b: B,
+        c: C,
+        /,
+        *args: Any,
+        timeout_s: Duration | None,
+        **kwargs: Any,
+    ) -> T: ...
+    @overload
+    async def transact(
+        self, function: Callable[Concatenate[AsyncTransaction, P], Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def transact(
+        self, function: FunctionWithDefault[AsyncTransaction, Awaitable[T]], /, *, timeout_s: Duration | None = None
+    ) -> T: ...
+    async def transact(  # type: ignore[misc]
         self, function: Callable[..., Awaitable[T]], /, *args: Any, timeout_s: Duration | None = None, **kwargs: Any
     ) -> T:
         """Run `function(tx, *args, **kwargs)` as a transaction over any keys, and return its result.
@@ -205,6 +227,14 @@ class AsyncClient(
         coordinator.declare(stored_key(self.namespace, key) for key in keys)
         return await self._run(run_function(self, AsyncTransaction, function, coordinator))
 
+    @overload
+    def scan(self, prefix: str = "", *, timeout_s: Duration | None = None) -> AsyncIterator[Entry[str]]: ...
+    @overload
+    def scan(self, prefix: bytes, *, timeout_s: Duration | None = None) -> AsyncIterator[Entry[bytes]]: ...
+    @overload
+    def scan(self, prefix: TupleKey, *, timeout_s: Duration | None = None) -> AsyncIterator[Entry[tuple[Any, ...]]]: ...
+    @overload
+    def scan(self, prefix: Key, *, timeout_s: Duration | None = None) -> AsyncIterator[Entry[Key]]: ...
     def scan(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> AsyncIterator[Entry]:
         """Return an iterator over the entries whose keys begin with `prefix`, in arbitrary order.
 
@@ -225,6 +255,14 @@ class AsyncClient(
                 for entry in self._entries(page):
                     yield entry
 
+    @overload
+    def watch(self, prefix: str = "", *, since: Mapping[str, Any] | None = None) -> AsyncWatch[str]: ...
+    @overload
+    def watch(self, prefix: bytes, *, since: Mapping[str, Any] | None = None) -> AsyncWatch[bytes]: ...
+    @overload
+    def watch(self, prefix: TupleKey, *, since: Mapping[str, Any] | None = None) -> AsyncWatch[tuple[Any, ...]]: ...
+    @overload
+    def watch(self, prefix: Key, *, since: Mapping[str, Any] | None = None) -> AsyncWatch[Key]: ...
     def watch(self, prefix: Key = "", *, since: Mapping[str, Any] | None = None) -> AsyncWatch:
         """Return a watch for the puts, deletes, expirations and evictions of the keys that begin with `prefix`.
 
@@ -315,7 +353,7 @@ class AsyncClient(
         stale_s: Duration = 0.0,
         key: Callable[..., Any] | None = None,
         name: str | None = None,
-    ) -> Callable[[Callable[P, T]], Cached[P, T]]:
+    ) -> Callable[[Callable[P, Coroutine[Any, Any, T]]], Cached[P, Coroutine[object, None, T]]]:
         """Return a decorator that caches the results of a function in the cluster for `ttl_s` seconds.
 
         The function must be a coroutine function. The arguments and guarantees are those of `Client.cached`.

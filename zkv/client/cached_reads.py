@@ -19,8 +19,8 @@ from typing import Any, Final, Protocol
 
 from zkv.client.arguments import checked_key
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import Awaiting, FullClient, Invoke, Many, One, Procedure, bind_operation
-from zkv.client.results import Key, StoredKey
+from zkv.client.plans import Awaiting, FullClient, Invoke, Many, One, Procedure, bind_operation, set_method
+from zkv.client.results import Key, ReadMode, StoredKey
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.read_cache import ReadCache
@@ -56,7 +56,7 @@ def bind_cached_reads(front_end: type) -> None:
         bind_operation(front_end, name, _run_read)
     general: Any = bind_operation(front_end, "get", _run_read)
     get = _make_get(general, general.__wrapped__, issubclass(front_end, Awaiting))
-    front_end.get = wraps(general)(get)  # type: ignore[attr-defined]
+    set_method(front_end, "get", wraps(general)(get))
 
 
 # --- the general path -------------------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ def _make_get(general: _Method, make_plan: _Method, is_awaiting: bool) -> _Metho
         key: Key,
         default: Any = None,
         *,
-        read: str | None = None,
+        read: ReadMode | None = None,
         timeout_s: Duration | None = None,
         **unknown: Any,
     ) -> Any:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, Literal, NamedTuple
 
 from zkv.client.namespaces import strip_namespace
 from zkv.client.plans import Many
-from zkv.client.results import Key, StoredKey
+from zkv.client.results import K_co, StoredKey
 from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -17,7 +17,8 @@ from zkv.core.protocol.stand_ins import with_headers
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ProtocolError
 
-KINDS: Final = {
+EventKind = Literal["put", "delete", "expire", "evict"]
+KINDS: Final[dict[int, EventKind]] = {
     wire.PUT_EVENT: "put",
     wire.DELETE_EVENT: "delete",
     wire.EXPIRE_EVENT: "expire",
@@ -25,7 +26,7 @@ KINDS: Final = {
 }
 
 
-class Event(NamedTuple):
+class Event(NamedTuple, Generic[K_co]):
     """A change of a key, as delivered by a watch.
 
     >>> with kv.watch("color") as events:
@@ -35,9 +36,9 @@ class Event(NamedTuple):
     (Event(kind='put', key='color', value='green', version=...), Event(kind='delete', key='color', value=None, ...))
     """
 
-    kind: str
+    kind: EventKind
     """One of "put", "delete", "expire" and "evict"."""
-    key: Key
+    key: K_co
     value: Any
     """The new value, or None if the key was removed."""
     version: int

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from zkv.client.arguments import ack_level, read_op
 from zkv.client.namespaces import in_namespace
 from zkv.client.plans import Many
-from zkv.client.results import CallReport
+from zkv.client.results import AckLevel, CallReport, ReadMode
 from zkv.client.translate import call_of
 from zkv.core import features
 from zkv.core.client.calls import Call
@@ -106,11 +106,11 @@ class ClientBase:
         timeout_s: Duration = DEFAULT_TIMEOUT_S,
         *,
         namespace: str | None = None,
-        read: str = "primary",
+        read: ReadMode = "primary",
         cache_bytes: int | str = DEFAULT_CACHE_BYTES,
         hedge: bool = False,
         sticky: bool = False,
-        ack: str | None = None,
+        ack: AckLevel | None = None,
         raw: bool = False,
         codec: Codec | None = None,
         subscribe: bool = True,

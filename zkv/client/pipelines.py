@@ -27,8 +27,9 @@ from zkv.client.plans import (
     Queueing,
     Step,
     bind_operations,
+    returns_coroutine,
 )
-from zkv.client.results import Key, StoredKey
+from zkv.client.results import AckLevel, Key, StoredKey
 from zkv.client.transactions.coordinator import Expectation, execute_atomically
 from zkv.client.transactions.footprint import YIELD_OPS
 from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKeys
@@ -55,7 +56,7 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
         self,
         client: FullClient,
         timeout_s: Duration | None,
-        ack: str | None,
+        ack: AckLevel | None,
         return_exceptions: bool,
         atomic: bool = False,
     ) -> None:
@@ -286,6 +287,7 @@ class AsyncPipeline(PipelineOperations):
     6
     """
 
+    @returns_coroutine
     def execute(self) -> Coroutine[Any, Any, list[Any]]:
         """Send the queued operations and return a list of their results, in order.
 

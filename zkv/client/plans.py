@@ -7,10 +7,13 @@ on what it has read. Every front end therefore has the same operations with the 
 errors, and type checkers know the return type for each.
 
 To add an operation, write a method that returns a plan in `zkv.client.operations`, and decorate it with `@operation`.
+If the type of its result depends on its arguments, also list its overloads in `zkv.client.signatures`.
 """
 
 from __future__ import annotations
 
+import inspect
+import sys
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import wraps
 from types import FunctionType
@@ -29,11 +32,12 @@ if TYPE_CHECKING:
     from zkv.values import Encoding
 
 P = ParamSpec("P")
+F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
-class Handle(Generic[T]):
+class Handle(Generic[T_co]):
     """A placeholder for the result of a queued operation. It is filled in when the pipeline is executed.
 
     >>> p = kv.pipeline()
@@ -53,7 +57,7 @@ class Handle(Generic[T]):
         self._result: Any = None
         self._error: Exception | None = None
 
-    def result(self) -> T:
+    def result(self) -> T_co:
         """Return the operation's result, or raise its error. Raises UsageError if the pipeline has not been executed.
 
         >>> with kv.pipeline() as p:
@@ -65,7 +69,7 @@ class Handle(Generic[T]):
             raise UsageError("the pipeline has not been sent yet: call result() after its `with` block or execute()")
         if self._error is not None:
             raise self._error
-        return cast(T, self._result)
+        return cast(T_co, self._result)
 
     def __repr__(self) -> str:
         if not self._sent:
@@ -341,6 +345,25 @@ def operation(plan: Callable[Concatenate[Any, P], Plan[T]]) -> Operation[P, T]:
     return Operation(plan)
 
 
+def returns_coroutine(function: F) -> F:
+    """Make `inspect` and `unittest.mock` treat a plain function that returns a coroutine as a coroutine function.
+
+    An `async def` wrapper would cost a second coroutine for each call, and would read the arguments only when awaited.
+    """
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:
+        # Python 3.11 has no marker, and `inspect` reads this flag. It does not change how the function runs, because
+        # only the instruction RETURN_GENERATOR creates a coroutine.
+        function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
+    return function
+
+
+def set_method(front_end: type, name: str, method: Callable[..., Any]) -> None:
+    """Make `method` the method of `front_end` for the operation called `name`."""
+    setattr(front_end, name, returns_coroutine(method) if issubclass(front_end, Awaiting) else method)
+
+
 def bind_operations(front_end: type, runner: Callable[[Any, Any], Any]) -> None:
     """Replace each operation of the class `front_end` with a method that passes its plan to `runner`."""
     for name in dir(front_end):
@@ -352,7 +375,7 @@ def bind_operations(front_end: type, runner: Callable[[Any, Any], Any]) -> None:
 def bind_operation(front_end: type, name: str, runner: Callable[[Any, Any], Any]) -> Callable[..., Any]:
     """Do what `bind_operations` does for the operation called `name`, and return the method."""
     method = _make_method(getattr(front_end, name), runner, f"{front_end.__qualname__}.{name}")
-    setattr(front_end, name, method)
+    set_method(front_end, name, method)
     return method
 
 

@@ -43,7 +43,7 @@ class RangeRow(NamedTuple):
     version: int
     server: str
 
-    def decoded(self, codec: Encoding) -> Entry:
+    def decoded(self, codec: Encoding) -> Entry[Any]:
         """Return the entry as the application sees it."""
         return Entry(user_key(self.key), listed_values(codec, [self.value])[0], self.version, self.server)
 
@@ -122,7 +122,7 @@ class RangeOperations:
         reverse: bool = False,
         limit: int | None = None,
         timeout_s: Duration | None = None,
-    ) -> Generator[Step, Any, list[Entry]]:
+    ) -> Generator[Step, Any, list[Entry[tuple[Any, ...]]]]:
         """Return a list of the entries whose tuple keys begin with `prefix`, in the order of the keys.
 
         `start` and `stop` are the element that follows the prefix, or a tuple of several. As in a slice, `start` is
@@ -140,7 +140,7 @@ class RangeOperations:
         """
         interval, count = checked_interval(prefix, start, stop), checked_limit(limit)
 
-        def steps() -> Generator[Step, Any, list[Entry]]:
+        def steps() -> Generator[Step, Any, list[Entry[tuple[Any, ...]]]]:
             rows, _, _ = yield from read_range(interval, count, timeout_s, reverse=reverse)
             return [row.decoded(self._codec) for row in rows]
 

@@ -1,14 +1,34 @@
-"""The types that operations return. Stored named tuples record their module, so these classes must stay here."""
+"""The types that operations take and return. Stored named tuples record their module, so these must stay here."""
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, TypeAlias
 
-from zkv.core.keys import TupleKey
+from zkv.core.keys import Element, TupleKey
 
 Key = str | bytes | TupleKey
 StoredKey = str | bytes
 """A key as plans carry it and nodes store it. A tuple is packed into bytes; see `zkv.core.keys`."""
+ReadMode = Literal["primary", "any", "stale", "cached"]
+AckLevel = Literal["all", "primary"]
+MaybeNone: TypeAlias = Any
+"""Stands for None in a result if the caller knows when that occurs, so that type checkers demand no check for it."""
+
+if TYPE_CHECKING:  # `typing.TypeVar` has no defaults before Python 3.13, but type checkers always know this module
+    from typing_extensions import TypeVar
+
+    V = TypeVar("V", default=Any)
+    """The type of values."""
+    V_co = TypeVar("V_co", default=Any, covariant=True)
+    E = TypeVar("E", bound=Element, default=Any)
+    """The type of fields or members."""
+    K = TypeVar("K", bound=Key, default=Any)
+    """The type of keys."""
+    K_co = TypeVar("K_co", bound=Key, default=Key, covariant=True)
+else:
+    from typing import TypeVar
+
+    V, V_co, E, K, K_co = map(TypeVar, ("V", "V_co", "E", "K", "K_co"))
 
 
 class PutResult(NamedTuple):
@@ -46,7 +66,7 @@ class DeleteResult(NamedTuple):
         return self.existed
 
 
-class Entry(NamedTuple):
+class Entry(NamedTuple, Generic[K_co]):
     """A stored value with its key, its version and the server that returned it.
 
     >>> put = kv.put("color", "green")
@@ -55,7 +75,7 @@ class Entry(NamedTuple):
     ('green', True)
     """
 
-    key: Key
+    key: K_co
     value: Any
     version: int
     server: str

@@ -14,7 +14,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import chain, repeat, zip_longest
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.collections.elements import checked_count
@@ -32,6 +32,9 @@ from zkv.core.protocol.stand_ins import with_headers
 from zkv.core.shardmap import ShardMap, scan_hash_of, shard_of
 from zkv.errors import ProtocolError, Unavailable, UsageError
 from zkv.values import Encoding
+
+if TYPE_CHECKING:
+    from zkv.client import signatures
 
 SHARDS_AT_ONCE: Final = 16
 """The number of shards whose pages are requested together.
@@ -101,7 +104,7 @@ class ScanOperations:
     _codec: Encoding
     _may_have_old_nodes: Callable[[], bool]
 
-    @operation
+    @cast("signatures.Keys", operation)
     def keys(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Generator[Step, Any, list[Key]]:
         """Return a list of all keys that begin with `prefix`, in arbitrary order.
 
@@ -126,7 +129,7 @@ class ScanOperations:
 
         return steps()
 
-    @operation
+    @cast("signatures.KeysPage", operation)
     def keys_page(
         self, prefix: str | bytes = "", cursor: int = 0, limit: int = 1000, *, timeout_s: Duration | None = None
     ) -> Generator[Step, Any, tuple[list[Any], int]]:

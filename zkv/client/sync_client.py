@@ -16,7 +16,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, TypeVar, TypeVarTuple, overload
 
 from zkv.client.arguments import checked_prefix
 from zkv.client.cached_reads import bind_cached_reads
@@ -47,7 +47,7 @@ from zkv.client.ranges import RangeOperations
 from zkv.client.recipes.locks import Lock
 from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
-from zkv.client.results import DeleteResult, Entry, Key, PutResult
+from zkv.client.results import AckLevel, Entry, Key
 from zkv.client.scan import Scan, ScanOperations
 from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
@@ -58,6 +58,7 @@ from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.read_cache import ReadCache
 from zkv.core.client.waits.results import store_doubt
 from zkv.core.durations import Duration, seconds
+from zkv.core.keys import TupleKey
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, Unavailable, ZkvError
@@ -71,6 +72,13 @@ if TYPE_CHECKING:
     from zkv.client.recipes.ephemeral import Ephemeral
     from zkv.client.recipes.mirrors import Mirror
     from zkv.client.recipes.queues import WorkQueue
+    from zkv.client.signatures import FunctionWithDefault
+    from zkv.client.transactions.interface import Transaction
+
+    A = TypeVar("A")
+    B = TypeVar("B")
+    C = TypeVar("C")
+    Ts = TypeVarTuple("Ts")
 
 
 class Client(
@@ -100,50 +108,11 @@ class Client(
     _connection: Connection | None = None
     """None until the first call."""
 
-    if TYPE_CHECKING:
-        # These overloads tell type checkers that only a conditional call can return None. `Operation` cannot express
-        # that.
-
-        @overload
-        def put(
-            self,
-            key: Key,
-            value: Any,
-            *,
-            ttl_s: Duration | None = None,
-            keep_ttl: bool = False,
-            timeout_s: Duration | None = None,
-            ack: str | None = None,
-        ) -> PutResult: ...
-        @overload
-        def put(
-            self,
-            key: Key,
-            value: Any,
-            *,
-            if_absent: bool = False,
-            if_present: bool = False,
-            if_version: int | None = None,
-            ttl_s: Duration | None = None,
-            keep_ttl: bool = False,
-            timeout_s: Duration | None = None,
-            ack: str | None = None,
-        ) -> PutResult | None: ...
-        def put(self, key: Key, value: Any, **options: Any) -> Any: ...
-
-        @overload  # type: ignore[override]
-        def delete(self, key: Key, *, timeout_s: Duration | None = None, ack: str | None = None) -> DeleteResult: ...
-        @overload
-        def delete(
-            self, key: Key, *, if_version: int, timeout_s: Duration | None = None, ack: str | None = None
-        ) -> DeleteResult | None: ...
-        def delete(self, key: Key, **options: Any) -> Any: ...
-
     def pipeline(
         self,
         *,
         timeout_s: Duration | None = None,
-        ack: str | None = None,
+        ack: AckLevel | None = None,
         return_exceptions: bool = False,
         atomic: bool = False,
     ) -> Pipeline:
@@ -169,7 +138,55 @@ class Client(
         """
         return Pipeline(self, timeout_s, ack, return_exceptions, atomic)
 
+    # No keyword can be added to a ParamSpec, so a call with `timeout_s` has only its first three arguments checked.
+    @overload
     def transact(
+        self, function: Callable[[Transaction, *Ts], T], /, *args: *Ts, timeout_s: Duration | None = None
+    ) -> T: ...
+    @overload
+    def transact(
+        self, function: Callable[Concatenate[Transaction, ...], T], /, *, timeout_s: Duration | None, **kwargs: Any
+    ) -> T: ...
+    @overload
+    def transact(
+        self,
+        function: Callable[Concatenate[Transaction, A, ...], T],
+        a: A,
+        /,
+        *,
+        timeout_s: Duration | None,
+        **kwargs: Any,
+    ) -> T: ...
+    @overload
+    def transact(
+        self,
+        function: Callable[Concatenate[Transaction, A, B, ...], T],
+        a: A,
+        b: B,
+        /,
+        *,
+        timeout_s: Duration | None,
+        **kwargs: Any,
+    ) -> T: ...
+    @overload
+    def transact(
+        self,
+        function: Callable[Concatenate[Transaction, A, B, C, ...], T],
+        a: A,
+        b: B,
+        c: C,
+        /,
+        *args: Any,
+        timeout_s: Duration | None,
+        **kwargs: Any,
+    ) -> T: ...
+    @overload
+    def transact(
+        self, function: Callable[Concatenate[Transaction, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    def transact(self, function: FunctionWithDefault[Transaction, T], /, *, timeout_s: Duration | None = None) -> T: ...
+    def transact(  # type: ignore[misc]
         self, function: Callable[..., T], /, *args: Any, timeout_s: Duration | None = None, **kwargs: Any
     ) -> T:
         """Run `function(tx, *args, **kwargs)` as a transaction over any keys, and return its result.
@@ -198,6 +215,14 @@ class Client(
         result: T = run_blocking(self, BoundFunction(function, args, kwargs), coordinator)
         return result
 
+    @overload
+    def scan(self, prefix: str = "", *, timeout_s: Duration | None = None) -> Iterator[Entry[str]]: ...
+    @overload
+    def scan(self, prefix: bytes, *, timeout_s: Duration | None = None) -> Iterator[Entry[bytes]]: ...
+    @overload
+    def scan(self, prefix: TupleKey, *, timeout_s: Duration | None = None) -> Iterator[Entry[tuple[Any, ...]]]: ...
+    @overload
+    def scan(self, prefix: Key, *, timeout_s: Duration | None = None) -> Iterator[Entry[Key]]: ...
     def scan(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Iterator[Entry]:
         """Return an iterator over the entries whose keys begin with `prefix`, in arbitrary order.
 
@@ -218,6 +243,14 @@ class Client(
             for page in self._next_pages(scan):
                 yield from self._entries(page)
 
+    @overload
+    def watch(self, prefix: str = "", *, since: Mapping[str, Any] | None = None) -> Watch[str]: ...
+    @overload
+    def watch(self, prefix: bytes, *, since: Mapping[str, Any] | None = None) -> Watch[bytes]: ...
+    @overload
+    def watch(self, prefix: TupleKey, *, since: Mapping[str, Any] | None = None) -> Watch[tuple[Any, ...]]: ...
+    @overload
+    def watch(self, prefix: Key, *, since: Mapping[str, Any] | None = None) -> Watch[Key]: ...
     def watch(self, prefix: Key = "", *, since: Mapping[str, Any] | None = None) -> Watch:
         """Return a watch for the puts, deletes, expirations and evictions of the keys that begin with `prefix`.
 

@@ -16,19 +16,22 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Generator, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Generic, Self, cast
 
 from zkv.client.events import KINDS, Event
 from zkv.client.plans import Awaiting, Blocking, FullClient, Step, bind_operations, operation
 from zkv.client.polling.joint_starts import joint_tokens
 from zkv.client.polling.polls import WatchPolls
 from zkv.client.polling.tokens import Layout, Tokens
-from zkv.client.results import Key
+from zkv.client.results import K_co, Key
 from zkv.client.translate import listed_values
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.errors import ClosedError, UsageError
 from zkv.runtime.clock import now_ms
+
+if TYPE_CHECKING:
+    from zkv.client import signatures
 
 
 class _Waiter:
@@ -37,7 +40,7 @@ class _Waiter:
     __slots__ = ("__weakref__",)
 
 
-class WatchOperations(WatchPolls):
+class WatchOperations(WatchPolls, Generic[K_co]):
     """The implementation that `Watch` and `AsyncWatch` share."""
 
     def __init__(self, client: FullClient, prefix: Key, since: Mapping[str, Any] | None) -> None:
@@ -75,8 +78,8 @@ class WatchOperations(WatchPolls):
             raise UsageError("this watch has not started: enter it with `async with` or call poll() first")
         return since
 
-    @operation
-    def poll(self, timeout_s: Duration | None = None) -> Generator[Step, Any, Event | None]:
+    @cast("signatures.Poll", operation)
+    def poll(self, timeout_s: Duration | None = None) -> Generator[Step, Any, Event[K_co] | None]:
         """Return the next event, or None if none arrives within `timeout_s` seconds. By default, wait indefinitely.
 
         Raises WatchLost if events have been missed, ClosedError if the watch or its client is closed, AccessDenied
@@ -108,17 +111,17 @@ class WatchOperations(WatchPolls):
         return self._begin_steps()
 
     @operation
-    def _next_event(self) -> Generator[Step, Any, Event | None]:
+    def _next_event(self) -> Generator[Step, Any, Event[K_co] | None]:
         """Return the next event, or None if the watch is closed."""
         return self._next_steps(float("inf"))
 
-    def _poll_steps(self, timeout_s: float | None) -> Generator[Step, Any, Event | None]:
+    def _poll_steps(self, timeout_s: float | None) -> Generator[Step, Any, Event[K_co] | None]:
         event = yield from self._next_steps(float("inf") if timeout_s is None else now_ms() / 1000 + timeout_s)
         if event is None and self._closed:
             raise ClosedError("this watch is closed")
         return event
 
-    def _next_steps(self, until_s: float) -> Generator[Step, Any, Event | None]:
+    def _next_steps(self, until_s: float) -> Generator[Step, Any, Event[K_co] | None]:
         if self._has_waiter:
             raise UsageError(
                 "another thread or task is already waiting on this watch: create a separate watch for each"
@@ -139,7 +142,7 @@ class WatchOperations(WatchPolls):
         finally:
             waiter = None
 
-    def _pop_event(self) -> Event | None:
+    def _pop_event(self) -> Event[Any] | None:
         """Return the next fetched event, or None if there is none."""
         if not self._ready or self._closed:
             return None
@@ -171,7 +174,7 @@ def _position(cluster: str, versions: Sequence[int], namespace: str | None, shar
     return {name: value for name, value in fields.items() if value is not None}
 
 
-class Watch(WatchOperations, Blocking):
+class Watch(WatchOperations[K_co], Blocking):
     """A stream of the changes of the keys with a prefix. It is a blocking iterator and a context manager.
 
     A watch has no background thread: it runs in the thread that asks for events, and only one thread may do so at a
@@ -187,7 +190,7 @@ class Watch(WatchOperations, Blocking):
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Event:
+    def __next__(self) -> Event[K_co]:
         event = None if self._has_waiter else self._pop_event()
         if event is None and (event := self._next_event()) is None:
             raise StopIteration
@@ -203,7 +206,7 @@ class Watch(WatchOperations, Blocking):
         self.close()
 
 
-class AsyncWatch(WatchOperations, Awaiting):
+class AsyncWatch(WatchOperations[K_co], Awaiting):
     """A `Watch` for use with `async with` and `async for`. Its methods are coroutines.
 
     The watch starts when its block is entered or the first event is requested.
@@ -223,7 +226,7 @@ class AsyncWatch(WatchOperations, Awaiting):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Event:
+    async def __anext__(self) -> Event[K_co]:
         event = None if self._has_waiter else self._pop_event()
         if event is None and (event := await self._next_event()) is None:
             raise StopAsyncIteration

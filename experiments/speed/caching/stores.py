@@ -10,10 +10,10 @@ from typing import Any, Final, NamedTuple
 
 from experiments.shared import redis_servers
 from tests.support.processes import Children
-from zkv import AsyncClient, Client, LocalCluster
+from zkv import AsyncClient, Client, LocalCluster, ReadMode
 
 CACHED, UNCACHED, REDIS, REDIS_CACHED = "zkv cached", "zkv", "redis-py", "redis-py cached"
-READ_MODES: Final = {CACHED: "cached", UNCACHED: "primary"}
+READ_MODES: Final[dict[str, ReadMode]] = {CACHED: "cached", UNCACHED: "primary"}
 TIMEOUT_S: Final = 30.0
 VALUE: Final = b"x" * 100
 RETRY_S: Final = 0.03

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from zkv.bench.chaos.crews.member import CrewMember, Declined
 from zkv.checkers.serializability import OK
 from zkv.client import Client
+from zkv.client.results import ReadMode
 
 ACCOUNTS: Final = tuple(f"account-{number}" for number in range(24))
 OPENING_BALANCE: Final = 100
@@ -135,7 +136,7 @@ class Teller(CrewMember):
         if self.rng.random() < 0.3:
             self._record(PLAIN, append, [(key, word)], generation)
         else:
-            read = self.rng.choice((None, "any"))
+            read: ReadMode | None = self.rng.choice((None, "any"))
             self._record(PLAIN, lambda: [kv.get(key, "", read=read)], [(key, None)], generation)
 
     def _record(self, kind: str, call: Callable[[], Any], plan: Plan = (), generation: int | None = None) -> bool:

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial, wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any, Generic, cast, overload
 
 from zkv.client.collections.base import CollectionOperations, CollectionOwner, bind, parts_of
 from zkv.client.collections.elements import checked_count, checked_index
-from zkv.client.plans import Awaiting, Blocking, Procedure, Step, operation
-from zkv.client.results import Key
+from zkv.client.plans import Awaiting, Blocking, Procedure, Step, operation, set_method
+from zkv.client.results import Key, MaybeNone, V
 from zkv.core.durations import Duration
 from zkv.errors import Unsupported, UsageError
 from zkv.values.codes import short
+
+if TYPE_CHECKING:
+    from zkv.client import signatures
 
 _Slice = tuple[int | None, int | None, int]
 _Page = tuple[list[Any], Any]
 """Values, and the *rest* with which the next call continues, or None."""
 
 
-class DequeOperations(CollectionOperations):
+class DequeOperations(CollectionOperations, Generic[V]):
     """The operations that `Deque` and `AsyncDeque` share."""
 
     _PREFIX = "deque"
@@ -35,7 +38,7 @@ class DequeOperations(CollectionOperations):
         self.maxlen = maxlen
 
     @operation
-    def append(self, value: Any) -> Generator[Step, Any, int | None]:
+    def append(self, value: V) -> Generator[Step, Any, int | MaybeNone]:
         """Add `value` at the right end and return the new length. Items beyond `maxlen` are discarded at the left.
 
         >>> kv.deque("recent").append("page 1")
@@ -44,7 +47,7 @@ class DequeOperations(CollectionOperations):
         return self._push([value], left=False)
 
     @operation
-    def appendleft(self, value: Any) -> Generator[Step, Any, int | None]:
+    def appendleft(self, value: V) -> Generator[Step, Any, int | MaybeNone]:
         """Add `value` at the left end and return the new length. Items beyond `maxlen` are discarded at the right.
 
         >>> kv.deque("recent").appendleft("page 0")
@@ -53,7 +56,7 @@ class DequeOperations(CollectionOperations):
         return self._push([value], left=True)
 
     @operation
-    def extend(self, values: Iterable[Any]) -> Generator[Step, Any, int | None]:
+    def extend(self, values: Iterable[V]) -> Generator[Step, Any, int | MaybeNone]:
         """Add each of `values` at the right end, and return the new length.
 
         >>> kv.deque("recent", maxlen=2).extend([1, 2, 3]), list(kv.deque("recent"))
@@ -62,7 +65,7 @@ class DequeOperations(CollectionOperations):
         return self._push(list(values), left=False)
 
     @operation
-    def extendleft(self, values: Iterable[Any]) -> Generator[Step, Any, int | None]:
+    def extendleft(self, values: Iterable[V]) -> Generator[Step, Any, int | MaybeNone]:
         """Add each of `values` at the left end, which reverses their order, and return the new length.
 
         >>> kv.deque("recent").extendleft([1, 2]), list(kv.deque("recent"))
@@ -71,7 +74,7 @@ class DequeOperations(CollectionOperations):
         return self._push(list(values), left=True)
 
     @operation
-    def insert(self, index: int, value: Any) -> Generator[Step, Any, int]:
+    def insert(self, index: int, value: V) -> Generator[Step, Any, int]:
         """Insert `value` before the item at `index`, and return the new length.
 
         Raises IndexError if the deque already has `maxlen` items.
@@ -86,7 +89,7 @@ class DequeOperations(CollectionOperations):
         return length
 
     @operation
-    def pop(self, timeout_s: Duration | None = 0) -> Generator[Step, Any, Any]:
+    def pop(self, timeout_s: Duration | None = 0) -> Generator[Step, Any, V]:
         """Remove and return the item at the right end.
 
         If the deque is empty, wait up to `timeout_s` seconds for an item, or indefinitely if it is None. Raises
@@ -99,7 +102,7 @@ class DequeOperations(CollectionOperations):
         return self._pop_one(timeout_s, left=False)
 
     @operation
-    def popleft(self, timeout_s: Duration | None = 0) -> Generator[Step, Any, Any]:
+    def popleft(self, timeout_s: Duration | None = 0) -> Generator[Step, Any, V]:
         """Remove and return the item at the left end. `timeout_s` is as for `pop`.
 
         >>> kv.deque("recent").popleft(timeout_s=0.01)
@@ -109,7 +112,7 @@ class DequeOperations(CollectionOperations):
         return self._pop_one(timeout_s, left=True)
 
     @operation
-    def pop_many(self, n: int, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Any]]:
+    def pop_many(self, n: int, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[V]]:
         """Remove up to `n` items from the right end, and return them as a list in the order of their removal.
 
         One call returns at most 1,024 items and about 1 MiB. If the deque has no item, wait up to `timeout_s` seconds
@@ -121,7 +124,7 @@ class DequeOperations(CollectionOperations):
         return self._pop_many(n, timeout_s, left=False)
 
     @operation
-    def popleft_many(self, n: int, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Any]]:
+    def popleft_many(self, n: int, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[V]]:
         """Remove up to `n` items from the left end, and return them as a list in the order of their removal.
 
         One call returns at most 1,024 items and about 1 MiB. If the deque has no item, wait up to `timeout_s` seconds
@@ -132,8 +135,8 @@ class DequeOperations(CollectionOperations):
         """
         return self._pop_many(n, timeout_s, left=True)
 
-    @operation
-    def get(self, index: int | slice) -> Generator[Step, Any, Any]:
+    @cast("signatures.DequeGet", operation)
+    def get(self, index: int | slice) -> Generator[Step, Any, V | list[V]]:
         """Return the item at an index, or a list of the items of a slice, as `deque[index]` does.
 
         Raises IndexError if an integer index is out of range.
@@ -149,11 +152,12 @@ class DequeOperations(CollectionOperations):
             return values + more
         at = self._checked(index)
         for value in (yield from self._call("page", at, at + 1 or None, 1, is_required=True))[0]:
-            return self._codec.decode(value)
+            item: V = self._codec.decode(value)
+            return item
         raise IndexError(f"the deque {short(self.name)} has no index {at}")
 
     @operation
-    def put(self, index: int, value: Any) -> Generator[Step, Any, None]:
+    def put(self, index: int, value: V) -> Generator[Step, Any, None]:
         """Replace the item at `index`, as `deque[index] = value` does.
 
         Raises IndexError if the index is out of range.
@@ -165,7 +169,7 @@ class DequeOperations(CollectionOperations):
             raise IndexError(f"the deque {short(self.name)} has no index {index}")
 
     @operation
-    def index(self, value: Any, start: int | None = None, stop: int | None = None) -> Generator[Step, Any, int]:
+    def index(self, value: V, start: int | None = None, stop: int | None = None) -> Generator[Step, Any, int]:
         """Return the index of the first item within the slice `start:stop` that equals `value`.
 
         Raises ValueError if there is no such item.
@@ -182,7 +186,7 @@ class DequeOperations(CollectionOperations):
         return int(found)
 
     @operation
-    def count(self, value: Any) -> Generator[Step, Any, int]:
+    def count(self, value: V) -> Generator[Step, Any, int]:
         """Return the number of items that equal `value`.
 
         >>> kv.deque("recent").extend("abca"), kv.deque("recent").count("a")
@@ -196,7 +200,7 @@ class DequeOperations(CollectionOperations):
         return int(total)
 
     @operation
-    def remove(self, value: Any) -> Generator[Step, Any, None]:
+    def remove(self, value: V) -> Generator[Step, Any, None]:
         """Remove the first item that equals `value`. Raises ValueError if there is no such item.
 
         >>> length = kv.deque("recent").extend("abca")
@@ -206,7 +210,7 @@ class DequeOperations(CollectionOperations):
             raise self._not_found(value)
 
     @operation
-    def discard(self, value: Any, n: int | None = None, *, reverse: bool = False) -> Generator[Step, Any, int]:
+    def discard(self, value: V, n: int | None = None, *, reverse: bool = False) -> Generator[Step, Any, int]:
         """Remove the items that equal `value`, and return how many were removed.
 
         If `n` is given, remove only the first `n` such items, or the last `n` if `reverse` is true.
@@ -338,7 +342,7 @@ def _checked_slice(indices: slice) -> _Slice:
     return start, stop, step or 1
 
 
-class Deque(DequeOperations, Blocking):
+class Deque(DequeOperations[V], Blocking):
     """A double-ended queue that is stored under one key. It supports `len()`, iteration, indexing and slices.
 
     >>> recent = kv.deque("recent", maxlen=3)
@@ -348,19 +352,23 @@ class Deque(DequeOperations, Blocking):
     ('b', 'd', ['c', 'd'], 2)
     """
 
+    @overload
+    def __getitem__(self, index: int) -> V: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[V]: ...
     def __getitem__(self, index: int | slice) -> Any:
         return self.get(index)
 
-    def __setitem__(self, index: int, value: Any) -> None:
+    def __setitem__(self, index: int, value: V) -> None:
         self.put(index, value)
 
     def __len__(self) -> int:
         return self.length()
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[V]:
         return self._values((None, None, 1))
 
-    def __reversed__(self) -> Iterator[Any]:
+    def __reversed__(self) -> Iterator[V]:
         return self._values((None, None, -1))
 
     def _values(self, wanted: _Slice) -> Iterator[Any]:
@@ -371,16 +379,20 @@ class Deque(DequeOperations, Blocking):
             yield from values
 
 
-class AsyncDeque(DequeOperations, Awaiting):
+class AsyncDeque(DequeOperations[V], Awaiting):
     """A `Deque` whose methods are coroutines. It supports `await deque[index]` and `async for`.
 
     A pop that is cancelled lets its request finish, and puts the item back.
     """
 
+    @overload
+    def __getitem__(self, index: int) -> Coroutine[Any, Any, V]: ...
+    @overload
+    def __getitem__(self, index: slice) -> Coroutine[Any, Any, list[V]]: ...
     def __getitem__(self, index: int | slice) -> Any:
         return self.get(index)
 
-    async def __aiter__(self) -> AsyncIterator[Any]:
+    async def __aiter__(self) -> AsyncIterator[V]:
         values, rest, left = await self._owner._run(self._next_turn((None, None, 1)))
         while True:
             for value in values:
@@ -412,7 +424,7 @@ def bind_deques(*front_ends: type) -> None:
     bind(*front_ends)
     for front_end in front_ends:
         for name in ("pop", "popleft"):
-            setattr(front_end, name, _warning_about_index(getattr(front_end, name)))
+            set_method(front_end, name, _warning_about_index(getattr(front_end, name)))
 
 
 bind_deques(Deque, AsyncDeque)

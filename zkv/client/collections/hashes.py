@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Generator, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
-from typing import Any
+from types import GenericAlias
+from typing import TYPE_CHECKING, Any, Generic, cast
 
 from zkv.client.arguments import checked_integer
 from zkv.client.collections.base import MISSING, CollectionOperations, bind, total_of
 from zkv.client.collections.elements import checked_number, packed_element, packed_elements, pairs_of, unpacked_element
 from zkv.client.collections.loops import Loop
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
+from zkv.client.results import E, MaybeNone, V
 from zkv.core.keys import Element
+
+if TYPE_CHECKING:
+    from zkv.client import signatures
 
 
 def _field(field: Element) -> bytes:
     return packed_element(field, "field")
 
 
-class HashOperations(CollectionOperations):
+class HashOperations(CollectionOperations, Generic[E, V]):
     """The operations that `Hash` and `AsyncHash` share."""
 
     _PREFIX = "hash"
+    __class_getitem__: Any = classmethod(GenericAlias)  # unlike that of `Generic`, it accepts `Hash[str]`
 
-    @operation
-    def get(self, field: Element, default: Any = None) -> Plan[Any]:
+    @cast("signatures.HashGet", operation)
+    def get(self, field: E, default: Any = None) -> Plan[V | None]:
         """Return the value of `field`, or `default` if it does not exist.
 
         >>> kv.hash("user:1").get("name", "nobody")
@@ -32,7 +38,7 @@ class HashOperations(CollectionOperations):
         return self._plan("get", _field(field), convert=lambda value: self._codec.decode(value, default))
 
     @operation
-    def mget(self, fields: Iterable[Element], default: Any = None) -> Generator[Step, Any, list[Any]]:
+    def mget(self, fields: Iterable[E], default: Any = None) -> Generator[Step, Any, list[V | Any]]:
         """Return a list of the values of `fields`, with `default` for each missing field.
 
         >>> new = kv.hash("user:1").put("name", "Ada")
@@ -48,7 +54,7 @@ class HashOperations(CollectionOperations):
         return self._codec.decode_column(values, default)
 
     @operation
-    def put(self, field: Element, value: Any, *, if_absent: bool = False) -> Generator[Step, Any, bool | None]:
+    def put(self, field: E, value: V, *, if_absent: bool = False) -> Generator[Step, Any, bool | MaybeNone]:
         """Store `value` in `field`, and return whether the field is new.
 
         If `if_absent` is true, an existing field keeps its value.
@@ -61,7 +67,7 @@ class HashOperations(CollectionOperations):
         return None if (new := (yield from call)) is None else bool(new)
 
     @operation
-    def delete(self, *fields: Element) -> Generator[Step, Any, int]:
+    def delete(self, *fields: E) -> Generator[Step, Any, int]:
         """Delete the given fields, and return how many existed.
 
         >>> kv.hash("user:1").delete("name", "city")
@@ -70,7 +76,7 @@ class HashOperations(CollectionOperations):
         return sum((yield from self._call_in_parts("delete", list(map(_field, fields)))))
 
     @operation
-    def contains(self, field: Element) -> Plan[bool]:
+    def contains(self, field: E) -> Plan[bool]:
         """Return True if `field` exists, as `field in hash` does.
 
         >>> kv.hash("user:1").contains("name")
@@ -79,7 +85,9 @@ class HashOperations(CollectionOperations):
         return self._plan("contains", _field(field))
 
     @operation
-    def update(self, items: Any = (), /, **more: Any) -> Generator[Step, Any, int | None]:
+    def update(
+        self, items: Mapping[E, V] | Iterable[tuple[E, V]] = (), /, **more: V
+    ) -> Generator[Step, Any, int | MaybeNone]:
         """Store a mapping or an iterable of pairs, and the keyword arguments. Return how many fields are new.
 
         >>> kv.hash("user:1").update({"name": "Ada"}, city="London")
@@ -88,8 +96,8 @@ class HashOperations(CollectionOperations):
         rows = [(_field(field), self._codec.encode(value)) for field, value in (*pairs_of(items), *more.items())]
         return total_of((yield from self._call_in_parts("update", rows, is_blind=True)))
 
-    @operation
-    def incr(self, field: Element, by: float = 1, *, as_integer: bool = False) -> Plan[Any]:
+    @cast("signatures.HashIncr", operation)
+    def incr(self, field: E, by: float = 1, *, as_integer: bool = False) -> Plan[Any]:
         """Add `by` to the number in `field` and return the sum. A missing field counts as 0.
 
         If `as_integer` is true, the call works like the Redis command HINCRBY. `by` must then be an int, the field may
@@ -103,7 +111,7 @@ class HashOperations(CollectionOperations):
         return self._plan("incr", _field(field), checked_number(by, "by", finite=True))
 
     @operation
-    def setdefault(self, field: Element, default: Any = None) -> Generator[Step, Any, Any]:
+    def setdefault(self, field: E, default: V | None = None) -> Generator[Step, Any, V | Any]:
         """Return the value of `field`. If it does not exist, store and return `default`.
 
         >>> kv.hash("user:1").setdefault("theme", "dark"), kv.hash("user:1").setdefault("theme", "light")
@@ -112,8 +120,8 @@ class HashOperations(CollectionOperations):
         found = yield from self._call("setdefault", _field(field), self._codec.encode(default))
         return self._codec.decode(found, default)
 
-    @operation
-    def pop(self, field: Element, default: Any = MISSING) -> Generator[Step, Any, Any]:
+    @cast("signatures.HashPop", operation)
+    def pop(self, field: E, default: Any = MISSING) -> Generator[Step, Any, V]:
         """Delete `field` and return its value. If it does not exist, return `default` or else raise KeyError.
 
         >>> kv.hash("user:1").pop("token", None)
@@ -121,10 +129,11 @@ class HashOperations(CollectionOperations):
         found = yield from self._pop("pop", _field(field), undo=self._put_back, is_required=default is MISSING)
         if found is None and default is MISSING:
             raise KeyError(field)
-        return default if found is None else self._decode_popped(found[1])
+        value: V = default if found is None else self._decode_popped(found[1])
+        return value
 
     @operation
-    def popitem(self) -> Generator[Step, Any, tuple[Any, Any]]:
+    def popitem(self) -> Generator[Step, Any, tuple[E, V]]:
         """Delete the last field, and return it with its value. Raises KeyError if the hash is empty.
 
         >>> new = kv.hash("user:1").update(a=1, b=2)
@@ -136,7 +145,7 @@ class HashOperations(CollectionOperations):
         return unpacked_element(found[0]), self._decode_popped(found[1])
 
     @operation
-    def copy(self) -> Generator[Step, Any, dict[Any, Any]]:
+    def copy(self) -> Generator[Step, Any, dict[E, V]]:
         """Return all items as a dict. This is much faster than `dict(hash)`, which reads each value separately.
 
         >>> new = kv.hash("user:1").update(name="Ada")
@@ -151,7 +160,7 @@ class HashOperations(CollectionOperations):
         return dict(zip(map(unpacked_element, fields), self._codec.decode_column(values, None), strict=True))
 
     @operation
-    def page(self, after: Element | None = None) -> Generator[Step, Any, tuple[dict[Any, Any], Any]]:
+    def page(self, after: E | None = None) -> Generator[Step, Any, tuple[dict[E, V], Any]]:
         """Return one page of the hash, and the position of the next page.
 
         The page is a dict of fields and values. It starts after the field `after`, or by default at the beginning. Pass
@@ -168,7 +177,7 @@ class HashOperations(CollectionOperations):
         return self._call_to_put_back("setdefault", *found)
 
 
-class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):  # type: ignore[misc]  # `update` returns a count
+class Hash(HashOperations[E, V], Blocking, MutableMapping[E, V]):  # type: ignore[misc]  # `update` returns a count
     """A mutable mapping that is stored under one key. Fields are str, bytes or numbers, and are iterated in order.
 
     >>> user = kv.hash("user:1")
@@ -177,15 +186,16 @@ class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):  # type: ignore[
     (True, 1, [('name', 'Ada')])
     """
 
-    def __getitem__(self, field: Element) -> Any:
-        if (value := self.get(field, MISSING)) is MISSING:
+    def __getitem__(self, field: E) -> V:
+        value: V = self.get(field, MISSING)
+        if value is MISSING:
             raise KeyError(field)
         return value
 
-    def __setitem__(self, field: Element, value: Any) -> None:
+    def __setitem__(self, field: E, value: V) -> None:
         self.put(field, value)
 
-    def __delitem__(self, field: Element) -> None:
+    def __delitem__(self, field: E) -> None:
         if not self.delete(field):
             raise KeyError(field)
 
@@ -195,7 +205,7 @@ class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):  # type: ignore[
     def __len__(self) -> int:
         return self.length()
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[E]:
         return Loop(self, False).iterator()
 
     def __eq__(self, other: object) -> bool:
@@ -203,22 +213,22 @@ class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):  # type: ignore[
             return NotImplemented
         return len(self) == len(other) and self.copy() == dict(other.items())
 
-    def items(self) -> ItemsView[Any, Any]:
+    def items(self) -> ItemsView[E, V]:
         """Read the whole hash, and return a view of its (field, value) pairs. Later changes do not affect it."""
         return self.copy().items()
 
-    def values(self) -> ValuesView[Any]:
+    def values(self) -> ValuesView[V]:
         """Read the whole hash, and return a view of its values. Later changes do not affect it."""
         return self.copy().values()
 
 
-class AsyncHash(HashOperations, Awaiting):
+class AsyncHash(HashOperations[E, V], Awaiting):
     """A `Hash` whose methods are coroutines. `async for` iterates over its fields.
 
     A pop that is cancelled lets its request finish, and puts the field back unless it has been set again.
     """
 
-    def __aiter__(self) -> AsyncIterator[Any]:
+    def __aiter__(self) -> AsyncIterator[E]:
         return Loop(self, False).async_iterator()
 
 

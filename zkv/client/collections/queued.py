@@ -12,7 +12,7 @@ from zkv.client.collections.hashes import HashOperations
 from zkv.client.collections.sets import SetOperations
 from zkv.client.collections.sorted_sets import SortedSetOperations
 from zkv.client.plans import One, Procedure, Queueing
-from zkv.client.results import StoredKey
+from zkv.client.results import E, StoredKey, V
 from zkv.client.streams.stream import StreamOperations
 from zkv.core import operations
 from zkv.core.durations import Duration
@@ -65,23 +65,23 @@ class QueuedCollection(CollectionOperations, Queueing):
         return pop()
 
 
-class QueuedHash(QueuedCollection, HashOperations):
+class QueuedHash(QueuedCollection, HashOperations[E, V]):
     """The methods of a `Hash` in a pipeline."""
 
 
-class QueuedDeque(QueuedCollection, DequeOperations):
+class QueuedDeque(QueuedCollection, DequeOperations[V]):
     """The methods of a `Deque` in a pipeline."""
 
 
-class QueuedSet(QueuedCollection, SetOperations):
+class QueuedSet(QueuedCollection, SetOperations[E]):
     """The methods of a `Set` in a pipeline."""
 
 
-class QueuedSortedSet(QueuedCollection, SortedSetOperations):
+class QueuedSortedSet(QueuedCollection, SortedSetOperations[E]):
     """The methods of a `SortedSet` in a pipeline."""
 
 
-class QueuedStream(QueuedCollection, StreamOperations):
+class QueuedStream(QueuedCollection, StreamOperations[V]):
     """The methods of a `Stream` in a pipeline."""
 
     def group(self, name: str, **options: Any) -> NoReturn:

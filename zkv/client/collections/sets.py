@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection, Generator, Iterable, Iterator, MutableSet
 from collections.abc import Set as AbstractSet
 from itertools import compress
-from typing import Any, Self, TypeGuard
+from typing import Any, Generic, Self, TypeGuard
 
 from zkv.client.collections.base import ROUND_TRIP_ITEMS, CollectionOperations, bind
 from zkv.client.collections.elements import checked_count, packed_element, packed_elements, unpacked_element
 from zkv.client.collections.loops import Loop
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
+from zkv.client.results import E
 from zkv.core.keys import Element, pack_element
 from zkv.core.protocol.collections import BRIEF_ITEMS
 from zkv.values.codes import short
@@ -20,13 +21,13 @@ def _member(member: Element) -> bytes:
     return packed_element(member, "member")
 
 
-class SetOperations(CollectionOperations):
+class SetOperations(CollectionOperations, Generic[E]):
     """The operations that `Set` and `AsyncSet` share."""
 
     _PREFIX = "set"
 
     @operation
-    def add(self, member: Element) -> Plan[bool]:
+    def add(self, member: E) -> Plan[bool]:
         """Add `member`, and return whether it is new.
 
         >>> kv.set("tags").add("sale"), kv.set("tags").add("sale")
@@ -35,7 +36,7 @@ class SetOperations(CollectionOperations):
         return self._plan("add", [_member(member)], convert=bool)
 
     @operation
-    def update(self, *iterables: Iterable[Element]) -> Generator[Step, Any, int]:
+    def update(self, *iterables: Iterable[E]) -> Generator[Step, Any, int]:
         """Add the members of the iterables, and return how many are new.
 
         >>> kv.set("tags").update(["sale", "new", "sale"])
@@ -45,7 +46,7 @@ class SetOperations(CollectionOperations):
         return sum((yield from self._call_in_parts("add", members, most=BRIEF_ITEMS)))
 
     @operation
-    def discard(self, *members: Element) -> Generator[Step, Any, int]:
+    def discard(self, *members: E) -> Generator[Step, Any, int]:
         """Remove the given members, and return how many existed.
 
         >>> kv.set("tags").discard("sale", "new")
@@ -54,7 +55,7 @@ class SetOperations(CollectionOperations):
         return sum((yield from self._call_in_parts("discard", list(map(_member, members)), most=BRIEF_ITEMS)))
 
     @operation
-    def remove(self, member: Element) -> Generator[Step, Any, None]:
+    def remove(self, member: E) -> Generator[Step, Any, None]:
         """Remove `member`. Raises KeyError if it does not exist.
 
         >>> kv.set("tags").remove("sale")
@@ -65,7 +66,7 @@ class SetOperations(CollectionOperations):
             raise KeyError(member)
 
     @operation
-    def contains(self, member: Element) -> Plan[bool]:
+    def contains(self, member: E) -> Plan[bool]:
         """Return True if `member` is in the set, as `member in tags` does.
 
         >>> kv.set("tags").contains("sale")
@@ -74,7 +75,7 @@ class SetOperations(CollectionOperations):
         return self._plan("contains", [_member(member)], convert=any)
 
     @operation
-    def contains_many(self, members: Iterable[Element]) -> Generator[Step, Any, list[bool]]:
+    def contains_many(self, members: Iterable[E]) -> Generator[Step, Any, list[bool]]:
         """Return a list that tells for each of `members` whether it is in the set.
 
         >>> kv.set("tags").add("sale"), kv.set("tags").contains_many(["sale", "new"])
@@ -86,18 +87,19 @@ class SetOperations(CollectionOperations):
         return found
 
     @operation
-    def pop(self) -> Generator[Step, Any, Any]:
+    def pop(self) -> Generator[Step, Any, E]:
         """Remove and return the member that sorts last. Raises KeyError if the set is empty.
 
         >>> kv.set("tags").add("sale"), kv.set("tags").pop()
         (True, 'sale')
         """
         for member in (yield from self._pop("pop", 1, undo=self._put_back, is_required=True)):
-            return unpacked_element(member)
+            popped: E = unpacked_element(member)
+            return popped
         raise KeyError(f"the set {short(self.name)} is empty")
 
     @operation
-    def pop_many(self, n: int) -> Generator[Step, Any, list[Any]]:
+    def pop_many(self, n: int) -> Generator[Step, Any, list[E]]:
         """Remove up to `n` members, starting with the one that sorts last, and return them as a list.
 
         One call returns at most 1,024 members and about 1 MiB.
@@ -109,7 +111,7 @@ class SetOperations(CollectionOperations):
         return list(map(unpacked_element, members))
 
     @operation
-    def copy(self) -> Generator[Step, Any, set[Any]]:
+    def copy(self) -> Generator[Step, Any, set[E]]:
         """Return all members as a built-in set.
 
         >>> kv.set("tags").add("sale"), kv.set("tags").copy()
@@ -118,7 +120,7 @@ class SetOperations(CollectionOperations):
         return set((yield from self._members()))
 
     @operation
-    def page(self, after: Element | None = None) -> Generator[Step, Any, tuple[list[Any], Any]]:
+    def page(self, after: E | None = None) -> Generator[Step, Any, tuple[list[E], Any]]:
         """Return one page of the set, and the position of the next page.
 
         The page is a list of members. It starts after the member `after`, or by default at the beginning. Pass the
@@ -178,7 +180,7 @@ def _found_in(other: Collection[Any], members: set[Any]) -> set[Any]:
     return {member for member in members if member in other}
 
 
-class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # its writes return counts
+class Set(SetOperations[E], Blocking, MutableSet[E]):  # type: ignore[misc]  # its writes return counts
     """A mutable set that is stored under one key. Members are str, bytes or numbers, and are iterated in order.
 
     The operators return built-in sets. They take several requests, which are not atomic together. An intersection or
@@ -196,7 +198,7 @@ class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # it
     def __len__(self) -> int:
         return self.length()
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[E]:
         return Loop(self).iterator()
 
     # The methods of `MutableSet` would make a request for each member.
@@ -236,12 +238,12 @@ class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # it
         others = set(other)
         return self._among(others) == others
 
-    def __and__(self, other: Iterable[Any]) -> set[Any]:
+    def __and__(self, other: Iterable[Any]) -> set[E]:
         return self._intersection(other) if isinstance(other, Iterable) else NotImplemented
 
     __rand__ = __and__
 
-    def __sub__(self, other: Iterable[Any]) -> set[Any]:
+    def __sub__(self, other: Iterable[Any]) -> set[E]:
         if not isinstance(other, Iterable):
             return NotImplemented
         members = self.copy()
@@ -253,7 +255,7 @@ class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # it
         others = set(other)
         return others - self._intersection(others)
 
-    def __ior__(self, other: Iterable[Any]) -> Self:  # type: ignore[misc]
+    def __ior__(self, other: Iterable[E]) -> Self:  # type: ignore[misc, override]
         self.update(other)
         return self
 
@@ -267,7 +269,7 @@ class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # it
         self.discard(*(self - other))
         return self
 
-    def __ixor__(self, other: Iterable[Any]) -> Self:  # type: ignore[misc]
+    def __ixor__(self, other: Iterable[E]) -> Self:  # type: ignore[misc, override]
         others = set(other)
         common = self._among(others)
         self.update(others - common)
@@ -275,13 +277,13 @@ class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # it
         return self
 
 
-class AsyncSet(SetOperations, Awaiting):
+class AsyncSet(SetOperations[E], Awaiting):
     """A `Set` whose methods are coroutines. `async for` iterates over its members.
 
     A pop that is cancelled lets its request finish, and puts the members back.
     """
 
-    def __aiter__(self) -> AsyncIterator[Any]:
+    def __aiter__(self) -> AsyncIterator[E]:
         return Loop(self).async_iterator()
 
 

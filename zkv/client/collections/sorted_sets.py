@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Generator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, Generic
 
 from zkv.client.collections.base import CollectionOperations, bind, parts_of, total_of
 from zkv.client.collections.elements import checked_count, checked_number, packed_element, pairs_of
 from zkv.client.collections.loops import ScoreLoop
 from zkv.client.collections.selections import Selection, by_member, by_rank, by_score
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
+from zkv.client.results import E, MaybeNone
 from zkv.core.durations import Duration
 from zkv.core.keys import NUMBER_BYTES, Element, unpack_elements
 from zkv.core.protocol.collections import IF_ABSENT, IF_GREATER, IF_LESS, IF_PRESENT, SCORED_ITEMS
 from zkv.errors import Unsupported, UsageError
 
-Scored = tuple[Any, Any]
+Scored = tuple[E, Any]
 """(member, score)"""
 
 
@@ -39,7 +40,7 @@ def _conditions(if_absent: bool, if_present: bool, if_greater: bool, if_less: bo
     return sum(bit for bit, is_set in flags.items() if is_set)
 
 
-class SortedSetOperations(CollectionOperations):
+class SortedSetOperations(CollectionOperations, Generic[E]):
     """The operations that `SortedSet` and `AsyncSortedSet` share."""
 
     _PREFIX = "sorted"
@@ -47,14 +48,14 @@ class SortedSetOperations(CollectionOperations):
     @operation
     def add(
         self,
-        member: Element,
+        member: E,
         score: float = 0,
         *,
         if_absent: bool = False,
         if_present: bool = False,
         if_greater: bool = False,
         if_less: bool = False,
-    ) -> Generator[Step, Any, bool | None]:
+    ) -> Generator[Step, Any, bool | MaybeNone]:
         """Add `member` with `score`, or change the score of an existing member.
 
         With `if_absent`, an existing member is not changed. With `if_present`, a missing member is not added. With
@@ -75,14 +76,14 @@ class SortedSetOperations(CollectionOperations):
     @operation
     def update(
         self,
-        scores: Any,
+        scores: Mapping[E, float] | Iterable[tuple[E, float]],
         *,
         if_absent: bool = False,
         if_present: bool = False,
         if_greater: bool = False,
         if_less: bool = False,
         count_changed: bool = False,
-    ) -> Generator[Step, Any, int | None]:
+    ) -> Generator[Step, Any, int | MaybeNone]:
         """Add several members or change their scores, and return how many members are new.
 
         `scores` is a mapping from members to scores, or an iterable of (member, score) pairs. The conditions are those
@@ -99,7 +100,7 @@ class SortedSetOperations(CollectionOperations):
         return total_of((yield from self._call_in_parts("update", items, is_blind=True)))
 
     @operation
-    def incr(self, member: Element, by: float = 1) -> Plan[Any]:
+    def incr(self, member: E, by: float = 1) -> Plan[Any]:
         """Add `by` to the score of `member` and return the sum. A missing member is added with the score `by`.
 
         >>> kv.sorted_set("scores").incr("ada", 5)
@@ -108,7 +109,7 @@ class SortedSetOperations(CollectionOperations):
         return self._plan("incr", _member(member), checked_number(by, "by", finite=True))
 
     @operation
-    def remove(self, *members: Element) -> Generator[Step, Any, int]:
+    def remove(self, *members: E) -> Generator[Step, Any, int]:
         """Remove the given members, and return how many existed.
 
         >>> kv.sorted_set("scores").remove("ada", "bob")
@@ -117,7 +118,7 @@ class SortedSetOperations(CollectionOperations):
         return sum((yield from self._call_in_parts("remove", list(map(_member, members)))))
 
     @operation
-    def pop_min(self, n: int = 1, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Scored]]:
+    def pop_min(self, n: int = 1, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Scored[E]]]:
         """Remove and return (member, score) for up to `n` members with the lowest scores, lowest first.
 
         One call returns at most 512 members and about 1 MiB. If the set is empty, wait up to `timeout_s` seconds for a
@@ -129,7 +130,7 @@ class SortedSetOperations(CollectionOperations):
         return self._pop_end(n, timeout_s, reverse=False)
 
     @operation
-    def pop_max(self, n: int = 1, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Scored]]:
+    def pop_max(self, n: int = 1, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Scored[E]]]:
         """Remove and return (member, score) for up to `n` members with the highest scores, highest first.
 
         `timeout_s` and the limits are as for `pop_min`.
@@ -140,7 +141,7 @@ class SortedSetOperations(CollectionOperations):
         return self._pop_end(n, timeout_s, reverse=True)
 
     @operation
-    def score(self, member: Element) -> Plan[Any]:
+    def score(self, member: E) -> Plan[Any]:
         """Return the score of `member`, or None if it is not in the set.
 
         >>> kv.sorted_set("scores").score("nobody")
@@ -148,7 +149,7 @@ class SortedSetOperations(CollectionOperations):
         return self._plan("score", _member(member))
 
     @operation
-    def contains(self, member: Element) -> Generator[Step, Any, bool]:
+    def contains(self, member: E) -> Generator[Step, Any, bool]:
         """Return True if `member` is in the set, as `member in scores` does.
 
         >>> kv.sorted_set("scores").contains("nobody")
@@ -157,7 +158,7 @@ class SortedSetOperations(CollectionOperations):
         return (yield from self._call("score", _member(member))) is not None
 
     @operation
-    def top(self, n: int) -> Generator[Step, Any, list[Scored]]:
+    def top(self, n: int) -> Generator[Step, Any, list[Scored[E]]]:
         """Return (member, score) for the `n` members with the highest scores, highest first.
 
         >>> new = kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
@@ -167,7 +168,7 @@ class SortedSetOperations(CollectionOperations):
         return self._read(by_rank(0, checked_count(n, "n"), True))
 
     @operation
-    def rank(self, member: Element, *, reverse: bool = False) -> Plan[int | None]:
+    def rank(self, member: E, *, reverse: bool = False) -> Plan[int | None]:
         """Return how many members come before `member`, or None if it is not in the set.
 
         The member with the lowest score has rank 0, as in Redis. If `reverse` is true, the member with the highest
@@ -182,7 +183,7 @@ class SortedSetOperations(CollectionOperations):
     @operation
     def range_by_rank(
         self, start: int | None = None, stop: int | None = None, *, reverse: bool = False
-    ) -> Generator[Step, Any, list[Scored]]:
+    ) -> Generator[Step, Any, list[Scored[E]]]:
         """Return (member, score) for the ranks of the slice `start:stop`. `reverse` is as for `rank`.
 
         >>> new = kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
@@ -202,7 +203,7 @@ class SortedSetOperations(CollectionOperations):
         offset: int = 0,
         exclude_low: bool = False,
         exclude_high: bool = False,
-    ) -> Generator[Step, Any, list[Scored]]:
+    ) -> Generator[Step, Any, list[Scored[E]]]:
         """Return (member, score) for the members with `low <= score <= high`, lowest first unless `reverse`.
 
         Skip the first `offset`, and return at most `limit`. `exclude_low` and `exclude_high` turn `<=` into `<`.
@@ -216,15 +217,15 @@ class SortedSetOperations(CollectionOperations):
     @operation
     def range_by_member(
         self,
-        low: Element | None = None,
-        high: Element | None = None,
+        low: E | None = None,
+        high: E | None = None,
         *,
         reverse: bool = False,
         limit: int | None = None,
         offset: int = 0,
         exclude_low: bool = False,
         exclude_high: bool = False,
-    ) -> Generator[Step, Any, list[Scored]]:
+    ) -> Generator[Step, Any, list[Scored[E]]]:
         """Return (member, score) for the members with `low <= member <= high`, in the order of the members.
 
         The scores do not affect the order. The other arguments are as for `range_by_score`.
@@ -253,12 +254,7 @@ class SortedSetOperations(CollectionOperations):
 
     @operation
     def count_by_member(
-        self,
-        low: Element | None = None,
-        high: Element | None = None,
-        *,
-        exclude_low: bool = False,
-        exclude_high: bool = False,
+        self, low: E | None = None, high: E | None = None, *, exclude_low: bool = False, exclude_high: bool = False
     ) -> Plan[int]:
         """Return the number of members with `low <= member <= high`. The arguments are as for `range_by_member`.
 
@@ -301,12 +297,7 @@ class SortedSetOperations(CollectionOperations):
 
     @operation
     def remove_by_member(
-        self,
-        low: Element | None = None,
-        high: Element | None = None,
-        *,
-        exclude_low: bool = False,
-        exclude_high: bool = False,
+        self, low: E | None = None, high: E | None = None, *, exclude_low: bool = False, exclude_high: bool = False
     ) -> Generator[Step, Any, int]:
         """Remove the members with `low <= member <= high`, and return how many were removed.
 
@@ -374,7 +365,7 @@ class SortedSetOperations(CollectionOperations):
         return int(total)
 
 
-class SortedSet(SortedSetOperations, Blocking):
+class SortedSet(SortedSetOperations[E], Blocking):
     """A set with a score for each member, stored under one key. Members are str, bytes or numbers.
 
     It supports `len()`, `in`, and iteration over the members from the lowest score on.
@@ -386,23 +377,23 @@ class SortedSet(SortedSetOperations, Blocking):
     (True, 2, ['bob', 'ada'])
     """
 
-    def __contains__(self, member: Element) -> bool:
+    def __contains__(self, member: E) -> bool:
         return self.contains(member)
 
     def __len__(self) -> int:
         return self.length()
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[E]:
         return ScoreLoop(self, self._members).iterator()
 
 
-class AsyncSortedSet(SortedSetOperations, Awaiting):
+class AsyncSortedSet(SortedSetOperations[E], Awaiting):
     """A `SortedSet` whose methods are coroutines. `async for` iterates over its members.
 
     A pop that is cancelled lets its request finish, and puts back the members that have not been added again.
     """
 
-    def __aiter__(self) -> AsyncIterator[Any]:
+    def __aiter__(self) -> AsyncIterator[E]:
         return ScoreLoop(self, self._members).async_iterator()
 
 

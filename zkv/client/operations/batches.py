@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
 from itertools import repeat
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from zkv.client.arguments import check_atomic_options, checked_key, checked_keys, checked_ttl_ms, read_op
 from zkv.client.contention.shared import SharedState
 from zkv.client.namespaces import stored_key
 from zkv.client.operations.keys import KeyOperations
 from zkv.client.plans import FetchMap, Many, One, Plan, Procedure, Step, operation
-from zkv.client.results import DeleteResult, Key, PutResult
+from zkv.client.results import AckLevel, DeleteResult, Key, PutResult, ReadMode
 from zkv.client.transactions.coordinator import execute_atomically
 from zkv.client.transactions.view import read_atomically
 from zkv.client.translate import call_error, error_of, rejection_of
@@ -22,6 +22,9 @@ from zkv.core.durations import Duration
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import UsageError, ZkvError
 from zkv.values import Encoding
+
+if TYPE_CHECKING:
+    from zkv.client import signatures
 
 
 class Operations(KeyOperations):
@@ -35,7 +38,7 @@ class Operations(KeyOperations):
     _clean_up: Callable[[Procedure[None]], object]
     _timeout_ms: Callable[[Duration | None], float]
 
-    @operation
+    @cast("signatures.Mput", operation)
     def mput(
         self,
         items: Mapping[str, Any] | Mapping[bytes, Any] | Mapping[tuple[Any, ...], Any] | Mapping[Key, Any],
@@ -43,7 +46,7 @@ class Operations(KeyOperations):
         ttl_s: Duration | None = None,
         return_exceptions: bool = False,
         timeout_s: Duration | None = None,
-        ack: str | None = None,
+        ack: AckLevel | None = None,
         atomic: bool = False,
     ) -> Plan[list[PutResult]]:
         """Store all `items` and return a list of their `PutResult`s, in the order of `items`.
@@ -93,7 +96,7 @@ class Operations(KeyOperations):
         default: Any = None,
         *,
         return_exceptions: bool = False,
-        read: str | None = None,
+        read: ReadMode | None = None,
         timeout_s: Duration | None = None,
         atomic: bool = False,
     ) -> Plan[list[Any]]:
@@ -123,14 +126,14 @@ class Operations(KeyOperations):
             return _or_errors(read_together(self._timeout_ms(timeout_s)), len(checked), return_exceptions)
         return Many(self._read if read is None else read_op(read), checked, finish, timeout_s=timeout_s)
 
-    @operation
+    @cast("signatures.Mdelete", operation)
     def mdelete(
         self,
         keys: Sequence[Key],
         *,
         return_exceptions: bool = False,
         timeout_s: Duration | None = None,
-        ack: str | None = None,
+        ack: AckLevel | None = None,
     ) -> Many[list[DeleteResult]]:
         """Delete all `keys` and return a list of their `DeleteResult`s, in the same order.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from math import isfinite
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from zkv.client.arguments import (
     ack_level,
@@ -20,7 +20,7 @@ from zkv.client.arguments import (
 )
 from zkv.client.operations.hints import MethodHints
 from zkv.client.plans import One, operation
-from zkv.client.results import DeleteResult, Entry, Key, PutResult
+from zkv.client.results import AckLevel, DeleteResult, Entry, Key, PutResult, ReadMode
 from zkv.client.translate import cannot_increment, check_status, kind_name, live_version, seconds_left
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
@@ -29,6 +29,9 @@ from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
 from zkv.values import Encoding
+
+if TYPE_CHECKING:
+    from zkv.client import signatures
 
 
 class KeyOperations(MethodHints):
@@ -41,7 +44,7 @@ class KeyOperations(MethodHints):
 
     @operation
     def get(
-        self, key: Key, default: Any = None, *, read: str | None = None, timeout_s: Duration | None = None
+        self, key: Key, default: Any = None, *, read: ReadMode | None = None, timeout_s: Duration | None = None
     ) -> One[Any]:
         """Return the value of `key`, or `default` if the key does not exist.
 
@@ -60,7 +63,7 @@ class KeyOperations(MethodHints):
         return One(self._read if read is None else read_op(read), checked_key(key), finish, timeout_s=timeout_s)
 
     @operation
-    def entry(self, key: Key, *, read: str | None = None, timeout_s: Duration | None = None) -> One[Entry | None]:
+    def entry(self, key: Key, *, read: ReadMode | None = None, timeout_s: Duration | None = None) -> One[Entry | None]:
         """Return the `Entry` of `key` (value, version and replying server), or None if the key does not exist.
 
         >>> put = kv.put("color", "green")
@@ -79,7 +82,7 @@ class KeyOperations(MethodHints):
         return One(self._read if read is None else read_op(read), checked_key(key), finish, timeout_s=timeout_s)
 
     @operation
-    def exists(self, key: Key, *, read: str | None = None, timeout_s: Duration | None = None) -> One[bool]:
+    def exists(self, key: Key, *, read: ReadMode | None = None, timeout_s: Duration | None = None) -> One[bool]:
         """Return True if `key` exists. The value is not transferred, unless it is small and the client caches it.
 
         In every read mode except "cached", the key's primary answers.
@@ -132,7 +135,7 @@ class KeyOperations(MethodHints):
         ttl_s: Duration | None = None,
         keep_ttl: bool = False,
         timeout_s: Duration | None = None,
-        ack: str | None = None,
+        ack: AckLevel | None = None,
     ) -> One[PutResult | None]:
         """Store `value` under `key` and return a `PutResult`.
 
@@ -176,7 +179,7 @@ class KeyOperations(MethodHints):
             ttl_ms=checked_ttl_ms(ttl_s),
         )
 
-    put = operation(_put)
+    put = cast("signatures.Put", operation)(_put)
 
     @operation
     def cas(
@@ -187,7 +190,7 @@ class KeyOperations(MethodHints):
         version: int,
         ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
-        ack: str | None = None,
+        ack: AckLevel | None = None,
     ) -> One[PutResult | None]:
         """Compare and swap: store `value` only if `key` still has `version`.
 
@@ -214,7 +217,7 @@ class KeyOperations(MethodHints):
         *,
         ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
-        ack: str | None = None,
+        ack: AckLevel | None = None,
     ) -> One[Any]:
         """Store `value` under `key` and return the previous value, or `default` if the key did not exist.
 
@@ -246,7 +249,7 @@ class KeyOperations(MethodHints):
         )
 
     def _delete(
-        self, key: Key, *, if_version: int | None = None, timeout_s: Duration | None = None, ack: str | None = None
+        self, key: Key, *, if_version: int | None = None, timeout_s: Duration | None = None, ack: AckLevel | None = None
     ) -> One[DeleteResult | None]:
         """Delete `key` and return a `DeleteResult`, which is true if the key existed.
 
@@ -273,9 +276,9 @@ class KeyOperations(MethodHints):
             op, operand = operations.DELETE_IF_VERSION, checked_version(if_version)
         return One(op, checked_key(key), finish, operand=operand, timeout_s=timeout_s, ack=self._ack_level(ack))
 
-    delete = operation(_delete)
+    delete = cast("signatures.Delete", operation)(_delete)
 
-    @operation
+    @cast("signatures.Incr", operation)
     def incr(
         self,
         key: Key,
@@ -285,8 +288,8 @@ class KeyOperations(MethodHints):
         if_present: bool = False,
         as_integer: bool = False,
         timeout_s: Duration | None = None,
-        ack: str | None = None,
-    ) -> One[Any]:
+        ack: AckLevel | None = None,
+    ) -> One[float | None]:
         """Atomically add `by` to the number under `key` and return the sum. A missing key counts as 0.
 
         An existing key keeps its expiry; `ttl_s` applies only if this call creates the key. If `if_present` is true, a
@@ -341,7 +344,7 @@ class KeyOperations(MethodHints):
 
     @operation
     def append(
-        self, key: Key, piece: str | bytes, *, timeout_s: Duration | None = None, ack: str | None = None
+        self, key: Key, piece: str | bytes, *, timeout_s: Duration | None = None, ack: AckLevel | None = None
     ) -> One[int]:
         """Append `piece` to the str or bytes under `key` and return the new length. A missing key counts as empty.
 
@@ -363,7 +366,7 @@ class KeyOperations(MethodHints):
 
     @operation
     def touch(
-        self, key: Key, ttl_s: Duration, *, timeout_s: Duration | None = None, ack: str | None = None
+        self, key: Key, ttl_s: Duration, *, timeout_s: Duration | None = None, ack: AckLevel | None = None
     ) -> One[PutResult | None]:
         """Set `key` to expire `ttl_s` seconds from now. Return a `PutResult`, or None if the key does not exist.
 
@@ -378,7 +381,9 @@ class KeyOperations(MethodHints):
         return self._touch(key, checked_ttl_ms(ttl_s, required=True), timeout_s, ack)
 
     @operation
-    def persist(self, key: Key, *, timeout_s: Duration | None = None, ack: str | None = None) -> One[PutResult | None]:
+    def persist(
+        self, key: Key, *, timeout_s: Duration | None = None, ack: AckLevel | None = None
+    ) -> One[PutResult | None]:
         """Remove the expiry of `key`. Return a `PutResult`, or None if the key does not exist.
 
         The key keeps its value and gets a new version.
@@ -407,7 +412,7 @@ class KeyOperations(MethodHints):
 
     _numbers: Encoding
 
-    def _touch(self, key: Key, ttl_ms: int, timeout_s: Duration | None, ack: str | None) -> One[PutResult | None]:
+    def _touch(self, key: Key, ttl_ms: int, timeout_s: Duration | None, ack: AckLevel | None) -> One[PutResult | None]:
         def finish(reply: OpResult, shard_map: ShardMap) -> PutResult | None:
             return _write_result(reply, key, shard_map)
 
@@ -420,7 +425,7 @@ class KeyOperations(MethodHints):
         error.outcome_unknown, error.former = True, decode_again
         error.add_note("The new value was stored. Call error.former() to try decoding the old value again.")
 
-    def _ack_level(self, ack: str | None) -> int:
+    def _ack_level(self, ack: AckLevel | None) -> int:
         return self._ack if ack is None else ack_level(ack)
 
 

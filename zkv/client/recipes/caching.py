@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from zkv.client.plans import Awaiting, FullClient, Protected, Step
 from zkv.client.recipes.background import repeat
@@ -28,6 +28,7 @@ from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable, UsageError,
 from zkv.values.evolution import decode_without_defaults
 
 P = ParamSpec("P")
+Q = ParamSpec("Q")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
@@ -44,6 +45,19 @@ class Cached(Protocol[P, T_co]):
     """A function decorated with `Client.cached`. `forget` takes the same arguments and removes the cached result."""
 
     def __call__(self, *arguments: P.args, **named: P.kwargs) -> T_co: ...
+    def forget(self, *arguments: P.args, **named: P.kwargs) -> Any: ...
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Self: ...
+    @overload
+    def __get__(self: Cached[Concatenate[T, Q], object], instance: T, owner: type, /) -> CachedMethod[Q, P, T_co]: ...
+    @overload
+    def __get__(self, instance: object, owner: type, /) -> Self: ...
+
+
+class CachedMethod(Protocol[Q, P, T_co]):
+    """A cached method that is bound to an instance. Its `forget` is not bound, and takes the instance too."""
+
+    def __call__(self, *arguments: Q.args, **named: Q.kwargs) -> T_co: ...
     def forget(self, *arguments: P.args, **named: P.kwargs) -> Any: ...
 
 

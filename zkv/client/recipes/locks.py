@@ -38,6 +38,7 @@ from zkv.client.recipes.lock_lease import MAX_POLL_S, LockLease
 from zkv.client.recipes.lock_line import LockLine
 from zkv.client.recipes.lock_state import HolderTurn
 from zkv.client.recipes.waits import checked_wait_s
+from zkv.client.results import MaybeNone
 from zkv.core.durations import Duration, seconds
 from zkv.errors import TimedOut, UsageError, ZkvError
 from zkv.runtime.clock import now_s
@@ -55,7 +56,7 @@ class LockOperations(LockLease):
     """The implementation that `Lock` and `AsyncLock` share."""
 
     @property
-    def token(self) -> int | None:
+    def token(self) -> int | MaybeNone:
         """The fencing token, which is greater than that of every previous holder.
 
         It is None before the lock is acquired, and after it has been released or found to be lost. It stays set when

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.arguments import checked_prefix
 from zkv.client.plans import Blocking
+from zkv.client.results import K, V
 from zkv.client.scan import Scan
 from zkv.core.keys import TupleKey
 from zkv.core.protocol import wire
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 _ABSENT: Final = object()
 
 
-class Map(MutableMapping[Any, Any]):
+class Map(MutableMapping[K, V]):
     """A `MutableMapping` of the keys that begin with `prefix`. Its keys do not include the prefix.
 
     With a str prefix its keys are str. With a tuple prefix they are tuples of the remaining elements.
@@ -50,34 +51,35 @@ class Map(MutableMapping[Any, Any]):
         self._key_type: type = str if isinstance(prefix, str) else tuple
         self.prefix: Any = prefix
 
-    def __getitem__(self, key: Any) -> Any:
-        value = self.client.get(self._full_key(key), _ABSENT)
+    def __getitem__(self, key: K) -> V:
+        value: V = self.client.get(self._full_key(key), _ABSENT)
         if value is _ABSENT:
             raise KeyError(key)
         return value
 
-    def __setitem__(self, key: Any, value: Any) -> None:
+    def __setitem__(self, key: K, value: V) -> None:
         self.client.put(self._full_key(key), value)
 
-    def __delitem__(self, key: Any) -> None:
+    def __delitem__(self, key: K) -> None:
         if not self.client.delete(self._full_key(key)).existed:
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
         return isinstance(key, self._key_type) and self.client.exists(self._full_key(key))
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[K]:
         prefix_length = len(self.prefix)
         scan = Scan(wire.SCAN_KEYS, checked_prefix(self.prefix))
         while not scan.done:
             for page in self.client._next_pages(scan):
-                for key in page.user_keys:
+                keys: Iterable[Any] = page.user_keys
+                for key in keys:
                     yield key[prefix_length:]
 
     def __len__(self) -> int:
         return self.client.count(self.prefix)
 
-    def items(self) -> ItemsView[Any, Any]:
+    def items(self) -> ItemsView[K, V]:
         """Return a view of the (key, value) pairs. Iterating over it fetches one page at a time.
 
         >>> users = Map(kv, "user:")
@@ -87,7 +89,7 @@ class Map(MutableMapping[Any, Any]):
         """
         return _Items(self)
 
-    def values(self) -> ValuesView[Any]:
+    def values(self) -> ValuesView[V]:
         """Return a view of the values. Iterating over it fetches one page at a time.
 
         >>> users = Map(kv, "user:")
@@ -100,7 +102,7 @@ class Map(MutableMapping[Any, Any]):
     def __repr__(self) -> str:
         return f"Map({self.client!r}, {self.prefix!r})"
 
-    def setdefault(self, key: Any, default: Any = None) -> Any:
+    def setdefault(self, key: K, default: Any = None) -> V | Any:
         """Return the value of `key`. If the key does not exist, atomically store and return `default`.
 
         >>> users = Map(kv, "user:")
@@ -114,7 +116,7 @@ class Map(MutableMapping[Any, Any]):
             if self.client.put(self._full_key(key), default, if_absent=True) is not None:
                 return default
 
-    def pop(self, key: Any, default: Any = _ABSENT) -> Any:
+    def pop(self, key: K, default: Any = _ABSENT) -> V | Any:
         """Atomically remove `key` and return its value. If several clients pop the same key, only one gets the value.
 
         If the key does not exist, return `default`, or raise KeyError if no default is given.
@@ -134,7 +136,7 @@ class Map(MutableMapping[Any, Any]):
                 return entry.value
 
     def update(  # type: ignore[override]  # positional, as in dict
-        self, other: Mapping[Any, Any] | Iterable[tuple[Any, Any]] = (), /, **more: Any
+        self, other: Mapping[K, V] | Iterable[tuple[K, V]] = (), /, **more: V
     ) -> None:
         """Store the given items in one batch, as `Client.mput` does. Each write is atomic, but the batch is not.
 
@@ -143,7 +145,7 @@ class Map(MutableMapping[Any, Any]):
         >>> sorted(users.items()), kv.get("user:alan")
         ([('ada', 1815), ('alan', 1912)], 1912)
         """
-        items = dict(other, **more)
+        items = dict(other) | more
         self.client.mput({self._full_key(key): value for key, value in items.items()})
 
     def clear(self) -> None:

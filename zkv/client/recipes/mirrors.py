@@ -19,6 +19,7 @@ from zkv.client.recipes.background import repeat
 from zkv.client.recipes.change_feed import ChangeFeed, Changes
 from zkv.client.recipes.forks import PerProcess, Process, this_process
 from zkv.client.recipes.waits import checked_wait_s
+from zkv.client.results import V_co
 from zkv.client.translate import listed_values
 from zkv.core.durations import Duration, seconds
 from zkv.errors import AccessDenied, ClosedError, TimedOut, UsageError, ZkvError
@@ -31,7 +32,7 @@ CONFIRM_S: Final = 2.0
 """The interval at which a mirror catches up explicitly, because a watch cannot tell a quiet node from a failed one."""
 
 
-class MirrorOperations(Mapping[str, Any]):
+class MirrorOperations(Mapping[str, V_co]):
     """The implementation that `Mirror` and `AsyncMirror` share."""
 
     def __init__(self, client: FullClient, prefix: str) -> None:
@@ -49,7 +50,7 @@ class MirrorOperations(Mapping[str, Any]):
         """The process whose thread or task updates the mirror. A forked child starts its own on its first read."""
         self._starting = PerProcess(threading.Lock)
 
-    def __getitem__(self, key: str) -> Any:
+    def __getitem__(self, key: str) -> V_co:
         return self._values[key] if self._running_in == this_process() else self._current_values()[key]
 
     def __iter__(self) -> Iterator[str]:
@@ -58,7 +59,7 @@ class MirrorOperations(Mapping[str, Any]):
     def __len__(self) -> int:
         return len(self._current_values())
 
-    def items(self) -> ItemsView[str, Any]:
+    def items(self) -> ItemsView[str, V_co]:
         """Return a view of a snapshot of the mirror. Later changes do not affect it.
 
         >>> with kv.mirror("config:") as config:
@@ -67,7 +68,7 @@ class MirrorOperations(Mapping[str, Any]):
         """
         return self._current_values().copy().items()
 
-    def values(self) -> ValuesView[Any]:
+    def values(self) -> ValuesView[V_co]:
         return self._current_values().copy().values()
 
     values.__doc__ = items.__doc__
@@ -131,7 +132,7 @@ class MirrorOperations(Mapping[str, Any]):
         """
         self._running_in, self._is_closed = None, True
 
-    def _current_values(self) -> dict[str, Any]:
+    def _current_values(self) -> dict[str, V_co]:
         if self._is_closed:
             raise ClosedError("this mirror or its client is closed")
         if self._running_in != this_process():
@@ -197,7 +198,7 @@ def _follow(mirror_ref: weakref.ref[MirrorOperations], feed: ChangeFeed) -> Gene
     return True
 
 
-class Mirror(MirrorOperations, Blocking):
+class Mirror(MirrorOperations[V_co], Blocking):
     """A read-only mapping that a background thread keeps up to date. Its keys do not include the prefix.
 
     Reads are local and send no request. The mirror lags slightly behind the cluster, and different keys may lag by
@@ -218,7 +219,7 @@ class Mirror(MirrorOperations, Blocking):
         self.close()
 
 
-class AsyncMirror(MirrorOperations, Awaiting):
+class AsyncMirror(MirrorOperations[V_co], Awaiting):
     """A `Mirror` that a background task keeps up to date. Use it with `async with`. Only `wait_for` is a coroutine."""
 
     async def __aenter__(self) -> Self:

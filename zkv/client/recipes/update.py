@@ -9,13 +9,13 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Generator
 from copy import deepcopy
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from zkv.client.arguments import ack_level, checked_key, checked_ttl_ms
 from zkv.client.contention.shared import SharedState
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import Committer, Many, One, Pause, Procedure, Step, operation
-from zkv.client.results import Key, StoredKey
+from zkv.client.results import AckLevel, Key, StoredKey
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Coordinator
 from zkv.client.transactions.footprint import Footprint, size_on_wire
@@ -31,6 +31,9 @@ from zkv.runtime.client.debug_log import debug
 from zkv.runtime.clock import now_ms
 from zkv.values import Encoding
 from zkv.values.codes import short
+
+if TYPE_CHECKING:
+    from zkv.client import signatures
 
 FIRST_BACKOFF_MS: Final = 1.0
 MAX_BACKOFF_MS: Final = 64.0
@@ -62,7 +65,7 @@ class UpdateOperations:
     _ack: int
     _timeout_ms: Callable[[Duration | None], float]
 
-    @operation
+    @cast("signatures.Update", operation)
     def update(
         self,
         key: Key,
@@ -71,7 +74,7 @@ class UpdateOperations:
         *,
         ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
-        ack: str | None = None,
+        ack: AckLevel | None = None,
     ) -> Generator[Step, Any, Any]:
         """Atomically replace the value of `key` with `function(value)`, and return the new value.
 

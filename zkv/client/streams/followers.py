@@ -14,13 +14,13 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Generator
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, cast
 
 from zkv.client.collections.base import checked_wait_s
 from zkv.client.collections.calls import versioned_call_plan
 from zkv.client.plans import Awaiting, Blocking, Pause, Procedure, Step, bind_operations, operation
 from zkv.client.polling.interests import Alarm, Change, wait_for
-from zkv.client.results import StoredKey
+from zkv.client.results import StoredKey, V
 from zkv.client.streams.ids import StreamEntry, StreamId, id_text
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
@@ -30,6 +30,7 @@ from zkv.errors import ClosedError, EntriesLost, TimedOut, Unavailable, UsageErr
 from zkv.runtime.clock import now_s
 
 if TYPE_CHECKING:
+    from zkv.client import signatures
     from zkv.client.collections.base import CollectionOwner
     from zkv.client.plans import WaitingClient
 
@@ -60,7 +61,7 @@ class _Waiter:
     __slots__ = ("__weakref__",)
 
 
-class FollowerOperations:
+class FollowerOperations(Generic[V]):
     """The implementation that `Follower` and `AsyncFollower` share."""
 
     def __init__(
@@ -97,8 +98,8 @@ class FollowerOperations:
             raise UsageError("this follower has not started: enter it with `async with`, or await it")
         return id_text(self._position)
 
-    @operation
-    def poll(self, timeout_s: Duration | None = None) -> Generator[Step, Any, StreamEntry | None]:
+    @cast("signatures.Poll", operation)
+    def poll(self, timeout_s: Duration | None = None) -> Generator[Step, Any, StreamEntry[V] | None]:
         """Return the next entry, or None if none arrives within `timeout_s` seconds. By default, wait indefinitely.
 
         Raises EntriesLost if entries were removed before they were read, and ClosedError after `close`.
@@ -266,7 +267,7 @@ class FollowerOperations:
         return error
 
 
-class Follower(FollowerOperations, Blocking):
+class Follower(FollowerOperations[V], Blocking):
     """The entries of a stream as they are added. It is a blocking iterator and a context manager.
 
     It runs in the thread that asks for entries, and only one thread may do so at a time. Any thread may close it.
@@ -280,7 +281,7 @@ class Follower(FollowerOperations, Blocking):
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> StreamEntry:
+    def __next__(self) -> StreamEntry[V]:
         if (entry := self._pop_entry() or self._next_entry()) is None:
             raise StopIteration
         return entry
@@ -292,7 +293,7 @@ class Follower(FollowerOperations, Blocking):
         self.close()
 
 
-class AsyncFollower(FollowerOperations, Awaiting):
+class AsyncFollower(FollowerOperations[V], Awaiting):
     """A `Follower` for `async for`. It starts when it is entered or awaited, or else when it is asked for an entry.
 
     Cancelling a task that waits for an entry loses none.
@@ -301,7 +302,7 @@ class AsyncFollower(FollowerOperations, Awaiting):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> StreamEntry:
+    async def __anext__(self) -> StreamEntry[V]:
         if (entry := self._pop_entry() or await self._next_entry()) is None:
             raise StopAsyncIteration
         return entry

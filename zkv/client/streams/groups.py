@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Generator, Sequence
 from contextlib import suppress
 from itertools import compress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self
 
 from xxhash import xxh3_128_hexdigest
 
@@ -27,7 +27,7 @@ from zkv.client.plans import Awaiting, Blocking, FullClient, One, Procedure, Ste
 from zkv.client.polling.interests import Item, wait_for
 from zkv.client.recipes.queues.job import Job, JobSource, checked_jobs
 from zkv.client.recipes.queues.worker import AwaitingWorker, BlockingWorker, WorkerOperations
-from zkv.client.results import StoredKey
+from zkv.client.results import StoredKey, V
 from zkv.client.streams.ids import id_text
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
@@ -68,7 +68,7 @@ class _Sighting(NamedTuple):
         return self.first <= generation <= self.last
 
 
-class GroupOperations(WorkerOperations):
+class GroupOperations(WorkerOperations[V]):
     """The implementation that `Group` and `AsyncGroup` share."""
 
     def __init__(
@@ -112,7 +112,7 @@ class GroupOperations(WorkerOperations):
         return counts_of(GroupCounts(*(yield from self._call_existing("counts"))))
 
     @operation
-    def dead(self, most: int = 100) -> Generator[Step, Any, list[Job]]:
+    def dead(self, most: int = 100) -> Generator[Step, Any, list[Job[V]]]:
         """Return a list of up to `most` dead letters, which are entries that have used all their attempts.
 
         A dead letter stays until it is passed to `done` or `revive`, or until its entry is removed from the stream.
@@ -237,7 +237,7 @@ class GroupOperations(WorkerOperations):
         return list(compress(jobs, held or ()))
 
 
-class Group(GroupOperations, BlockingWorker):
+class Group(GroupOperations[V], BlockingWorker[V]):
     """A consumer group of a stream. Iterating over it takes one entry after another as a `Job`, indefinitely.
 
     Use it like a `WorkQueue`: run each job in a `with job` block, and catch exceptions outside that block. Threads may
@@ -256,7 +256,7 @@ class Group(GroupOperations, BlockingWorker):
     """
 
 
-class AsyncGroup(GroupOperations, AwaitingWorker):
+class AsyncGroup(GroupOperations[V], AwaitingWorker[V]):
     """A `Group` for use with `await` and `async for`. A cancelled `take` releases the jobs that it has claimed.
 
     The group is created when this object is awaited or entered with `async with`. Otherwise it is created at its first
@@ -304,7 +304,7 @@ class AsyncGroup(GroupOperations, AwaitingWorker):
         pass
 
 
-class TransactionGroupOperations:
+class TransactionGroupOperations(Generic[V]):
     """The implementation that `TransactionGroup` and `AsyncTransactionGroup` share."""
 
     def __init__(self, transaction: Any, key: StoredKey, name: str) -> None:
@@ -324,7 +324,7 @@ class TransactionGroupOperations:
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     @operation
-    def done(self, *jobs: Job) -> Generator[Step, Any, None]:
+    def done(self, *jobs: Job[V]) -> Generator[Step, Any, None]:
         """Complete the given jobs when the transaction commits.
 
         If one of them has been completed, released or taken by another worker, or if the group no longer exists,
@@ -347,7 +347,7 @@ class TransactionGroupOperations:
             yield from self._owner._call_collection(self._key, call, is_blind=True)
 
 
-class TransactionGroup(TransactionGroupOperations, Blocking):
+class TransactionGroup(TransactionGroupOperations[V], Blocking):
     """A consumer group within a transaction. It can only complete jobs that were taken outside the transaction.
 
     >>> kv.transact(lambda tx: tx.stream("orders").group("billing").name)
@@ -355,7 +355,7 @@ class TransactionGroup(TransactionGroupOperations, Blocking):
     """
 
 
-class AsyncTransactionGroup(TransactionGroupOperations, Awaiting):
+class AsyncTransactionGroup(TransactionGroupOperations[V], Awaiting):
     """A `TransactionGroup` whose `done` is a coroutine."""
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple
 
+from zkv.client.results import V_co
 from zkv.core.protocol.streams import MS_BYTES, ZERO_ID, pack_id, unpack_id
 from zkv.errors import UsageError
 from zkv.values.codes import short
@@ -47,7 +48,7 @@ class StreamId(str):
         return packed_id(self) >= packed_id(other) if isinstance(other, str) else NotImplemented
 
 
-class StreamEntry(NamedTuple):
+class StreamEntry(NamedTuple, Generic[V_co]):
     """An entry of a stream.
 
     >>> kv.stream("chat").add("hello", id="5-0"), kv.stream("chat").read()
@@ -55,7 +56,7 @@ class StreamEntry(NamedTuple):
     """
 
     id: StreamId
-    value: Any
+    value: V_co
 
 
 def id_text(packed: bytes) -> StreamId:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Sequence
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, Generic, TypeVar, cast
 
 from zkv.client.arguments import checked_ttl_ms
 from zkv.client.collections.base import CollectionOperations, CollectionOwner, bind, checked_wait_s
@@ -11,7 +11,7 @@ from zkv.client.collections.calls import CollectionCalls, versioned_call_plan
 from zkv.client.collections.elements import checked_count
 from zkv.client.plans import Awaiting, Blocking, FullClient, Plan, Procedure, Step, operation
 from zkv.client.polling.interests import Change
-from zkv.client.results import Key
+from zkv.client.results import Key, V
 from zkv.client.streams.followers import AsyncFollower, Follower, FollowerOperations
 from zkv.client.streams.groups import UNAWAITED, AsyncGroup, AsyncTransactionGroup, Group, TransactionGroup, counts_of
 from zkv.client.streams.ids import StreamEntry, StreamId, id_text, packed_id, packed_new_id
@@ -35,7 +35,7 @@ def _checked_max_age_ms(max_age_s: Duration | None) -> int:
         raise UsageError(str(error).replace("ttl_s", "max_age_s")) from None
 
 
-class StreamOperations(CollectionOperations):
+class StreamOperations(CollectionOperations, Generic[V]):
     """The operations that `Stream` and `AsyncStream` share."""
 
     _PREFIX = "stream"
@@ -49,7 +49,7 @@ class StreamOperations(CollectionOperations):
         self._max_age_ms = _checked_max_age_ms(max_age_s)
 
     @operation
-    def add(self, value: Any, *, id: str | None = None) -> Plan[StreamId]:
+    def add(self, value: V, *, id: str | None = None) -> Plan[StreamId]:
         """Add an entry with `value`, and return its id.
 
         By default, the stream's primary assigns the id. In a transaction it does so at the commit, and the method
@@ -68,7 +68,7 @@ class StreamOperations(CollectionOperations):
 
     @operation
     def add_many(
-        self, values: Iterable[Any], *, ids: Iterable[str | None] | None = None
+        self, values: Iterable[V], *, ids: Iterable[str | None] | None = None
     ) -> Generator[Step, Any, list[StreamId]]:
         """Add an entry for each of `values`, and return a list of their ids.
 
@@ -119,7 +119,7 @@ class StreamOperations(CollectionOperations):
         before: str | None = None,
         reverse: bool = False,
         timeout_s: Duration | None = 0,
-    ) -> Generator[Step, Any, list[StreamEntry]]:
+    ) -> Generator[Step, Any, list[StreamEntry[V]]]:
         """Return a list of the entries whose ids are greater than `after` and less than `before`, oldest first.
 
         If `reverse` is true, the newest entry comes first. `limit` is the maximum number of entries, counted in that
@@ -279,7 +279,7 @@ class StreamOperations(CollectionOperations):
         return front_end(self._owner, self._key, position, from_start=from_start, max_age_ms=self._max_age_ms)
 
 
-class Stream(StreamOperations, Blocking):
+class Stream(StreamOperations[V], Blocking):
     """A log that is stored under one key. Iterating over it yields its current entries, and does not wait for more.
 
     `clear` deletes the stream together with its consumer groups and its settings. To keep those, use `trim(0)`.
@@ -290,7 +290,7 @@ class Stream(StreamOperations, Blocking):
     (2, ['b', 'c'])
     """
 
-    def follow(self, after: str | None = None, *, from_start: bool = False) -> Follower:
+    def follow(self, after: str | None = None, *, from_start: bool = False) -> Follower[V]:
         """Return a `Follower`, which yields the entries of the stream as they are added.
 
         By default, it yields only the entries that are added after this call. If `after` is an id, it starts with the
@@ -312,7 +312,7 @@ class Stream(StreamOperations, Blocking):
         hide_s: Duration = 30.0,
         tries: int | None = 5,
         backoff_s: Duration = 0.0,
-    ) -> Group:
+    ) -> Group[V]:
         """Return the consumer group called `name`, and create it if it does not exist. See docs/guide/groups.md.
 
         A new group gets the entries that are added after this call. If `from_start` is true, it also gets those that
@@ -337,14 +337,14 @@ class Stream(StreamOperations, Blocking):
     def __len__(self) -> int:
         return self.length()
 
-    def __iter__(self) -> Iterator[StreamEntry]:
+    def __iter__(self) -> Iterator[StreamEntry[V]]:
         yield from self._owner._run(self._read())
 
 
-class AsyncStream(StreamOperations, Awaiting):
+class AsyncStream(StreamOperations[V], Awaiting):
     """A `Stream` whose methods are coroutines, except `follow` and `group`. `async for` yields its present entries."""
 
-    def follow(self, after: str | None = None, *, from_start: bool = False) -> AsyncFollower:
+    def follow(self, after: str | None = None, *, from_start: bool = False) -> AsyncFollower[V]:
         """Return an `AsyncFollower`, which yields the entries of the stream as they are added.
 
         The arguments are those of `Stream.follow`. By default, the follower yields the entries that are added after it
@@ -367,7 +367,7 @@ class AsyncStream(StreamOperations, Awaiting):
         hide_s: Duration = 30.0,
         tries: int | None = 5,
         backoff_s: Duration = 0.0,
-    ) -> AsyncGroup:
+    ) -> AsyncGroup[V]:
         """Return the `AsyncGroup` called `name`. Await the result to create the group if it does not exist.
 
         The arguments are those of `Stream.group`. In a transaction, this method creates nothing, and returns an
@@ -387,7 +387,7 @@ class AsyncStream(StreamOperations, Awaiting):
         group = AsyncGroup(cast(FullClient, self._owner), self._key, name, from_start, hide_s, tries, backoff_s)
         return group._expect_await()
 
-    async def __aiter__(self) -> AsyncIterator[StreamEntry]:
+    async def __aiter__(self) -> AsyncIterator[StreamEntry[V]]:
         for entry in await self._owner._run(self._read()):
             yield entry
 

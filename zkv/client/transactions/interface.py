@@ -21,6 +21,7 @@ from zkv.client.plans import (
     Step,
     bind_operations,
     operation,
+    returns_coroutine,
 )
 from zkv.client.ranges import Bound, RangeRow, checked_interval, checked_limit, read_range
 from zkv.client.results import Entry, Key, StoredKey
@@ -110,7 +111,7 @@ class TransactionOperations(KeyOperations, TransactionView):
         stop: Bound = None,
         reverse: bool = False,
         limit: int | None = None,
-    ) -> Generator[Step, Any, list[Entry]]:
+    ) -> Generator[Step, Any, list[Entry[tuple[Any, ...]]]]:
         """Return entries in the order of their tuple keys. The arguments are those of `Client.range`.
 
         The transaction conflicts with every change within the keys that were examined, including an insert. An entry
@@ -310,6 +311,7 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         ttl_s: Duration | None = ...,
         keep_ttl: bool = ...,
     ) -> Coroutine[Any, Any, bool | None]: ...
+    @returns_coroutine
     def put(
         self,
         key: Key,
@@ -330,6 +332,7 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
     def delete(self, key: Key) -> Done: ...
     @overload
     def delete(self, key: Key, *, if_version: int | None) -> Coroutine[Any, Any, bool | None]: ...
+    @returns_coroutine
     def delete(self, key: Key, *, if_version: int | None = None) -> Any:
         """Delete `key`, if it exists, when the transaction commits. Without a condition, `await` is optional."""
         plan = self._buffer(self._delete(key, if_version=if_version))

@@ -156,7 +156,7 @@ class StreamFollowers:
     def _add(self, stream: _Stream, number: int) -> Procedure[None]:
         values = [self._new_value(stream) for _ in range(number)]
         try:
-            ids = yield from StreamOperations.add_many.plan(stream.handle(CLIENT), values)  # type: ignore[misc]
+            ids = yield from StreamOperations[str].add_many.plan(stream.handle(CLIENT), values)  # type: ignore[misc]
         except EXPECTED_ERRORS as error:
             self._not_added.update(() if error.outcome_unknown else values)
             return
@@ -170,7 +170,7 @@ class StreamFollowers:
             values.clear()
             for stream in self._rng.choices(self._streams, k=2):
                 values.append(self._new_value(stream))
-                yield from StreamOperations.add_many.plan(stream.handle(tx.operations), values[-1:])  # type: ignore[misc]
+                yield from StreamOperations[str].add_many.plan(stream.handle(tx.operations), values[-1:])  # type: ignore[misc]
             if self._rng.random() < 0.15:
                 self._not_added.update(values)
                 raise GaveUp

@@ -26,6 +26,7 @@ from zkv.text.key_lines import Key, is_quoted, key_text, keys_in
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from zkv import AckLevel, ReadMode
     from zkv.client import DeleteResult, PutResult
 
 _PAIR: Final = re.compile(r"([^=]*)=(.*)", re.DOTALL)
@@ -72,7 +73,7 @@ def _collect_keys(context: ClientContext, options: dict[str, Any]) -> list[Key]:
 @type_option()
 @ack_option
 def mput(
-    ctx: click.Context, /, pairs: tuple[str, ...], ttl_s: float | None, kind: str, ack: str | None, **options: Any
+    ctx: click.Context, /, pairs: tuple[str, ...], ttl_s: float | None, kind: str, ack: AckLevel | None, **options: Any
 ) -> None:
     """Store several values, and print a line for each key."""
     context = ClientContext(ctx, options)
@@ -101,7 +102,7 @@ def mput(
 @_key_arguments
 @verbose_option
 @read_option
-def mget(ctx: click.Context, /, verbose: bool, read: str | None, **options: Any) -> None:
+def mget(ctx: click.Context, /, verbose: bool, read: ReadMode | None, **options: Any) -> None:
     """Print several keys, their values and servers."""
     context = ClientContext(ctx, options)
     show_entries(context, _collect_keys(context, options), verbose, read)
@@ -118,7 +119,7 @@ Do not pass keys through xargs: it splits them at spaces and removes quotes and 
 """)
 @_key_arguments
 @ack_option
-def mdelete(ctx: click.Context, /, ack: str | None, **options: Any) -> None:
+def mdelete(ctx: click.Context, /, ack: AckLevel | None, **options: Any) -> None:
     """Delete several keys, and print a line for each key."""
     if quoted := next(filter(is_quoted, options["keys"]), None):  # taken literally, it would name another key
         raise click.UsageError(f"{quoted} is a quoted key from a listing: pipe the listing into `mdelete --stdin`")

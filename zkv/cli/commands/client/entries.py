@@ -15,6 +15,7 @@ from zkv.text.render import as_text, collection_text
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from zkv import ReadMode
     from zkv.client import Client, Entry
 
 _ITEM_CHARS: Final = 200
@@ -53,7 +54,7 @@ def _with_items(kv: Client, key: Key, result: Any, decode: Callable[[Any], Any])
     return result._replace(value=_Collection(KIND_NAMES[header.kind], header.length, items))
 
 
-def show_entries(context: ClientContext, keys: list[Key], verbose: bool, read: str | None) -> None:
+def show_entries(context: ClientContext, keys: list[Key], verbose: bool, read: ReadMode | None) -> None:
     """Read the keys and print a line for each. Exit with status 1 if one of them does not exist."""
     results: list[Any]
     found_all = True

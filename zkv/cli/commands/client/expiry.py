@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from zkv.cli.common.client_context import ClientContext, ack_option, exit_missing, key_argument, operation, ttl_option
 from zkv.text.key_lines import key_text
+
+if TYPE_CHECKING:
+    from zkv import AckLevel
 
 
 @operation("""\
@@ -16,7 +19,7 @@ from zkv.text.key_lines import key_text
 @key_argument
 @ttl_option(required=True, help="Expire the key this long from now.")
 @ack_option
-def touch(ctx: click.Context, /, key: str, ttl_s: float, ack: str | None, **options: Any) -> None:
+def touch(ctx: click.Context, /, key: str, ttl_s: float, ack: AckLevel | None, **options: Any) -> None:
     """Set the time to live of KEY without changing its value."""
     context = ClientContext(ctx, options)
     name = context.key(key)
@@ -33,7 +36,7 @@ def touch(ctx: click.Context, /, key: str, ttl_s: float, ack: str | None, **opti
 """)
 @key_argument
 @ack_option
-def persist(ctx: click.Context, /, key: str, ack: str | None, **options: Any) -> None:
+def persist(ctx: click.Context, /, key: str, ack: AckLevel | None, **options: Any) -> None:
     """Remove the time to live of KEY without changing its value."""
     context = ClientContext(ctx, options)
     name = context.key(key)

@@ -29,6 +29,7 @@ from zkv.text.render import as_text
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from zkv import AckLevel, ReadMode
     from zkv.client import DeleteResult
 
 _MISSING: Final = object()
@@ -68,7 +69,7 @@ def put(
     ttl_s: float | None,
     keep_ttl: bool,
     kind: str,
-    ack: str | None,
+    ack: AckLevel | None,
     **options: Any,
 ) -> None:
     """Store VALUE under KEY.
@@ -122,7 +123,7 @@ def cas(
     if_version: int,
     ttl_s: float | None,
     kind: str,
-    ack: str | None,
+    ack: AckLevel | None,
     **options: Any,
 ) -> None:
     """Compare-and-swap: store VALUE if KEY has the given version."""
@@ -151,7 +152,7 @@ def _version_mismatch(version: int | None) -> str:
 @verbose_option
 @raw_option
 @read_option
-def get(ctx: click.Context, /, key: str, verbose: bool, read: str | None, **options: Any) -> None:
+def get(ctx: click.Context, /, key: str, verbose: bool, read: ReadMode | None, **options: Any) -> None:
     """Print KEY, its value, and the server.
 
     For a collection, print its kind, its length and its first items.
@@ -174,7 +175,7 @@ def get(ctx: click.Context, /, key: str, verbose: bool, read: str | None, **opti
 @raw_option
 @ack_option
 def getset(
-    ctx: click.Context, /, key: str, value: str, ttl_s: float | None, kind: str, ack: str | None, **options: Any
+    ctx: click.Context, /, key: str, value: str, ttl_s: float | None, kind: str, ack: AckLevel | None, **options: Any
 ) -> None:
     """Store VALUE under KEY and print the previous value."""
     context = ClientContext(ctx, options)
@@ -211,7 +212,7 @@ def incr(
     by: int | float,
     ttl_s: float | None,
     if_present: bool,
-    ack: str | None,
+    ack: AckLevel | None,
     **options: Any,
 ) -> None:
     """Add BY to the number under KEY and print the result.
@@ -240,7 +241,7 @@ def incr(
 @click.argument("piece")
 @type_option("str", "bytes")
 @ack_option
-def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: str | None, **options: Any) -> None:
+def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: AckLevel | None, **options: Any) -> None:
     """Append PIECE to the value of KEY and print the new length.
 
     If PIECE is -, it is read from standard input. A missing key is created. The type of PIECE, str or bytes, must match
@@ -265,7 +266,7 @@ def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: str | No
 @key_argument
 @version_option("--if-version", help="Delete only if the key has this version.")
 @ack_option
-def delete(ctx: click.Context, /, key: str, if_version: int | None, ack: str | None, **options: Any) -> None:
+def delete(ctx: click.Context, /, key: str, if_version: int | None, ack: AckLevel | None, **options: Any) -> None:
     """Delete KEY, and print OK and the server."""
     context = ClientContext(ctx, options)
     name = context.key(key)

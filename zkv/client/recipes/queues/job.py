@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, Self
+from typing import Any, Generic, Literal, NamedTuple, Self
 
 from zkv.client.plans import Awaiting, Blocking, Pause, Protected, Step
 from zkv.client.recipes.background import RETRY_S, repeat
@@ -14,7 +14,7 @@ from zkv.client.recipes.queues.causes import JobError, error_of
 from zkv.client.recipes.queues.migration import MISSING_VALUE
 from zkv.client.recipes.queues.old_format import OldJob
 from zkv.client.recipes.queues.stops import is_stop
-from zkv.client.results import StoredKey
+from zkv.client.results import StoredKey, V_co
 from zkv.core.key_names import name_of
 from zkv.core.protocol.collections import STATES
 from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
@@ -22,12 +22,12 @@ from zkv.runtime.clock import now_s
 from zkv.values import Encoding
 
 
-class _JobFields(NamedTuple):
+class _JobFields(NamedTuple, Generic[V_co]):
     id: str
     """The id that `put` has returned."""
-    value: Any
+    value: V_co
     """The value that was put into the queue."""
-    state: str
+    state: Literal["ready", "delayed", "taken", "dead"]
     """One of "ready", "delayed", "taken" and "dead"."""
     priority: int
     """The priority that was given to `put`."""
@@ -37,7 +37,7 @@ class _JobFields(NamedTuple):
     """The seconds until a delayed job becomes ready, or until a taken job times out. 0 in the other states."""
 
 
-class JobStatus(_JobFields):
+class JobStatus(_JobFields[V_co]):
     """The state of a job, as `WorkQueue.get` returns it.
 
     It is a named tuple of six fields. `error` is a further attribute, which is not unpacked or compared.
@@ -56,7 +56,8 @@ def status_of(codec: Encoding, job_id: str, found: Sequence[Any] | None) -> JobS
         return None
     index, _, stored, priority, tries, due_in_ms, *cause = found
     due_in_s = due_in_ms / 1000 if STATES[index] in ("delayed", "taken") else 0.0
-    status = JobStatus(job_id, _decoded(codec, job_id, stored), STATES[index], priority, tries, due_in_s)
+    state: Any = STATES[index]
+    status = JobStatus(job_id, _decoded(codec, job_id, stored), state, priority, tries, due_in_s)
     status.error = error_of(*cause) if cause else None
     return status
 
@@ -80,7 +81,7 @@ class JobSource(NamedTuple):
         return f"group {self.name!r} of {name_of(self.stream).describe()}"
 
 
-class Job:
+class Job(Generic[V_co]):
     """A job that was taken from a work queue or from a consumer group.
 
     The attribute `id` is the str that the queue's `put` or the stream's `add` has returned, and is the same in every
@@ -132,7 +133,7 @@ class Job:
         """Whether a transaction may have completed the job."""
 
     @property
-    def value(self) -> Any:
+    def value(self) -> V_co:
         """The value that was put into the queue, or added to the stream.
 
         It is decoded on first access, so a value that cannot be decoded raises inside the `with` block and counts as a
@@ -143,7 +144,7 @@ class Job:
         7
         """
         if not hasattr(self, "_value"):
-            self._value = _decoded(self._queue._client._codec, self.id, self._stored)
+            self._value: V_co = _decoded(self._queue._client._codec, self.id, self._stored)
         return self._value
 
     @property

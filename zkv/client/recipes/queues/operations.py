@@ -17,6 +17,7 @@ from zkv.client.recipes.queues.job import Job, JobSource, JobStatus, status_of
 from zkv.client.recipes.queues.layout import QueueKeys, checked_id, is_chosen_id, named_row, new_rows
 from zkv.client.recipes.queues.legacy import LegacyQueue
 from zkv.client.recipes.queues.worker import WorkerOperations
+from zkv.client.results import V
 from zkv.core import features
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
@@ -37,7 +38,7 @@ def has_causes(client: FullClient) -> Generator[Step, Any, bool]:
     return client._knows_feature(features.JOB_CAUSES)
 
 
-class QueueOperations(WorkerOperations):
+class QueueOperations(WorkerOperations[V]):
     """The implementation that `WorkQueue` and `AsyncWorkQueue` share."""
 
     def __init__(
@@ -65,7 +66,7 @@ class QueueOperations(WorkerOperations):
 
     @operation
     def put(
-        self, value: Any, *, delay_s: Duration = 0.0, priority: int = 0, id: str | None = None
+        self, value: V, *, delay_s: Duration = 0.0, priority: int = 0, id: str | None = None
     ) -> Generator[Step, Any, str]:
         """Add a job and return its id.
 
@@ -84,7 +85,7 @@ class QueueOperations(WorkerOperations):
         return id
 
     @operation
-    def add(self, value: Any, *, id: str, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, bool]:
+    def add(self, value: V, *, id: str, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, bool]:
         """Add a job with the given `id`, unless the queue already has one. Return whether the job was added.
 
         The arguments are those of `put`.
@@ -98,7 +99,7 @@ class QueueOperations(WorkerOperations):
         return is_new
 
     @operation
-    def get(self, id: str) -> Generator[Step, Any, JobStatus | None]:
+    def get(self, id: str) -> Generator[Step, Any, JobStatus[V] | None]:
         """Return the `JobStatus` of the job with the given `id`, or None if there is none. The job is not taken.
 
         >>> jobs = kv.queue("jobs")
@@ -123,7 +124,7 @@ class QueueOperations(WorkerOperations):
 
     @operation
     def put_many(
-        self, values: Iterable[Any], *, delay_s: Duration = 0.0, priority: int = 0
+        self, values: Iterable[V], *, delay_s: Duration = 0.0, priority: int = 0
     ) -> Generator[Step, Any, list[str]]:
         """Add one job for each value, and return a list of their ids.
 
@@ -135,7 +136,7 @@ class QueueOperations(WorkerOperations):
         return self._put_steps(values, delay_s, priority)
 
     @operation
-    def dead(self, most: int = 100) -> Generator[Step, Any, list[Job]]:
+    def dead(self, most: int = 100) -> Generator[Step, Any, list[Job[V]]]:
         """Return a list of up to `most` dead letters, which are jobs that have used all their attempts.
 
         A dead letter stays in the queue until it is passed to `done` or `revive`.

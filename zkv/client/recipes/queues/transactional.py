@@ -6,19 +6,20 @@ Putting and completing are blind, so they conflict with nothing. The other calls
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
-from typing import Any
+from typing import Any, Generic
 
 from zkv.client.collections.base import bind, parts_of
 from zkv.client.plans import Awaiting, Blocking, Step, operation
 from zkv.client.recipes.queues.job import Job, JobSource, JobStatus, checked_jobs, status_of
 from zkv.client.recipes.queues.layout import QueueKeys, checked_id, named_row, new_rows
 from zkv.client.recipes.queues.operations import has_causes
+from zkv.client.results import V
 from zkv.core.durations import Duration
 from zkv.core.protocol.collections import STATES
 from zkv.errors import Unsupported
 
 
-class TransactionQueueOperations:
+class TransactionQueueOperations(Generic[V]):
     """The implementation that `TransactionQueue` and `AsyncTransactionQueue` share."""
 
     def __init__(self, transaction: Any, name: str) -> None:
@@ -30,7 +31,7 @@ class TransactionQueueOperations:
 
     @operation
     def put(
-        self, value: Any, *, delay_s: Duration = 0.0, priority: int = 0, id: str | None = None
+        self, value: V, *, delay_s: Duration = 0.0, priority: int = 0, id: str | None = None
     ) -> Generator[Step, Any, str]:
         """Add a job when the transaction commits, and return its id. The arguments are those of `WorkQueue.put`.
 
@@ -42,7 +43,7 @@ class TransactionQueueOperations:
         return id
 
     @operation
-    def add(self, value: Any, *, id: str, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, bool]:
+    def add(self, value: V, *, id: str, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, bool]:
         """Add a job with the given `id` when the transaction commits, unless the queue already has one.
 
         Return whether the job will be added. The arguments are those of `WorkQueue.put`.
@@ -55,7 +56,7 @@ class TransactionQueueOperations:
         return is_new
 
     @operation
-    def get(self, id: str) -> Generator[Step, Any, JobStatus | None]:
+    def get(self, id: str) -> Generator[Step, Any, JobStatus[V] | None]:
         """Return the `JobStatus` of the job with the given `id`, or None if there is none.
 
         >>> kv.transact(lambda tx: tx.queue("jobs").get("missing"))
@@ -83,7 +84,7 @@ class TransactionQueueOperations:
 
     @operation
     def put_many(
-        self, values: Iterable[Any], *, delay_s: Duration = 0.0, priority: int = 0
+        self, values: Iterable[V], *, delay_s: Duration = 0.0, priority: int = 0
     ) -> Generator[Step, Any, list[str]]:
         """Add one job for each value when the transaction commits, and return a list of their ids.
 
@@ -93,7 +94,7 @@ class TransactionQueueOperations:
         return self._put_steps(values, delay_s, priority)
 
     @operation
-    def done(self, *jobs: Job) -> Generator[Step, Any, None]:
+    def done(self, *jobs: Job[V]) -> Generator[Step, Any, None]:
         """Remove the given jobs when the transaction commits.
 
         If one of them has been completed, released or taken by another worker, `transact` raises LockLost and writes
@@ -123,14 +124,14 @@ class TransactionQueueOperations:
             yield from self._owner._call_collection(self._key, (f"queue.{verb}", part, *arguments), is_blind=True)
 
 
-class TransactionQueue(TransactionQueueOperations, Blocking):
+class TransactionQueue(TransactionQueueOperations[V], Blocking):
     """A work queue within a transaction.
 
     >>> name = kv.transact(lambda tx: tx.queue("jobs").put("hello"))
     """
 
 
-class AsyncTransactionQueue(TransactionQueueOperations, Awaiting):
+class AsyncTransactionQueue(TransactionQueueOperations[V], Awaiting):
     """A `TransactionQueue` whose methods are coroutines."""
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from zkv.client.plans import bind_operations
 from zkv.client.recipes.queues.operations import QueueOperations
 from zkv.client.recipes.queues.worker import AwaitingWorker, BlockingWorker
+from zkv.client.results import V
 
 
-class WorkQueue(QueueOperations, BlockingWorker):
+class WorkQueue(QueueOperations[V], BlockingWorker[V]):
     """A named work queue. Iterating over it takes one job after another, indefinitely.
 
     Run each job in a `with job` block, and catch exceptions outside that block. Otherwise the first job that fails ends
@@ -26,7 +27,7 @@ class WorkQueue(QueueOperations, BlockingWorker):
     """
 
 
-class AsyncWorkQueue(QueueOperations, AwaitingWorker):
+class AsyncWorkQueue(QueueOperations[V], AwaitingWorker[V]):
     """A `WorkQueue` for use with `await` and `async for`. A cancelled `take` releases the jobs that it has claimed."""
 
 

@@ -11,7 +11,7 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Sequence
 from contextlib import suppress
-from typing import Any, Final, Self
+from typing import Any, Final, Generic, Self, overload
 
 from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Protected, Step, operation
 from zkv.client.recipes.background import RETRY_S
@@ -20,6 +20,7 @@ from zkv.client.recipes.queues.job import Job, JobSource, checked_jobs
 from zkv.client.recipes.queues.stop_counts import StopCounts
 from zkv.client.recipes.raw_ops import checked_ms
 from zkv.client.recipes.waits import checked_wait_s
+from zkv.client.results import V
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import DUE_JOBS, PAGE_BYTES, is_delivered_alone
@@ -33,7 +34,7 @@ MAX_BACKOFF_MS: Final = 3_600_000
 MAX_COUNT: Final = 2**31
 
 
-class WorkerOperations(ABC):
+class WorkerOperations(ABC, Generic[V]):
     """The operations that queues and groups share."""
 
     def __init__(
@@ -53,7 +54,7 @@ class WorkerOperations(ABC):
         self._has_connected = False
 
     @operation
-    def done(self, *jobs: Job) -> Generator[Step, Any, int]:
+    def done(self, *jobs: Job[V]) -> Generator[Step, Any, int]:
         """Complete the given jobs, or discard the given dead letters, and return how many there were.
 
         Jobs that another worker has taken in the meantime are skipped.
@@ -66,7 +67,7 @@ class WorkerOperations(ABC):
         return self._done_steps(jobs)
 
     @operation
-    def extend(self, *jobs: Job, hide_s: Duration | None = None) -> Generator[Step, Any, int]:
+    def extend(self, *jobs: Job[V], hide_s: Duration | None = None) -> Generator[Step, Any, int]:
         """Hide the given jobs for `hide_s` seconds from now, and return how many of them this worker still holds.
 
         The default is the `hide_s` of the queue or group.
@@ -80,7 +81,7 @@ class WorkerOperations(ABC):
 
     @operation
     def release(
-        self, *jobs: Job, delay_s: Duration = 0.0, attempted: bool = True, error: BaseException | None = None
+        self, *jobs: Job[V], delay_s: Duration = 0.0, attempted: bool = True, error: BaseException | None = None
     ) -> Generator[Step, Any, int]:
         """Put the given jobs back for another attempt after `delay_s` seconds, and return how many were released.
 
@@ -97,7 +98,7 @@ class WorkerOperations(ABC):
         return self._release_steps(jobs, checked_ms("delay_s", delay_s), is_unused=not attempted, error=error)
 
     @operation
-    def revive(self, *jobs: Job) -> Generator[Step, Any, int]:
+    def revive(self, *jobs: Job[V]) -> Generator[Step, Any, int]:
         """Make the given dead letters ready again with a fresh set of attempts, and return how many were revived.
 
         >>> jobs = kv.queue("jobs")
@@ -230,10 +231,14 @@ class WorkerOperations(ABC):
         return changed
 
 
-class BlockingWorker(WorkerOperations, Blocking):
+class BlockingWorker(WorkerOperations[V], Blocking):
     """How a `WorkQueue` and a `Group` take jobs."""
 
-    def take(self, timeout_s: Duration | None = None) -> Job | None:
+    @overload
+    def take(self, timeout_s: None = None) -> Job[V]: ...
+    @overload
+    def take(self, timeout_s: Duration | None) -> Job[V] | None: ...
+    def take(self, timeout_s: Duration | None = None) -> Job[V] | None:
         """Take the next job and hide it from other workers for `hide_s` seconds.
 
         Return the `Job`, or None if none becomes ready within `timeout_s` seconds. By default, wait indefinitely.
@@ -245,7 +250,7 @@ class BlockingWorker(WorkerOperations, Blocking):
         """
         return next(iter(self.take_many(1, timeout_s)), None)
 
-    def take_many(self, most: int, timeout_s: Duration | None = None) -> list[Job]:
+    def take_many(self, most: int, timeout_s: Duration | None = None) -> list[Job[V]]:
         """Take up to `most` jobs and return them as a list, as soon as at least one is ready.
 
         Return an empty list if none becomes ready within `timeout_s` seconds. By default, wait indefinitely. Outages
@@ -260,22 +265,26 @@ class BlockingWorker(WorkerOperations, Blocking):
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Job:
+    def __next__(self) -> Job[V]:
         return self.take_many(1)[0]
 
 
-class AwaitingWorker(WorkerOperations, Awaiting):
+class AwaitingWorker(WorkerOperations[V], Awaiting):
     """How an `AsyncWorkQueue` and an `AsyncGroup` take jobs."""
 
-    async def take(self, timeout_s: Duration | None = None) -> Job | None:
+    @overload
+    async def take(self, timeout_s: None = None) -> Job[V]: ...
+    @overload
+    async def take(self, timeout_s: Duration | None) -> Job[V] | None: ...
+    async def take(self, timeout_s: Duration | None = None) -> Job[V] | None:
         return next(iter(await self.take_many(1, timeout_s)), None)
 
-    async def take_many(self, most: int, timeout_s: Duration | None = None) -> list[Job]:
+    async def take_many(self, most: int, timeout_s: Duration | None = None) -> list[Job[V]]:
         jobs: list[Job] = await self._client._run(self._take_steps(most, timeout_s))
         return jobs
 
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Job:
+    async def __anext__(self) -> Job[V]:
         return (await self.take_many(1))[0]
