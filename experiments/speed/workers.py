@@ -86,7 +86,7 @@ def rq_turn(children: Children, url: str, jobs: int, has_reader: bool) -> float:
 
 @experiment(__doc__)
 @click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True, help="Turns of each side.")
-@click.option("--jobs", type=click.IntRange(min=10), default=1000, show_default=True, help="Jobs in a turn.")
+@click.option("--jobs", type=click.IntRange(min=10), default=500, show_default=True, help="Jobs in a turn.")
 def main(rounds: int, jobs: int) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
