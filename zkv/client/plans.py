@@ -352,6 +352,7 @@ def returns_coroutine(function: F) -> F:
     """
     if sys.version_info >= (3, 12):
         inspect.markcoroutinefunction(function)
+        inspect.markcoroutinefunction(inspect.unwrap(function))  # `Mock(spec=…)` examines only this one
     else:
         # Python 3.11 has no marker, and `inspect` reads this flag. It does not change how the function runs, because
         # only the instruction RETURN_GENERATOR creates a coroutine.
