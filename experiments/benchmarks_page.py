@@ -240,6 +240,12 @@ def celery() -> str:
     return table([f"tasks per second, Celery {line['celery']}", "zkv", "Redis", "zkv / Redis"], rows)
 
 
+def workers() -> str:
+    (alone,), (beside,) = (lines_of("workers", reader=has_reader) for has_reader in (False, True))
+    rows = [[side, number(per_s), number(beside["per_s"][side])] for side, per_s in alone["per_s"].items()]
+    return table([f"jobs per second, RQ {alone['rq']}", "alone", "beside a client that reads"], rows)
+
+
 def contention() -> str:
     lines = lines_of("contention", part="callers")
     counts = sorted({count for line in lines for count in line["sides"]["zkv"]} - {"1"}, key=int)
@@ -428,6 +434,7 @@ def page() -> str:
         stale_reads,
         gateway,
         celery,
+        workers,
         contention,
         overload,
         failover,
