@@ -11,6 +11,7 @@ from zkv.sim.recipes.calls import Calls
 from zkv.sim.recipes.locks import Locks
 from zkv.sim.recipes.mirrors import Mirrors
 from zkv.sim.recipes.programs import Programs
+from zkv.sim.recipes.short_lived_keys import wait_after_visit
 
 
 class RecipePart(Programs):
@@ -23,12 +24,13 @@ class RecipePart(Programs):
         "commit groups of programs",
         "tasks cancelled",
         "mirrors checked",
+        "waits for short-lived keys",
     )
 
     def start(self) -> None:
         calls, locks, mirrors = Calls(self), Locks(self), Mirrors(self)
         private: list[Activity] = [calls.cancel_write, calls.cancel_pop, calls.update_expiring, mirrors.follow_unasked]
-        private += locks.take_over, locks.share, locks.cancel
+        private += locks.take_over, locks.share, locks.cancel, partial(wait_after_visit, self)
         members: list[Activity] = [*[calls.transact] * 4, calls.batch, calls.update]
         crowd: Activity = partial(self.crowd, [partial(self.interrupt, work) for work in members])
         self._trials = [crowd, calls.read_all, calls.update, calls.cancel_write, *self.rng.sample(private, 3)]
