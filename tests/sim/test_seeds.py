@@ -81,6 +81,7 @@ def test_default_variant_passes_with_full_coverage() -> None:
     assert exercised_rules(counters) == rules
 
 
+@pytest.mark.filterwarnings("ignore:a cancelled pop could not put")  # the part decides whether a fault explains it
 @pytest.mark.parametrize("part", PART_SEEDS)
 def test_part_passes_with_full_coverage(part: str) -> None:
     required = [*PARTS[part].required_counters, *counters_of(PART_RULES.get(part, ()))]
