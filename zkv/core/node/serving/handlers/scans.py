@@ -76,4 +76,6 @@ class ScanHandler(PrimaryHandler):
                     request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, user=user
                 )
             self.primary.depend_on_shard(waits, shard)
+        if self.state.storage.store.chores:  # a scan may be waiting for its copy, which only ticks advance
+            self.state.timer.request()
         return waits
