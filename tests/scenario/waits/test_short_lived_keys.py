@@ -170,3 +170,18 @@ async def test_outage_is_not_reported_as_a_time_without_a_change(part):
     async with outage(part):
         with pytest.raises((TimedOut, Unavailable)):
             await waiting
+
+
+@pytest.mark.parametrize("keys", [[*"abcde", b"a", b"b", ("a", 1), (b"a",)], list(map(chr, range(65, 100)))], ids=len)
+@on_cluster(history_bytes=100_000)
+async def test_wait_sees_unrelated_keys_come_and_go_in_any_order(part, keys):
+    waiting = asyncio.create_task(part.kv.wait(keys, timeout_s=5))
+    await asyncio.sleep(0.1)
+    for key in keys[:0:-1]:
+        await put_and_delete(part.kv, key)
+    await asyncio.sleep(0.1)
+    await churn(part.kv)
+    await asyncio.sleep(0.1)
+    assert not waiting.done()
+    await part.kv.put(keys[0], 1)
+    await waiting

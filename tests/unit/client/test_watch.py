@@ -420,11 +420,7 @@ def test_wait_watches_only_missing_keys() -> None:
     ]
 
 
-def test_wait_polls_each_shard_once() -> None:
-    """Keys of one shard with a common prefix are watched together.
-
-    Others are watched in turn, each from its own token.
-    """
+def test_wait_polls_each_prefix_of_a_shard_once() -> None:
     harness = ClientHarness()
     front_end = FakeFrontEnd(harness)
     sent: list[tuple[Any, Any]] = []
@@ -434,7 +430,8 @@ def test_wait_polls_each_shard_once() -> None:
             for request in harness.requests():
                 sent.append((request.keys, request.operands))
                 count = len(request.keys)
-                harness.reply(request, [version] * count, [wire.OK] * count, [value] * count)
+                values = [value[key] if type(value) is dict else value for key in request.keys]
+                harness.reply(request, [version] * count, [wire.OK] * count, values)
 
         return reply
 
@@ -443,12 +440,12 @@ def test_wait_polls_each_shard_once() -> None:
         Waiter()._wait_steps([first, other, second], 60.0),
         responder(False),
         responder(None),
+        responder(None),
         responder(False),
-        responder(events((103, PUT, first, 1)), 103),
+        responder({"k": events((103, PUT, first, 1)), other: events((101, PUT, other, 1))}, 103),
         responder(events((105, PUT, second, 1)), 105),
-        responder([wire.pack_u64([101]), bytes([PUT]), [other], [1], wire.pack_u64([0])], 105),
     )
-    assert sent[2:] == [([first, other, second], None), (["k"], [100]), ([second], [103]), ([other], [100])]
+    assert sent[3:] == [([first, other, second], None), (["k"], [100]), ([other], [100]), ([second], [103])]
 
 
 def test_wait_with_zero_timeout_checks_its_keys_once() -> None:

@@ -1,12 +1,13 @@
 """A watch of a set of keys, which polls only their shards. `Client.wait` and Celery's result backend use it.
 
-A poll has one prefix for each shard. The keys of a shard that have no common prefix are therefore watched in turn, each
-from the token at which the watch has started. That suffices for a caller that needs all of them.
+A poll has one prefix for each shard. Keys of one shard that have no common prefix therefore need separate watches,
+which run at the same time (`divide_keys`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from itertools import chain, zip_longest
 from typing import Any, Final
 
 from zkv.client.events import events_of, oldest_tokens_plan, tokens_plan
@@ -20,58 +21,50 @@ from zkv.core.shardmap import ShardMap, shards_of
 
 NO_KEYS: Final = "\0"
 """The prefix for a shard whose events are not needed."""
+MAX_PREFIXES: Final = 8
+"""If the keys of one kind in a shard need more prefixes than this, all keys of that kind in the shard are watched."""
 
 
 class KeyWatch(RowWatch):
-    """The changes of some checked keys. Its procedures raise WatchLost if changes have been missed."""
+    """The changes of some checked keys, which must be of one kind in each shard.
+
+    Its procedures raise WatchLost if changes have been missed.
+    """
 
     def __init__(self, client: FullClient, keys: Iterable[StoredKey]) -> None:
         super().__init__(client, "", None)
         self._shard_of = dict.fromkeys(keys, 0)
         self._watched: dict[int, set[StoredKey]] = {}
         """Shard -> the keys that its prefix covers. Shards without any are not listed."""
-        self._later: dict[int, list[StoredKey]] = {}
-        """Shard -> its other keys."""
-        self._first_tokens: dict[int, int] = {}
 
     def start_steps(self, timeout_s: float | None = None, *, from_history: bool = False) -> Procedure[None]:
         """Start from now on, or with `from_history` from as far back as the nodes remember."""
         shard_map: ShardMap = yield FetchMap(timeout_s)
-        stored = [stored_key(self._client.namespace, key) for key in self._shard_of]
-        self._shard_of = dict(zip(self._shard_of, shards_of(stored, len(shard_map.shards)), strict=True))
+        self._shard_of = _shards_by_key(self._client, self._shard_of, shard_map)
         for key, shard in self._shard_of.items():
-            self._later.setdefault(shard, []).append(key)
-        shards, manager = list(self._later), self._client.manager
+            self._watched.setdefault(shard, set()).add(key)
+        shards, manager = list(self._watched), self._client.manager
         plan = tokens_plan(manager, [NO_KEYS] * len(shards), shards, timeout_s)
         tokens = yield oldest_tokens_plan(manager, shards) if from_history else plan
-        self._first_tokens = dict(zip(shards, tokens, strict=True))
         self._start_at(shard_map, Tokens.zeros(layout_of(shard_map)))
-        for shard in shards:
-            self._watch_next_keys(shard)
-
-    def _watch_next_keys(self, shard: int) -> None:
-        self._watched.pop(shard, None)
-        if keys := [key for key in self._later.pop(shard, ()) if key in self._shard_of]:
-            alike = [key for key in keys if _kind_of(key) == _kind_of(keys[0])]
-            watched = set(alike if common_prefix(alike) else keys[:1])
-            self._watched[shard], self._later[shard] = watched, [key for key in keys if key not in watched]
-            if any(shard in poll.shards for poll in self._polls.values()):  # it has the prefix of other keys
-                self._give_up_polls()
-            self._tokens[shard] = self._first_tokens[shard]
+        self._tokens.advance(shards, tokens)
 
     def discard(self, keys: Iterable[StoredKey]) -> None:
-        """Stop watching these keys."""
-        for key in keys:
+        """Stop watching these keys. Those that are not watched are ignored."""
+        for key in self._shard_of.keys() & keys:
             shard = self._shard_of.pop(key)
             self._watched[shard].discard(key)
             if not self._watched[shard]:
-                self._watch_next_keys(shard)
+                del self._watched[shard]
 
-    def changes_steps(self, wait_s: float) -> Procedure[list[Row]]:
-        """Wait up to `wait_s` for a reply from a node, and return the changes that have arrived."""
-        self._backoff = {shard: backoff for shard, backoff in self._backoff.items() if shard in self._watched}
-        yield from self.wait_steps(wait_s)
-        return self.take_rows()
+    def changes_steps(self, wait_s: float, others: Sequence[KeyWatch] = ()) -> Procedure[list[Row]]:
+        """Wait up to `wait_s` for a reply to this watch or to `others`, and return the changes that have arrived."""
+        watches = [watch for watch in (self, *others) if watch._watched] or [self]
+        for watch in watches:
+            watch._backoff = {shard: backoff for shard, backoff in watch._backoff.items() if shard in watch._watched}
+        if not any(watch._ready for watch in watches):
+            yield from watches[0]._fetch_steps(wait_s, watches[1:])
+        return [row for watch in watches for row in watch.take_rows()]
 
     def _is_whole(self, shards: int) -> bool:
         return False
@@ -87,6 +80,23 @@ class KeyWatch(RowWatch):
             return ()
         events = events_of(value, stored_key(self._client.namespace, next(iter(watched))))
         return [event for event in events if event[2] in watched]
+
+
+def divide_keys(client: FullClient, keys: Collection[StoredKey], shard_map: ShardMap) -> list[list[StoredKey]]:
+    """Divide keys among as few watches as possible, so that each has a useful prefix for each of its shards."""
+    by_initial: dict[tuple[int, StoredKey], dict[StoredKey, list[StoredKey]]] = {}
+    for key, shard in _shards_by_key(client, keys, shard_map).items():
+        by_initial.setdefault((shard, _kind_of(key)), {}).setdefault(key[:1], []).append(key)
+    by_shard: dict[int, list[Sequence[StoredKey]]] = {}
+    for (shard, _), alike in by_initial.items():
+        groups = list(alike.values())
+        by_shard.setdefault(shard, []).extend(groups if len(groups) <= MAX_PREFIXES else [list(chain(*groups))])
+    return [list(chain(*groups)) for groups in zip_longest(*by_shard.values(), fillvalue=())]
+
+
+def _shards_by_key(client: FullClient, keys: Collection[StoredKey], shard_map: ShardMap) -> dict[StoredKey, int]:
+    stored = [stored_key(client.namespace, key) for key in keys]
+    return dict(zip(keys, shards_of(stored, len(shard_map.shards)), strict=True))
 
 
 def _kind_of(key: StoredKey) -> StoredKey:

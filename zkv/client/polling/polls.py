@@ -191,8 +191,7 @@ class WatchPolls:
         self._forget_polls()
         give_up(pending)
 
-    def _fetch_steps(self, left_s: float) -> Generator[Step, Any, None]:
-        """Poll the nodes that have no poll in flight, then wait for a reply."""
+    def _raise_if_lost(self) -> None:
         is_replaced = self._map is not None and self._map.version and self._map.cluster != self._cluster
         if self._lost_shard is not None and not is_replaced:
             raise WatchLost(
@@ -202,6 +201,12 @@ class WatchPolls:
                 ),
                 shard=self._lost_shard,
             )
+
+    def _fetch_steps(self, left_s: float, others: Sequence[WatchPolls] = ()) -> Generator[Step, Any, None]:
+        """Poll the nodes that have no poll in flight, then wait for a reply. Do the same for the started `others`."""
+        watches = (self, *others)
+        for watch in watches:
+            watch._raise_if_lost()
         if not self._tokens:
             yield from self._begin_steps()
         try:
@@ -209,22 +214,28 @@ class WatchPolls:
                 self._map = yield FetchMap(min(self._client.timeout_s, max(left_s, BACKOFF_S)))
             if self._map.cluster != self._cluster:
                 raise WatchLost("the watched cluster was replaced by another one: start a new watch")
-            yield from self._send_polls_steps(self._map)
-            polls = [poll.pending for poll in self._polls.values()]
+            polls, wait_s = [], left_s
+            for watch in watches:
+                yield from watch._send_polls_steps(self._map)
+                polls += [poll.pending for poll in watch._polls.values()]
+                wait_s = min(wait_s, watch._max_wait_s())
             if self._closed:  # by another thread or task, which has not seen the newest polls
                 yield Cancel(polls)
                 return
-            self._map = yield WaitAny(polls, min(left_s, self._max_wait_s()))
+            self._map = yield WaitAny(polls, wait_s)
         except (Unavailable, TimedOut) as error:
             # No node is reachable, or a fork or an interrupt closed the connection. The polls in flight are lost.
-            self._forget_polls()
+            for watch in watches:
+                watch._forget_polls()
             self._map = None
             if isinstance(error, ManagerUnreachable) and error.certain:
                 raise  # a later call resumes from the same tokens if the cluster returns
             yield Pause(min(BACKOFF_S, left_s))
             return
         if not self._closed:
-            yield from self._collect_steps()
+            for watch in watches:
+                watch._map = self._map
+                yield from watch._collect_steps()
 
     def _forget_polls(self) -> None:
         for poll in list(self._polls.values()):

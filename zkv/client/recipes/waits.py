@@ -9,8 +9,8 @@ from typing import Any, Final, cast
 
 from zkv.client.arguments import checked_keys
 from zkv.client.namespaces import user_key
-from zkv.client.plans import FullClient, Many, Step, operation
-from zkv.client.polling.key_watch import KeyWatch
+from zkv.client.plans import FetchMap, FullClient, Many, Step, operation
+from zkv.client.polling.key_watch import KeyWatch, divide_keys
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import call_error
 from zkv.core import operations
@@ -81,17 +81,23 @@ class WaitOperations:
 
     def _watch_steps(self, missing: dict[StoredKey, None], until_s: float) -> Generator[Step, Any, None]:
         """Remove the keys from `missing` as they are written, until none is left or the time is over."""
-        watch = _FailingKeyWatch(cast("FullClient", self), missing)
+        client = cast("FullClient", self)
+        shard_map = yield FetchMap(self._request_timeout_s(until_s))
+        watches = [_FailingKeyWatch(client, keys) for keys in divide_keys(client, missing, shard_map)]
         try:
-            yield from watch.start_steps(self._request_timeout_s(until_s))
-            watch.discard((yield from self._check_steps(missing, until_s)))  # only now, so that no put is missed
+            for watch in watches:
+                yield from watch.start_steps(self._request_timeout_s(until_s))
+            found = yield from self._check_steps(missing, until_s)  # only now, so that no put is missed
             while missing and (left_s := until_s - now_s()) > 0:
-                for key, _, value in (yield from watch.changes_steps(left_s)):
-                    if value is not None and key in missing:
-                        del missing[key]
-                        watch.discard([key])
+                for watch in watches:
+                    watch.discard(found)
+                changes = yield from watches[0].changes_steps(left_s, watches[1:])
+                found = [key for key, _, value in changes if value is not None]
+                for key in found:
+                    missing.pop(key, None)
         finally:
-            watch.stop()
+            for watch in watches:
+                watch.stop()
 
     def _request_timeout_s(self, until_s: float) -> float:
         return min(max(until_s - now_s(), LEAST_CHECK_S), self.timeout_s)
