@@ -17,7 +17,7 @@ from zkv.errors import UsageError, ZkvError
 from zkv.values.evolution import check_change
 from zkv.values.models import state
 from zkv.values.models.field_types import field_type_of
-from zkv.values.names import UnknownName, class_of, display_name, is_findable, stored_name
+from zkv.values.names import class_of, display_name, is_findable, stored_name
 
 
 class RecordLayout(NamedTuple):
@@ -74,7 +74,10 @@ def record_from(head: str, values: Sequence[Any]) -> Any:
 
 def ignores_field(name: str, field: str) -> bool:
     """Return whether the class called `name` can be read without the stored `field`, because it has no such field."""
-    kind = class_of(name)
+    try:
+        kind = class_of(name)
+    except ZkvError:
+        return False
     known = state.names_read_by(kind) if state.is_model(kind) else _fields_of(kind)
     return known is not None and field not in known
 
@@ -130,7 +133,7 @@ def member_from(text: str) -> Any:
             return kind.__members__[member]
         if issubclass(kind, Flag) and member.isdecimal():
             return kind(int(member))
-    raise UnknownName(f"cannot decode an Enum value: in this program, {display_name(name)} has no member {member}")
+    raise ZkvError(f"cannot decode an Enum value: in this program, {display_name(name)} has no member {member}")
 
 
 def _fields_of(kind: type) -> tuple[str, ...] | None:

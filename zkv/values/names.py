@@ -16,10 +16,6 @@ _SCRIPTS: Final = frozenset((SCRIPT, "__mp_main__"))
 """multiprocessing uses the second name in its child processes."""
 
 
-class UnknownName(ZkvError):
-    """A value names a class or an Enum member that this program lacks."""
-
-
 def is_findable(kind: type) -> bool:
     """Return whether a reader can find the class by name. It cannot if the class is local or bound to another name."""
     return isinstance(_look_up(stored_name(kind)), type)
@@ -31,19 +27,19 @@ def stored_name(kind: type) -> str:
 
 
 def class_of(name: str) -> type:
-    """Return the class with a stored name. Raise UnknownName if it is not loaded."""
+    """Return the class with a stored name. Raise ZkvError if it is not loaded."""
     found = _look_up(name)
     if isinstance(found, type):
         return found
     module, _, path = name.partition(":")
     if module == SCRIPT:
-        raise UnknownName(
+        raise ZkvError(
             f"cannot decode a {path}, which is a class of the script that stored it: define the same class in this "
             "script, or import it from a module in both"
         )
     if module in sys.modules:
-        raise UnknownName(f"cannot decode a {display_name(name)}: the module {module} has no such class")
-    raise UnknownName(f"cannot decode a {display_name(name)}: its module is not loaded; import {module} first")
+        raise ZkvError(f"cannot decode a {display_name(name)}: the module {module} has no such class")
+    raise ZkvError(f"cannot decode a {display_name(name)}: its module is not loaded; import {module} first")
 
 
 def _look_up(name: str) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -34,7 +35,8 @@ from zkv.values.codes import (
 )
 from zkv.values.forms import FORMS, INT_HIGH, INT_LOW, NATIVE, Form, atom_from
 from zkv.values.keys import utf8_length
-from zkv.values.names import UnknownName, is_findable
+from zkv.values.models.state import PRIVATE
+from zkv.values.names import is_findable
 from zkv.values.subclasses import BASE_FORMS, loses_hash
 
 if TYPE_CHECKING:
@@ -179,7 +181,7 @@ class Typed:
                             continue
                         form = FORMS[kind] or (BASE_FORMS[kind] if as_base else None)
                         if form is None and (self._codec is None or kind in NATIVE):
-                            raise _unsupported(item)
+                            raise _unsupported(item, within=(container, value))
                         if form is not None and form.columns is not None:
                             below[id(item)] = item
                             if items is container and isinstance(container, dict | set | frozenset):
@@ -229,30 +231,41 @@ class Typed:
         # unpackb limits lengths to that of the input, and nesting to the size of its stack.
         try:
             return msgpack.unpackb(packed, ext_hook=self._from_extension, list_hook=_from_array, strict_map_key=False)
-        except UnknownName:
-            # The unpacker builds the fields before their record, so the name may be in a field that is ignored.
-            tree = msgpack.unpackb(packed, object_pairs_hook=tuple, strict_map_key=False)
-        return self._from_tree(tree)
+        except ZkvError:
+            # The unpacker builds the fields before their record, so the failure may be in a field that is ignored.
+            skipped: list[str] = []
+            with suppress(ValueError):  # malformed data
+                value = self._from_tree(msgpack.unpackb(packed, object_pairs_hook=tuple, strict_map_key=False), skipped)
+                if skipped:  # otherwise a signal handler has interrupted the codec
+                    return value
+            raise
 
-    def _from_tree(self, node: Any) -> Any:
+    def _from_tree(self, node: Any, skipped: list[str]) -> Any:
         """Decode unpacked data from the top down. Its maps are tuples of pairs, and its extensions are encoded."""
         if type(node) is ExtType:
             return self._from_extension(*node)
         if type(node) is tuple:
-            return {self._from_tree(key): self._from_tree(value) for key, value in node}
+            return {self._from_tree(key, skipped): self._from_tree(value, skipped) for key, value in node}
         if type(node) is not list:
             return node
         if not node or type(node[0]) is not ExtType or node[0].code != CODE_RECORD:
-            return _from_array(list(map(self._from_tree, node)))
+            return _from_array([self._from_tree(item, skipped) for item in node])
         name, *fields = node[0].data.decode().split(" ")
+        values = self._from_fields(name, zip(fields, node[1:], strict=True), skipped)
+        return self._record_from(" ".join((name, *values)), list(values.values()))
+
+    def _from_fields(self, name: str, fields: Iterable[tuple[str, Any]], skipped: list[str]) -> dict[str, Any]:
+        """Decode the fields of a record. Add those to `skipped` that fail, and that the class called `name` lacks."""
         values = {}
-        for field, item in zip(fields, node[1:], strict=True):
+        for field, item in fields:
             try:
-                values[field] = self._from_tree(item)
-            except UnknownName:
+                is_nested = field == PRIVATE
+                values[field] = self._from_fields(name, item, skipped) if is_nested else self._from_tree(item, skipped)
+            except ZkvError:
                 if not classes.ignores_field(name, field):
                     raise
-        return self._record_from(" ".join((name, *values)), list(values.values()))
+                skipped.append(field)
+        return values
 
     def _from_extension(self, code: int, data: bytes) -> Any:
         marker = _MARKERS.get(code)
@@ -338,17 +351,23 @@ def check_size(wire: Any, length: int, limit_bytes: int) -> Any:
     return wire
 
 
-def _unsupported(value: Any) -> UsageError:
+def _is_stored_by_name(kind: type) -> bool:
+    return any(hasattr(kind, mark) for mark in ("__dataclass_fields__", "__members__", "_fields", "model_fields"))
+
+
+def _unsupported(value: Any, within: Sequence[Any] = ()) -> UsageError:
     kind = type(value)
-    reason = ""
+    owners = (name_of(type(outer)) for outer in within if _is_stored_by_name(type(outer)))
+    place, reason = next((f"It is inside a {owner}. " for owner in owners), ""), ""
     if BASE_FORMS[kind] is not None:
         reason = ", because converting it to its base type would change it"
-    elif kind.__module__ not in ("builtins", "numpy") and not is_findable(kind):
+    elif _is_stored_by_name(kind) and not is_findable(kind):
         reason = ", because a reader could not find its class by name at the top level of a module"
     elif kind.__module__ == "numpy" and hasattr(value, "dtype"):
         reason = f" and dtype {value.dtype}"
     return UsageError(
-        f"cannot store a value of type {name_of(kind)}{reason}. The supported types are str, bytes, numbers, bool, "
+        f"cannot store a value of type {name_of(kind)}{reason}. "
+        f"{place}The supported types are str, bytes, numbers, bool, "
         "None, dates and times, Decimal, UUID, Enum, lists, tuples, sets, dicts, dataclasses, named tuples, pydantic "
         "2 models and numpy arrays. For other types, open the client with a codec (see zkv.codecs) or convert the "
         "value to bytes"

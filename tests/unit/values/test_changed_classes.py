@@ -1,12 +1,14 @@
 """One version of a program reads the values of another."""
 
+import re
 import sys
 from types import ModuleType
 
 import pytest
 
 from zkv import ZkvError
-from zkv.values import TYPED
+from zkv.codecs import PickleCodec
+from zkv.values import TYPED, Typed
 from zkv.values.evolution import decode_without_defaults
 
 IMPORTS = """
@@ -120,6 +122,45 @@ def test_stored_text_is_not_imported(deploy):
     modules = set(sys.modules)
     assert decode(stored).to == "this"
     assert set(sys.modules) == modules
+
+
+def test_stored_value_neither_calls_a_hook_of_an_enum_nor_prints(deploy, capsys):
+    mail = deploy(f"{MODEL} to: object")
+    number, pattern = encode(mail(to=5)), encode(mail(to=re.compile("a", re.DEBUG)))
+    capsys.readouterr()
+    decode(pattern)
+    deploy(f"class Speed(enum.Enum): FAST = 1; _missing_ = classmethod(lambda *_: print(1))\n{MODEL} to: Speed")
+    with pytest.raises(ZkvError, match="field to"):
+        decode(number)
+    assert not capsys.readouterr().out
+
+
+def test_new_default_follows_use_enum_values(deploy):
+    stored = encode(deploy(f"{MODEL} pass")())
+    model = "class Mail(BaseModel, use_enum_values=True, validate_default=True):"
+    deploy(f"class Speed(enum.Enum): FAST = 1\n{model} speed: Speed = Speed.FAST")
+    assert decode(stored).speed == 1
+
+
+def test_text_is_not_normalized_again(deploy):
+    mail = deploy("class Mail(BaseModel, str_to_lower=True, str_strip_whitespace=True): to: str")(to="ada")
+    mail.to = "Ada\n"
+    assert decode(encode(mail)) == mail
+
+
+def test_old_model_ignores_new_private_attribute_of_new_type(deploy):
+    stored = encode(deploy(f"class Speed(enum.Enum): FAST = 1\n{MODEL} _tries = 2; _speed = Speed.FAST")())
+    deploy(f"{MODEL} _tries = 0")
+    assert decode(stored)._tries == 2
+    deploy(f"{MODEL} _speed = None")
+    with pytest.raises(ZkvError, match="Speed"):
+        decode(stored)
+
+
+def test_old_class_ignores_new_field_that_its_codec_cannot_decode(deploy):
+    pickling = Typed(PickleCodec())
+    stored = pickling.encode(deploy(f"class Stamp: pass\n{DATACLASS} to: str; stamp: Stamp = Stamp()")("ada"))
+    assert deploy(f"{DATACLASS} to: str")("ada") == pickling.decode(stored) == decode(stored)
 
 
 def test_model_has_fixed_bytes(deploy):

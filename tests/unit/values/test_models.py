@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+import threading
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from datetime import date, datetime
@@ -91,6 +92,8 @@ FIELDS = [
     (datetime, datetime(2026, 7, 1, tzinfo=ZoneInfo("Europe/Berlin"))),
     (ZoneInfo, "Europe/Berlin"),
     (Size, 1),
+    (Annotated[str, pydantic.StringConstraints(pattern="^[a-z]+$", to_upper=True)], "eur"),
+    (Annotated[pydantic.AnyUrl, pydantic.UrlConstraints(preserve_empty_path=True)], "https://example.com"),
     (Point, (1,)),
     (HttpUrl, "https://example.com"),
     (pydantic.PostgresDsn, "postgres://ada:sesame@a,b/shop"),
@@ -164,6 +167,11 @@ def test_model_that_could_not_be_read_is_refused():
         for function in (TYPED.encode, digest_of_value):
             with pytest.raises(UsageError):
                 function(model)
+
+
+def test_error_for_unsupported_field_names_the_model():
+    with pytest.raises(UsageError, match=r"lock\. .*Box"):
+        TYPED.encode(Box(item=[threading.Lock()]))
 
 
 def test_codec_is_offered_the_model_and_then_its_fields():

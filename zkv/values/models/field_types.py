@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from operator import is_
@@ -46,7 +47,7 @@ _TYPES: Final = {
     "zoneinfo:ZoneInfo": FieldType(),
     "fractions:Fraction": FieldType(PARTS, lambda x: [x.numerator, x.denominator], lambda kind, parts: kind(*parts)),
     "collections:deque": FieldType(PARTS, lambda x: [list(x), x.maxlen], lambda _, parts: deque(*parts)),
-    "re:Pattern": FieldType(PARTS, lambda x: [x.pattern, x.flags], lambda _, parts: re.compile(*parts)),
+    "re:Pattern": FieldType(PARTS, lambda x: [x.pattern, x.flags], lambda _, parts: _pattern(*parts)),
     "pydantic.networks:NameEmail": FieldType(PARTS, lambda x: [x.name, x.email], lambda kind, parts: kind(*parts)),
 }
 _URL_BASES: Final = ("pydantic.networks:_BaseUrl", "pydantic.networks:_BaseMultiHostUrl")
@@ -71,9 +72,20 @@ def _inherited_from(base: Any) -> FieldType:
         base.__init__(value, content)  # the constructor of a subclass would be code of the application
         return value
 
+    def restore_url(kind: Any, text: str) -> Any:
+        url = restore(kind, text)
+        if base.__str__(url) != text:  # the writer has used `url_preserve_empty_path`
+            with suppress(TypeError):  # older versions of pydantic always add the slash
+                url._url = type(url._url)(text, preserve_empty_path=True)
+        return url
+
     if stored_name(base) in _URL_BASES:
-        return FieldType(TEXT, base.__str__, restore)
+        return FieldType(TEXT, base.__str__, restore_url)
     return FieldType(SECRET, base.get_secret_value, restore)
+
+
+def _pattern(text: Any, flags: int) -> re.Pattern[Any]:
+    return re.compile(text, flags & ~re.DEBUG)  # that flag would print to the reader's output
 
 
 def _public_name(kind: type) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
+from enum import Enum
 from typing import Any, Final
 
 from zkv.errors import UsageError, ZkvError
@@ -98,8 +99,9 @@ def default_of(field: Any, earlier: dict[str, Any]) -> Any:
 
 
 def names_read_by(kind: Any) -> set[str]:
-    """Return the names of the stored fields from which a model class takes its state."""
-    return {*SPECIAL_FIELDS, *(alias for item in kind.model_fields.items() for alias in _names(*item))}
+    """Return the names of the stored fields and private attributes from which a model class takes its state."""
+    fields = (alias for item in kind.model_fields.items() for alias in _names(*item))
+    return {*SPECIAL_FIELDS, *fields, *kind.__private_attributes__}
 
 
 def _names(name: str, field: Any) -> list[str]:
@@ -145,6 +147,8 @@ def _with_defaults(kind: Any, stored: dict[str, Any]) -> dict[str, Any]:
             values[name] = stored[name]
         elif kind.model_config.get("validate_default") if field.validate_default is None else field.validate_default:
             values |= _validated(kind, {name: default_of(field, values)}, unset=())
+            if kind.model_config.get("use_enum_values") and isinstance(values[name], Enum):
+                values[name] = values[name].value
         else:
             values[name] = default_of(field, values)
     return values

@@ -35,8 +35,14 @@ _KEPT_CODE: Final = (
     "pydantic._internal._validators.ip_",
 )
 """Prefixes of the names of the functions and classes with which pydantic merely converts a value to its type."""
-_DROPPED_KEYS: Final = frozenset(("ref", "metadata", "serialization", "now_op", "missing", "strict"))
+_DROPPED_KEYS: Final = frozenset(
+    ("ref", "metadata", "serialization", "now_op", "missing", "strict", "strip_whitespace")
+)
 """Strict mode is meant for input. It would reject an OrderedDict, which is stored as a dict."""
+_CONFIG: Final = {
+    **dict.fromkeys(("strict", "str_strip_whitespace", "str_to_lower", "str_to_upper"), False),
+    "hide_input_in_errors": True,
+}
 _CHILD_KEYS: Final = ("schema", "items_schema", "keys_schema", "values_schema", "lax_schema", "strict_schema")
 _DELEGATES: Final = {"default": "schema", "function-before": "schema", "json-or-python": "python_schema"}
 """Type of a schema -> the key of the inner schema that describes its output."""
@@ -48,14 +54,14 @@ def validators_of(model: Any) -> dict[str, Callable[[Any], Any]]:
     schema = model.__pydantic_core_schema__
     definitions = {definition["ref"]: definition for definition in schema.get("definitions", ())}
     schema = _find("model", schema, definitions)
-    config = {**schema.get("config", {}), "strict": False, "hide_input_in_errors": True}
+    config = schema.get("config", {})
     if schema.get("root_model"):
         fields = {"root": schema}
     else:
         fields = _find("model-fields", schema, definitions).get("fields", {})
     validator = sys.modules["pydantic_core"].SchemaValidator
     return {
-        name: validator(_reduced(field["schema"], definitions), config).validate_python
+        name: validator(_reduced(field["schema"], definitions, config), config | _CONFIG).validate_python
         for name, field in fields.items()
     }
 
@@ -67,17 +73,21 @@ def _find(kind: str, schema: Schema, definitions: dict[str, Schema]) -> Schema:
     return schema
 
 
-def _reduced(schema: Schema, definitions: dict[str, Schema]) -> Schema:
+def _reduced(schema: Schema, definitions: dict[str, Schema], config: dict[str, Any]) -> Schema:
     """Return the part of `schema` that keeps the invariant."""
     kind = schema["type"]
-    reduce = partial(_reduced, definitions=definitions)
+    reduce = partial(_reduced, definitions=definitions, config=config)
     if kind in _DELEGATES:
         return reduce(schema[_DELEGATES[kind]])
     if kind == "definition-ref":
         others = dict(definitions)  # a recursive type is checked down to its first repetition
-        return _reduced(others.pop(schema["schema_ref"], _ANY), others)
+        return _reduced(others.pop(schema["schema_ref"], _ANY), others, config)
     if kind in ("model", "dataclass"):  # its fields are a record of their own
         return {"type": "is-instance", "cls": schema.get("generic_origin") or schema["cls"]}
+    if kind == "str" and any(schema.get(case, config.get(f"str_{case}")) for case in ("to_lower", "to_upper")):
+        return {"type": "str"}  # its constraints describe the text before the change of case
+    if kind == "enum" and schema["cls"]._missing_.__module__ != "enum":  # a conversion would call that method
+        return {"type": "is-instance", "cls": schema["cls"]}
     if kind in ("union", "tagged-union"):
         labelled = schema["choices"] if kind == "union" else schema["choices"].values()
         choices = [reduce(choice[0] if type(choice) is tuple else choice) for choice in labelled]
