@@ -87,6 +87,14 @@ def test_new_field_survives_old_worker_and_is_not_defaulted_in_cache(cluster: Lo
             assert job.value == latest() == mail
 
 
+def test_follower_names_the_entry_that_it_cannot_decode(cluster: LocalCluster) -> None:
+    with cluster.client(namespace="skip", codec=PickleCodec()) as writer, cluster.client(namespace="skip") as reader:
+        added = writer.stream("events").add(range(3))
+        with reader.stream("events").follow(from_start=True) as follower, pytest.raises(ZkvError) as caught:
+            next(follower)
+    assert added in caught.value.__notes__[0]
+
+
 def test_str_subclass_works_as_key(kv: Client) -> None:
     kv.put(Topic.NEWS, 1)
     assert (kv.get("news"), kv.mget([Topic.NEWS]), kv.keys()) == (1, [1], ["news"])

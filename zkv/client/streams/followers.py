@@ -26,7 +26,7 @@ from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
 from zkv.core.protocol.collections import BRIEF_ITEMS
 from zkv.core.protocol.streams import ZERO_ID, StreamPage, unpack_id
-from zkv.errors import ClosedError, EntriesLost, TimedOut, Unavailable, UsageError
+from zkv.errors import ClosedError, EntriesLost, TimedOut, Unavailable, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 
 if TYPE_CHECKING:
@@ -164,7 +164,11 @@ class FollowerOperations(Generic[V]):
             return None
         self._has_history = True
         self._position, value = self._ready.popleft()
-        return StreamEntry(id_text(self._position), self._owner._codec.decode(value))
+        try:
+            return StreamEntry(id_text(self._position), self._owner._codec.decode(value))
+        except ZkvError as error:
+            error.add_note(f"The follower has skipped this entry, whose id is {id_text(self._position)}.")
+            raise
 
     # --- fetching -----------------------------------------------------------------------------------------------------
 
