@@ -15,7 +15,7 @@ import socket
 import sys
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from zkv.client import AsyncClient, Client
 from zkv.client.recipes.queues import Job
@@ -99,7 +99,7 @@ def _check_result(result: object) -> None:
 def _cause_in_job(error: BaseException) -> bytes:
     """Return the cause for an exception, without the frame that has called the function."""
     if os.getpid() != _PID:
-        raise error
+        _exit_with(error)
     traceback = error.__traceback__
     return cause_of(error.with_traceback(traceback and traceback.tb_next))
 
@@ -108,6 +108,21 @@ def _report(request: Run, job: Job, cause: bytes) -> bytes:
     if os.getpid() != _PID:  # the function has forked, and only the original process may report
         os._exit(0)
     return encode(Finished(request.number, cause, ClaimState.of(job)))
+
+
+def _exit_with(error: BaseException) -> NoReturn:
+    """End this process without any cleanup, which would cancel the other jobs and run their `finally` blocks."""
+    if isinstance(error, SystemExit) and isinstance(error.code, int | None):
+        os._exit(error.code or 0)
+    logging.getLogger("zkv.worker").error("process %d of a job has failed", os.getpid(), exc_info=error)
+    os._exit(1)
+
+
+def _reset_fork() -> None:
+    """Let signals stop a process that a job has forked, and keep its stack out of the file for this child's stack."""
+    _handle_stop_signals(signal.SIG_DFL)
+    faulthandler.disable()
+    faulthandler.unregister(STACK_SIGNAL)
 
 
 def _handle_stop_signals(handler: Any) -> None:
@@ -119,7 +134,7 @@ def _prepare_process(options: WorkerOptions, stack_fd: int) -> None:
     """Set up signals and logging. This follows the import, which may have done the same."""
     # systemd signals all processes of a service. Unlike SIG_IGN, a handler is not inherited by programs that jobs run.
     _handle_stop_signals(lambda *_: None)
-    os.register_at_fork(after_in_child=partial(_handle_stop_signals, signal.SIG_DFL))
+    os.register_at_fork(after_in_child=_reset_fork)
     faulthandler.enable(stack_fd, all_threads=False)
     faulthandler.register(STACK_SIGNAL, stack_fd, all_threads=False, chain=True)
     if not logging.root.handlers:
@@ -145,12 +160,10 @@ def main(channel_fd: int, stack_fd: int) -> None:
     if isinstance(kv, Client):
         serve_plain(channel, function, kv, options)
         return
-    # `sys.exit` in a job's own task ends the loop. A cleanup would cancel the other jobs, and report them as failed.
     try:
         asyncio.new_event_loop().run_until_complete(serve_async(channel, function, kv, options))
-    except BaseException as error:
-        logging.getLogger("zkv.worker").exception("the event loop has ended")
-        os._exit(error.code if isinstance(error, SystemExit) and isinstance(error.code, int) else 1)
+    except BaseException as error:  # noqa: BLE001 - `sys.exit` in a job's own task ends the loop
+        _exit_with(error)
 
 
 if __name__ == "__main__":

@@ -74,6 +74,7 @@ async def awaiting(job):
 
 
 everybody = asyncio.Barrier(100)
+forked = asyncio.Event()
 
 
 def hidden(job):
@@ -82,6 +83,23 @@ def hidden(job):
 
 decorated = functools.wraps(awaiting)(lambda job: awaiting(job))
 with_own_loop = functools.wraps(awaiting)(lambda job: asyncio.run(awaiting(job)))
+
+
+async def forking(job):
+    if job.value == "neighbour":
+        try:
+            await forked.wait()
+        finally:
+            print("cleanup of the neighbour", file=sys.stderr)
+        return
+    for end in (sys.exit, lambda: sys.exit(4), lambda: 1 / 0, lambda: ctypes.string_at(0)):
+        if not (pid := os.fork()):
+            end()
+        kv.deque("statuses").append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+    forked.set()
+    while (await async_kv.queue("q").counts())["taken"] > 1:
+        pass
+    os._exit(7)
 
 
 def generator(job):

@@ -91,6 +91,13 @@ def test_decorated_async_function_is_awaited(function, kv, work):
     assert list(kv.deque("ran")) == ["one"]
 
 
+def test_forked_process_ends_without_running_other_jobs_or_leaving_its_stack(kv, work):
+    kv.queue("q").put_many(["neighbour", "fork"])
+    log = work("jobs:forking --queue q --tries 1 --burst --concurrency 2").finish()
+    assert list(kv.deque("statuses")) == [0, 4, 1, -signal.SIGSEGV]
+    assert (log.count("cleanup of the neighbour"), errors_of(kv)["fork"].traceback) == (1, "")
+
+
 def test_burst_waits_for_its_retries_but_not_for_delayed_jobs(kv, work):
     kv.queue("q").put_many(["raise", "release"])
     log = work("jobs:plain --queue q --tries 2 --backoff 0.5 --burst --log-format json").finish()
