@@ -18,9 +18,8 @@ from functools import partial
 from typing import Any, Final, NoReturn
 
 from zkv.client import AsyncClient, Client
-from zkv.client.recipes.queues import Job
 from zkv.client.recipes.queues.causes import cause_of
-from zkv.client.recipes.queues.delegation import ClaimState
+from zkv.client.recipes.queues.delegation import ClaimState, DelegatedJob
 from zkv.errors import Unavailable, UsageError
 from zkv.runtime.logs.process import start_logging
 from zkv.worker.failures import STACK_SIGNAL, stack_of_coroutine, time_limit_cause
@@ -104,9 +103,11 @@ def _cause_in_job(error: BaseException) -> bytes:
     return cause_of(error.with_traceback(traceback and traceback.tb_next))
 
 
-def _report(request: Run, job: Job, cause: bytes) -> bytes:
+def _report(request: Run, job: DelegatedJob, cause: bytes) -> bytes:
     if os.getpid() != _PID:  # the function has forked, and only the original process may report
         os._exit(0)
+    if not cause and job.block_error is not None:  # the function has caught it outside the block
+        cause = cause_of(job.block_error)
     return encode(Finished(request.number, cause, ClaimState.of(job)))
 
 

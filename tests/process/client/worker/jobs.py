@@ -85,6 +85,12 @@ decorated = functools.wraps(awaiting)(lambda job: awaiting(job))
 with_own_loop = functools.wraps(awaiting)(lambda job: asyncio.run(awaiting(job)))
 
 
+async def with_block(job):
+    with suppress(ValueError):
+        async with job:
+            await awaiting(job)
+
+
 async def forking(job):
     if job.value == "neighbour":
         try:

@@ -91,6 +91,14 @@ def test_decorated_async_function_is_awaited(function, kv, work):
     assert list(kv.deque("ran")) == ["one"]
 
 
+def test_failure_in_the_functions_own_job_block_uses_one_attempt(kv, work):
+    expected = {"hang": "TimeLimitExceeded", "raise": "ValueError", "sys.exit": "SystemExit"}
+    kv.queue("q").put_many([*expected, "neighbour"])
+    log = work("jobs:with_block --queue q --tries 1 --burst --time-limit 3").finish()
+    assert {value: error.type for value, error in errors_of(kv).items()} == expected
+    assert (log.count("failed in attempt"), kv.queue("q").counts()) == (3, EMPTY | {"dead": 3})
+
+
 def test_forked_process_ends_without_running_other_jobs_or_leaving_its_stack(kv, work):
     kv.queue("q").put_many(["neighbour", "fork"])
     log = work("jobs:forking --queue q --tries 1 --burst --concurrency 2").finish()

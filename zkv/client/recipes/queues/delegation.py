@@ -18,6 +18,22 @@ from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable
 from zkv.runtime.clock import now_s
 
 
+class DelegatedJob(Job):
+    """A job in the process that runs it. If the function has a `with job` block, the holder records its failure.
+
+    The block itself would mistake the cancellation at a time limit for a stop of the worker, which uses no attempt.
+    """
+
+    block_error: BaseException | None = None
+
+    def _exit_steps(self, error: BaseException | None, *, is_stopped: bool) -> Procedure[None]:
+        if error is None:
+            yield from super()._exit_steps(None, is_stopped=is_stopped)
+        else:
+            self._stop_extending()
+            self.block_error = error
+
+
 class PortableJob(NamedTuple):
     """A taken job in a form that can be pickled for a process on the same machine. Its value is still encoded."""
 
@@ -30,9 +46,9 @@ class PortableJob(NamedTuple):
         arguments = job.id, job._claim, job.tries, job._stored, job._due_s, job._cause, job._stored_id
         return cls(job._queue._source, arguments)
 
-    def attach(self, queue: WorkerOperations) -> Job:
+    def attach(self, queue: WorkerOperations) -> DelegatedJob:
         """Return the job as if `queue` had taken it."""
-        return Job(queue, *self.arguments)
+        return DelegatedJob(queue, *self.arguments)
 
 
 class ClaimState(NamedTuple):
