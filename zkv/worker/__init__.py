@@ -17,6 +17,7 @@ pool         chooses the child for a job, and replaces dead children
 process      one child, as the supervisor sees it
 messages     what the supervisor and a child send each other
 child        the program of a child
+signals      how a child and its forks handle signals
 threads      the threads of async jobs
 loading      imports and checks the function
 failures     the causes of crashes and of exceeded time limits

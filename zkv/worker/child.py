@@ -6,26 +6,25 @@ Its arguments are the descriptors of the socket to the supervisor, and of the fi
 from __future__ import annotations
 
 import asyncio
-import faulthandler
 import inspect
 import logging
 import os
-import signal
 import socket
 import sys
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 from zkv.client import AsyncClient, Client
 from zkv.client.recipes.queues.causes import cause_of
 from zkv.client.recipes.queues.delegation import ClaimState, DelegatedJob
 from zkv.errors import Unavailable, UsageError
 from zkv.runtime.logs.process import start_logging
-from zkv.worker.failures import STACK_SIGNAL, stack_of_coroutine, time_limit_cause
+from zkv.worker.failures import stack_of_coroutine, time_limit_cause
 from zkv.worker.loading import Function, is_async, load, load_function, wraps_async
 from zkv.worker.messages import Finished, Loaded, Overdue, Run, encode, receive, receive_blocking
 from zkv.worker.options import WorkerOptions
+from zkv.worker.signals import handle_signals
 from zkv.worker.threads import JobThreads
 
 LIMIT_PARTS: Final = 10
@@ -119,25 +118,9 @@ def _exit_with(error: BaseException) -> NoReturn:
     os._exit(1)
 
 
-def _reset_fork() -> None:
-    """Let signals stop a process that a job has forked, and keep its stack out of the file for this child's stack."""
-    _handle_stop_signals(signal.SIG_DFL)
-    faulthandler.disable()
-    faulthandler.unregister(STACK_SIGNAL)
-
-
-def _handle_stop_signals(handler: Any) -> None:
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, handler)
-
-
 def _prepare_process(options: WorkerOptions, stack_fd: int) -> None:
     """Set up signals and logging. This follows the import, which may have done the same."""
-    # systemd signals all processes of a service. Unlike SIG_IGN, a handler is not inherited by programs that jobs run.
-    _handle_stop_signals(lambda *_: None)
-    os.register_at_fork(after_in_child=_reset_fork)
-    faulthandler.enable(stack_fd, all_threads=False)
-    faulthandler.register(STACK_SIGNAL, stack_fd, all_threads=False, chain=True)
+    handle_signals(stack_fd)
     if not logging.root.handlers:
         start_logging(options.logs)
 

@@ -3,6 +3,7 @@
 import asyncio
 import ctypes
 import functools
+import multiprocessing
 import os
 import resource
 import signal
@@ -42,6 +43,12 @@ def plain(job):
         case "wait":
             kv.put("started", os.getpid())
             kv.wait("go")
+        case "terminate":
+            for _ in range(10):
+                process = multiprocessing.get_context("fork").Process(target=time.sleep, args=[600])
+                process.start()
+                process.terminate()
+                process.join()
         case "release":
             kv.queue("q").release(job, delay_s=600)
     kv.deque("ran").append(str(job.value)[:20])
@@ -96,7 +103,7 @@ async def forking(job):
         try:
             await forked.wait()
         finally:
-            print("cleanup of the neighbour", file=sys.stderr)
+            sys.stderr.write("cleanup of the neighbour\n")
         return
     for end in (sys.exit, lambda: sys.exit(4), lambda: 1 / 0, lambda: ctypes.string_at(0)):
         if not (pid := os.fork()):

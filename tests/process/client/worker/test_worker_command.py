@@ -106,6 +106,12 @@ def test_forked_process_ends_without_running_other_jobs_or_leaving_its_stack(kv,
     assert (log.count("cleanup of the neighbour"), errors_of(kv)["fork"].traceback) == (1, "")
 
 
+def test_job_can_terminate_a_process_that_it_has_just_forked(kv, work):
+    kv.queue("q").put("terminate")
+    work("jobs:plain --queue q --tries 1 --burst").finish()
+    assert list(kv.deque("ran")) == ["terminate"]
+
+
 def test_burst_waits_for_its_retries_but_not_for_delayed_jobs(kv, work):
     kv.queue("q").put_many(["raise", "release"])
     log = work("jobs:plain --queue q --tries 2 --backoff 0.5 --burst --log-format json").finish()
