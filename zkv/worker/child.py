@@ -56,6 +56,9 @@ async def serve_async(channel: socket.socket, function: Function, kv: AsyncClien
     # A plain decorator either returns the coroutine, or runs it in a loop of its own. A thread allows both.
     start = function if is_async(function) else partial(asyncio.to_thread, function)
 
+    serving = asyncio.current_task()
+    assert serving is not None
+
     async def run(request: Run) -> None:
         job, cause = request.job.attach(queues[request.job.source]), b""
         threads.begin_job()
@@ -70,6 +73,8 @@ async def serve_async(channel: socket.socket, function: Function, kv: AsyncClien
             overdue.remove(request.number)
             with suppress(asyncio.CancelledError):
                 await threads.join_job()
+        if serving.cancelling():  # die before any report, so that the supervisor finds the job that is to blame
+            _exit_with(UsageError("a job has cancelled the worker's tasks: cancel only tasks that the job has created"))
         writer.write(_report(request, job, cause))
 
     async def limit(number: int, task: asyncio.Task[None], limit_s: float) -> None:
@@ -112,10 +117,10 @@ def _report(request: Run, job: DelegatedJob, cause: bytes) -> bytes:
 
 def _exit_with(error: BaseException) -> NoReturn:
     """End this process without any cleanup, which would cancel the other jobs and run their `finally` blocks."""
-    if isinstance(error, SystemExit) and isinstance(error.code, int | None):
-        os._exit(error.code or 0)
-    logging.getLogger("zkv.worker").error("process %d of a job has failed", os.getpid(), exc_info=error)
-    os._exit(1)
+    status = (error.code or 0) if isinstance(error, SystemExit) else None
+    if os.getpid() == _PID or not isinstance(status, int):  # `sys.exit` is the normal end of a fork
+        logging.getLogger("zkv.worker").error("a job has ended process %d", os.getpid(), exc_info=error)
+    os._exit(status if isinstance(status, int) else 1)
 
 
 def _prepare_process(options: WorkerOptions, stack_fd: int) -> None:

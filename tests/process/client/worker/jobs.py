@@ -74,6 +74,9 @@ async def awaiting(job):
         case "cancel":
             asyncio.current_task().cancel()
             await asyncio.sleep(0)
+        case "cancel all":
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
         case "meet":
             await everybody.wait()
         case _:

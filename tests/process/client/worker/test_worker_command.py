@@ -112,6 +112,12 @@ def test_job_can_terminate_a_process_that_it_has_just_forked(kv, work):
     assert list(kv.deque("ran")) == ["terminate"]
 
 
+def test_job_that_cancels_all_tasks_fails_alone(kv, work):
+    kv.queue("q").put_many(["neighbour", "cancel all", "neighbour"])
+    work("jobs:awaiting --queue q --tries 1 --burst --concurrency 2").finish()
+    assert (list(errors_of(kv)), kv.queue("q").counts()) == (["cancel all"], EMPTY | {"dead": 1})
+
+
 def test_burst_waits_for_its_retries_but_not_for_delayed_jobs(kv, work):
     kv.queue("q").put_many(["raise", "release"])
     log = work("jobs:plain --queue q --tries 2 --backoff 0.5 --burst --log-format json").finish()
