@@ -128,6 +128,8 @@ def _prepare_process(options: WorkerOptions, stack_fd: int) -> None:
     handle_signals(stack_fd)
     if not logging.root.handlers:
         start_logging(options.logs)
+        package = logging.getLogger(options.function.partition(":")[0].partition(".")[0])
+        package.setLevel(package.level or options.logs.level.upper())
 
 
 def main(channel_fd: int, stack_fd: int) -> None:

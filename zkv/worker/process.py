@@ -102,7 +102,12 @@ class Child:
 
     def _kill_after_grace(self) -> None:
         self.accepts_jobs = False
-        self._loop.call_later(GRACE_S, self.kill)
+        self._loop.call_later(GRACE_S, self._kill_if_alive)
+
+    def _kill_if_alive(self) -> None:
+        if not self._must_end.is_set():
+            log.warning("killing process %d, which has not exited within %g s", self._process.pid, GRACE_S)
+            self.kill()
 
     def _time_out(self, running: _RunningJob) -> None:
         if self.accepts_jobs and not running.outcome.done():

@@ -3,12 +3,14 @@
 import asyncio
 import ctypes
 import functools
+import logging
 import multiprocessing
 import os
 import resource
 import signal
 import subprocess
 import sys
+import threading
 import time
 from contextlib import suppress
 
@@ -49,6 +51,11 @@ def plain(job):
                 process.start()
                 process.terminate()
                 process.join()
+        case "log":
+            for name in (__name__, "library"):
+                logging.getLogger(name).info("message of %s", name)
+        case "leave thread":
+            threading.Thread(target=time.sleep, args=[600]).start()
         case "release":
             kv.queue("q").release(job, delay_s=600)
     kv.deque("ran").append(str(job.value)[:20])

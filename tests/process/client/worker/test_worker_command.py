@@ -118,6 +118,12 @@ def test_job_that_cancels_all_tasks_fails_alone(kv, work):
     assert (list(errors_of(kv)), kv.queue("q").counts()) == (["cancel all"], EMPTY | {"dead": 1})
 
 
+def test_log_has_the_modules_messages_and_the_kill_of_a_child_that_does_not_exit(kv, work):
+    kv.queue("q").put_many(["log", "leave thread"])
+    log = work("jobs:plain --queue q --burst").finish()
+    assert [text in log for text in ("message of jobs", "message of library", "killing")] == [True, False, True]
+
+
 def test_burst_waits_for_its_retries_but_not_for_delayed_jobs(kv, work):
     kv.queue("q").put_many(["raise", "release"])
     log = work("jobs:plain --queue q --tries 2 --backoff 0.5 --burst --log-format json").finish()
