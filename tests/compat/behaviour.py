@@ -174,7 +174,10 @@ zkv put cart lamp --namespace shop --secret shop.secret --json
 zkv put cart lamp --namespace catalog --secret shop.secret --json
 zkv admin secret shared off --json
 zkv admin user remove shop --json
+zkv worker absent:send --queue mail
+zkv worker builtins:id --queue mail --burst
 """
+"""`zkv worker` comes last, because it leaves SIGTERM ignored, which a server that starts later would inherit."""
 LONG_KEY = "k" * 100_000
 FAILING_CALLS = {
     "put of a key that is too long": lambda kv: kv.put(LONG_KEY, 1),
