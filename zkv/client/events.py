@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any, Final, Generic, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
+from zkv.client.generics import Generic
 from zkv.client.namespaces import strip_namespace
 from zkv.client.plans import Many
 from zkv.client.results import K_co, StoredKey

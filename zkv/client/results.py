@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
+from zkv.client.generics import Generic
 from zkv.core.keys import Element, TupleKey
 
 Key = str | bytes | TupleKey

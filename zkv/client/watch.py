@@ -16,9 +16,10 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Generator, Mapping, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from zkv.client.events import KINDS, Event
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, FullClient, Step, bind_operations, operation
 from zkv.client.polling.joint_starts import joint_tokens
 from zkv.client.polling.polls import WatchPolls

@@ -6,10 +6,11 @@ import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Generic, cast, overload
+from typing import TYPE_CHECKING, Any, cast, overload
 
 from zkv.client.collections.base import CollectionOperations, CollectionOwner, bind, parts_of
 from zkv.client.collections.elements import checked_count, checked_index
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, Procedure, Step, operation, set_method
 from zkv.client.results import Key, MaybeNone, V
 from zkv.core.durations import Duration

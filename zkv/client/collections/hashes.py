@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Generator, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
-from types import GenericAlias
-from typing import TYPE_CHECKING, Any, Generic, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from zkv.client.arguments import checked_integer
 from zkv.client.collections.base import MISSING, CollectionOperations, bind, total_of
 from zkv.client.collections.elements import checked_number, packed_element, packed_elements, pairs_of, unpacked_element
 from zkv.client.collections.loops import Loop
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.client.results import E, MaybeNone, V
 from zkv.core.keys import Element
@@ -26,7 +26,6 @@ class HashOperations(CollectionOperations, Generic[E, V]):
     """The operations that `Hash` and `AsyncHash` share."""
 
     _PREFIX = "hash"
-    __class_getitem__: Any = classmethod(GenericAlias)  # unlike that of `Generic`, it accepts `Hash[str]`
 
     @cast("signatures.HashGet", operation)
     def get(self, field: E, default: Any = None) -> Plan[V | None]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection, Generator, Iterable, Iterator, MutableSet
 from collections.abc import Set as AbstractSet
 from itertools import compress
-from typing import Any, Generic, Self, TypeGuard
+from typing import Any, Self, TypeGuard
 
 from zkv.client.collections.base import ROUND_TRIP_ITEMS, CollectionOperations, bind
 from zkv.client.collections.elements import checked_count, packed_element, packed_elements, unpacked_element
 from zkv.client.collections.loops import Loop
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.client.results import E
 from zkv.core.keys import Element, pack_element

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Generic
+from typing import Any
 
 from zkv.client.collections.base import CollectionOperations, bind, parts_of, total_of
 from zkv.client.collections.elements import checked_count, checked_number, packed_element, pairs_of
 from zkv.client.collections.loops import ScoreLoop
 from zkv.client.collections.selections import Selection, by_member, by_rank, by_score
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.client.results import E, MaybeNone
 from zkv.core.durations import Duration

@@ -14,10 +14,11 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Generator
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, cast
 
 from zkv.client.collections.base import checked_wait_s
 from zkv.client.collections.calls import versioned_call_plan
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, Pause, Procedure, Step, bind_operations, operation
 from zkv.client.polling.interests import Alarm, Change, wait_for
 from zkv.client.results import StoredKey, V

@@ -16,13 +16,14 @@ import weakref
 from collections.abc import Generator, Sequence
 from contextlib import suppress
 from itertools import compress
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from xxhash import xxh3_128_hexdigest
 
 from zkv.client.collections.base import bind, parts_of
 from zkv.client.collections.calls import call_plan, versioned_call_plan
 from zkv.client.collections.elements import checked_count
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, FullClient, One, Procedure, Step, bind_operations, operation
 from zkv.client.polling.interests import Item, wait_for
 from zkv.client.recipes.queues.job import Job, JobSource, checked_jobs

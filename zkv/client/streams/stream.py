@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Sequence
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from zkv.client.arguments import checked_ttl_ms
 from zkv.client.collections.base import CollectionOperations, CollectionOwner, bind, checked_wait_s
 from zkv.client.collections.calls import CollectionCalls, versioned_call_plan
 from zkv.client.collections.elements import checked_count
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, FullClient, Plan, Procedure, Step, operation
 from zkv.client.polling.interests import Change
 from zkv.client.results import Key, V

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from contextlib import suppress
-from typing import Any, Generic, Literal, NamedTuple, Self
+from typing import Any, Literal, NamedTuple, Self
 
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, Pause, Protected, Step
 from zkv.client.recipes.background import RETRY_S, repeat
 from zkv.client.recipes.blocks import WithBlock, tracked_exit

@@ -6,9 +6,10 @@ Putting and completing are blind, so they conflict with nothing. The other calls
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
-from typing import Any, Generic
+from typing import Any
 
 from zkv.client.collections.base import bind, parts_of
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, Step, operation
 from zkv.client.recipes.queues.job import Job, JobSource, JobStatus, checked_jobs, status_of
 from zkv.client.recipes.queues.layout import QueueKeys, checked_id, named_row, new_rows

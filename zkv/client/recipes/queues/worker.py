@@ -11,8 +11,9 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, Self, overload
+from typing import Any, Final, Self, overload
 
+from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Protected, Step, operation
 from zkv.client.recipes.background import RETRY_S
 from zkv.client.recipes.queues.causes import cause_of
