@@ -31,6 +31,7 @@ dollars        keeps XREAD with the id "$" from missing an entry
 reporter       tells the manager that the gateway is running
 patterns       glob patterns
 data           converts between the bytes of Redis and the values of zkv
+bitfields      the operations of BITFIELD on a string
 hyperloglog    the format of a HyperLogLog, and its estimate
 expiry         converts the times of expiry
 failures       converts the errors of zkv

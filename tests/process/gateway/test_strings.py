@@ -4,6 +4,7 @@ import pytest
 
 from tests.support.gateway import OK, error_of
 from zkv.core.limits import TRANSACTION_BYTES
+from zkv.gateway.bitfields import MAX_OPERATIONS
 from zkv.gateway.database import Database
 
 pytestmark = pytest.mark.process
@@ -23,7 +24,7 @@ def test_value_that_redis_cannot_show_is_left_alone(ask, kv):
     version = kv.put("key", {"a": 1}).version
     for line in (
         *("get", "strlen", "getdel", "getex ex 5", "getset x", "set x get", "append x", "setrange 0 x", "setbit 0 1"),
-        *("incr", "incrbyfloat 1"),
+        *("incr", "incrbyfloat 1", "bitfield set u8 0 1", "bitfield_ro get u8 0"),
     ):
         name, *arguments = line.split()
         assert error_of(ask(name, "key", *arguments)).startswith("WRONGTYPE"), line
@@ -50,6 +51,8 @@ def test_large_offsets_long_keys_and_distant_expiries_are_refused(ask, kv):
     for request in (
         ("setrange", "key", TRANSACTION_BYTES, "x"),
         ("setbit", "key", 2**32 - 1, 1),
+        ("bitfield", "key", "set", "u8", 0, 1, "set", "u8", 2**32 - 8, 1),
+        ("bitfield", "key", *("set", "u8", 0, 1) * (MAX_OPERATIONS + 1)),
         ("set", "key", 1, "ex", 10**10),
         ("set", "key", 1, "px", 2**63 - 1),
         *((name, key, 1) for name in ("set", "append", "incrby") for key in ("k" * 5000, "k" * 70_000, "\0zkv:ns:a")),

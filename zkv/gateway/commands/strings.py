@@ -10,6 +10,7 @@ from typing import Any, Final
 from zkv import AsyncTransaction
 from zkv.client import for_gateway
 from zkv.core.limits import MIB, SHARE_BYTES
+from zkv.gateway.bitfields import Operation, parse_bit, parse_operations
 from zkv.gateway.data import INT_MIN, Name, all_stored, bulk, decimal_text, incremented, integer, pairs, real, stored
 from zkv.gateway.expiry import EX, PX, UNITS, ttl_s_of
 from zkv.gateway.failures import SYNTAX
@@ -20,7 +21,6 @@ from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, command
 
 _REDIS_STRING_BYTES: Final = 512 * MIB
-_BAD_BIT_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 _BAD_BIT: Final = "ERR bit is not an integer or out of range"
 _SET_OPTIONS: Final = {b"nx": "condition", b"xx": "condition", b"get": "get", b"keepttl": "expiry"}
 _GETEX_OPTIONS: Final = {b"persist": "expiry"}
@@ -290,32 +290,47 @@ def setrange(session: Session, key: bytes, offset: bytes, value: bytes) -> Plan:
     return _rewrite(key, change)
 
 
-def _bit_at(offset: bytes) -> tuple[int, int]:
-    """Return the index of a bit's byte, and its mask."""
-    if not 0 <= (number := integer(offset, _BAD_BIT_OFFSET)) < 8 * _REDIS_STRING_BYTES:
-        raise CommandError(_BAD_BIT_OFFSET)
-    return number // 8, 0x80 >> number % 8
+# --- bits -------------------------------------------------------------------------------------------------------------
+
+
+def _apply(key: bytes, operations: Sequence[Operation], combine: Callable[[list[Reply]], Reply] = list) -> Plan:
+    """Return the plan for operations on bit fields. As in Redis, even a write that overflows lengthens the string."""
+    length = max((operation.field.span.stop for operation in operations if operation.writes), default=0)
+    if not length:
+        return _examine(key, lambda text: combine([operation.field.read(text) for operation in operations]))
+
+    def change(old: bytes | None) -> tuple[bytes | None, Reply]:
+        text = bytearray(_padded(old, length))
+        reply = combine([operation.apply(text) for operation in operations])
+        return None if (new := bytes(text)) == old else new, reply
+
+    return _rewrite(key, change)
 
 
 @command("getbit")
 def getbit(session: Session, key: bytes, offset: bytes) -> Plan:
-    index, mask = _bit_at(offset)
-    return _examine(key, lambda text: int(index < len(text) and text[index] & mask != 0))
+    return _examine(key, parse_bit(offset).read)
 
 
 @command("setbit", "write")
 def setbit(session: Session, key: bytes, offset: bytes, value: bytes) -> Plan:
-    index, mask = _bit_at(offset)
+    field = parse_bit(offset)
     if value not in (b"0", b"1"):
         raise CommandError(_BAD_BIT)
+    return _apply(key, [Operation(b"set", field, int(value))], lambda replies: replies[0])
 
-    def change(old: bytes | None) -> tuple[bytes | None, Reply]:
-        text = bytearray(_padded(old, index + 1))
-        before = text[index] & mask
-        text[index] = text[index] | mask if value == b"1" else text[index] & ~mask
-        return None if bytes(text) == old else bytes(text), int(before != 0)
 
-    return _rewrite(key, change)
+@command("bitfield", "write")
+def bitfield(session: Session, key: bytes, *arguments: bytes) -> Plan:
+    return _apply(key, parse_operations(arguments))
+
+
+@command("bitfield_ro")
+def bitfield_ro(session: Session, key: bytes, *arguments: bytes) -> Plan:
+    operations = parse_operations(arguments)
+    if any(operation.writes for operation in operations):
+        raise CommandError("ERR BITFIELD_RO only supports the GET subcommand")
+    return _apply(key, operations)
 
 
 @command("bitcount")
