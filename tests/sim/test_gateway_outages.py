@@ -82,8 +82,10 @@ async def test_exec_is_held_if_one_of_its_commands_is_and_a_pipeline_decides_for
     assert [await mixed.read(), await mixed.read()] == [0, 0]
 
 
-@pytest.mark.parametrize("text", ["incr n", "multi,incr n,exec", "incr n,incr m,incr o"], ids=["one", "exec", "three"])
-@holding_all
+@pytest.mark.parametrize(
+    "text", ["incr rq:n", "multi,incr rq:n,exec", "incr rq:n,incr rq:m,incr rq:o"], ids=["one", "exec", "three"]
+)
+@holding_queues
 async def test_write_that_is_sent_again_after_a_timeout_gets_unknown(part, text):
     first, second = await connect(part, 2)
     commands = text.split(",")
@@ -91,20 +93,29 @@ async def test_write_that_is_sent_again_after_a_timeout_gets_unknown(part, text)
         await abandon(first, *commands)
         second.send(*commands)
     assert [await second.read() for _ in commands].count("UNKNOWN") == text.count("incr")
-    assert await second("incr n") in (1, 2)  # only one copy was expected, and the EXEC has ended
+    assert await second("incr rq:n") in (1, 2)  # only one copy was expected, and the EXEC has ended
 
 
-@holding_all
+@holding_queues
 async def test_write_gets_unknown_each_time_that_its_pipeline_is_sent_again(part):
     *earlier, last = await connect(part, 4)
     async with outage(part):
         for client in earlier:
-            client.send("incr n", "get a")
+            client.send("incr rq:n", "get rq:a")
             client.leave_after(0.01)
             await asyncio.sleep(1.5 * part.timeout_s)
-        last.send("incr n", "get n")
+        last.send("incr rq:n", "get rq:n")
     assert await last.read() == "UNKNOWN"
     assert await last.read() in (None, "1")
+
+
+@holding_all
+async def test_write_that_is_sent_again_is_executed_as_by_redis_if_all_commands_are_held(part):
+    first, second = await connect(part, 2)
+    async with outage(part):
+        await abandon(first, "incr n")
+        second.send("incr n")
+    assert await second.read() in (1, 2)
 
 
 @pytest.mark.parametrize("text", ["multi,sadd rq:queues rq:queue:default,exec", "set celery-task-meta-1 done"])

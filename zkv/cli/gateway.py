@@ -18,6 +18,7 @@ from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.locations import GATEWAY_NAMESPACE, Location, checked_gateway_namespace
 from zkv.errors import SettingError
 from zkv.launcher.services import GATEWAY_PORT, gateway_url
+from zkv.launcher.spec import HOLD_MODES
 from zkv.runtime.signals import hangup_means_exit
 
 if TYPE_CHECKING:
@@ -77,14 +78,15 @@ loopback and cannot reach the cluster within 30 seconds of its start.
 )
 @click.option(
     "--hold",
-    type=click.Choice(("auto", "always", "never")),
+    type=click.Choice(HOLD_MODES),
     default="auto",
     show_default=True,
     envvar="ZKV_GATEWAY_HOLD",
     show_envvar=True,
     help=(
-        "Whether commands wait for the end of an outage instead of failing. With auto, only blocking commands and the "
-        "commands of known task queues wait."
+        "Whether commands wait for the end of an outage instead of failing. With always, an outage looks like a "
+        "paused Redis, which suits most libraries. With auto, only blocking commands and the commands of known task "
+        "queues wait."
     ),
 )
 @click.option(

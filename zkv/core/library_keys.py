@@ -10,7 +10,7 @@ from zkv.core import namespaces
 Sender = Literal["any client", "worker"]
 """Who sends a command of a task queue. An application may share its connections between a cache and a producer, so only
 a command that marks a "worker" says something about the other commands of its connection. Celery never shares its
-connections, so all its writes count as those of a worker."""
+connections, so its writes count as those of a worker."""
 
 
 class LibraryKey(NamedTuple):
@@ -42,7 +42,7 @@ LIBRARY_KEYS: Final = (
     LibraryKey("kombu on Redis", r"^unacked\Z", held_for="worker"),  # the tasks that have been popped
     LibraryKey("kombu on Redis", r"unacked_(?:index|mutex)", held_for="worker"),
     LibraryKey("kombu on Redis", r"unacked(?:_index|_mutex)?$", may_exceed_quota=True),
-    LibraryKey("kombu on Redis", r"\x06\x16", held_for="worker"),  # separates the name of a queue from a priority
+    LibraryKey("kombu on Redis", r"^[^\x00-\x1f]{1,255}+\x06\x16\d+\Z", held_for="any client"),  # queue and priority
     LibraryKey("RQ", r"^rq:", held_for="any client"),
     LibraryKey("RQ", r"^rq:(?:worker:|scheduler)", held_for="worker"),
     LibraryKey("RQ", r"^rq:(?:workers?|wip|executions?|clean_\w+|scheduler)\b", may_exceed_quota=True),

@@ -15,6 +15,7 @@ session        one client's state, and the order in which its commands are execu
 holds          lets commands wait for the end of an outage
 task_queues    recognizes the commands of task queues, which are held by default
 resends        recognizes a held write that its client has given up and sends again
+outage_log     logs that commands fail because they are not held
 watch_retries  lets the retries of EXECs that fail on the same watched keys take turns
 accounts       the clients of the cluster, by credential and database
 table          the table of commands

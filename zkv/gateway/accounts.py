@@ -155,7 +155,10 @@ class Accounts:
             raise CommandError(WRONG_PASSWORD)
         if secret not in self._logins:
             self._logins[secret] = asyncio.create_task(self._log_in(secret))
-        return await asyncio.shield(self._logins[secret])
+            # All its clients may leave while they are held, and asyncio would log an error that nobody has retrieved.
+            self._logins[secret].add_done_callback(lambda login: login.cancelled() or login.exception())
+        await asyncio.wait([login := self._logins[secret]])
+        return login.result()
 
     async def _log_in(self, secret: SecretText) -> Account:
         try:

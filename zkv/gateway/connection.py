@@ -184,7 +184,7 @@ class Connection(asyncio.Protocol):
     def _must_read_ahead(self) -> bool:
         """Return whether a held command is stalled. The end of its connection comes behind the backlog."""
         is_stalled = now_s() > self._turn_ends_s + limits.STALL_S and self.session.is_held
-        return is_stalled and self._parser.unparsed_bytes <= limits.REQUEST_BYTES
+        return is_stalled and self.session.account is not None and self._parser.unparsed_bytes <= limits.REQUEST_BYTES
 
     def _check_pause(self) -> None:
         if self._must_read_ahead():

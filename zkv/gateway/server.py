@@ -23,6 +23,7 @@ from zkv.gateway.dollars import Dollars
 from zkv.gateway.holds import HoldMode, Holds
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
+from zkv.gateway.outage_log import OutageLog
 from zkv.gateway.reporter import Reporter
 from zkv.gateway.session import Session
 from zkv.gateway.statistics import Statistics
@@ -72,6 +73,7 @@ class Gateway:
         self.dollars = Dollars()
         self._reporter = Reporter(manager, namespace, self.accounts.open_accounts, lambda: len(self.connections))
         self.holds = Holds(hold)
+        self.outages = OutageLog()
         self.statistics = Statistics()
         self._numbers = count(1)
 

@@ -20,6 +20,7 @@ from zkv.gateway.failures import NO_AUTH, is_lost_result, outage_of, reply_to
 from zkv.gateway.holds import Dropped, Holds, run_held
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
+from zkv.gateway.outage_log import OutageLog
 from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resends import RESENT, fingerprint
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several, Status
@@ -66,6 +67,7 @@ class Host(Protocol):
     interpreters: Pool
     accounts: Accounts
     holds: Holds
+    outages: OutageLog
     statistics: Statistics
     port: int
 
@@ -117,7 +119,10 @@ class Session:
         self._is_next_held = False
         """The same for the plan that `_next_plan` has last returned."""
         self._is_worker = False
-        """Whether the connection has sent a command that only the worker of a task queue sends."""
+        """Whether the connection has sent a command that only the worker of a task queue sends.
+
+        With `--hold always`, every connection counts as a worker's.
+        """
         self._blocking: Plan = _NOTHING
         """The plan of the latest blocking command."""
         self._open_writes: list[tuple[Plan, list[Request]]] = []
@@ -160,9 +165,12 @@ class Session:
                 else:
                     if len(run) > 1 and (replies := await self._execute_together(run)):
                         self.peer.send(Several(replies))
+                        self.host.outages.note(replies)
                         plans = run[len(replies) :]
                     for single in plans:
                         self.peer.send(reply := await self.execute(single))
+                        if type(reply) is CommandError:
+                            self.host.outages.note([reply])
                         if self.host.holds.is_stopping and outage_of(reply):
                             raise Dropped  # each further command would delay the stop by its whole time
                 plan = self._next_plan() if following is _NOTHING else following
@@ -279,14 +287,17 @@ class Session:
 
     def _must_hold(self, command: table.Command, request: Request) -> bool:
         """Return whether a command is held even if it does not block, and note whether it marks a worker."""
-        if (mode := self.host.holds.mode) == "never" or self.account is None:
+        if (mode := self.host.holds.mode) != "auto":
+            self._is_worker = mode == "always"
+            return self._is_worker
+        if self.account is None:
             return False
         if self._is_worker:
             return True
         if sender := sender_of(command, request):
             self._is_worker = sender == "worker"
             return True
-        return mode == "always" or (self.queued is not None and self.queued.is_held)
+        return self.queued is not None and self.queued.is_held
 
     def _written_by(self, command: table.Command, request: Request) -> list[Request]:
         """Return the requests of a command that must not take effect twice. A blocking pop puts its item back."""

@@ -83,6 +83,7 @@ class LocalCluster:
         allow_faults: bool = False,
         gateway: bool | None = None,
         gateway_namespace: str | None = None,
+        gateway_hold: str | None = None,
         backup_dir: str | os.PathLike[str] | Literal[False] | None = None,
         backup_every: Duration | str | None = None,
         backup_keep: int | None = None,
@@ -123,7 +124,9 @@ class LocalCluster:
         `dashboard`; `allow_changes` lets the page edit keys, and `allow_faults` lets it inject faults
         (docs/operating/monitoring.md). `gateway` serves Redis clients at `gateway_url` (docs/guide/gateway.md).
         `gateway_namespace` implies `gateway`, and names the namespace of its database 0, which defaults to `"redis"`. A
-        name in braces, such as `"{redis}"`, keeps all its keys in one shard.
+        name in braces, such as `"{redis}"`, keeps all its keys in one shard. `gateway_hold` also implies `gateway`, and
+        says which commands wait for the end of an outage instead of failing: all ("always"), none ("never"), or
+        blocking commands and those of known task queues ("auto", the default).
 
         Raises SettingError for invalid or conflicting settings, and LaunchError if the cluster cannot be started.
         """
@@ -163,6 +166,7 @@ class LocalCluster:
                 web=False if flags is None and web is not None else flags,
                 gateway=gateway,
                 gateway_namespace=gateway_namespace,
+                gateway_hold=gateway_hold,
                 backup=BackupOptions(backup_dir, every_s, backup_keep),
                 log_level=log_level,
                 log_format=log_format,

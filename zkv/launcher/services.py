@@ -82,7 +82,8 @@ def describe_gateway(spec: ClusterSpec, manager: str, host: str, port: int) -> t
     """Return the URL and the flags of `zkv-gateway`."""
     url = gateway_url(host, port)
     flags = [f"--manager={manager}", f"--bind={url.partition('//')[2]}"]
-    return url, flags + [f"--namespace={spec.gateway_namespace}"] * (spec.gateway_namespace is not None)
+    chosen = {"namespace": spec.gateway_namespace, "hold": spec.gateway_hold}
+    return url, flags + [f"--{name}={value}" for name, value in chosen.items() if value is not None]
 
 
 class Service(ABC):

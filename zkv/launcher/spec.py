@@ -26,6 +26,7 @@ from zkv.runtime.manager.placement_file import read_layout
 
 __all__ = [
     "BACKUP",
+    "HOLD_MODES",
     "MANAGER",
     "RESIZE",
     "Autoscale",
@@ -41,6 +42,8 @@ MANAGER: Final = "manager"
 """The process name of the manager. The nodes are `server1` … `serverN`."""
 BACKUP: Final = "backup"
 """The name of the process that makes automatic backups."""
+HOLD_MODES: Final = ("auto", "always", "never")
+"""The values of a gateway's option `--hold`."""
 RESIZE: Final = "resize"
 """The subject of the warning that a start has not reached its new numbers of nodes and replicas."""
 
@@ -159,6 +162,8 @@ class ClusterSpec:
     """Its port, or 0 for any free one. None stands for the usual port, if that is free and `port` is not 0."""
     gateway_namespace: str | None = None
     """The namespace of its database 0; None for the gateway's default. It is stored even if there is no gateway."""
+    gateway_hold: str | None = None
+    """One of `HOLD_MODES`; None for the gateway's default. It is stored even if there is no gateway."""
     backup: BackupSchedule | None = None
     """If set, the launcher runs `zkv admin backup`. The directory is an absolute path on the launcher's machine."""
     log_level: str | None = None
@@ -188,6 +193,8 @@ class ClusterSpec:
             raise SettingError(f"gateway must be True or False, not {self.gateway!r}")
         if self.gateway_namespace is not None:
             checked_gateway_namespace(self.gateway_namespace)
+        if self.gateway_hold not in (None, *HOLD_MODES):
+            raise SettingError(f"gateway_hold must be one of {', '.join(HOLD_MODES)}, not {self.gateway_hold!r}")
         for name, path in (("run_dir", self.run_dir), ("shard_map", self.shard_map), ("data_dir", self.data_dir)):
             if path is not None and not Path(path).is_absolute():
                 raise SettingError(f"{name} must be an absolute path, not {path}")

@@ -159,6 +159,19 @@ def held(ask, left, text):
     return not error_of(reply)
 
 
+def test_log_names_the_option_once_in_each_outage(ask, monkeypatch, caplog):
+    left = fail_with(monkeypatch)
+    assert error_of(ask("incr"))
+    assert held(ask, left, "incr rq:n")
+    assert "--hold" not in caplog.text
+    assert not held(ask, left, "incr n")
+    assert not held(ask, left, "incr n")
+    assert caplog.text.count("--hold always") == 1
+    monkeypatch.setattr("zkv.gateway.outage_log.QUIET_S", 0.0)
+    assert not held(ask, left, "incr n")
+    assert caplog.text.count("--hold always") == 2
+
+
 def test_program_beside_a_worker_gets_tryagain(gateway, ask, monkeypatch):
     left = fail_with(monkeypatch)
     with RawClient(gateway.port) as worker:
@@ -194,21 +207,21 @@ def test_blocking_command_with_an_unknown_outcome_closes_its_connection(ask, mon
         ask("blpop", "jobs", 1)
 
 
-@pytest.mark.parametrize("is_worker", [False, True])
+@pytest.mark.parametrize(("mode", "is_worker"), [("auto", False), ("auto", True), ("always", False)])
 @pytest.mark.parametrize("code", ["TRYAGAIN", "UNKNOWN"])
-def test_hold_that_fails_gives_an_error_or_disconnects_a_worker(gateway, ask, kv, monkeypatch, code, is_worker):
-    gateway.holds.mode = "always"
+def test_hold_that_fails_gives_an_error_or_disconnects(gateway, ask, kv, monkeypatch, code, mode, is_worker):
+    gateway.holds.mode, is_closed = mode, is_worker or mode == "always"
     assert not is_worker or ask("hset", "rq:worker:first", "state", "busy") == 1
     monkeypatch.setattr(limits, "HOLD_S", 0.0)
     fail_with(monkeypatch, Unavailable("away", outcome_unknown=code == "UNKNOWN"))
-    send(ask, "incr n, incr later")
-    if is_worker:
+    send(ask, "incr rq:n, incr later")
+    if is_closed:
         with pytest.raises(EOFError):
             ask.read()
     else:
         assert error_of(ask.read()).startswith(code)
         assert ask.read() == 1
-    assert kv.mget(["n", "later"]) == [None, None if is_worker else 1]
+    assert kv.mget(["rq:n", "later"]) == [None, None if is_closed else 1]
 
 
 def test_command_that_is_too_slow_for_a_healthy_cluster_is_not_held_for_long(gateway, ask, monkeypatch):

@@ -177,6 +177,8 @@ ROWS = {
     ),
     "--gateway-namespace {{redis": REFUSED,
     "--no-gateway --gateway-namespace shop": REFUSED,
+    "--gateway-hold always": lambda cluster: "--hold=always" in cluster.command_line(cluster.processes()["gateway"]),
+    "--no-gateway --gateway-hold always": REFUSED,
     "--backup-dir {tmp}/backups": makes_backup(1),
     "--backup-every 100ms --backup-dir {tmp}/backups": makes_backup(3),
     "--backup-every 1h": REFUSED,

@@ -35,6 +35,9 @@ ANY_CLIENT = (
 OTHERS = (
     "ping",
     "get celery",
+    "set page:a\x06\x16b html",
+    "set page:a\x06\x163b html",
+    "set page:\x00\x06\x163 html",
     "set cache rq:job:1",
     "get torq:1",
     "get messages:unacked",

@@ -30,7 +30,7 @@ from zkv.launcher.files.backup_schedule import BackupOptions
 from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
-from zkv.launcher.spec import RESIZE, Autoscale, ClusterSpec, Remote, web_flags
+from zkv.launcher.spec import HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.logs.options import LogOptions
 from zkv.text.render import counted
@@ -95,7 +95,7 @@ Examples:
   zkv-launch start --nodes 3 --rep 2 --autoscale 3:8                add and drain nodes as the load changes
   zkv-launch start --shard-map launch/shardmaps/three.json          place the shards as the file says
   zkv-launch start --web --allow-faults                             serve a web page that can inject faults
-  zkv-launch start --gateway                                        also serve Redis clients
+  zkv-launch start --gateway-hold always                            also serve Redis clients
   zkv-launch start --backup-dir backups --backup-every 1h           keep the last 24 hourly backups
   zkv-launch start --restore --run-dir copy --port 0                start from a copy of a run directory
   zkv-launch start --secure                                         keep out other users of this machine
@@ -272,6 +272,12 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     help="Like --gateway, with database 0 in this namespace. '{redis}' keeps all keys in one shard, which makes "
     f"transactions faster.  [default: {GATEWAY_NAMESPACE}]",
 )
+@click.option(
+    "--gateway-hold",
+    type=click.Choice(HOLD_MODES),
+    help="Like --gateway, with this value for its --hold. With always, Redis clients wait for the end of an outage "
+    "instead of getting errors.  [default: auto]",
+)
 @backup_options(default_every=exact_duration(DEFAULT_EVERY_S), default_keep=str(DEFAULT_KEEP))
 @click.option("--no-backup", is_flag=True, help="Turn off the --backup-dir of the last start.")
 @remote_options
@@ -308,6 +314,7 @@ def start(
     gateway: bool | None,
     gateway_port: int | None,
     gateway_namespace: str | None,
+    gateway_hold: str | None,
     backup_dir: str | None,
     backup_every: float | None,
     backup_keep: int | None,
@@ -329,7 +336,7 @@ def start(
         ("shard-map", shard_map, no_shard_map),
         ("autoscale", autoscale, no_autoscale),
         ("web", allow_changes or allow_faults, web is False),
-        ("gateway", gateway_port is not None or gateway_namespace is not None, gateway is False),
+        ("gateway", gateway_port is not None or gateway_namespace is not None or gateway_hold, gateway is False),
         ("backup", backup_dir or backup_every or backup_keep, no_backup),
     ):
         if is_on and is_off:
@@ -369,6 +376,7 @@ def start(
         gateway=gateway,
         gateway_port=gateway_port,
         gateway_namespace=gateway_namespace,
+        gateway_hold=gateway_hold,
         backup=BackupOptions(False if no_backup else backup_dir, backup_every, backup_keep),
         log_level=log_level,
         log_format=log_format,

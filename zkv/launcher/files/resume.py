@@ -24,6 +24,9 @@ from zkv.runtime.logs.options import DEFAULT_LOGS
 
 DEFAULT_PORT: Final = split_endpoint(DEFAULT_MANAGER)[1]
 
+_GATEWAY_SETTINGS: Final = ("gateway_namespace", "gateway_hold")
+"""Options that turn the gateway on, and that are kept while it is off."""
+
 
 @dataclass(frozen=True, slots=True)
 class Options:
@@ -42,6 +45,7 @@ class Options:
     gateway: bool | None = None
     gateway_port: int | None = None
     gateway_namespace: str | None = None
+    gateway_hold: str | None = None
     backup: BackupOptions = field(default_factory=BackupOptions)
     log_level: str | None = None
     log_format: str | None = None
@@ -95,7 +99,9 @@ def resume(given: Options, previous: Mapping[str, Any] | None, data_dir: str | N
         "web": _web(given, last.get("web"), result),
         **_gateway(given, last, result, is_copy=is_copy),
     }
-    result.fields["gateway_namespace"] = _gateway_namespace(given, last, result)
+    for name in _GATEWAY_SETTINGS:
+        result.fields[name] = _gateway_setting(name, given, last, result)
+    _note_changed_namespace(given, last, result)
     result.fields["backup"], kept, notes = resume_backups(given.backup, last.get("backup"), is_copy=is_copy)
     result.kept += kept
     result.notes += notes
@@ -176,7 +182,8 @@ def _web(given: Options, last: Sequence[str] | None, result: Resumed) -> Sequenc
 def _gateway(given: Options, last: Mapping[str, Any], result: Resumed, *, is_copy: bool) -> dict[str, Any]:
     if given.gateway_port is not None:
         return {"gateway": True, "gateway_port": given.gateway_port}
-    wanted = True if given.gateway is None and given.gateway_namespace is not None else given.gateway
+    is_implied = any(getattr(given, name) is not None for name in _GATEWAY_SETTINGS)
+    wanted = True if given.gateway is None and is_implied else given.gateway
     is_on, port = last.get("gateway", False) if wanted is None else wanted, last.get("gateway_port")
     if not is_on:
         return {}
@@ -190,21 +197,23 @@ def _gateway(given: Options, last: Mapping[str, Any], result: Resumed, *, is_cop
     return {"gateway": is_on, "gateway_port": port}
 
 
-def _gateway_namespace(given: Options, last: Mapping[str, Any], result: Resumed) -> str | None:
-    namespace: str | None = last.get("gateway_namespace")
-    if given.gateway_namespace is None:
-        if namespace is not None and result.fields.get("gateway"):
-            result.kept.append(f"--gateway-namespace {shlex.quote(namespace)}")
-        return namespace
-    if given.gateway is False:
-        raise SettingError("gateway_namespace was given, but the gateway was turned off: omit one of the two options")
-    served = namespace or (GATEWAY_NAMESPACE if last.get("gateway") else None)
-    if served not in (None, given.gateway_namespace):
+def _gateway_setting(name: str, given: Options, last: Mapping[str, Any], result: Resumed) -> str | None:
+    value: str | None = getattr(given, name)
+    if value is None:
+        if (value := last.get(name)) is not None and result.fields.get("gateway"):
+            result.kept.append(f"--{name.replace('_', '-')} {shlex.quote(value)}")
+    elif given.gateway is False:
+        raise SettingError(f"{name} was given, but the gateway was turned off: omit one of the two options")
+    return value
+
+
+def _note_changed_namespace(given: Options, last: Mapping[str, Any], result: Resumed) -> None:
+    served = last.get("gateway_namespace") or (GATEWAY_NAMESPACE if last.get("gateway") else None)
+    if given.gateway_namespace is not None and served not in (None, given.gateway_namespace):
         result.notes.append(
             f"the gateway now serves the namespace {given.gateway_namespace!r}; the keys that it stored earlier stay "
             f"in {served!r}, unless you move them with `zkv admin dump` and `zkv admin load --into`"
         )
-    return given.gateway_namespace
 
 
 def _export_placement(data_dir: Path) -> str | None:

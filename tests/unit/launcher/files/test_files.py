@@ -162,6 +162,13 @@ def test_resume_keeps_the_namespace_of_the_gateway_even_while_that_is_off(tmp_pa
     assert (on.fields["gateway_namespace"], on.kept, on.notes) == ("{redis}", ["--gateway-namespace '{redis}'"], [])
 
 
+def test_resume_keeps_the_hold_mode_until_another_is_given(tmp_path):
+    data = str(store(tmp_path, gateway=True, gateway_hold="always"))
+    kept, changed = (resume(Options(gateway_hold=mode), previous_cluster(data), data, 0) for mode in (None, "auto"))
+    assert (kept.fields["gateway_hold"], kept.kept) == ("always", ["--gateway", "--gateway-hold always"])
+    assert (changed.fields["gateway_hold"], changed.kept) == ("auto", [])
+
+
 @pytest.mark.parametrize(("had_gateway", "name", "notes"), [(True, "{a}", 1), (True, "redis", 0), (False, "{a}", 0)])
 def test_resume_notes_that_keys_stay_in_the_gateways_earlier_namespace(tmp_path, had_gateway, name, notes):
     data = str(store(tmp_path, gateway=had_gateway))
