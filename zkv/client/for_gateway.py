@@ -32,7 +32,7 @@ from zkv.client.transactions.commit import BRIEF_PREPARE_S
 from zkv.client.transactions.coordinator import EXTRA_TIME
 from zkv.client.transactions.interface import AsyncTransaction
 from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKey, WatchedKeyChanged, WatchedKeys, observe
-from zkv.client.usage import read_size, read_usage
+from zkv.client.usage import read_rooms, read_size, read_usage
 from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE
 

@@ -10,7 +10,7 @@ from zkv.client.plans import ClientIdentity, FetchMap, Procedure
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.client.results import Key
 from zkv.core import operations
-from zkv.core.protocol.usage import NodeUsage
+from zkv.core.protocol.usage import NodeUsage, Room
 from zkv.core.shardmap import ShardMap, shard_of
 
 
@@ -22,6 +22,15 @@ def read_usage(client: ClientIdentity, namespaces: Sequence[str]) -> Procedure[t
     replies = raise_errors((yield raw_plan(client, operations.USAGE, [""] * len(shards), stored=True, **columns)))
     by_node = {reply.source: NodeUsage(*reply.value) for reply in replies}  # after a failover, one node answers twice
     return list(by_node.values()), shard_map
+
+
+def read_rooms(client: ClientIdentity, namespace: str) -> Procedure[list[Room]]:
+    """Return each primary's limits for a namespace. Raises Unsupported if the cluster has nodes before zkv 0.5."""
+    shard_map: ShardMap = yield FetchMap(None)
+    shards = [owned[0] for owned in shard_map.by_primary.values() if owned]
+    keys, zeros = [stored_key(namespace, "")] * len(shards), [0] * len(shards)
+    replies = raise_errors((yield raw_plan(client, operations.ROOM, keys, operands=zeros, shards=shards, stored=True)))
+    return list({reply.source: Room(*reply.value) for reply in replies}.values())
 
 
 def read_size(client: ClientIdentity, key: Key) -> Procedure[int | None]:

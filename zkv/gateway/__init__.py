@@ -25,7 +25,8 @@ plans          what a command does, independent of whether it runs alone, in a b
 database       executes plans
 subscriptions  who is subscribed to what, and the delivery of messages
 usage          asks the nodes for their memory and keys
-statistics     the counters of INFO
+statistics     the counters of INFO for the whole gateway
+traffic        those for each account
 subscriber_counts  shares the numbers of subscribers with the other gateways
 cursors        the cursors of HSCAN, SSCAN and ZSCAN
 dollars        keeps XREAD with the id "$" from missing an entry

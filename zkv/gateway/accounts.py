@@ -20,6 +20,7 @@ from zkv.gateway import limits
 from zkv.gateway.database import Database
 from zkv.gateway.failures import is_rejected_secret
 from zkv.gateway.resp.replies import CommandError
+from zkv.gateway.traffic import Traffic
 from zkv.gateway.usage import UsageReader
 from zkv.runtime.clock import now_s
 from zkv.runtime.transport.secret import CLIENT, MEMBER, read_secrets
@@ -48,6 +49,7 @@ class Account:
         self.keys = _client_keys(secret) if secret else set()
         self._databases: dict[int, Database] = {}
         self.usage = UsageReader([namespace_of(namespace, number) for number in range(limits.DATABASES)])
+        self.traffic = Traffic()
         self._unreadable: set[int] = set()
         self.used_s = now_s()
 
@@ -110,6 +112,8 @@ class Accounts:
         self._users: dict[SecretText, Account] = {}
         self._withdrawn: list[Account] = []
         """Accounts that stay open until the last command that uses them has ended."""
+        self.other_traffic = Traffic()
+        """That of closed accounts, and of connections that have not logged in."""
         self._logins: dict[SecretText, asyncio.Task[Account]] = {}
         """The checks in progress. The connections of a pool log in at the same time, and share one."""
         self._checks = asyncio.Semaphore(limits.PASSWORD_CHECKS)
@@ -228,6 +232,12 @@ class Accounts:
         """Return the accounts with which the gateway can reach its cluster, the newest last."""
         return list(self._users.values()) if self.anonymous is None else [self.anonymous]
 
+    def total_traffic(self) -> Traffic:
+        """Return the sums over all connections since the start."""
+        accounts, total = (self.anonymous, *self._users.values(), *self._withdrawn), Traffic()
+        total.add([self.other_traffic, *(account.traffic for account in accounts if account is not None)])
+        return total
+
     async def _contact_manager(self, secret: SecretText | str) -> None:
         """Fetch the shard map. With `subscribe=False`, the client does not share the map of an account."""
         async with AsyncClient(self._manager, limits.DEADLINE_S, subscribe=False, secret=secret) as client:
@@ -244,6 +254,7 @@ class Accounts:
             else:
                 await account.close()
                 self._withdrawn.remove(account)
+                self.other_traffic.add([account.traffic])
         for account in self._users.values():
             if account in used:
                 account.used_s = now_s()

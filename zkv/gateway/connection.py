@@ -71,6 +71,7 @@ class Connection(asyncio.Protocol):
         if self._tls is not None and not (data := self._decrypt(self._tls, data)):
             return
         self._parser.feed(data)
+        self.session.traffic.input_bytes += len(data)
         if self._arrival is None and self._parser.unparsed_bytes > limits.BACKLOG_BYTES:
             if self.session.is_blocked:
                 if self._parser.unparsed_bytes > limits.REQUEST_BYTES:
@@ -219,6 +220,7 @@ class Connection(asyncio.Protocol):
         if self._unread_bytes() > self._most_unread:
             self.abort()
             return
+        self.session.traffic.output_bytes += self._output_bytes
         output, self._output, self._output_bytes = self._output, [], 0
         if not self._is_lost and not self._transport.is_closing():
             if self._tls is None:

@@ -28,6 +28,7 @@ from zkv.gateway.resp.requests import Request
 from zkv.gateway.statistics import Statistics
 from zkv.gateway.subscriptions import PostponedMessages, Refusals, Subscriptions
 from zkv.gateway.task_queues import is_safe_to_repeat, proof_of_duplicate, sender_of
+from zkv.gateway.traffic import Call, Traffic
 from zkv.runtime.clock import now_s
 
 _QUEUED: Final = Status("QUEUED")
@@ -101,6 +102,10 @@ class Session:
         """When the time for AUTH began."""
         self.commands = 0
         """The number of commands that it has sent."""
+        self._unanswered: list[Call | None] = []
+        """One item for each request that has been read and not answered (see `Traffic.count`)."""
+        self._answered_s = 0.0
+        """When the last reply was sent, or `serve` began."""
         self.protocol = 2
         self.database_number = 0
         self.name = b""
@@ -136,6 +141,11 @@ class Session:
         assert self.account is not None
         return self.account.database(self.database_number)
 
+    @property
+    def traffic(self) -> Traffic:
+        """The counters to which this connection adds."""
+        return self.host.accounts.other_traffic if self.account is None else self.account.traffic
+
     def discard_transaction(self) -> None:
         """Forget the queued commands and the watched keys."""
         self.queued, self.watched = None, {}
@@ -154,6 +164,7 @@ class Session:
     async def serve(self) -> None:
         """Execute the requests that have arrived, and send their replies."""
         self._refused_copies = []
+        self._answered_s = now_s()
         plan = self._next_plan()
         try:
             while plan is not _NOTHING:
@@ -164,11 +175,11 @@ class Session:
                     await self._serve_held(plans, run, self._take_writes(following))
                 else:
                     if len(run) > 1 and (replies := await self._execute_together(run)):
-                        self.peer.send(Several(replies))
+                        self._answer(*replies)
                         self.host.outages.note(replies)
                         plans = run[len(replies) :]
                     for single in plans:
-                        self.peer.send(reply := await self.execute(single))
+                        self._answer(reply := await self.execute(single))
                         if type(reply) is CommandError:
                             self.host.outages.note([reply])
                         if self.host.holds.is_stopping and outage_of(reply):
@@ -201,16 +212,23 @@ class Session:
         assert self.account is not None
         return await self.postponed.publish(self.account)
 
+    def _answer(self, *replies: Reply) -> None:
+        """Send and count the replies to the oldest unanswered requests, which share the time since the last reply."""
+        began_s, self._answered_s, count = self._answered_s, now_s(), len(replies)
+        self.traffic.count(self._unanswered, replies, (self._answered_s - began_s) / count)
+        del self._unanswered[:count]
+        self.peer.send(replies[0] if count == 1 else Several(replies))
+
     def _next_plan(self) -> Plan:
         """Return the plan of the next request that has arrived, or `_NOTHING`."""
         self._is_next_held = False
         if (request := self.peer.next_request()) is None:
             return _NOTHING
+        self._unanswered.append(None)
         try:
             command = table.find(request)
             self._check_allowed(command)
             self.commands += 1
-            self.host.statistics.commands += 1
             is_held = self._must_hold(command, request)
             if self.queued is not None and "unqueued" not in command.flags:
                 self.queued.is_held |= is_held
@@ -224,6 +242,7 @@ class Session:
         if requests and self.host.holds.abandoned.expiries and self._is_resent(requests):
             self._refused_copies.append(requests)
             return CommandError(RESENT)
+        self._unanswered[-1] = command, request
         plan = command.plan(self, request)
         if requests:
             self._open_writes.append((plan, requests))
@@ -335,7 +354,7 @@ class Session:
                 reply = await self._execute_held(plan, abandon)
             if (outage := outage_of(reply)) is not None and outage.outcome_unknown:
                 self._drop_if_worker(plan)
-            self.peer.send(reply)
+            self._answer(reply)
 
     async def _execute_held(self, plan: Plan, abandon: Callable[[], bool]) -> Reply:
         """Execute a plan, and run it again for as long as an outage keeps it from having any effect. Raises Dropped.

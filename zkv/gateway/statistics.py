@@ -15,4 +15,3 @@ class Statistics:
     run_id: str = field(default_factory=lambda: secrets.token_hex(20))
     started_s: float = field(default_factory=now_s)
     connections: int = 0
-    commands: int = 0

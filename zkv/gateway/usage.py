@@ -13,10 +13,10 @@ from math import inf
 from typing import Final, NamedTuple
 
 from zkv import AsyncClient
-from zkv.client.for_gateway import read_usage, run_procedure
-from zkv.core.protocol.usage import Keyspace, NodeTotals, NodeUsage
+from zkv.client.for_gateway import read_rooms, read_usage, run_procedure
+from zkv.core.protocol.usage import Keyspace, NodeTotals, NodeUsage, Room
 from zkv.core.shardmap import ShardMap
-from zkv.errors import AccessDenied, ZkvError
+from zkv.errors import AccessDenied, Unsupported, ZkvError
 from zkv.gateway import limits
 from zkv.runtime.clock import now_s
 
@@ -35,6 +35,17 @@ class Memory(NamedTuple):
     """The eviction policy, as Redis names it."""
     totals: NodeTotals | None
     """None for a user."""
+
+
+class Figures(NamedTuple):
+    """What Redis reports about `maxmemory`. A figure is None if it is unknown, or if the account may not see it."""
+
+    limit_bytes: int
+    policy: str
+    used_bytes: int | None = None
+    peak_bytes: int | None = None
+    expired: int | None = None
+    evicted: int | None = None
 
 
 class Keyspaces(NamedTuple):
@@ -56,6 +67,10 @@ class UsageReader:
         """The namespace of each database."""
         self.memory: Memory | None = None
         self.keyspaces: Keyspaces | None = None
+        self._rooms: dict[int, list[Room]] = {}
+        """The last replies of the primaries about each database."""
+        self._selected: set[int] = set()
+        """The databases for which callers have asked."""
         self.answered_s = -inf
         """When the last request has ended."""
         self._is_counting = self._has_failed = False
@@ -63,8 +78,39 @@ class UsageReader:
         """Whether `keyspaces` comes from the last replies of the nodes."""
         self._request: asyncio.Task[None] | None = None
 
-    async def refresh(self, client: AsyncClient, max_age_s: float = inf) -> None:
+    def figures(self, selected: int) -> Figures | None:
+        """Return the figures of a database's quota, or those of the cluster if it has none."""
+        if (memory := self.memory) is None:
+            return None
+        number = self._described(selected)
+        rooms = [] if number is None else self._rooms.get(number, [])
+        policy = _POLICIES[rooms[0].eviction] if rooms else memory.policy
+        if quota_bytes := min((room.quota_bytes for room in rooms), default=0):
+            return Figures(
+                quota_bytes,
+                policy,
+                used_bytes=sum(room.namespace_bytes for room in rooms),
+                expired=sum(room.namespace_expired for room in rooms),
+                evicted=sum(room.namespace_evicted for room in rooms),
+            )
+        if memory.totals is not None:
+            return Figures(memory.limit_bytes, policy, *memory.totals)
+        return Figures(memory.limit_bytes, policy, self.keyspaces.used_bytes if self.keyspaces else None)
+
+    @property
+    def sees_everything(self) -> bool:
+        """Whether the nodes have confirmed that the account is not confined to some namespaces."""
+        return self.memory is not None and self.memory.totals is not None
+
+    def _described(self, selected: int) -> int | None:
+        """Return the selected database, or else the first that the account may read. Nodes log any other request."""
+        readable = self.keyspaces.by_number if self.keyspaces else {}
+        return selected if self.sees_everything or selected in readable else min(readable, default=None)
+
+    async def refresh(self, client: AsyncClient, max_age_s: float = inf, selected: int | None = None) -> None:
         """Update the figures. If the keyspaces are older than `max_age_s`, wait for a census that has begun."""
+        if selected is not None:
+            self._selected.add(selected)
         with suppress(TimeoutError):
             async with asyncio.timeout(limits.USAGE_AWAY_WAIT_S if self._has_failed else limits.USAGE_WAIT_S):
                 if self._request is not None:  # it may miss the caller's last write
@@ -80,18 +126,26 @@ class UsageReader:
     async def _ask(self, client: AsyncClient) -> None:
         try:
             nodes, shard_map = await run_procedure(client, read_usage(client, self._namespaces))
-        except ZkvError as error:
-            self._is_counting, self._has_failed = False, True
-            if isinstance(error, AccessDenied):
-                self.memory = self.keyspaces = None
-        else:
             self._is_counting, self._has_failed = any(node.is_counting for node in nodes), False
             self.memory = _memory_of(nodes) if nodes else self.memory
             self._has_census = sum(node.shards for node in nodes) == len(shard_map.shards)
             if self._has_census:
                 self.keyspaces = _keyspaces_of(nodes, shard_map)
+            for number in {self._described(selected) for selected in self._selected}:
+                if number is not None:
+                    await self._ask_about(client, number)
+        except ZkvError as error:
+            self._is_counting, self._has_failed = False, True
+            if isinstance(error, AccessDenied):
+                self.memory = self.keyspaces = None
         finally:
             self._request, self.answered_s = None, now_s()
+
+    async def _ask_about(self, client: AsyncClient, number: int) -> None:
+        try:
+            self._rooms[number] = await run_procedure(client, read_rooms(client, self._namespaces[number]))
+        except (Unsupported, AccessDenied):
+            self._rooms.pop(number, None)
 
 
 def _memory_of(nodes: Sequence[NodeUsage]) -> Memory:

@@ -59,7 +59,12 @@ def titles(text):
 def test_sections_are_chosen_as_in_redis(ask):
     assert titles(ask("info", "KEYSPACE", "nonsense", "server", "Server")) == ["Server", "Keyspace"]
     assert ask("info", "nonsense") == b""
-    assert titles(ask("info")) == titles(ask("info", "all")) == titles(ask("info", "everything", "cpu"))
+    assert "Commandstats" not in titles(ask("info"))
+    assert (
+        titles(ask("info", "default", "commandstats"))
+        == titles(ask("info", "all"))
+        == titles(ask("info", "everything", "cpu"))
+    )
     assert titles(ask.pipeline([["multi"], ["info", "memory"], ["exec"]])[-1][0]) == ["Memory"]
     assert titles(ask("eval", "return redis.call('info', 'stats')", 0)) == ["Stats"]
 
@@ -105,9 +110,59 @@ def test_statistics_count_connections_commands_and_expired_keys(gateway, ask):
         other("ping")
     ask.pipeline([["psetex", "a", 1, "x"], ["get", "b"], ["get", "b"]])
     after = info(ask, "stats")
-    grown = {name: int(after[name]) - int(before[name]) for name in before if name.startswith("total")}
+    grown = {name: int(after[name]) - int(before[name]) for name in before if name.startswith("total_co")}
     assert grown == {"total_connections_received": 1, "total_commands_processed": 4}
     eventually(lambda: int(info(ask, "stats")["expired_keys"]) == int(before["expired_keys"]) + 1, "the key expires")
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+def test_lookups_calls_errors_and_input_are_counted_as_in_redis(ask, redis, is_queued):
+    reads = {
+        "text": "get getex mget exists touch ttl pttl expiretime pexpiretime type getdel",
+        "hash": "hgetall hkeys hvals hlen",
+        "list": "llen",
+        "set": "scard smembers",
+        "zset": "zcard",
+    }
+    requests = [*FILLING, ["mget", "text", "a", "b"], ["exists", "a", "set", "set"], ["incr", "text"]]
+    requests += [[name, key] for kind, names in reads.items() for name in names.split() for key in (kind, "missing")]
+    requests += [[name, key, 0] for name in ("hget", "hmget") for key in ("hash", "missing")] + [["getset", "a", 1]]
+    names = ["keyspace_hits", "keyspace_misses", "total_commands_processed", "total_net_input_bytes"]
+    names += ["total_error_replies", *(f"cmdstat_{request[0]}" for request in requests)]
+
+    def counters(client):
+        fields = info(client, "all")
+        return {name: int(fields.get(name, "0").removeprefix("calls=").partition(",")[0]) for name in names}
+
+    def growth(client):
+        before = counters(client)
+        client.pipeline([["nonsense"], *([["multi"], *requests, ["exec"]] if is_queued else requests)])
+        return {name: count - before[name] for name, count in counters(client).items()}
+
+    assert growth(ask) == growth(redis)
+    assert int(info(ask)["total_net_output_bytes"]) > 25_000
+
+
+def test_user_sees_its_quota_as_maxmemory_and_only_its_own_traffic(cluster, namespace, gateway, ask):
+    cluster.set_namespace(f"{namespace}.1", quota="64KiB", eviction="ttl")
+    ask.pipeline([["set", "a", "x" * 1_000_000], ["get", "a"], ["psetex", "b", 1, "x"]])
+    with RawClient(gateway.port) as user:
+        user("auth", Path(cluster.add_user(f"user-{namespace}", write=f"{namespace}.1")).read_text())
+        settings = [b"maxmemory", b"65536", b"maxmemory-policy", b"volatile-ttl"]
+        eventually(lambda: user("config", "get", "maxmemory*") == settings, "the nodes know the quota")
+        user.pipeline([["select", 1], ["get", "a"], ["psetex", "b", 1, "x"]])
+        eventually(lambda: info(user)["expired_keys"] == "1", "the key expires")
+        assert [user("setex", number, 600, "x" * 2000) for number in range(50)] == [OK] * 50
+        eventually(lambda: int(info(user)["evicted_keys"]) == 50 - user("dbsize"), "the evictions have ended")
+        fields = info(user, "all")
+    assert 32_768 < int(fields["used_memory"]) <= int(fields["maxmemory"]) == 65_536
+    assert (fields["keyspace_hits"], fields["keyspace_misses"]) == ("0", "1")
+    assert "cmdstat_set" not in fields
+    assert int(fields["total_net_input_bytes"]) < 1_000_000
+    fields = info(ask)
+    assert (fields["keyspace_hits"], fields["keyspace_misses"], fields["maxmemory_human"]) == ("1", "1", "400.00M")
+    ask("select", 1)
+    assert ask("config", "get", "maxmemory*") == settings
 
 
 def test_reader_sees_only_its_database_and_may_count_and_sort(cluster, namespace, gateway, ask):

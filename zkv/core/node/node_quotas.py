@@ -43,6 +43,8 @@ class NodeQuotas:
         """By namespace, the largest need of the writes since the last report."""
         self.refused: Counter[str] = Counter()
         """By namespace, the writes that its quota has refused."""
+        self.expired: Counter[str] = Counter()
+        """For each namespace with a quota, the keys that have expired at this primary."""
         self.unanswered_ms: dict[str, float] = {}
         """Namespace -> when it last asked for room, if a write has waited in vain since its allowance was last set."""
         self.writer: Hashable = None
@@ -63,6 +65,7 @@ class NodeQuotas:
                 name: Allowance(quotas[name]) if name in self.provisional else self.allowances[name] for name in quotas
             }
             self.refused = Counter({name: count for name, count in self.refused.items() if name in quotas})
+            self.expired = Counter({name: count for name, count in self.expired.items() if name in quotas})
             self.unanswered_ms = {name: ms for name, ms in self.unanswered_ms.items() if name in same}
             self._notify()
 

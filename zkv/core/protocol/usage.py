@@ -57,6 +57,10 @@ class Room(NamedTuple):
     node_evicts: bool
     node_evicted: int | None
     """The number of keys that it has evicted from all namespaces, or nil for a user."""
+    namespace_expired: int
+    """The number of the namespace's keys that have expired at this primary, or 0 if it has no quota."""
+    eviction: str
+    """The eviction policy that applies to the namespace."""
 
 
 class NodeUsage(NamedTuple):

@@ -19,11 +19,12 @@ from zkv.gateway.plans import Action, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply, Text
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
+from zkv.gateway.traffic import Traffic
 from zkv.gateway.usage import UsageReader
 from zkv.runtime.clock import now_s
 
 _Fields = dict[str, object]
-_OF_CLUSTER: Final = frozenset(("Memory", "Stats", "Keyspace"))
+_OF_CLUSTER: Final = frozenset(("Memory", "Stats", "Commandstats", "Keyspace"))
 """The sections for which the gateway asks the nodes."""
 _MEMORY_SETTINGS: Final = b"maxmemory", b"maxmemory-policy"
 _DAY_S: Final = 86_400
@@ -35,11 +36,13 @@ def _usage(session: Session) -> UsageReader:
 
 
 async def _refresh_usage(session: Session, max_age_s: float = inf) -> None:
-    await _usage(session).refresh(session.database.client, max_age_s)
+    await _usage(session).refresh(session.database.client, max_age_s, session.database_number)
 
 
-def _size(name: str, size_bytes: int) -> _Fields:
-    """Return a field in bytes, and its form for people."""
+def _size(name: str, size_bytes: int | None) -> _Fields:
+    """Return a field in bytes and its form for people, or nothing if the size is unknown."""
+    if size_bytes is None:
+        return {}
     power = min(max(size_bytes.bit_length() - 1, 0) // 10, 5)
     human = f"{size_bytes / 1024**power:.2f}{'BKMGTP'[power]}" if power else f"{size_bytes}B"
     return {name: size_bytes, f"{name}_human": human}
@@ -67,28 +70,45 @@ def _clients(session: Session) -> _Fields:
     sessions, user = session.host.sessions(), session.account and session.account.user
     if user and session.host.has_several_users():
         sessions = [other for other in sessions if other.account and other.account.user == user]
-    return {"connected_clients": len(sessions), "blocked_clients": sum(other.is_blocked for other in sessions)}
+    blocked = sum(other.is_blocked for other in sessions)
+    return {"connected_clients": len(sessions), "maxclients": most_connections(), "blocked_clients": blocked}
 
 
 def _memory(session: Session) -> _Fields:
-    usage, fields = _usage(session), _Fields()
-    if usage.memory is None:
-        return fields
-    if (totals := usage.memory.totals) is not None:
-        fields |= _size("used_memory", totals.used_bytes) | _size("used_memory_peak", totals.peak_bytes)
-    elif usage.keyspaces is not None:
-        fields |= _size("used_memory", usage.keyspaces.used_bytes)
-    return fields | _size("maxmemory", usage.memory.limit_bytes) | {"maxmemory_policy": usage.memory.policy}
+    if (figures := _usage(session).figures(session.database_number)) is None:
+        return {}
+    used = _size("used_memory", figures.used_bytes) | _size("used_memory_peak", figures.peak_bytes)
+    return used | _size("maxmemory", figures.limit_bytes) | {"maxmemory_policy": figures.policy}
+
+
+def _traffic(session: Session) -> Traffic:
+    """Return the counters of the whole gateway, or for a user only those of its own credential."""
+    is_user = session.account and session.account.user and not _usage(session).sees_everything
+    return session.traffic if is_user else session.host.accounts.total_traffic()
+
+
+def _commands(session: Session) -> _Fields:
+    fields = _Fields()
+    for name, totals in sorted(_traffic(session).commands.items()):
+        duration_us = round(1e6 * totals.duration_s)
+        times = f"usec={duration_us},usec_per_call={duration_us / totals.calls:.2f}"
+        fields[f"cmdstat_{name}"] = f"calls={totals.calls},{times}"
+    return fields
 
 
 def _stats(session: Session) -> _Fields:
-    statistics, memory = session.host.statistics, _usage(session).memory
+    traffic, figures = _traffic(session), _usage(session).figures(session.database_number)
     fields: _Fields = {
-        "total_connections_received": statistics.connections,
-        "total_commands_processed": statistics.commands,
+        "total_connections_received": session.host.statistics.connections,
+        "total_commands_processed": sum(totals.calls for totals in traffic.commands.values()),
+        "total_net_input_bytes": traffic.input_bytes,
+        "total_net_output_bytes": traffic.output_bytes,
+        "total_error_replies": traffic.errors,
+        "keyspace_hits": traffic.hits,
+        "keyspace_misses": traffic.lookups - traffic.hits,
     }
-    if memory is not None and memory.totals is not None:
-        fields |= {"expired_keys": memory.totals.expired, "evicted_keys": memory.totals.evicted}
+    if figures is not None and figures.expired is not None:
+        fields |= {"expired_keys": figures.expired, "evicted_keys": figures.evicted}
     if (keyspaces := _usage(session).keyspaces) is not None:
         fields["zkv_keyspace_exact"] = int(keyspaces.is_exact)
         fields["zkv_keyspace_age_seconds"] = int(now_s() - keyspaces.counted_s)
@@ -117,6 +137,7 @@ _SECTIONS: Final[dict[str, Callable[[Session], _Fields]]] = {
     "Stats": _stats,
     "Replication": lambda _: {"role": "master", "connected_slaves": 0},
     "CPU": _cpu,
+    "Commandstats": _commands,
     "Cluster": lambda _: {"cluster_enabled": 0},
     "Keyspace": _keyspace,
 }
@@ -129,7 +150,9 @@ def _section(session: Session, title: str) -> str:
 @command("info", keys=NO_KEYS)
 def info(session: Session, *sections: bytes) -> Plan:
     wanted = {section.lower() for section in sections}
-    is_all = not wanted or not wanted.isdisjoint((b"all", b"default", b"everything"))
+    if not wanted or b"default" in wanted:
+        wanted.update(title.lower().encode() for title in _SECTIONS if title != "Commandstats")
+    is_all = not wanted.isdisjoint((b"all", b"everything"))
     titles = [title for title in _SECTIONS if is_all or title.lower().encode() in wanted]
 
     def describe() -> Reply:
@@ -165,8 +188,8 @@ def config_get(session: Session, pattern: bytes, *patterns: bytes) -> Plan:
             names += await Pattern(text.lower()).select([*settings, *_MEMORY_SETTINGS])
             await asyncio.sleep(0)  # compiling is slow
         if any(name in _MEMORY_SETTINGS for name in names):
-            await _refresh_usage(session)
-            if (memory := _usage(session).memory) is not None:
+            await _refresh_usage(session, limits.UNNAMED_KEYSPACE_AGE_S)
+            if (memory := _usage(session).figures(session.database_number)) is not None:
                 settings.update({b"maxmemory": b"%d" % memory.limit_bytes, b"maxmemory-policy": memory.policy.encode()})
         return {name: settings[name] for name in names if name in settings}
 

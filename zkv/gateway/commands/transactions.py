@@ -116,6 +116,7 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     for at, reply in enumerate(replies):
         if type(reply) is Action:
             replies[at] = budget.charge(await session.execute(reply))
+    session.traffic.count(queued.requests, replies)
     return replies
 
 

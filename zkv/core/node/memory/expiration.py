@@ -21,6 +21,7 @@ from itertools import compress
 from math import inf
 from typing import Final
 
+from zkv.core.namespaces import owner_of
 from zkv.core.node.entries import expiries_of
 from zkv.core.node.memory.tombstone_gc import TombstoneCollector
 from zkv.core.node.pacing import FULL_SLICE_MS, Pace
@@ -192,6 +193,8 @@ class Expiration:
         self._lags.update(map(cluster_ms.__sub__, compress(expiries, are_due)))
         self.primary.remove(rows, wire.EXPIRE_EVENT)
         state.stats.expired += len(rows)
+        if quotas := state.quotas.table.quotas:
+            state.quotas.expired.update(name for _, key in rows if (name := owner_of(key) or "") in quotas)
         self._tombstones.drop(now=True)  # drop earlier tombstones in the same batch
         state.counters["entries expired"] += len(rows)
 

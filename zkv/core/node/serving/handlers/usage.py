@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from zkv.core import operations
-from zkv.core.namespaces import ConfinedPrefix, Key
+from zkv.core.namespaces import ConfinedPrefix, Key, owner_of
 from zkv.core.node.entries import is_live
 from zkv.core.node.execution import validation
 from zkv.core.node.requests.replies import PendingReply
@@ -75,6 +75,8 @@ class UsageHandler(RequestHandler):
             used_bytes=0 if is_confined else memory.lasting_bytes(),
             node_evicts=storage.limit_bytes > 0 and memory.policies.evicts,
             node_evicted=None if is_confined else self.state.stats.evicted,
+            namespace_expired=self.state.quotas.expired[quota.name] if quota else 0,
+            eviction=memory.policies.evictors.get(owner_of(key), memory.evictor).policy,
         )
 
     def _usage(self, census: Census | None, prefix: Key, namespaces: list[str]) -> NodeUsage:
