@@ -32,6 +32,7 @@ MIX: Final = (
     *("--standbys", 10, "--limiters", 10, "--dumps", 10, "--disks", 10),
     *("--transactions", 5, "--watched", 10, "--users", 10),
     *("--groups", 20, "--loads", 20, "--quotas", 10, "--bulk", 50),
+    *("--gateway", 10, "--recipes", 10),
 )
 
 
