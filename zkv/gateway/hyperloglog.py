@@ -17,8 +17,10 @@ from __future__ import annotations
 import re
 import struct
 from base64 import b64decode, b64encode
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
+from itertools import accumulate
 from math import floor, inf, log, sqrt
 from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Final
@@ -38,7 +40,13 @@ _DENSE_BYTES: Final = _HEADER.size + _REGISTERS * 6 // 8
 _SPARSE_BYTES: Final = 3000
 """A longer sparse string becomes dense, as it does in Redis with its default settings."""
 _RUN: Final = re.compile(rb"\0+|(.)\1{0,3}", re.DOTALL)
-_TOO_HIGH_FOR_SPARSE: Final = re.compile(rb"[^\0-\x20]")
+_SPARSE_RANK: Final = 32
+_TOO_HIGH_FOR_SPARSE: Final = re.compile(rb"[^\0-%c]" % _SPARSE_RANK)
+_TWO_BYTE_CODE: Final = re.compile(rb"[\x40-\x7f].?", re.DOTALL)
+_ONE_BYTE_LENGTHS: Final = bytes((code & 3 if code & 0x80 else code) + 1 for code in range(256))
+_RUN_VALUES: Final = [bytes([(code >> 2 & 31) + 1 if code & 0x80 else 0]) for code in range(256)]
+_EDITED_REGISTERS: Final = 16
+"""For more registers than this, it is faster to decode a sparse string than to edit it for each of them."""
 _BASE64: Final = f"{ascii_uppercase}{ascii_lowercase}{digits}+/".encode()
 _FROM_BASE64: Final = bytes.maketrans(_BASE64, bytes(range(64)))
 _TO_BASE64: Final = bytes.maketrans(bytes(range(64)), _BASE64)
@@ -92,10 +100,27 @@ class Sketch:
         """Return the sketch as a string."""
         registers = bytes(self._registers)
         if not self._is_dense and not _TOO_HIGH_FOR_SPARSE.search(registers):
-            runs = b"".join([_encoded_run(run[0][0], len(run[0])) for run in _RUN.finditer(registers)])
+            runs = _to_sparse(registers)
             if _HEADER.size + len(runs) <= _SPARSE_BYTES:
                 return _HEADER.pack(_MAGIC, _SPARSE, _STALE) + runs
         return _HEADER.pack(_MAGIC, _DENSE, _STALE) + b64decode(registers[::-1].translate(_TO_BASE64))[::-1]
+
+
+def with_ranks(text: bytes | None, ranks: Mapping[int, int]) -> bytes | None:
+    """Return a string with the elements that have these `ranks_of`, or None if it is unchanged. Raises CommandError."""
+    if text is not None and _can_edit(text, ranks):
+        runs = old = text[_HEADER.size :]
+        for index, rank in ranks.items():
+            runs = _with_rank(runs, index, rank)
+        if _HEADER.size + len(runs) <= _SPARSE_BYTES:
+            return None if runs == old else _HEADER.pack(_MAGIC, _SPARSE, _STALE) + runs
+    sketch = Sketch(text)
+    return sketch.encode() if sketch.add(ranks) or text is None else None
+
+
+def _can_edit(text: bytes, ranks: Mapping[int, int]) -> bool:
+    is_sparse = _header_of(text)[0] == _SPARSE and len(text) <= _SPARSE_BYTES
+    return is_sparse and 0 < len(ranks) <= _EDITED_REGISTERS and max(ranks.values()) <= _SPARSE_RANK
 
 
 def count_of(text: bytes | None) -> int:
@@ -145,21 +170,44 @@ def _from_dense(data: bytes) -> bytearray:
     return bytearray(b64encode(data[::-1]).translate(_FROM_BASE64)[::-1])
 
 
-def _from_sparse(data: bytes) -> bytearray:
-    registers, index, codes = bytearray(_REGISTERS), 0, iter(data)
-    for code in codes:
-        if code & 0x80:
-            length = (code & 3) + 1
-            registers[index : index + length] = bytes(((code >> 2 & 31) + 1,)) * length
-        elif code & 0x40:
-            length = ((code & 63) << 8) + next(codes, _REGISTERS) + 1  # a missing byte makes the run too long
-        else:
-            length = code + 1
-        if (index := index + length) > _REGISTERS:
-            break
-    if index != _REGISTERS:
-        raise CommandError("INVALIDOBJ Corrupted HLL object detected")
-    return registers
+def _from_sparse(runs: bytes) -> bytearray:
+    return _expanded(runs, _run_lengths(runs))
+
+
+def _run_lengths(runs: bytes) -> list[int]:
+    """Return the registers that each byte stands for, with 0 for the second byte of a code. Raises CommandError."""
+    if len(runs) <= 2 * _REGISTERS:
+        lengths = list(runs.translate(_ONE_BYTE_LENGTHS))
+        for code in _TWO_BYTE_CODE.finditer(runs):  # if the last code lacks a byte, the list gets too long
+            lengths[code.start() : code.end()] = (int.from_bytes(code[0]) & 0x3FFF) + 1, 0
+        if len(lengths) == len(runs) and sum(lengths) == _REGISTERS:
+            return lengths
+    raise CommandError("INVALIDOBJ Corrupted HLL object detected")
+
+
+def _expanded(runs: bytes, lengths: list[int]) -> bytearray:
+    return bytearray().join([_RUN_VALUES[code] * length for code, length in zip(runs, lengths, strict=True)])
+
+
+def _with_rank(runs: bytes, index: int, rank: int) -> bytes:
+    """Raise one register of a sparse string to `rank`. Only its run, and those that it may join, are decoded."""
+    lengths = _run_lengths(runs)
+    firsts = list(accumulate(lengths, initial=0))
+    stop = bisect_right(firsts, index)
+    start = stop - 1
+    if ord(_RUN_VALUES[runs[start]]) >= rank:
+        return runs
+    while start and lengths[start - 1] and runs[start - 1] & 0x80:
+        start -= 1
+    while stop < len(runs) and (not lengths[stop] or runs[stop] & 0x80):
+        stop += 1
+    registers = _expanded(runs[start:stop], lengths[start:stop])
+    registers[index - firsts[start]] = rank
+    return runs[:start] + _to_sparse(bytes(registers)) + runs[stop:]
+
+
+def _to_sparse(registers: bytes) -> bytes:
+    return b"".join([_encoded_run(run[0][0], len(run[0])) for run in _RUN.finditer(registers)])
 
 
 @lru_cache(1024)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from zkv import AsyncTransaction
 from zkv.gateway.data import all_stored, bulk, stored
-from zkv.gateway.hyperloglog import Sketch, count_of, ranks_of
+from zkv.gateway.hyperloglog import Sketch, count_of, ranks_of, with_ranks
 from zkv.gateway.plans import Action, KeyCommand, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, Reply
 from zkv.gateway.session import Session
@@ -41,10 +41,9 @@ def pfadd(session: Session, key: bytes, *elements: bytes) -> Plan:
     async def run(tx: AsyncTransaction) -> Reply:
         if not ranks:  # a transaction may be run several times
             ranks.update(await _ranks_of(elements))
-        sketch = Sketch(old := bulk(await tx.get(name)))
-        if changes := sketch.add(ranks) or old is None:
-            await tx.put(name, stored(sketch.encode()), keep_ttl=True)
-        return int(changes)
+        if (new := with_ranks(bulk(await tx.get(name)), ranks)) is not None:
+            await tx.put(name, stored(new), keep_ttl=True)
+        return int(new is not None)
 
     return TransactionCommand([name], run)
 
