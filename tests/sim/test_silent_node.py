@@ -7,7 +7,6 @@ import pytest
 from tests.support.hosts import on_host, outage
 from zkv import TimedOut
 from zkv.gateway import limits
-from zkv.gateway.subscriptions import PostponedMessages
 from zkv.sim.gateway.part import GatewayPart
 from zkv.sim.gateway.redis import Redis
 from zkv.sim.recipes.part import RecipePart
@@ -25,22 +24,33 @@ async def test_outage_gives_unknown_or_tryagain_and_keeps_the_connection(part):
 
 
 @holding_nothing
-async def test_message_outlasts_an_outage_that_begins_after_the_commit(part, monkeypatch):
-    node, publish = part.sim.nodes["server1"], PostponedMessages.publish
-
-    async def publish_in_outage(self, account):
-        node.pause()
-        return await publish(self, account)
-
-    monkeypatch.setattr(PostponedMessages, "publish", publish_in_outage)
-    ask, subscriber = map(Redis, part.targets)
+async def test_message_commits_with_its_exec_whenever_the_gateway_is_killed(part):
+    subscriber, reader = Redis(part.targets[0]), Redis(part.targets[0])
     await subscriber("subscribe result")
-    large = "x" * 300_000  # it is sent alone, and the last message only after its reply
-    await ask("select 1", "multi", "set result 1", f"publish result {large}", "publish result last")
-    assert await ask("exec") == ["OK", 0, 0]
-    await asyncio.sleep(2.5 * part.timeout_s)
-    node.resume()
-    assert [len((await subscriber.read())[-1]) for _ in range(2)] == [len(large), len("last")]
+    for number in range(16):
+        gateway = part.start_target()
+        await asyncio.sleep(0.1)
+        ask = Redis(gateway)
+        await ask("select 1", "get a", "multi", f"rpush results {number}", f"publish result {number}")
+        ask.send("exec")
+        await asyncio.sleep(0.0002 * 1.4**number)
+        gateway.kill()
+        await asyncio.sleep(3)  # the node resolves the transaction
+    committed = await reader("select 1", "publish result end", "lrange results 0 -1")
+    assert 0 < len(committed) < 16
+    for word in (*committed, "end"):
+        assert await subscriber.read() == ["message", "result", word]
+
+
+@holding_nothing
+async def test_exec_that_only_reads_gets_tryagain(part):
+    ask = part.connect()
+    for reads in (["llen a", "llen a"], ["hget a f", "ttl b", "scard c", "get d"], ["sinter a b"], []):
+        for before in ("get a", "watch a")[not reads :]:
+            await ask(before)
+            async with outage(part):
+                assert (await ask.pipeline("multi", *reads, "exec"))[-1] == "TRYAGAIN"
+            await asyncio.sleep(3)
 
 
 @on_host(RecipePart)

@@ -12,7 +12,7 @@ from zkv.core import operations
 from zkv.core.columns import types_in
 from zkv.core.durations import Duration, seconds
 from zkv.core.keys import TUPLE_PREFIX, TupleKey, are_plain, is_tuple, pack_tuple
-from zkv.core.namespaces import MARKER, MARKER_BYTES, is_reserved
+from zkv.core.namespaces import MARKER, MARKER_BYTES, QualifiedKey, is_reserved
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES
 from zkv.errors import TooLarge, UsageError
@@ -64,6 +64,8 @@ def checked_key(key: Key) -> StoredKey:
         return key
     if isinstance(key, tuple):
         return _packed(key)
+    if type(key) is QualifiedKey:
+        return key
     checked: StoredKey = check_keys((key,))[0]
     _reject_reserved(checked)
     return checked

@@ -33,6 +33,7 @@ from zkv.client.transactions.coordinator import EXTRA_TIME
 from zkv.client.transactions.interface import AsyncTransaction
 from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKey, WatchedKeyChanged, WatchedKeys, observe
 from zkv.client.usage import read_rooms, read_size, read_usage
+from zkv.core.namespaces import QualifiedKey
 from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE
 
@@ -70,6 +71,13 @@ def is_silent(client: AsyncClient) -> bool:
 def knows_feature(client: AsyncClient, name: str) -> bool:
     """Return whether the cluster is known to have enabled a feature."""
     return client._knows_feature(name)
+
+
+def qualified_key(client: AsyncClient, key: tuple[str, int]) -> QualifiedKey:
+    """Return the name under which the clients of other namespaces can write a key of this client."""
+    stored = stored_key(client.namespace, checked_key(key))
+    assert isinstance(stored, bytes)
+    return QualifiedKey(stored)
 
 
 def run_procedure(kv: AsyncClient | AsyncTransaction, procedure: Procedure[T]) -> Awaitable[T]:

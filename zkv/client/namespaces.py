@@ -27,7 +27,7 @@ from zkv.core.keys import (
     with_partition_prefix,
     without_partition_prefix,
 )
-from zkv.core.namespaces import hidden_from, owner_of, prefix_of, split
+from zkv.core.namespaces import QualifiedKey, hidden_from, owner_of, prefix_of, split
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES
 from zkv.core.shardmap import ShardMap, shard_of, shard_of_namespace
@@ -135,6 +135,8 @@ def _with_prefix(prefix: str, key: StoredKey) -> StoredKey:
         return prefix + key
     if not key.startswith(PREFIX):
         return prefix.encode() + key
+    if type(key) is QualifiedKey:
+        return bytes(key)
     # No single prefix selects the tuple keys of one namespace, so a watch of all tuple keys filters its events.
     return key if key == TUPLE_PREFIX or is_internal(key) else with_partition_prefix(key, prefix.encode())
 

@@ -118,6 +118,13 @@ def owner_of_prefix(prefix: Key) -> str | None:
     return "" if prefix in keys.PARTITION_TYPES or prefix == prefix_of("") else owner_of(prefix)
 
 
+class QualifiedKey(bytes):
+    """A tuple key in stored form, to which a client does not add its own namespace.
+
+    With it, a transaction of a gateway writes to a second namespace. Nodes check the user's grants for each key.
+    """
+
+
 class ConfinedPrefix(bytes):
     """A prefix that spans namespaces, of whose keys a node must show only those in some (SAFETY 56)."""
 

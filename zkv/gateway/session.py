@@ -26,7 +26,7 @@ from zkv.gateway.resends import RESENT, fingerprint
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several, Status
 from zkv.gateway.resp.requests import Request
 from zkv.gateway.statistics import Statistics
-from zkv.gateway.subscriptions import PostponedMessages, Refusals, Subscriptions
+from zkv.gateway.subscriptions import Subscriptions
 from zkv.gateway.task_queues import is_safe_to_repeat, proof_of_duplicate, sender_of
 from zkv.gateway.traffic import Call, Traffic
 from zkv.runtime.clock import now_s
@@ -118,7 +118,8 @@ class Session:
         self.subscriptions = 0
         self.is_blocked = False
         """Whether a command is waiting for an item or an entry."""
-        self.postponed = PostponedMessages()
+        self.may_publish = False
+        """Whether the current command has checked that right. It can be revoked, so this is not kept for longer."""
         self.is_held = False
         """Whether the commands that are now being served wait for the end of an outage."""
         self._is_next_held = False
@@ -197,20 +198,14 @@ class Session:
         try:
             if type(plan) is Action:
                 return await plan.run()
-            (reply,) = await self.database.execute_atomically([plan], on_run=self.postponed.clear)
-            await self.finish_commit()
+            (reply,) = await self.database.execute_atomically([plan])
             return reply
         except CommandError as error:
             return error
         except ZkvError as error:
             return reply_to(error)
         finally:
-            self.postponed.clear()  # those of a transaction that has failed
-
-    async def finish_commit(self) -> Refusals:
-        """Publish the messages of a transaction that has committed, and return those that were refused."""
-        assert self.account is not None
-        return await self.postponed.publish(self.account)
+            self.may_publish = False
 
     def _answer(self, *replies: Reply) -> None:
         """Send and count the replies to the oldest unanswered requests, which share the time since the last reply."""

@@ -5,6 +5,8 @@ rights while it has subscribers. A subscription changes only after the follower 
 when the command arrived. A subscriber therefore gets no message from before its SUBSCRIBE, and all from before its
 UNSUBSCRIBE. If the follower cannot continue without a gap, its subscribers are disconnected.
 
+An EXEC or a script adds its messages to the stream within its own transaction, whichever database it uses.
+
 A change takes effect here first, is then shared with the other gateways, and is acknowledged last. A client that has
 counted a subscriber can therefore publish to it, and a subscriber that has its acknowledgement is counted everywhere.
 """
@@ -15,16 +17,15 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
-from itertools import chain, groupby
+from itertools import chain
 from typing import Any, Final, NamedTuple, Protocol
 
 from zkv import AsyncFollower
-from zkv.client.for_gateway import HELD_TIMEOUT_S
+from zkv.client.for_gateway import Key
 from zkv.core.gateway_keys import MESSAGES
-from zkv.core.limits import MIB, TRANSACTION_KEYS
 from zkv.core.prefix_tree import PrefixTree
 from zkv.core.shares import Shares
-from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable, ZkvError
+from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
 from zkv.gateway.patterns import Pattern
@@ -35,9 +36,6 @@ from zkv.runtime.clock import now_s
 _LOG: Final = logging.getLogger("zkv.gateway")
 _TURN_S: Final = 0.005
 """A follower that has delivered messages for this long lets the connections run."""
-_BATCHED_BYTES: Final = MIB // 4
-Refusals = dict[tuple[bytes, bytes], ZkvError]
-"""(channel, message) -> the error with which a node has refused it."""
 
 
 class Listener(Protocol):
@@ -62,75 +60,9 @@ SHARD_CHANNEL: Final = Kind(b"s")
 _KINDS: Final = CHANNEL, PATTERN, SHARD_CHANNEL
 
 
-def message_stream(kv: Any) -> Any:
-    """Return the stream, as a client, a pipeline or a transaction of database 0 has it."""
-    return kv.stream(MESSAGES, maxlen=limits.KEPT_MESSAGES, max_age_s=limits.KEPT_MESSAGES_S)
-
-
-class PostponedMessages:
-    """The messages that the current run of a transaction outside database 0 publishes once it has committed."""
-
-    def __init__(self) -> None:
-        self._entries: list[list[bool | bytes]] = []
-        self._bytes = 0
-        self.are_allowed = False
-        """Whether `check_right` has succeeded since `clear`. A right can be revoked, so this is not kept for longer."""
-
-    async def check_right(self, account: Account, timeout_s: float | None = None) -> None:
-        """Raise AccessDenied unless the account may publish. After the commit, a refusal would come too late."""
-        if not self.are_allowed and account.secret is not None:
-            await account.database().client.delete((*MESSAGES, "no such key"), timeout_s=timeout_s)
-        self.are_allowed = True
-
-    def add(self, kind: Kind, channel: bytes, message: bytes) -> None:
-        """Add a message. Raises TooLarge only for a script, because an EXEC has met these limits before it runs."""
-        self._bytes += len(channel) + len(message)
-        if len(self._entries) >= TRANSACTION_KEYS or self._bytes > limits.QUEUED_BYTES:
-            raise TooLarge(
-                f"a transaction may publish at most {TRANSACTION_KEYS:,} messages with {limits.QUEUED_BYTES // MIB} MiB"
-            )
-        self._entries.append([kind == SHARD_CHANNEL, channel, message])
-
-    def clear(self) -> None:
-        """Drop the messages."""
-        self._entries, self._bytes, self.are_allowed = [], 0, False
-
-    async def publish(self, account: Account) -> Refusals:
-        """Send the messages, and return those that were refused within the time of a command.
-
-        The sending outlasts that time, and also the caller's cancellation. Nobody would repeat a committed transaction,
-        and a subscriber may wait for its message without a limit, as Celery does for a result.
-        """
-        if not (entries := self._entries):
-            return {}
-        self.clear()
-        client = account.database().client
-        sending = asyncio.create_task(_send(message_stream(client), entries))
-        await asyncio.wait([sending], timeout=client.timeout_s)
-        return sending.result() if sending.done() else {}
-
-
-async def _send(stream: Any, entries: list[list[Any]]) -> Refusals:
-    """Send messages in order, in few requests, and return those that were refused. Each failure is logged."""
-    HELD_TIMEOUT_S.set(limits.HELD_CALL_S)
-    refusals: Refusals = {}
-    for batch in _batches(entries):
-        try:
-            await stream.add_many(batch)
-        except ZkvError as error:
-            _LOG.warning("a transaction was committed, but its messages may not have been published: %s", error)
-            if error.outcome_unknown or not isinstance(error, TooLarge | OutOfMemory):
-                break
-            if len(batch) == 1:
-                refusals[batch[0][1], batch[0][2]] = error
-    return refusals
-
-
-def _batches(entries: list[list[Any]]) -> Iterator[list[list[Any]]]:
-    """Group adjacent small messages. A large one is sent alone, so that its refusal concerns no other."""
-    for is_large, group in groupby(entries, lambda entry: len(entry[2]) > _BATCHED_BYTES):
-        batch = list(group)
-        yield from ([entry] for entry in batch) if is_large else [batch]
+def message_stream(kv: Any, key: Key = MESSAGES) -> Any:
+    """Return the stream, as a client, a pipeline or a transaction has it. Outside database 0, `key` is qualified."""
+    return kv.stream(key, maxlen=limits.KEPT_MESSAGES, max_age_s=limits.KEPT_MESSAGES_S)
 
 
 class _Feed:

@@ -69,14 +69,11 @@ def test_a_message_may_be_as_large_as_a_value(cluster, namespace, ask, database)
         assert error_of(ask("publish", channel, bytes(17 * MIB)))
 
 
-def test_exec_in_another_database_reports_a_refused_message_and_sends_the_others(cluster, namespace, ask):
-    messages = [("publish", "news", message) for message in (b"first", bytes(17 * MIB), b"last")]
-    with connected(cluster, namespace) as subscriber:
-        subscriber("subscribe", "news")
-        first, refused, last = ask.pipeline([("select", 1), ("multi",), *messages, ("exec",)])[-1]
-        assert (first, last) == (0, 0)
-        assert "too large" in error_of(refused)
-        assert [subscriber.read()[-1] for _ in range(2)] == [b"first", b"last"]
+@pytest.mark.parametrize("database", [0, 1])
+def test_exec_with_a_refused_message_has_no_effect(ask, database):
+    requests = [("select", database), ("multi",), ("set", "a", 1), ("publish", "news", bytes(17 * MIB)), ("exec",)]
+    assert "too large" in error_of(ask.pipeline(requests)[-1])
+    assert ask("exists", "a") == 0
 
 
 def test_scripts_are_bounded_and_eval_leaves_room_for_script_load(cluster, namespace, ask, kv, monkeypatch, caplog):

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
-from zkv.gateway import limits, subscriptions
+from zkv.gateway import limits
 from zkv.gateway.patterns import Pattern
 from zkv.gateway.subscriptions import MESSAGES
 
@@ -85,23 +85,13 @@ def test_a_transaction_publishes_once_and_only_if_it_commits(ask, subscriber, da
     assert [message[2] for message in messages] == [b"alone", b"exec", b"script"]
 
 
-def test_messages_after_a_commit_keep_their_order_and_are_bounded(ask, subscriber, monkeypatch):
-    monkeypatch.setattr(limits, "SCRIPT_S", 20.0)
+@pytest.mark.parametrize("first", [("set", "a", 1), ("setrange", "a", 0, 1)], ids=["batch", "transaction"])
+def test_messages_of_an_exec_in_another_database_keep_their_order(ask, subscriber, first):
     subscriber("subscribe", "news")
-    ask("select", 1)
-    script = "redis.call('set', 'a', 1) for i = 1, ARGV[1] do redis.call('publish', 'news', ('x'):rep(ARGV[2])) end"
-    with monkeypatch.context() as patch:
-        patch.setattr(subscriptions, "TRANSACTION_KEYS", 10)
-        patch.setattr(limits, "QUEUED_BYTES", 1000)
-        for count, size in ((11, 1), (2, 500)):
-            assert "may publish at most" in error_of(ask("eval", script, 0, count, size))
-    assert ask("exists", "a") == 0
-    monkeypatch.setattr(subscriptions, "TRANSACTION_KEYS", 10)
-    requests = [("publish", "news", number) for number in range(11)]
-    assert "transaction=False" in error_of(ask.pipeline([("multi",), *requests, ("exec",)])[-1])
-    assert ask.pipeline([("multi",), *requests[:-1], ("exec",)])[-1] == [1] * (len(requests) - 1)
+    requests = [("publish", "news", number) for number in range(10)]
+    assert ask.pipeline([("select", 1), ("multi",), first, *requests, ("exec",)])[-1][1:] == [1] * 10
     *messages, _ = replies_until_ping(subscriber, "unsubscribe")
-    assert [int(message[2]) for message in messages] == list(range(len(requests) - 1))
+    assert [int(message[2]) for message in messages] == list(range(10))
 
 
 def test_a_subscriber_that_has_lost_messages_is_disconnected(ask, subscriber, kv):

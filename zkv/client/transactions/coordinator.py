@@ -363,7 +363,7 @@ class Coordinator:
     def _commit_shares(
         self, footprint: Footprint, shares: Mapping[int, Share], attempt: TransactionAttempt
     ) -> Generator[Step, Any, dict[int, OpResult]]:
-        writes = any(share.writes for share in shares.values())
+        writes = not all(only_read(share.ops) for share in shares.values())
         home, needs_versions = self.contender.home_of(shares), footprint.needs_versions
         began_ms = self._clock()
         try:

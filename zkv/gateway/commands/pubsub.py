@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, cast
+from typing import Any
 
-from zkv import AsyncClient
+from zkv import AsyncClient, AsyncTransaction
+from zkv.client.for_gateway import qualified_key
 from zkv.core.gateway_keys import MESSAGES
-from zkv.errors import AccessDenied
+from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.failures import reply_to
 from zkv.gateway.patterns import Pattern
-from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.plans import Action, KeyCommand, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply, Several
 from zkv.gateway.session import Session
 from zkv.gateway.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL, Kind, message_stream
@@ -40,35 +41,47 @@ def _unsubscribe(session: Session, kind: Kind, *names: bytes) -> Plan:
     return _change(lambda: session.host.subscriptions.unsubscribe(session, kind, names))
 
 
+def _must_check_right(session: Session) -> bool:
+    assert session.account is not None
+    return bool(session.database_number) and session.account.secret is not None and not session.may_publish
+
+
+async def check_right_to_publish(session: Session, timeout_s: float | None = None) -> None:
+    """Raise AccessDenied if a transaction outside database 0 may not publish. A node would refuse it as a whole."""
+    if _must_check_right(session):
+        try:
+            await _home(session).delete((*MESSAGES, "no such key"), timeout_s=timeout_s)
+        except ZkvError as error:
+            error.outcome_unknown = False  # the key never exists
+            raise
+        session.may_publish = True
+
+
 def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Plan:
     _check_names([channel])
     account = session.account
     assert account is not None
     database = account.database()
+    key: Any = qualified_key(database.client, MESSAGES) if session.database_number else MESSAGES
 
     def add(kv: Any) -> Any:
-        return message_stream(kv).add([kind == SHARD_CHANNEL, channel, message])
+        return message_stream(kv, key).add([kind == SHARD_CHANNEL, channel, message])
 
     def count(_: object) -> Reply:
         return session.host.subscriptions.receivers(kind, channel)
 
-    def postpone(_: object) -> Reply:
-        session.postponed.add(kind, channel, message)
-        return count(None)
-
-    async def check_and_postpone(_: object) -> Reply:
+    async def check_and_add(tx: AsyncTransaction) -> Reply:
         try:
-            await session.postponed.check_right(account)
+            await check_right_to_publish(session)
         except AccessDenied as error:
             raise reply_to(error) from None
-        return postpone(None)
+        return count(await add(tx))
 
-    call = KeyCommand(cast("Any", MESSAGES), add, count, is_direct=True)
-    if not session.database_number:
-        # Sent alone, a large message is still one request, and is not subject to the limits of a transaction.
-        return call if len(message) < limits.DIRECT_BYTES // 2 else Action(lambda: database.execute(call), call)
-    # A transaction stays within one namespace, so the message follows its commit.
-    inside = KeyCommands([], postpone) if session.postponed.are_allowed else TransactionCommand((), check_and_postpone)
+    call = KeyCommand(key, add, count, is_direct=True)
+    if not session.database_number and len(message) < limits.DIRECT_BYTES // 2:
+        return call
+    # Sent alone, a large message is still one request, and is not subject to the limits of a transaction.
+    inside = TransactionCommand((), check_and_add) if _must_check_right(session) else call
     return Action(lambda: database.execute(call), inside)
 
 

@@ -10,9 +10,10 @@ from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.budget import ReplyBudget
+from zkv.gateway.commands.pubsub import check_right_to_publish
 from zkv.gateway.data import Name, all_stored
 from zkv.gateway.database import keys_of, valid_keys
-from zkv.gateway.failures import reply_to, reply_to_exec
+from zkv.gateway.failures import reply_to_exec
 from zkv.gateway.pacing import in_portions
 from zkv.gateway.plans import Action, KeyCommand, Plan
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
@@ -81,11 +82,9 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     watched, session.watched, session.queued = session.watched, {}, None
     if queued.refusal is not None:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-    publishes = any(_publishes(kind) for kind, _ in queued.requests)
-    if publishes and session.database_number:  # there, messages follow the commit
-        assert session.account is not None
+    if any(_publishes(kind) for kind, _ in queued.requests):
         with suppress(ZkvError):  # PUBLISH then checks again, which turns a batch into a slower transaction
-            await session.postponed.check_right(session.account, limits.PUBLISH_CHECK_S)
+            await check_right_to_publish(session, limits.PUBLISH_CHECK_S)
     budget = ReplyBudget()  # some plans are already replies
     plans = [
         budget.charge(queued_command.plan(session, request))
@@ -101,7 +100,7 @@ async def _execute(session: Session, queued: Queued) -> Reply:
         return NULL_ARRAY
 
     try:
-        replies = await session.database.execute_atomically(plans, observed, session.postponed.clear)
+        replies = await session.database.execute_atomically(plans, observed)
     except ConditionFailed as error:
         changed = error.changed if isinstance(error, WatchedKeyChanged) else None
         if changed is not None and _may_write_any(session, queued, plans, observed):
@@ -109,10 +108,6 @@ async def _execute(session: Session, queued: Queued) -> Reply:
         return NULL_ARRAY
     except ZkvError as error:
         return reply_to_exec(error, len(plans))
-    if refusals := await session.finish_commit():
-        for at, (kind, request) in enumerate(queued.requests):
-            if _publishes(kind) and (refusal := refusals.get((request[1], request[2]))):
-                replies[at] = reply_to(refusal)
     for at, reply in enumerate(replies):
         if type(reply) is Action:
             replies[at] = budget.charge(await session.execute(reply))

@@ -10,7 +10,6 @@ from math import inf
 from typing import Final
 
 from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
-from zkv.gateway import limits
 from zkv.sim.gateway.redis import outcome_of
 from zkv.sim.gateway.servers import Servers
 from zkv.sim.hosts.part import expect
@@ -58,14 +57,11 @@ class Messages:
             if rng.random() < 0.15:
                 await redis("WATCH sent", f"SET sent {word}")  # if the SET fails, the EXEC would rightly commit
                 await redis("MULTI", f"PUBLISH news1 never-{word}", "EXEC")
-            if is_exec := rng.random() < 0.5:
+            if rng.random() < 0.5:
                 commands = ["MULTI", *commands, f"SETRANGE sent 0 {word}", "EXEC"]
             *_, reply = await redis.pipeline(*commands)
         message.outcome = outcome_of(reply)
-        # Outside database 0, messages follow the commit, and an EXEC waits for them only until its deadline.
-        is_slow = part.seconds_since(redis.server, message.start_ms) >= limits.DEADLINE_S
-        has_warned = any("not have been published" in text for text in redis.server.warnings)
-        if message.outcome == OK and not (is_exec and database and (is_slow or has_warned)):
+        if message.outcome == OK:
             message.acknowledged_ms = part.now_ms
 
     async def subscribe(self) -> None:

@@ -19,11 +19,7 @@ from zkv.sim.mutations.patch import Patch
 @gateway_mutation
 def exec_ignores_watched_keys(patch: Patch) -> None:
     """An EXEC commits although a watched key has been written."""
-    execute: Any = patch.set(
-        Database,
-        "execute_atomically",
-        lambda self, plans, watched=None, on_run=bool: execute(self, plans, on_run=on_run),
-    )
+    execute: Any = patch.set(Database, "execute_atomically", lambda self, plans, watched=None: execute(self, plans))
 
 
 @gateway_mutation
