@@ -125,3 +125,50 @@ async def test_write_that_a_task_queue_may_repeat_is_executed_again(part, text):
     async with outage(part):
         await abandon(first, *text.split(","))
     assert await second(*text.split(",")) in ("OK", [0], [1])
+
+
+@holding_all
+async def test_blocking_command_of_a_client_that_has_left_takes_no_item(part):
+    (other,) = await connect(part, 1)
+    for command in ("blmpop 0 2 none q left count 2", "blmove q active left right 0", "brpoplpush q active 0"):
+        for delay_ms in (0, 1, 3, 6):  # the client leaves in each step of the command
+            client = Redis(part.targets[0])
+            await client("del q active", "rpush q a b", "rpush active a b")
+            client.leave_after(delay_ms / 1000)
+            if await client.pipeline(command) == [CLOSED] or client.tcp.has_written_after_eof:
+                assert await other.pipeline("lrange q 0 -1", "lrange active 0 -1") == [["a", "b"]] * 2, command
+
+
+@holding_all
+async def test_pushes_of_clients_that_have_left_take_effect_in_order(part):
+    pushes = "rpush q 1", "rpush q 2", "multi,setrange a 0 x,rpush q 3,exec", "rpush q 4,incr n,rpush q 5"
+    *clients, last = await connect(part, 5)
+    async with outage(part):
+        for client, text in zip(clients, pushes, strict=True):
+            await abandon(client, *text.split(","))
+        last.send("rpush q 6")
+    await last.read()
+    assert await last("lrange q 0 -1") == list("123456")
+
+
+@holding_all
+async def test_pops_of_clients_that_have_left_do_not_take_a_later_item(part):
+    pops = "rpop q", "lpop q 2", "lmpop 2 p q left", "lmove q p left left", "zpopmin z", "spop s", "multi,lpop q 2,exec"
+    *clients, last = await connect(part, len(pops) + 1)
+    async with outage(part):
+        for client, text in zip(clients, pops, strict=True):
+            await abandon(client, *text.split(","))
+        last.send("rpush q job", "zadd z 1 job", "sadd s job")
+    assert [await last.read() for _ in range(3)] == [1, 1, 1]
+    await asyncio.sleep(1)
+    assert await last("exists q z s") == 3
+
+
+@holding_all
+async def test_orphan_is_replaced_by_its_copy_and_their_number_is_bounded(part, monkeypatch):
+    monkeypatch.setattr(limits, "ORPHANS", 2)
+    *clients, last = await connect(part, 6)
+    async with outage(part):
+        for client, word in zip(clients, "11123", strict=True):
+            await abandon(client, f"append a {word}")
+    assert await last("append a 4", "get a") == "oldest124"

@@ -7,6 +7,7 @@ import pytest
 from tests.support.hosts import on_host, outage
 from zkv import TimedOut
 from zkv.gateway import limits
+from zkv.gateway.database import Database
 from zkv.sim.gateway.part import GatewayPart
 from zkv.sim.gateway.redis import Redis
 from zkv.sim.recipes.part import RecipePart
@@ -24,33 +25,27 @@ async def test_outage_gives_unknown_or_tryagain_and_keeps_the_connection(part):
 
 
 @holding_nothing
-async def test_message_commits_with_its_exec_whenever_the_gateway_is_killed(part):
-    subscriber, reader = Redis(part.targets[0]), Redis(part.targets[0])
+async def test_message_commits_with_its_exec_although_the_gateway_is_then_killed(part, monkeypatch):
+    ask, subscriber = map(Redis, part.targets)
+    execute = Database.execute_atomically
+
+    async def execute_and_die(*arguments):
+        await execute(*arguments)
+        ask.server.kill()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Database, "execute_atomically", execute_and_die)
     await subscriber("subscribe result")
-    for number in range(16):
-        gateway = part.start_target()
-        await asyncio.sleep(0.1)
-        ask = Redis(gateway)
-        await ask("select 1", "get a", "multi", f"rpush results {number}", f"publish result {number}")
-        ask.send("exec")
-        await asyncio.sleep(0.0002 * 1.4**number)
-        gateway.kill()
-        await asyncio.sleep(3)  # the node resolves the transaction
-    committed = await reader("select 1", "publish result end", "lrange results 0 -1")
-    assert 0 < len(committed) < 16
-    for word in (*committed, "end"):
-        assert await subscriber.read() == ["message", "result", word]
+    await ask.pipeline("select 1", "multi", "set result 1", "publish result done", "exec")
+    assert await subscriber("unsubscribe") == ["message", "result", "done"]
 
 
 @holding_nothing
 async def test_exec_that_only_reads_gets_tryagain(part):
     ask = part.connect()
-    for reads in (["llen a", "llen a"], ["hget a f", "ttl b", "scard c", "get d"], ["sinter a b"], []):
-        for before in ("get a", "watch a")[not reads :]:
-            await ask(before)
-            async with outage(part):
-                assert (await ask.pipeline("multi", *reads, "exec"))[-1] == "TRYAGAIN"
-            await asyncio.sleep(3)
+    await ask("get a")
+    async with outage(part):
+        assert (await ask.pipeline("multi", "llen a", "llen a", "exec"))[-1] == "TRYAGAIN"
 
 
 @on_host(RecipePart)

@@ -3,14 +3,15 @@
 No error keeps every worker alive. Celery recovers from a closed connection and from LOADING, but exits on TRYAGAIN. RQ
 recovers from the first two only while it is idle, and arq from none. All of them wait for a reply that is late. Other
 programs rely on getting TRYAGAIN before their timeout ends, so by default the gateway holds only blocking commands, the
-commands of `task_queues`, and all commands of a connection that has proved to belong to a worker.
+commands of `task_queues`, and all commands of a connection that has proved to belong to a worker. With
+`--hold always`, every connection counts as a worker's.
 
 A held command takes effect at most once, and before the later commands of its connection:
 
 - Its requests have a long timeout. The client of the cluster repeats them under the same identity (SAFETY 24).
 - The command itself is run again only after a failure that has certainly changed nothing (SAFETY 25).
-- It is dropped when its client leaves, together with the commands behind it, because the client may send them again.
-  `resends` keeps the second copy of a write from taking effect too.
+- When its client leaves, the commands behind it are dropped, because the client may send them again. So is the command
+  itself, unless `orphans` keeps it. `resends` keeps the second copy of a write from taking effect too.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Final, Literal, TypeVar
 
 from zkv.client.for_gateway import HELD_TIMEOUT_S
 from zkv.gateway import limits
+from zkv.gateway.orphans import Orphans
 from zkv.gateway.resends import AbandonedWrites
 from zkv.runtime.clock import now_s
 
@@ -43,6 +45,7 @@ class Holds:
         self.is_stopping = False
         """Whether the gateway is shutting down, so that no command may wait any longer."""
         self.abandoned = AbandonedWrites()
+        self.orphans = Orphans()
 
 
 async def run_held(

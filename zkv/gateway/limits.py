@@ -21,6 +21,9 @@ HELD_CALL_S: Final = 120.0
 """The timeout of a held command's requests, which is the longest for which the nodes recognize a repeated write."""
 HELD_TIMEOUTS: Final = 3
 """How often a held command may run out of time although the cluster answers."""
+ORPHANS: Final = 256
+ORPHANS_BYTES: Final = 64 * MIB
+"""The writes that stay held although their clients have left, and their total size. Further ones are dropped."""
 RESEND_S: Final = 3.0
 """How soon a client sends a command again after its own timeout. redis-py waits at most a second before it connects."""
 OUTAGE_LOGIN_S: Final = 0.5

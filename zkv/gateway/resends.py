@@ -5,6 +5,7 @@ and is not executed. The protocol of Redis has no ids for commands, so a copy is
 shortly afterwards. If another client has sent it, that client gets UNKNOWN instead, which is never a wrong reply.
 
 The writes of a worker are exempt. A worker exits on UNKNOWN, and its library expects to repeat commands, as with Redis.
+With `--hold always`, every connection counts as a worker's.
 """
 
 from __future__ import annotations

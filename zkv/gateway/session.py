@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, Protocol
@@ -14,12 +14,13 @@ from zkv.gateway import limits, table
 from zkv.gateway.accounts import Account, Accounts
 from zkv.gateway.cursors import Cursors
 from zkv.gateway.data import Name
-from zkv.gateway.database import Database, is_final
+from zkv.gateway.database import Database, is_final, keys_of
 from zkv.gateway.dollars import Dollars
 from zkv.gateway.failures import NO_AUTH, is_lost_result, outage_of, reply_to
 from zkv.gateway.holds import Dropped, Holds, run_held
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
+from zkv.gateway.orphans import Orphan
 from zkv.gateway.outage_log import OutageLog
 from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resends import RESENT, fingerprint
@@ -55,6 +56,7 @@ class Peer(Protocol):
     def keep_reading(self) -> None: ...
     def count_for(self, account: Account | None) -> None: ...
     def close(self) -> None: ...
+    def abort(self) -> None: ...
 
 
 class Host(Protocol):
@@ -122,6 +124,8 @@ class Session:
         """Whether the current command has checked that right. It can be revoked, so this is not kept for longer."""
         self.is_held = False
         """Whether the commands that are now being served wait for the end of an outage."""
+        self.orphan: Orphan | None = None
+        """The writes that are being finished although the client has left."""
         self._is_next_held = False
         """The same for the plan that `_next_plan` has last returned."""
         self._is_worker = False
@@ -233,8 +237,8 @@ class Session:
                 self.queued.refusal = self.queued.refusal or error
             return error
         self._is_next_held = is_held
-        requests = self._written_by(command, request) if is_held and not self._is_worker else None
-        if requests and self.host.holds.abandoned.expiries and self._is_resent(requests):
+        requests = self._written_by(command, request) if is_held else None
+        if requests and not self._is_worker and self.host.holds.abandoned.expiries and self._is_resent(requests):
             self._refused_copies.append(requests)
             return CommandError(RESENT)
         self._unanswered[-1] = command, request
@@ -335,35 +339,58 @@ class Session:
 
     async def _serve_held(self, plans: Sequence[Plan], run: list[KeyCommand], writes: list[list[Request]]) -> None:
         """Execute plans, and send their replies. `run` has the same plans if they are key commands. Raises Dropped."""
+        holds, ended, began_s = self.host.holds, self.peer.ended, now_s()
+        requests = [request for write in writes for request in write]
 
-        def abandon() -> bool:
-            while left := writes or self._refused_copies:
-                self.host.holds.abandoned.add(fingerprint(self._machine, self.database_number, left.pop()))
-            return True
+        def give_up(may_have_effect: bool = True) -> bool:
+            if self.orphan is None and requests and not holds.is_stopping:
+                self.orphan = holds.orphans.add(*self._identify(requests), requests)
+                if self.orphan is not None:
+                    self.peer.abort()
+            while (may_have_effect or self.orphan) and not self._is_worker and (left := writes or self._refused_copies):
+                holds.abandoned.add(fingerprint(self._machine, self.database_number, left.pop()))
+            return self.orphan is None or holds.is_stopping or now_s() >= self.orphan.until_s
 
-        ended = self.peer.ended
-        replies = await run_held(lambda: self._execute_together(run), ended, abandon, now_s()) if run[1:] else []
-        for at, plan in enumerate(plans):
-            reply = replies[at] if at < len(replies) else _NOTHING
-            if reply is _NOTHING or (outage_of(reply) and _can_repeat(run, replies, at)):
-                reply = await self._execute_held(plan, abandon)
-            if (outage := outage_of(reply)) is not None and outage.outcome_unknown:
-                self._drop_if_worker(plan)
-            self._answer(reply)
+        try:
+            if requests and holds.orphans.running:
+                await run_held(
+                    lambda: holds.orphans.wait_for_earlier(*self._identify(requests)), ended, give_up, began_s
+                )
+            replies = await run_held(lambda: self._execute_together(run), ended, give_up, began_s) if run[1:] else []
+            for at, plan in enumerate(plans):
+                reply = replies[at] if at < len(replies) else _NOTHING
+                if reply is _NOTHING or (outage_of(reply) and _can_repeat(run, replies, at)):
+                    reply = await self._execute_held(plan, give_up, now_s() if run[1:] else began_s)
+                if (outage := outage_of(reply)) is not None and outage.outcome_unknown:
+                    self._drop_if_worker(plan)
+                self._answer(reply)
+        finally:
+            if self.orphan is not None:
+                holds.orphans.remove(self.orphan)
+        if self.orphan is not None:
+            raise Dropped
 
-    async def _execute_held(self, plan: Plan, abandon: Callable[[], bool]) -> Reply:
+    def _identify(self, writes: list[Request]) -> tuple[Hashable, set[Hashable]]:
+        """Return the fingerprint of writes, and their keys. The keys of different accounts are never equal."""
+        if self.account is None:
+            return None, set()
+        plans = (table.find(write).plan(self, write) for write in writes)
+        keys = (key for plan in plans for key in keys_of(plan.inside if type(plan) is Action else plan))
+        return fingerprint(self._machine, self.database_number, writes), {(self.database, key) for key in keys}
+
+    async def _execute_held(self, plan: Plan, give_up: Callable[[bool], bool], began_s: float) -> Reply:
         """Execute a plan, and run it again for as long as an outage keeps it from having any effect. Raises Dropped.
 
-        `abandon` is called just before a running plan is dropped because its client has left.
+        Once the client has left, `give_up` is told whether the plan may have an effect, and decides whether to drop it.
         """
         is_atomic = (type(plan) is not Action and not getattr(plan, "alone", None)) or self.queued is not None
-        watched, timeouts, began_s = self.watched, 0, now_s()
+        watched, timeouts = self.watched, 0
         queued, until_s = self.queued, None
 
         def must_drop() -> bool:
             if type(plan) is Action and plan.outlives_client:
                 return self.host.holds.is_stopping
-            return (is_atomic or self._is_silent()) and abandon()  # a long flush or trim is not left half done
+            return (is_atomic or self._is_silent()) and give_up(True)  # a long flush or trim is not left half done
 
         while True:
             reply = await run_held(lambda: self.execute(plan), self.peer.ended, must_drop, began_s)
@@ -380,8 +407,8 @@ class Session:
             if now_s() >= until_s:
                 self._drop_if_worker(plan)
                 return reply
-            await asyncio.wait([self.peer.ended], timeout=RETRY_PAUSE_S)
-            if self.peer.ended.done():
+            await asyncio.wait([(self.orphan or self.peer).ended], timeout=RETRY_PAUSE_S)
+            if self.peer.ended.done() and give_up(False):
                 raise Dropped
             self.watched = watched  # EXEC has taken them
 

@@ -14,6 +14,7 @@ from zkv.gateway.accounts import Account
 from zkv.gateway.data import all_stored, integer
 from zkv.gateway.database import execute_inside
 from zkv.gateway.failures import quoted
+from zkv.gateway.holds import Dropped
 from zkv.gateway.lua.pool import Interpreter
 from zkv.gateway.lua.store import digest_of
 from zkv.gateway.lua.values import to_lua
@@ -147,7 +148,10 @@ def _plan(
             raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
         run = _Run(session, tx, may_write and b"no-writes" not in (flags or ()))
         async with _lend(session, digest, code) as interpreter:
-            return await interpreter.run(digest, rest[:count], rest[count:], run.serve)
+            reply = await interpreter.run(digest, rest[:count], rest[count:], run.serve)
+        if session.orphan is not None and type(reply) is list and reply:
+            raise Dropped  # it may have taken these items, and nobody would receive them
+        return reply
 
     return TransactionCommand(all_stored(rest[:count]), body, uses_other_keys=True)
 

@@ -109,7 +109,8 @@ class Appends:
             for command, transaction in zip(commands, transactions, strict=True):
                 reply = await redis.read()
                 self._finish_single(transaction, command, reply)
-                part.require(not is_worker or reply != "UNKNOWN", "unexpected-error", f"a worker got {reply!r}")
+                if is_worker or part.hold == "always":
+                    part.require(reply != "UNKNOWN", "unexpected-error", f"a worker got {reply!r}")
                 is_held = is_worker or self._is_held([command])
                 if is_held or transaction is transactions[0]:
                     single = command if len(commands) == 1 else None
@@ -177,7 +178,7 @@ class Appends:
         part.require(
             taken_s < 1.2 * limits.DEADLINE_S + 0.1, "stuck-call", f"{texts} was held after its client had left"
         )
-        if reply is CLOSED:
+        if reply is CLOSED and part.hold == "auto":  # with "always", both copies may take effect, as in Redis
             with Redis(redis.server) as redis:
                 *_, reply = await redis.pipeline(*texts)
             self._counters["resent writes refused"] += getattr(reply, "text", "") == RESENT

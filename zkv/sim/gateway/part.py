@@ -45,6 +45,7 @@ class GatewayPart(Servers):
         self._trials: list[Activity] = [
             partial(dialogues.observe_pipeline, self),
             pops.wait_in_line,
+            *[pops.leave_during_push] * (self.hold != "never"),
             *self.rng.sample(private, 3),
         ]
         self._trials += appends.crowd, self._outage, appends.read_all, pops.count_items

@@ -50,10 +50,12 @@ class Pops:
         if part.hold != "never":
             is_early = reply == "TRYAGAIN" and taken_s < 2 * limits.DEADLINE_S
             part.require(reply != "UNKNOWN" and not is_early, "unexpected-error", problem)
-        if isinstance(reply, list) and any("put back" in text for text in redis.server.warnings[warnings:]):
+        has_warned = any("put back" in text for text in redis.server.warnings[warnings:])
+        if reply is not None and outcome_of(reply) == OK and not has_warned:
+            part.require(not redis.tcp.has_written_after_eof, "lost-write", f"{problem}, when its client had left")
+        if isinstance(reply, list) and has_warned:
             self._doubtful_pops += 1
         elif isinstance(reply, list):
-            part.require(not redis.tcp.has_written_after_eof, "lost-write", f"{problem}, when its client had left")
             part.require(reply[1] not in self._popped, "duplicate-write", f"{problem}, as another pop did")
             self._popped.append(reply[1])
             part.sim.counters["items of blocking pops"] += 1
@@ -85,9 +87,21 @@ class Pops:
         with part.connect() as redis, part.connect() as leaving:
             await redis(f"RPUSH {key} a b")
             leaving.leave_after(0.0005)
-            reply, _ = await leaving.pipeline(f"{self._rng.choice(('BLPOP', 'BRPOP'))} {key} 1", f"DEL {key}")
+            command = self._rng.choice(("BLPOP @", "BRPOP @", "BLMOVE @ @active LEFT RIGHT")).replace("@", key)
+            reply, _ = await leaving.pipeline(f"{command} 1", f"DEL {key}")
             left = await redis(f"LRANGE {key} 0 -1")
         expect(reply is not CLOSED or left == ["a", "b"], f"an abandoned pop has left {left} of a and b")
+
+    async def leave_during_push(self) -> None:
+        """Leave while a transaction that adds a job is held. It must take effect, and before a later push."""
+        part, key = self._part, f"rq:{self._part.unique()}"
+        with part.connect() as leaving, Redis(leaving.server) as redis:
+            part.block(leaving.server, "requests", min(1.2 * part.timeout_s, 2.0))
+            leaving.leave_after(0.001)
+            *_, reply = await leaving.pipeline("MULTI", f"SETRANGE {key}:job 0 x", f"RPUSH {key} a", "EXEC")
+            await redis(f"RPUSH {key} b")
+            items = await redis(f"LRANGE {key} 0 -1")
+        expect(reply is not CLOSED or items == ["a", "b"], f"after an abandoned push of a, the list has {items}")
 
     async def count_items(self) -> None:
         """Compare what was pushed with what was popped or is left."""

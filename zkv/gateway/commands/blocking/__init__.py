@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from zkv.gateway.commands.blocking.waits import blocking_move, blocking_pop, checked_wait_s
-from zkv.gateway.commands.lists import is_first_of, move
+from zkv.gateway.commands.lists import is_first_of
 from zkv.gateway.commands.pops import ListPop, Pop, SortedPop, keys_and_count
 from zkv.gateway.data import all_stored, real, stored
 from zkv.gateway.plans import Plan
@@ -65,8 +65,8 @@ def bzmpop(session: Session, timeout: bytes, number: bytes, key: bytes, end: byt
 def blmove(
     session: Session, source: bytes, target: bytes, source_end: bytes, target_end: bytes, timeout: bytes
 ) -> Plan:
-    plan = move(stored(source), stored(target), is_first_of(source_end), is_first_of(target_end))
-    return blocking_move(session, plan, _wait_s(timeout))
+    from_left, to_left = is_first_of(source_end), is_first_of(target_end)
+    return blocking_move(session, stored(source), stored(target), from_left, to_left, _wait_s(timeout))
 
 
 @command("brpoplpush", "write", "blocking", "noscript", keys=TWO_KEYS)

@@ -9,11 +9,13 @@ from functools import cache, partial
 from math import inf
 from typing import Any, Final
 
+from zkv import AsyncTransaction
 from zkv.errors import WrongType, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.blocking.lines import Items, Waiter
+from zkv.gateway.commands.lists import move
 from zkv.gateway.commands.pops import Pop, first_of
-from zkv.gateway.data import INT_MAX, Name
+from zkv.gateway.data import INT_MAX, Name, stored
 from zkv.gateway.plans import Action, KeyCommand, TransactionCommand
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several
 from zkv.gateway.session import Session
@@ -77,22 +79,46 @@ def blocking_pop(session: Session, keys: Sequence[Name], pop: Pop, wait_s: float
 
     async def run() -> Reply:
         reply = await _serve(session, pop.kind, keys, attempts, until_s(), takes_several=pop.count > 1)
-        if type(reply) is not list or not session.peer.ended.done():
+        if type(reply) is not list:
             return reply
-        try:
-            await pop.put_back(session.database.client, *pop.taken)
-        except ZkvError as error:
-            _LOG.warning("an item was popped for a connection that has ended, and could not be put back: %s", error)
-            return reply
-        return abandon(session)
+        return await _deliver(session, reply, lambda: pop.put_back(session.database.client, *pop.taken))
 
     return Action(run, whole, outlives_client=True)
 
 
-def blocking_move(session: Session, move: TransactionCommand, wait_s: float) -> Action:
-    """Return the plan that moves an item as soon as there is one. A move loses nothing, and so is never undone."""
-    until_s = deadline_after(wait_s)
-    return Action(lambda: _serve(session, "deque", move.keys[:1], [move], until_s()), move)
+def blocking_move(
+    session: Session, source: Name, target: Name, from_left: bool, to_left: bool, wait_s: float
+) -> Action:
+    """Return the plan that moves an item as soon as there is one.
+
+    A worker starts only the jobs that it has received, so the item of a client that has left must not stay in `target`.
+    """
+    plan, until_s = move(source, target, from_left, to_left), deadline_after(wait_s)
+
+    async def move_back(value: Name, tx: AsyncTransaction) -> None:
+        if await tx.deque(target).discard(value, 1, reverse=not to_left):  # otherwise somebody has taken it from there
+            await (tx.deque(source).extendleft if from_left else tx.deque(source).extend)([value])
+
+    async def run() -> Reply:
+        reply = await _serve(session, "deque", [source], [plan], until_s())
+        if type(reply) is not bytes:
+            return reply
+        undo = partial(move_back, stored(reply))
+        return await _deliver(session, reply, lambda: session.database.transact(plan.keys, undo))
+
+    return Action(run, plan, outlives_client=True)
+
+
+async def _deliver(session: Session, reply: Reply, put_back: Callable[[], Awaitable[object]]) -> Reply:
+    """Return a reply that has items, or put them back if the client has left."""
+    if not session.peer.ended.done():
+        return reply
+    try:
+        await put_back()
+    except ZkvError as error:
+        _LOG.warning("an item was popped for a connection that has ended, and could not be put back: %s", error)
+        return reply
+    return abandon(session)
 
 
 async def _attempt(session: Session, attempts: Sequence[KeyCommand | TransactionCommand]) -> Reply:
