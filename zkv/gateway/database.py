@@ -29,7 +29,7 @@ from zkv.errors import ConditionFailed, TimedOut, TooLarge, UsageError, WrongTyp
 from zkv.gateway import limits
 from zkv.gateway.budget import RepliesTooLarge, ReplyBudget
 from zkv.gateway.data import Name
-from zkv.gateway.failures import WRONG_TYPE, reply_to
+from zkv.gateway.failures import WRONG_TYPE, is_lost_result, reply_to
 from zkv.gateway.pacing import in_portions
 from zkv.gateway.plans import Body, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply
@@ -226,7 +226,11 @@ class Database:
         if is_batch and len(calls) == 1 and calls[0].is_direct and not watched:
             replies = await self._try_single(calls[0])
         elif is_batch:
-            replies = await self._try_batch(calls, watched, is_pipeline=False)
+            try:
+                replies = await self._try_batch(calls, watched, is_pipeline=False)
+            except TimedOut as error:  # a transaction function reads before its commit, so no node keeps those results
+                if error.outcome_unknown or not is_lost_result(error):
+                    raise
         if replies is not None:
             rest = iter(replies)
             return [_combined(plan, list(islice(rest, len(_calls_of(plan))))) for plan in plans]

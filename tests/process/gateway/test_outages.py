@@ -286,3 +286,11 @@ def test_script_of_a_client_that_has_left_commits_unless_it_returns_items(cluste
                 client.socket.sendall(packed("evalsha", digest, 1, "jobs"))
         eventually(lambda: len(gateway.holds.orphans.running) == 2, "both scripts are orphans")
     assert ask.pipeline([["rpush", "jobs", "c"], ["lrange", "jobs", 0, -1]])[-1] == [b"a", b"b", b"c"]
+
+
+def test_exec_whose_prepared_results_are_lost_runs_again_as_a_transaction_function(ask, monkeypatch):
+    async def lose_results(*_):
+        raise TimedOut(RESULT_LOST[wire.OVERTAKEN], outcome_unknown=False)
+
+    monkeypatch.setattr(Database, "_send_batch", lose_results)
+    assert ask.pipeline([["multi"], ["rpush", "a", 1], ["llen", "a"], ["exec"]])[-1] == [1, 1]
