@@ -44,7 +44,7 @@ SHARDS: Final = 4
 STEP_S: Final = 0.02
 STALL_S: Final = 90.0
 """A run ends when nothing has happened for this long. BullMQ takes a minute to find a job that has lost its worker."""
-_JOBS: Final = "experiments.gateway.jobs"
+JOBS_PACKAGE: Final = "experiments.gateway.jobs"
 _PYTHON: Final = sys.executable, "-m"
 _BULLMQ: Final = "node", str(Path(__file__).parent / "jobs" / "with_bullmq.js")
 
@@ -53,20 +53,28 @@ class Library(NamedTuple):
     """The commands for one library."""
 
     probe: tuple[str, ...]
-    """Succeeds if the library is installed."""
+    """Prints the version of the library, or fails if that is not installed."""
     worker: tuple[str, ...]
+    """Empty if the producer runs the jobs itself."""
     producer: tuple[str, ...]
 
+    def version(self, path: str | None) -> str | None:
+        """Return the installed version, or None. `path` has further Python packages."""
+        done = subprocess.run([*environment_for("", 1, path), *self.probe], capture_output=True, text=True, check=False)
+        return None if done.returncode else done.stdout.split()[-1]
 
-def _python_library(name: str, *worker: str) -> Library:
-    return Library((sys.executable, "-c", f"import {name}"), (*_PYTHON, *worker), (*_PYTHON, f"{_JOBS}.with_{name}"))
+
+def python_library(name: str, *worker: str, distribution: str = "") -> Library:
+    """Return a library whose producer is in jobs/. `worker` is a module and its arguments."""
+    probe = sys.executable, "-c", f"from importlib.metadata import version; print(version({distribution or name!r}))"
+    return Library(probe, worker and (*_PYTHON, *worker), (*_PYTHON, f"{JOBS_PACKAGE}.with_{name}"))
 
 
 LIBRARIES: Final = {
-    "celery": _python_library("celery", "celery", "--app", f"{_JOBS}.with_celery", "worker"),
-    "rq": _python_library("rq", "rq.cli", "worker"),
-    "arq": _python_library("arq", "arq", f"{_JOBS}.with_arq.WorkerSettings"),
-    "bullmq": Library(("node", "-e", "require('bullmq')"), (*_BULLMQ, "worker"), _BULLMQ),
+    "celery": python_library("celery", "celery", "--app", f"{JOBS_PACKAGE}.with_celery", "worker"),
+    "rq": python_library("rq", "rq.cli", "worker"),
+    "arq": python_library("arq", "arq", f"{JOBS_PACKAGE}.with_arq.WorkerSettings"),
+    "bullmq": Library(("node", "-p", "require('bullmq/package.json').version"), (*_BULLMQ, "worker"), _BULLMQ),
 }
 
 
@@ -79,7 +87,7 @@ class Server(NamedTuple):
 
 
 @contextmanager
-def gateway_server(children: Children, nodes: int) -> Iterator[Server]:
+def gateway_server(children: Children, nodes: int, hold: str = "auto") -> Iterator[Server]:
     """Yield a gateway whose cluster keeps its data on disk."""
     manager_port, port = free_ports(2)
 
@@ -107,7 +115,7 @@ def gateway_server(children: Children, nodes: int) -> Iterator[Server]:
     with ExitStack() as clusters:
         cluster = start()
         names = ["manager", *cluster.names]
-        start_gateway(children, "gateway", cluster.manager, port)
+        start_gateway(children, "gateway", cluster.manager, port, f"--hold={hold}")
         yield Server(f"redis://{HOST}:{port}", {"pause": pause, "kill": kill})
 
 
@@ -147,48 +155,53 @@ def environment_for(url: str, producers: int, path: str | None = None) -> list[s
 class Trial:
     """The worker and the producers of one library."""
 
-    def __init__(self, children: Children, library: Library, environment: list[str]) -> None:
+    def __init__(self, children: Children, library: Library, environment: list[str], stall_s: float = STALL_S) -> None:
         self._children, self._library, self._environment = children, library, environment
-        self._exits = 0
+        self._stall_s, self._exits = stall_s, 0
         self._started: list[subprocess.Popen[bytes]] = []
 
     def run(self, jobs: int, outage: AbstractContextManager[None], outage_s: float) -> dict[str, int]:
         """Run the jobs, and return what has become of them."""
         try:
-            self._worker = self._start("worker", self._library.worker)
-            self._check_worker()
+            self._worker = self._start("worker", self._library.worker) if self._library.worker else None
+            if not self._runs_a_job(STALL_S):
+                raise RuntimeError(f"no job runs: {self._log('worker' if self._worker else 'probe')}")
             producer = self._start("producer", (f"JOBS={jobs}", *self._library.producer))
             self._wait_until(lambda: len(self._numbers("accepted")) >= jobs / 3 and bool(self._numbers("ran")))
             with outage:
                 before = {f"{name}_before_outage": len(self._numbers(name)) for name in ("accepted", "ran")}
                 time.sleep(outage_s)
-            self._wait_until(lambda: producer.poll() is not None and not self._lost())
+            self._wait_until(lambda: producer.poll() is not None and not self._lost(), self._stall_s)
             result = before | {
                 "accepted": len(self._numbers("accepted")),
                 "producer_errors": len(self._numbers("refused")),
                 "lost": len(self._lost()),
                 "ran_twice": sum(times > 1 for times in Counter(self._numbers("ran")).values()),
             }
-            self._check_worker()
+            result["worker_hangs"] = int(not self._runs_a_job(self._stall_s))
         finally:
             self._kill_all()
         return result | {"worker_exits": self._exits}
 
-    def _check_worker(self) -> None:
-        """Run one job that is not counted. Raises RuntimeError if the worker does not run it."""
+    def errors(self) -> Counter[str]:
+        """Return how often the producers have got each class of exception."""
+        return Counter(self._numbers("errors"))
+
+    def _runs_a_job(self, stall_s: float) -> bool:
+        """Add one job that is not counted, and return whether it runs."""
         self._clear_lists()
         producer = self._start("probe", ("JOBS=1", *self._library.producer))
-        if not self._wait_until(lambda: producer.poll() is not None and bool(self._numbers("ran"))):
-            raise RuntimeError(f"the worker runs no jobs: {self._worker_log()}")
+        has_run = self._wait_until(lambda: producer.poll() is not None and bool(self._numbers("ran")), stall_s)
         self._clear_lists()
+        return has_run
 
     def _clear_lists(self) -> None:
         for name in ("accepted", "refused", "ran"):
             (self._children.directory / name).unlink(missing_ok=True)
 
-    def _worker_log(self) -> str:
-        """Return the end of the worker's output."""
-        return (self._children.directory / "worker.log").read_text(errors="replace")[-3000:]
+    def _log(self, name: str) -> str:
+        """Return the end of a program's output."""
+        return (self._children.directory / f"{name}.log").read_text(errors="replace")[-3000:]
 
     def _start(self, name: str, command: tuple[str, ...]) -> subprocess.Popen[bytes]:
         self._started.append(self._children.start(name, [*self._environment, *command]))
@@ -209,16 +222,16 @@ class Trial:
     def _lost(self) -> set[str]:
         return set(self._numbers("accepted")) - set(self._numbers("ran"))
 
-    def _wait_until(self, holds: Callable[[], bool]) -> bool:
+    def _wait_until(self, holds: Callable[[], bool], stall_s: float = STALL_S) -> bool:
         """Keep a worker running until a condition holds. Return False if the run stalls first."""
         progress, until_s = -1, 0.0
         while not holds():
-            if self._worker.poll() is not None:
-                click.echo(f"The worker has exited: {self._worker_log()}", err=True)
+            if self._worker and self._worker.poll() is not None:
+                click.echo(f"The worker has exited: {self._log('worker')}", err=True)
                 self._exits += 1
                 self._worker = self._start("worker", self._library.worker)
             if (done := len(self._numbers("accepted")) + len(self._numbers("ran"))) != progress:
-                progress, until_s = done, time.monotonic() + STALL_S
+                progress, until_s = done, time.monotonic() + stall_s
             elif time.monotonic() > until_s:
                 return False
             time.sleep(STEP_S)
@@ -254,8 +267,7 @@ def main(
     has_failed = False
     for name in names or LIBRARIES:
         path = arq_path if name == "arq" else None
-        probe = [*environment_for("", producers, path), *LIBRARIES[name].probe]
-        if subprocess.run(probe, capture_output=True, check=False).returncode:
+        if LIBRARIES[name].version(path) is None:
             click.echo(f"{name} is skipped, because it is not installed (see --help)")
             continue
         with (
@@ -265,7 +277,9 @@ def main(
             environment = environment_for(server.url, producers, path)
             result = Trial(children, LIBRARIES[name], environment).run(jobs, server.outages[outage](), outage_s)
         click.echo(f"{name}: {result}")
-        has_failed |= bool(result["worker_exits"] or result["lost"] or result["accepted"] < jobs)
+        has_failed |= bool(
+            result["worker_exits"] or result["worker_hangs"] or result["lost"] or result["accepted"] < jobs
+        )
     sys.exit(has_failed and outage == "pause" and not uses_redis)
 
 

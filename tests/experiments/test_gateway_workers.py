@@ -15,4 +15,4 @@ def test_worker_survives_a_pause_of_the_cluster(library):
     with Children() as children, workers.gateway_server(children, nodes=1) as server:
         trial = workers.Trial(children, workers.LIBRARIES[library], workers.environment_for(server.url, producers=2))
         result = trial.run(JOBS, server.outages["pause"](), limits.DEADLINE_S + 2)
-    assert (result["worker_exits"], result["lost"], result["accepted"]) == (0, 0, JOBS)
+    assert (result["worker_exits"], result["worker_hangs"], result["lost"], result["accepted"]) == (0, 0, 0, JOBS)

@@ -5,7 +5,7 @@ import asyncio
 from arq import create_pool
 from arq.connections import RedisSettings
 
-from experiments.gateway.jobs.common import URL, note, produce
+from experiments.gateway.jobs.common import URL, note, produce_async
 
 
 async def job(_: object, number: int) -> None:
@@ -22,12 +22,8 @@ class WorkerSettings:
 
 async def main() -> None:
     """Add the jobs through one pool of connections."""
-    pool, loop = await create_pool(WorkerSettings.redis_settings), asyncio.get_running_loop()
-
-    def enqueue(number: int) -> None:
-        asyncio.run_coroutine_threadsafe(pool.enqueue_job("job", number), loop).result()
-
-    await asyncio.to_thread(produce, enqueue)
+    pool = await create_pool(WorkerSettings.redis_settings)
+    await produce_async(lambda number: pool.enqueue_job("job", number))
 
 
 if __name__ == "__main__":
