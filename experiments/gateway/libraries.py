@@ -56,7 +56,7 @@ def failures_in_pause(
         trial = workers.Trial(children, library, [*workers.environment_for(server.url, 1, path), *SETTINGS], stall_s)
         result = trial.run(JOBS, server.outages["pause"](), pause_s)
         failures = {kind: result[kind] for kind in ("lost", "ran_twice", "worker_exits", "worker_hangs")}
-        return Counter(failures, never_added=JOBS - result["accepted"]) + trial.errors()
+        return Counter(**failures, never_added=JOBS - result["accepted"]) + trial.errors()
 
 
 @experiment(__doc__)

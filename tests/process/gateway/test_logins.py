@@ -109,6 +109,21 @@ def test_held_login_continues_when_a_cluster_with_a_secret_starts(clients, tmp_p
             assert ask.pipeline([["select", 3], ["set", "a", 1]]) == [OK, OK]
 
 
+@pytest.mark.parametrize("words", [["auth"], ["hello", 2, "auth", "default"]], ids=["auth", "hello"])
+def test_login_is_held_until_the_manager_can_check_it(cluster, clients, monkeypatch, words):
+    async def fail_once(secret):
+        monkeypatch.setattr(gateway.accounts, "_check", check)
+        raise Unavailable("away")
+
+    with gateway_in_thread(cluster.manager, hold="always") as gateway:
+        eventually(gateway.discovery.done, "the gateway has reached the cluster")
+        ask, check = clients(gateway), gateway.accounts._check
+        monkeypatch.setattr(gateway.accounts, "_check", fail_once)
+        assert error_of(ask("get", "a")).startswith("NOAUTH")
+        assert not error_of(ask(*words, Path(cluster.secret).read_text()))
+        assert ask("ping") == PONG
+
+
 def start(manager, monkeypatch, is_exposed, **options):
     """Return a gateway on loopback. If it `is_exposed`, it behaves as on another address, but without TLS."""
     if is_exposed:

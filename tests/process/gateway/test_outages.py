@@ -33,6 +33,8 @@ EXCHANGES = {
     "xread block 10 streams stream $": [NIL],
     "xgroup create orders g $ mkstream, xreadgroup group g ann block 10 streams orders >": [OK, NIL],
     "select 1, publish other hello": [OK, 1],
+    "select 2, scan 0 count 1000, dbsize": [OK, [b"0", []], 0],
+    "eval return(7) 0": [7],
     "subscribe news": [[b"subscribe", b"news", 1]],
 }
 """What a client sends during an outage -> the replies that it gets afterwards."""
