@@ -10,8 +10,8 @@ A library that is missing is skipped. These commands install all of them, and ru
     pip install --target DIRECTORY 'apscheduler<4' django-cacheops taskiq taskiq-redis saq huey rq
     python experiments/gateway/libraries.py --path DIRECTORY
 
-Exit status 1 if a library has a kind of failure on the gateway that it does not have on Redis. Some failures depend on
-the command that the pause interrupts, so confirm a difference with more `--rounds`.
+Exit status 1 if a kind of failure occurs only on the gateway, or more than twice as often as on Redis. Some failures
+depend on the command that the pause interrupts, so confirm a difference with more `--rounds`.
 """
 
 from __future__ import annotations
@@ -86,8 +86,8 @@ def main(names: tuple[str, ...], path: str | None, hold: str, pause_s: float, st
         for _ in range(rounds):
             redis += failures_in_pause(LIBRARIES[name], path, None, pause_s, stall_s)
             gateway += failures_in_pause(LIBRARIES[name], path, hold, pause_s, stall_s)
-        worse = sorted(gateway.keys() - redis.keys())
-        click.echo(f"{name}: Redis {dict(redis)}, gateway {dict(gateway)}, only on the gateway {worse}")
+        worse = sorted(kind for kind in gateway if gateway[kind] > 2 * redis[kind])
+        click.echo(f"{name}: Redis {dict(redis)}, gateway {dict(gateway)}, worse on the gateway {worse}")
         record(
             "libraries",
             key=("library", "hold", "pause_s"),
