@@ -33,6 +33,7 @@ from zkv.client.transactions.coordinator import EXTRA_TIME
 from zkv.client.transactions.interface import AsyncTransaction
 from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKey, WatchedKeyChanged, WatchedKeys, observe
 from zkv.client.usage import read_rooms, read_size, read_usage
+from zkv.core import features
 from zkv.core.namespaces import QualifiedKey
 from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE
@@ -120,6 +121,12 @@ def transact_on(
 def keep_deleted_puts(tx: AsyncTransaction) -> None:
     """Let the commit write a missing key that the transaction puts and deletes again, so that a WATCH notices it."""
     tx._keep_deleted_puts()
+
+
+def declare_move(tx: AsyncTransaction, target: Key) -> None:
+    """Say that `target` receives what the transaction removes from another key, so that a full node accepts it."""
+    if tx._coordinator._shared.has_feature(features.QUOTA_TALLIES):
+        tx._footprint.move_targets.add(stored_key(tx._client.namespace, checked_key(target)))
 
 
 def extend_deadline(tx: AsyncTransaction) -> float:

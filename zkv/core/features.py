@@ -57,8 +57,8 @@ GATEWAY_CALLS: Final = "gateway-calls"
 QUOTAS: Final = "quotas"
 """Nodes keep the table of the policies of namespaces, and enforce it."""
 QUOTA_TALLIES: Final = "quota-tallies"
-"""Primaries ask each other for the size of a namespace (`zkv.core.node.memory.tallies`), and a GRANT may have
-`spare_bytes`."""
+"""Primaries ask each other for the size of a namespace (`zkv.core.node.memory.tallies`), a GRANT may have
+`spare_bytes`, and a step may have `is_move`."""
 ONE_SHARD: Final = "one-shard-namespaces"
 """Nodes keep all keys of a namespace in braces in one shard (`zkv.core.shardmap.shard_of`)."""
 GROUPS: Final = "consumer-groups"

@@ -95,7 +95,7 @@ class RoomCheck:
             if not isinstance(part, Copy):
                 for key, value, expires_ms in zip(part.keys, part.values, part.expiries, strict=True):
                     if not 0 < expires_ms <= now_ms:
-                        yield _Write(key, _least_size(key, value, expires_ms), if_absent=part.if_absent)
+                        yield _Write(key, _least_size(key, value), if_absent=part.if_absent)
             elif not (0 < part.expires_ms <= now_ms or is_pubsub(part.key)):
                 yield _Write(part.key, least_size_of(part), part.kind, not next(instalments_of(part))[0].is_last)
 
@@ -207,9 +207,9 @@ def least_size_of(copy: Copy) -> int:
         too_long = bytes(inline.MAX_BYTES)  # in place of values that are too large to keep many in memory
         first = {item[0]: too_long if operations.exceeds(item[1], len(too_long)) else item[1] for item in items}
         if inline.is_small(header := inline.packed(copy.kind, 0, len(first), first), first.values()):
-            return _least_size(copy.key, header, copy.expires_ms)
+            return _least_size(copy.key, header)
     members = (member for item in copy.items() for member in _members_of(copy.kind, item))
-    size = _least_size(copy.key, Header(copy.kind, 0, 0, 0).packed(), copy.expires_ms) + _least_size(_ANCHOR, copy.key)
+    size = _least_size(copy.key, Header(copy.kind, 0, 0, 0).packed()) + _least_size(_ANCHOR, copy.key)
     return size + sum(_least_size(_ANCHOR + suffix, value) for suffix, value in members)
 
 
@@ -223,6 +223,6 @@ def _members_of(kind: int, item: Item) -> list[tuple[bytes, Any]]:
     return [] if kind == STREAM and not name else [(_POSITION if kind == DEQUE else name, value)]
 
 
-def _least_size(key: Key, value: Any, expires_ms: int = 0) -> int:
+def _least_size(key: Key, value: Any) -> int:
     """Return the size of an entry in a quota, which is at most its memory, with an integer at its shortest."""
-    return size_in_quota(key, True if type(value) is int else value, expires_ms)
+    return size_in_quota(key, True if type(value) is int else value)

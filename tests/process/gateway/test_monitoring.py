@@ -69,7 +69,8 @@ def test_sections_are_chosen_as_in_redis(ask):
     assert titles(ask("eval", "return redis.call('info', 'stats')", 0)) == ["Stats"]
 
 
-def test_keyspace_counts_the_keys_of_redis_clients(ask):
+def test_keyspace_counts_the_keys_of_redis_clients(ask, kv):
+    kv.put(b"only for Python", 1)
     ask.pipeline([*FILLING, ["set", b"\xff", 1], ["script", "load", "return 1"], ["select", 3], ["set", "a", 1]])
     ask.pipeline([["setex", "b", 1000, 1], ["setex", "c", 3000, 1]])
 

@@ -99,8 +99,15 @@ def test_growing_write_at_limit_is_refused_without_effect(op: int, value: str) -
         "the condition is checked before the memory limit"
     )
     touches = [bench.touch("P", other, 5000).status for other in others[:4]]
-    assert touches[-1] == "NO_ROOM", "an expiry also needs memory"
+    assert touches == ["OK"] * 4, "a TTL may use the last tenth of the limit"
     assert bench.op(operations.INCR, "P", [S], [1]).status == "NO_ROOM"
+
+
+def test_ttls_do_not_take_a_full_node_beyond_its_limit() -> None:
+    bench = bench_with_limit()
+    touches = [bench.touch("P", key, 500_000).status for key in fill_up(bench, size=100)]
+    assert (touches[0], touches[-1]) == ("OK", "NO_ROOM")
+    assert 0.99 * LIMIT < used(bench) <= LIMIT
 
 
 def test_writes_that_fit_succeed_when_others_in_request_do_not() -> None:

@@ -116,6 +116,8 @@ class TransactionAttempt:
         self._has_quotas = has_quotas
         self._grace_ms: int | None = None
         self._put_bytes: int | None = None
+        self.is_move = False
+        """What its steps send as `TransactionStep.is_move`."""
         self._lock_wait_ms = 1
         self._is_locking = False
         """Whether `lock` has begun and not succeeded."""
@@ -468,9 +470,8 @@ class TransactionAttempt:
         reads, ranges, ops = share[:3] if staged is None else _part_of(share, staged)
         decided = self._decided_in(shard) if op == operations.PREPARE else None
         put_bytes = self._put_bytes if op == operations.PREPARE or staged is not None else None
-        return steps.TransactionStep(
-            reads, ranges, ops, self._home or 0, participants, self._version, decided, self._grace_ms, staged, put_bytes
-        )
+        optional = decided, self._grace_ms, staged, put_bytes, 1 if self.is_move else None
+        return steps.TransactionStep(reads, ranges, ops, self._home or 0, participants, self._version, *optional)
 
     def _has_become_heavy(self, shard: int, reply: OpResult) -> bool:
         """Return whether a failed step may succeed in parts, and let the next attempt send it so."""

@@ -305,6 +305,7 @@ class Coordinator:
         assert self._rejected_in is not None
         if footprint.is_stale:
             raise Conflict
+        attempt.is_move = footprint.is_move()
         yield from attempt.drop_lost_locks(self._new_id)
         yield from attempt.repeat_rejected(footprint.shares(shards), self._rejected_in)
         self._rejected_in = None
@@ -364,6 +365,8 @@ class Coordinator:
         self, footprint: Footprint, shares: Mapping[int, Share], attempt: TransactionAttempt
     ) -> Generator[Step, Any, dict[int, OpResult]]:
         writes = not all(only_read(share.ops) for share in shares.values())
+        if footprint.move_targets:
+            attempt.is_move = footprint.is_move()
         home, needs_versions = self.contender.home_of(shares), footprint.needs_versions
         began_ms = self._clock()
         try:

@@ -20,6 +20,8 @@ from zkv.core.limits import (
     TRANSACTION_KEYS,
     TRANSACTION_RANGES,
 )
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import GROWS, VERBS
 from zkv.core.protocol.steps import Op, RangeRead, Read
 from zkv.core.shardmap import shard_of
 from zkv.core.units import exact_size
@@ -71,6 +73,8 @@ class Footprint:
         """Key of `reads` -> the position of its shard from which the key must have been missing."""
         self.ranges: list[RangeRead] = []
         self.ops: list[Op] = []
+        self.move_targets: set[StoredKey] = set()
+        """The keys that receive what the attempt removes from others."""
         self.requests = 0
         """The number of reads that the nodes have served separately. A single one needs no validation."""
         self.is_stale = False
@@ -90,6 +94,10 @@ class Footprint:
         footprint = cls()
         footprint.ops, footprint.requests = [Op(operations.DELETE, key) for key in keys], 1
         return footprint
+
+    def is_move(self) -> bool:
+        """Return whether the operations add data to `move_targets` and to no other key."""
+        return bool(self.move_targets) and not any(_adds_data(op) for op in self.ops if op.key not in self.move_targets)
 
     def add_read(self, key: StoredKey, version: int) -> None:
         """Record a read of a key (SAFETY 43). Raises TooLarge."""
@@ -194,6 +202,12 @@ class Footprint:
         if len(ops) + self._keys > SHARE_KEYS or self.size > SHARE_BYTES:
             for share in shares.values():
                 _check_share(share, may_be_heavy=self.size > SHARE_BYTES)
+
+
+def _adds_data(step_op: Op) -> bool:
+    if step_op.op == operations.COLLECTION:
+        return VERBS[wire.unpack(step_op.value)[0]].effect == GROWS
+    return step_op.op in operations.WRITES and step_op.op not in (operations.DELETE, operations.TOUCH)
 
 
 def _empty_share() -> Share:

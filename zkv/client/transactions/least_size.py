@@ -12,7 +12,7 @@ from typing import Any, Final
 from zkv.client.transactions.footprint import Share, size_on_wire
 from zkv.core import operations
 from zkv.core.limits import KIB
-from zkv.core.node.sizes import BYTES_HEAD, ENTRY_BYTES, EXPIRY_BYTES, size_of
+from zkv.core.node.sizes import BYTES_HEAD, ENTRY_BYTES, size_of
 from zkv.core.protocol import inline, wire
 from zkv.core.protocol.collections import READS, VERBS
 
@@ -27,11 +27,10 @@ def put_bytes(shares: Mapping[int, Share]) -> int | None:
     """Return the size of the entries that the shares store and cannot remove again, or None if it is small."""
     sizes: dict[str | bytes, dict[Hashable, int]] = {}
     may_be_inline: set[str | bytes] = set()
-    for op, key, value, _, ttl_ms in chain.from_iterable(share.ops for share in shares.values()):
+    for op, key, value, _, _ in chain.from_iterable(share.ops for share in shares.values()):
         if op in _PUTS:
-            expires = ttl_ms > 0 and op != operations.PUT_KEEPING_TTL
             may_be_inline.discard(key)
-            sizes[key] = {None: _entry_bytes(key, value) + EXPIRY_BYTES * expires}
+            sizes[key] = {None: _entry_bytes(key, value)}
         elif op == operations.COLLECTION:
             _follow_call(sizes.setdefault(key, {}), call := wire.unpack(value))
             if VERBS[call[0]].kind in inline.KINDS:

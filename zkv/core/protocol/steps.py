@@ -105,6 +105,11 @@ class TransactionStep(NamedTuple):
 
     A primary otherwise learns only of its own part, and would evict keys for a transaction that can never fit.
     """
+    is_move: Number | None = None
+    """1 if the transaction stores only what it removes from other keys. It needs the feature `quota-tallies`.
+
+    The primary of the destination cannot see that. It trusts the client only within a bounded excess (SAFETY 60).
+    """
 
 
 class StepResult(NamedTuple):
@@ -166,7 +171,7 @@ class Intent(NamedTuple):
         return wire.pack(self if self.anchors else self[:-1])
 
 
-CODECS.factories[TransactionStep] = lambda record: with_optional_fields(record, 4)
+CODECS.factories[TransactionStep] = lambda record: with_optional_fields(record, 5)
 CODECS.factories[Op] = as_array
 
 

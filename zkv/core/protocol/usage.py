@@ -23,7 +23,7 @@ class Keyspace(NamedTuple):
     """What one namespace has in the shards of a primary."""
 
     keys: int
-    """The number of its keys, without tuple keys."""
+    """The number of its keys, without those that Redis clients cannot name: tuples, and bytes that are UTF-8."""
     expiring: int
     """How many of those have a TTL."""
     total_ttl_s: int

@@ -7,6 +7,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
+from zkv.client.for_gateway import declare_move
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import copy_key
 from zkv.gateway.commands.splitting import after_first_step
@@ -184,6 +185,7 @@ def _rename(source: Name, target: Name, *, replaces: bool) -> TransactionCommand
         if moves := source != target and (replaces or not await tx.exists(target)):
             await copy_key(tx, kind, source, target, "RENAME")
             await tx.delete(source)
+            declare_move(tx, target)
         return OK if replaces else int(moves)
 
     return TransactionCommand([source, target], run)

@@ -71,7 +71,7 @@ def _clients(session: Session) -> _Fields:
     if user and session.host.has_several_users():
         sessions = [other for other in sessions if other.account and other.account.user == user]
     blocked = sum(other.is_blocked for other in sessions)
-    return {"connected_clients": len(sessions), "maxclients": most_connections(), "blocked_clients": blocked}
+    return {"connected_clients": len(sessions), "blocked_clients": blocked}
 
 
 def _memory(session: Session) -> _Fields:

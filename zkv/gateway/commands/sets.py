@@ -123,6 +123,7 @@ def smove(session: Session, source: bytes, destination: bytes, member: bytes) ->
             return int(await tx.set(old).contains(name))
         if moved := await tx.set(old).discard(name):
             await tx.set(new).add(name)
+            for_gateway.declare_move(tx, new)
         return moved
 
     return TransactionCommand([old, new], body)

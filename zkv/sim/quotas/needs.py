@@ -35,12 +35,11 @@ def written_in(node: NodeProcess, applied: list[WritesPart], name: str) -> Itera
     """Yield each key or member of a namespace that a step has written at its primary, and its size."""
     store = node.core.state.storage.store
     for part in applied:
-        expiries = part.expiries or [0] * len(part.keys)
-        for shard, key, value, expires_ms in zip(part.shards, part.keys, part.values, expiries, strict=True):
+        for shard, key, value in zip(part.shards, part.keys, part.values, strict=True):
             if value is not None and node.core.map.shards[shard].primary == node.boot:
                 owner = store.value(shard, anchor_of(key)) if is_member(key) else key
                 if owner is None or owner_of(owner) == name:
-                    yield key, size_in_quota(key, value, expires_ms)
+                    yield key, size_in_quota(key, value)
 
 
 def _delays(node: NodeProcess) -> int:

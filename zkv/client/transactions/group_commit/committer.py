@@ -61,6 +61,7 @@ class GroupCommitter:
         group, attempt, whole = self.group, self._attempt, Footprint()
         for member in group.members:
             whole.ops += member.ops
+            attempt.is_move |= member.footprint.is_move()  # the other members must not cause its refusal
             whole.needs_versions |= member.footprint.needs_versions
             for key, version in member.reads.items():
                 whole.add_read(key, version)

@@ -92,7 +92,7 @@ def admit_ahead(
         growth = own_growth + quota.reservations.growth_elsewhere(holder)
         if _evicts_later(quota, growth, used, holder):
             postponed.add(quota)
-        else:
+        elif not (staging.is_move and quota.admit_for_worker(growth, holder)):
             _admit_to_quota(quota, growth, used, holder)
     growth, transient = staging.growth(ahead)
     if not memory.may_evict_later(growth, growth, used.kept):

@@ -68,6 +68,10 @@ class Staging:
 
     may_inline = True
     """Whether a new hash or set may begin in the inline form."""
+    is_move = False
+    """See `TransactionStep.is_move`."""
+    _adds_data = False
+    """Like `may_grow`, but False if the operations grow only by setting TTLs."""
     extra_rows = 0
     """How many more rows there are than if no collection were inline. Limits do not count them. Usually negative."""
 
@@ -176,7 +180,9 @@ class Staging:
             return operations.TOO_LARGE
         arguments = Arguments(value, operand, ttl_ms and cluster_ms + ttl_ms, settings.value_limit_bytes, cluster_ms)
         outcome = operations.EVALUATIONS[op](*entry, arguments)
-        self.may_grow |= outcome.changes and outcome.value is not None
+        if outcome.changes and outcome.value is not None:
+            self.may_grow = True
+            self._adds_data |= op != operations.TOUCH
         is_copied = outcome.value is not value and not inline.is_inline(outcome.value)
         self.copied_bytes += size_of(outcome.result) + (size_of(outcome.value) if is_copied else 0)
         return outcome
@@ -214,7 +220,8 @@ class Staging:
             if status := self._admit_pubsub(step_op.key, [*changed, (collection.prefix, step_op.key, 0)]):
                 return Outcome(status)
         else:
-            self.may_grow |= verb.effect == collections.GROWS
+            self._adds_data |= verb.effect == collections.GROWS
+            self.may_grow |= self._adds_data
         self.pops |= verb.effect == collections.POPS
         if verb.kind == collections.STREAM:
             self._streams[step_op.key] = collection
@@ -298,6 +305,8 @@ class Staging:
             growth = self._memory.growth(self._shard, key, old, new)
             added += max(growth, 0)
             net += 0 if has_ended else growth
+        if net > 0 and (self.is_move or not self._adds_data) and self._memory.may_use_last_tenth(net):
+            net = 0
         return (net, added - max(net, 0)) if self.may_grow else (min(net, 0), 0)
 
     def without_collections(self, keys: Iterable[Key]) -> set[Key]:
@@ -307,9 +316,9 @@ class Staging:
         return set(keys).difference(each.name for each in changed if not each.is_cleared)
 
     def is_by_worker(self) -> bool:
-        """Return whether the staged writes move items between collections, or change the bookkeeping of a worker."""
+        """Return whether the staged writes move data between keys, or change the bookkeeping of a worker."""
         moves = self.pops and len({collection.name for collection in self._collections.values()}) > 1
-        return moves or any(map(is_worker_key, self._entries))
+        return moves or self.is_move or any(map(is_worker_key, self._entries))
 
     def quota_growths(self, rows: Sequence[Row]) -> dict[Quota, int]:
         """Return the growth of staged writes in each quota, including the members that were written ahead."""

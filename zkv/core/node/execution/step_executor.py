@@ -164,6 +164,7 @@ class StepExecutor:
         if not self._reads_are_current(shard, step):
             raise Failed(wire.CONFLICT)
         staging, rows, results, returns_items = self._outcome_of(writer, shard, key, step)
+        staging.is_move = bool(step.is_move)
         if op == operations.PREPARE:
             intent = intent._replace(state=PREPARED, rows=rows, anchors=() if own is None else own.intent.anchors)
             packed, growth = intent.packed(), staging.growth(rows)[0]
@@ -327,6 +328,7 @@ class StepExecutor:
         self._handled_bytes += MAX_REPLY_BYTES + 1
         try:
             if ahead := parts.due_rows():
+                parts.staging.is_move = bool(step.is_move)
                 room.check_fits_cluster(self.memory, step.put_bytes or 0)
                 room.admit_ahead(self.memory, parts.staging, ahead, [*own.claim.reads, *own.claim.writes], key)
                 parts.forget_due_rows()

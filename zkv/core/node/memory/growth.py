@@ -48,14 +48,14 @@ def size_in_memory(key: Key, value: Any, expires_ms: int, *, with_surplus: bool 
     return ENTRY_BYTES + size_of(key) + size + (EXPIRY_BYTES if expires_ms else 0)
 
 
-def size_in_quota(key: Key, value: Any, expires_ms: int) -> int:
-    """Return `size_in_memory` without the part that a quota does not count."""
-    return size_in_memory(key, value, expires_ms, with_surplus=False)
+def size_in_quota(key: Key, value: Any) -> int:
+    """Return `size_in_memory` without the surplus and the TTL, so that a full namespace can give its keys a TTL."""
+    return size_in_memory(key, value, 0, with_surplus=False)
 
 
 def quota_growth(store: Store, shard: int, key: Key, old: Sequence[Any], new: Sequence[Any]) -> int:
     """Return the growth in a quota of replacing the (value, expiry) `old` by `new`."""
-    growth = size_in_quota(key, *new) - size_in_quota(key, *old)
+    growth = size_in_quota(key, new[0]) - size_in_quota(key, old[0])
     if old[0] is SPILLED:
         growth -= spilled_length(store.entry(shard, key))
     elif ends_collection(old[0], new[0]):

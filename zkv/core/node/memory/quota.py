@@ -3,7 +3,7 @@
 Invariant: the primary admits a write that grows only if the namespace's bytes in its shards, its `reservations` and the
 growth together fit into its *allowance*, which is its part of the quota (`zkv.core.quotas`). There are three
 exceptions. A cache that exceeds a lowered allowance may replace keys while it shrinks. The counts of subscribers, items
-that are put back, and the writes of workers may exceed the allowance by a fixed part of the quota. Published messages
+that are put back or moved, and workers' writes may exceed the allowance by a part of the quota. Published messages
 are not among the namespace's bytes, and have a separate room of the size of the quota.
 
 Growth counts every integer at its greatest length (`size_in_memory`). A write that replaces an integer can therefore
@@ -139,7 +139,7 @@ class Quota:
         That is the whole size of an entry that outgrows the quota, so that nothing is evicted for it in vain.
         """
         growth = quota_growth(self.state.storage.store, shard, key, old, new)
-        size = size_in_quota(key, *new) if growth > 0 and old[0] is not None else 0
+        size = size_in_quota(key, new[0]) if growth > 0 and old[0] is not None else 0
         return size if size > self.quota_bytes else growth
 
     def has_room(self, growth: int, holder: bytes | None = None) -> bool:

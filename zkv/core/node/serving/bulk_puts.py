@@ -79,7 +79,7 @@ class BulkPuts:
             return None
         if quota is None and memory.policies.quotas:  # one of several quotas may refuse its keys
             rows = [row for row in rows if memory.policies.quota_of(row[0]) is None]
-        quota_bytes = 0 if quota is None else sum(size_in_quota(*row) for row in rows)
+        quota_bytes = 0 if quota is None else sum(size_in_quota(key, value) for key, value, _ in rows)
         return Growth(namespace, quota_bytes, sum(memory.size_of_new(*row) for row in rows) if memory.limited else 0)
 
     def _waits(self, shards: Sequence[int], growth: Growth | None) -> bool:

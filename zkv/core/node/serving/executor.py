@@ -278,7 +278,7 @@ class Executor:
         if op not in operations.BLIND_WRITES:
             reply.seen[position] = version
         if outcome.changes and self.memory.is_active:
-            outcome = self._admit(reply, shard, key, entry[1:], outcome, effects)
+            outcome = self._admit(reply, op, shard, key, entry[1:], outcome, effects)
         if outcome.changes:
             if op == operations.APPEND and self._has_short_form(entry[1]):
                 effects.suffixes[len(effects.positions)] = version, value
@@ -292,7 +292,14 @@ class Executor:
         return version, outcome
 
     def _admit(
-        self, reply: PendingReply, shard: int, key: Any, old: Sequence[Any], outcome: Outcome, effects: _Effects
+        self,
+        reply: PendingReply,
+        op: int,
+        shard: int,
+        key: Any,
+        old: Sequence[Any],
+        outcome: Outcome,
+        effects: _Effects,
     ) -> Outcome:
         """Return the outcome of a write, or its refusal if the quota of its key or the node has no room for it."""
         memory, new = self.memory, (outcome.value, outcome.expires_ms)
@@ -308,7 +315,8 @@ class Executor:
                 reply.busy_cause = WAITS_FOR_QUOTA
                 return Outcome(refusal)
         if memory.limited:
-            if refusal := memory.admit(growth, {key}, unapplied=effects.grown_bytes):
+            is_exempt = op == operations.TOUCH and memory.may_use_last_tenth(effects.grown_bytes + growth)
+            if not is_exempt and (refusal := memory.admit(growth, {key}, unapplied=effects.grown_bytes)):
                 reply.busy_cause = WAITS_FOR_ROOM
                 return Outcome(refusal)
             effects.grown_bytes += growth

@@ -194,7 +194,7 @@ class StoreContents:
         entry = self.tables[shard].get(key, ABSENT)
         if is_tombstone(entry):
             return 0
-        size = self.size_of_entry(key, entry)
+        size = ENTRY_BYTES + size_of(key) + size_of_stored(entry)  # a TTL does not count
         if type(entry) is tuple:
             return size - surplus_of(entry)
         if key in self.collections.anchors.get(shard, ()):

@@ -24,6 +24,7 @@ from xxhash import xxh3_64_intdigest
 from zkv.core.key_names import namespace_of
 from zkv.core.keys import is_internal, is_tuple
 from zkv.core.node.entries import header_in, is_tombstone, spilled_length
+from zkv.core.node.storage.key_counts import is_binary
 from zkv.core.node.storage.store import Store
 
 SAMPLED_KEYS: Final = 20_000
@@ -67,7 +68,7 @@ class Census:
         self.namespaces: defaultdict[str, list[float]] = defaultdict(lambda: [0, 0, 0])
         """Namespace -> [keys, bytes, the part of the bytes that is on disk]."""
         self.plain_keys: defaultdict[str, list[float]] = defaultdict(lambda: [0, 0, 0])
-        """Namespace -> [keys that are not tuples, how many of them expire, the sum of their expiry times]."""
+        """Namespace -> [keys that Redis clients see, how many of them expire, the sum of their expiry times]."""
         self.values: list[Sized] = []
         self.collections: list[Sized] = []
         """The largest of each kind in the sample."""
@@ -151,7 +152,7 @@ class Census:
         totals[2] += weight * disk_bytes
         if self._may_evict is not None and self._may_evict(shard, key):
             self.evictable_bytes += weight * (size - disk_bytes)
-        if not is_tuple(key):
+        if isinstance(key, str) or (is_binary(key) and not is_tuple(key)):
             counts = self.plain_keys[namespace]
             counts[0] += weight
             if expires_ms := self._store.expires_ms(shard, key):
