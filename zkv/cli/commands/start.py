@@ -58,7 +58,7 @@ Common options:
   --backup-dir DIR     Write regular backups into this directory.
   --secure             Authenticate and encrypt all connections.
   --web                Also serve a live page and metrics.
-  --gateway            Also serve Redis clients.
+  --gateway-hold [always|auto|never]  Also serve Redis clients; prefer always.
   --on WHERE           Run on other machines: ssh:FILE, slurm or allocation.
 """
 
