@@ -6,32 +6,52 @@ Each failure therefore makes one later WATCH of its key wait for a turn, before 
 
 A turn is no lock: only other retries wait for it, and every EXEC checks its watched keys. It ends with the client's
 EXEC, DISCARD or UNWATCH, or after 0.1 seconds.
+
+No command waits longer than `MAX_WAIT_S`, because its client may have a short timeout. If the queue is longer than
+that, retries are *overdue*: they go ahead without a turn, and nearly all of them fail. To leave the cluster to the
+retries that have a turn, an overdue WATCH uses the versions that another WATCH has read. Its EXEC is delayed, and fails
+without a request if other versions have been read by then. No other EXEC is delayed, because its client may not retry.
+
+Invariant: a retry uses only reads that began after its WATCH arrived. It could have made any of them itself, so its
+EXEC misses no write, and fails only if the key has been written since that arrival.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from math import inf
+from typing import Final, TypeGuard
 
-from zkv.client.for_gateway import KeyQueues, StoredKey, Ticket
-from zkv.runtime.clock import now_ms
+from zkv.client.for_gateway import KeyQueues, StoredKey, Ticket, WatchedKey, WatchedKeyChanged, WatchedKeys
+from zkv.runtime.clock import now_ms, now_s
 
 TURN_S: Final = 0.1
 """The longest turn. Its client may be slow, or may never send an EXEC."""
-MAX_WAIT_S: Final = 2.0
-"""A retry goes ahead without a turn after this time, which must be less than `limits.DEADLINE_S`."""
+MAX_WAIT_S: Final = 0.4
+"""The longest wait of one command. It must be well below one second, which is a common timeout of clients."""
+SPACING_S: Final = 0.02
+"""An overdue EXEC waits this long for each one that waits. The first ones thus return soon, and refill the queue."""
 CONTENDED_MS: Final = 5000.0
 """How long a key counts as contended after it has failed an EXEC."""
 MAX_KEYS: Final = 1024
 
 
-class _Contention(NamedTuple):
-    failures: int
+@dataclass(slots=True)
+class _Contention:
+    failures: int = 0
     """The failed EXECs for which no WATCH has arrived yet."""
-    until_ms: float
+    until_ms: float = 0.0
+    read: WatchedKey | None = None
+    read_began_s: float = -inf
+    """Of the reads that WATCHes have completed, the one that began last, and when it began."""
+
+
+def _is_overdue(ticket: Ticket | None) -> TypeGuard[Ticket]:
+    return ticket is not None and not ticket.granted_ms
 
 
 class WatchRetries:
@@ -41,11 +61,13 @@ class WatchRetries:
         self._contended: OrderedDict[StoredKey, _Contention] = OrderedDict()
         """In the order of their last failures."""
         self._queues = KeyQueues(now_ms)
+        self._delayed_execs = 0
 
     def record_failure(self, key: StoredKey) -> None:
         """Record that an EXEC has failed because this watched key has changed."""
-        earlier = self._contended.pop(key).failures if key in self._contended else 0
-        self._contended[key] = _Contention(earlier + 1, now_ms() + CONTENDED_MS)
+        contention = self._contended[key] = self._contended.pop(key, _Contention())
+        contention.failures += 1
+        contention.until_ms = now_ms() + CONTENDED_MS
         if len(self._contended) > MAX_KEYS:
             self._contended.popitem(last=False)
 
@@ -67,6 +89,40 @@ class WatchRetries:
                 ticket.release()
         return ticket
 
+    async def read(
+        self,
+        keys: Collection[StoredKey],
+        ticket: Ticket | None,
+        arrived_s: float,
+        observe: Callable[[list[StoredKey]], Awaitable[list[WatchedKey]]],
+    ) -> WatchedKeys:
+        """Return the state of the keys of a WATCH that arrived at `arrived_s`. `observe` reads from the cluster."""
+        reads = self._latest_reads(keys, arrived_s) if _is_overdue(ticket) else {}
+        if unread := [key for key in keys if key not in reads]:
+            began_s = now_s()
+            for read in await observe(unread):
+                reads[read.key] = read
+                if (contention := self._contended.get(read.key)) and began_s >= contention.read_began_s:
+                    contention.read, contention.read_began_s = read, began_s
+        return reads
+
+    async def check_overdue(self, ticket: Ticket | None, watched: WatchedKeys) -> None:
+        """Let the EXEC of an overdue retry wait, and raise WatchedKeyChanged if it is then known to fail."""
+        if not _is_overdue(ticket):
+            return
+        self._delayed_execs += 1
+        try:
+            await asyncio.sleep(min(self._delayed_execs * SPACING_S, MAX_WAIT_S))
+        finally:
+            self._delayed_execs -= 1
+        for key, latest in self._latest_reads(watched).items():
+            if key in ticket.writes and latest.version != watched[key].version:
+                raise WatchedKeyChanged(changed=key)
+
+    def _latest_reads(self, keys: Iterable[StoredKey], after_s: float = -inf) -> dict[StoredKey, WatchedKey]:
+        known = filter(None, map(self._contended.get, keys))
+        return {entry.read.key: entry.read for entry in known if entry.read and entry.read_began_s > after_s}
+
     def _count_retry(self, watched: Iterable[StoredKey]) -> list[StoredKey]:
         """Match a WATCH with one failure, and return its contended keys. Return none if no failure is left for it."""
         contended = self._contended
@@ -74,7 +130,7 @@ class WatchRetries:
             contended.popitem(last=False)
         keys = [key for key in watched if key in contended]
         for key in keys:
-            if failures := contended[key].failures:
-                contended[key] = contended[key]._replace(failures=failures - 1)
+            if contended[key].failures:
+                contended[key].failures -= 1
                 return keys
         return []

@@ -11,6 +11,7 @@ from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from tests.support.processes import free_ports
 from zkv import LocalCluster
 from zkv.gateway import watch_retries
+from zkv.gateway.database import Database
 
 pytestmark = pytest.mark.process
 
@@ -148,3 +149,13 @@ def test_retry_whose_client_has_left_keeps_no_turn(rivals):
 def test_retries_that_write_no_watched_key_take_no_turns(rivals):
     fail_all(rivals, ["get", "w"], ["incr", "out"], ["publish", "news", 1], ["eval", "return 1", 0])
     assert [client("watch", "w") for client in rivals] == [OK] * 3
+
+
+def test_overdue_retry_commits_if_the_key_is_unchanged_and_otherwise_fails_without_a_request(rivals, monkeypatch):
+    holder, winner, loser = rivals
+    monkeypatch.setattr(watch_retries, "MAX_WAIT_S", 0)
+    fail_all(rivals, ["incr", "w"])
+    assert [client("watch", "w") for client in (holder, winner, loser)] == [OK] * 3
+    assert (execute(winner, ["incr", "w"]), winner("watch", "w")) == ([2], OK)
+    monkeypatch.delattr(Database, "execute_atomically")
+    assert execute(loser, ["incr", "w"]) == ABORTED

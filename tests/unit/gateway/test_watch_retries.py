@@ -1,9 +1,11 @@
 """The retries of EXECs that fail on the same watched keys take turns, within bounds of time and memory."""
 
 import asyncio
+from itertools import count
 
 import pytest
 
+from zkv.client.for_gateway import WatchedKey, WatchedKeyChanged
 from zkv.gateway import watch_retries
 from zkv.gateway.watch_retries import CONTENDED_MS, MAX_KEYS, WatchRetries
 
@@ -37,7 +39,8 @@ class Retries(WatchRetries):
 def retries(monkeypatch):
     monkeypatch.setattr(watch_retries, "TURN_S", 600)
     monkeypatch.setattr(watch_retries, "MAX_WAIT_S", 600)
-    monkeypatch.setattr(watch_retries, "now_ms", lambda: 0.0)
+    monkeypatch.setattr(watch_retries, "now_ms", lambda: 1.0)
+    monkeypatch.setattr(watch_retries, "now_s", count().__next__)
     with asyncio.Runner() as runner:
         yield Retries(runner)
 
@@ -82,5 +85,43 @@ def test_failures_are_forgotten_beyond_the_limits_of_keys_and_time(retries, monk
         retries.record_failure(str(number))
     assert retries.watch("0").result() is None
     assert retries.watch("1").result().has_turn
-    monkeypatch.setattr(watch_retries, "now_ms", lambda: CONTENDED_MS)
+    monkeypatch.setattr(watch_retries, "now_ms", lambda: 1.0 + CONTENDED_MS)
     assert retries.watch("2").result() is None
+
+
+def test_watch_and_exec_together_wait_less_than_a_common_timeout_of_clients():
+    assert 2 * watch_retries.MAX_WAIT_S < 1
+
+
+@pytest.fixture
+def tickets(retries, monkeypatch):
+    """A ticket that has the turn on "k", and one that is overdue."""
+    monkeypatch.setattr(watch_retries, "MAX_WAIT_S", 0)
+    return [retries.runner.run(asyncio.wait_for(retries.retry("k"), 60)) for _ in range(2)]
+
+
+def read(retries, ticket, arrived_s, version):
+    """Return what a WATCH of "k" and "other" sees while both have this version."""
+
+    async def observe(keys):
+        return [WatchedKey(key, version, None, 1) for key in keys]
+
+    return retries.runner.run(retries.read(["k", "other"], ticket, arrived_s, observe))
+
+
+def test_only_overdue_watch_shares_a_read_and_only_one_that_began_after_its_arrival(retries, tickets):
+    (holder, overdue), early_s = tickets, watch_retries.now_s()
+    read(retries, holder, early_s, 1)
+    assert [seen.version for seen in read(retries, overdue, early_s, 2).values()] == [1, 2]
+    assert read(retries, overdue, watch_retries.now_s(), 2)["k"].version == 2
+    assert read(retries, holder, early_s, 3)["k"].version == 3
+
+
+def test_overdue_exec_fails_early_only_when_another_version_has_been_read(retries, tickets):
+    holder, overdue = tickets
+    watched = read(retries, overdue, 0, 1)
+    read(retries, holder, 0, 1)
+    retries.runner.run(retries.check_overdue(overdue, watched))
+    read(retries, holder, 0, 2)
+    with pytest.raises(WatchedKeyChanged):
+        retries.runner.run(retries.check_overdue(overdue, watched))

@@ -100,6 +100,7 @@ async def _execute(session: Session, queued: Queued) -> Reply:
         return NULL_ARRAY
 
     try:
+        await session.database.watch_retries.check_overdue(session.retry_turn, observed)
         replies = await session.database.execute_atomically(plans, observed)
     except ConditionFailed as error:
         changed = error.changed if isinstance(error, WatchedKeyChanged) else None
@@ -135,8 +136,11 @@ def watch(session: Session, key: bytes, *keys: bytes) -> Plan:
             if session.peer.ended.done():  # its EXEC will probably never come
                 session.end_retry_turn()
         waited_s = min(now_s() - began_s, MAX_WAIT_S) if session.retry_turn else 0.0
-        reads = await run_procedure(client, observe(client, new, client.timeout_s - waited_s))
-        session.watched.update((read.key, read) for read in reads)
+        left_s = client.timeout_s - waited_s
+        reads = await session.database.watch_retries.read(
+            new, session.retry_turn, began_s, lambda unread: run_procedure(client, observe(client, unread, left_s))
+        )
+        session.watched.update(reads)
         return OK
 
     return Action(run)
