@@ -31,6 +31,7 @@ USED: Final = (
     "cached_reads",
     "gateway",
     "celery",
+    "workers",
     "contention",
     "failover",
     "memory",

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from contextlib import ExitStack, contextmanager
+from unittest.mock import ANY
 
 import pytest
 
@@ -33,7 +34,8 @@ EXCHANGES = {
     "xread block 10 streams stream $": [NIL],
     "xgroup create orders g $ mkstream, xreadgroup group g ann block 10 streams orders >": [OK, NIL],
     "select 1, publish other hello": [OK, 1],
-    "select 2, scan 0 count 1000, dbsize": [OK, [b"0", []], 0],
+    # A page of SCAN ends early if a node does not serve all its shards yet.
+    "select 2, scan 0 count 1000, keys *, dbsize": [OK, [ANY, []], [], 0],
     "eval return(7) 0": [7],
     "subscribe news": [[b"subscribe", b"news", 1]],
 }

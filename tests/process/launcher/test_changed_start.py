@@ -140,6 +140,7 @@ TURNED_ON = {
     "--log-level warning --log-format json": {"log_level": "warning", "log_format": "json"},
     "--secure": {"is_secure": True},
     "--web --gateway --gateway-port 0 --gateway-namespace shop": {"has_web": True, "gateway_namespace": "shop"},
+    "--gateway-hold always": {"gateway_hold": "always"},
     "--backup-dir {tmp}/backups --backup-every 2h --backup-keep 2": {"has_backup": True},
 }
 TURNED_OFF = {

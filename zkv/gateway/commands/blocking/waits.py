@@ -96,7 +96,7 @@ def blocking_move(
     plan, until_s = move(source, target, from_left, to_left), deadline_after(wait_s)
 
     async def move_back(value: Name, tx: AsyncTransaction) -> None:
-        if await tx.deque(target).discard(value, 1, reverse=not to_left):  # otherwise somebody has taken it from there
+        if await tx.deque(target).discard(value, 1, reverse=not to_left):  # otherwise another client has removed it
             await (tx.deque(source).extendleft if from_left else tx.deque(source).extend)([value])
 
     async def run() -> Reply:
