@@ -165,10 +165,33 @@ async def test_pops_of_clients_that_have_left_do_not_take_a_later_item(part):
 
 
 @holding_all
-async def test_orphan_is_replaced_by_its_copy_and_their_number_is_bounded(part, monkeypatch):
-    monkeypatch.setattr(limits, "ORPHANS", 2)
-    *clients, last = await connect(part, 6)
+async def test_identical_orphans_all_take_effect_and_their_number_is_bounded(part, monkeypatch):
+    monkeypatch.setattr(limits, "ORPHANS", 3)
+    *clients, last = await connect(part, 5)
     async with outage(part):
-        for client, word in zip(clients, "11123", strict=True):
+        for client, word in zip(clients, "1123", strict=True):
             await abandon(client, f"append a {word}")
-    assert await last("append a 4", "get a") == "oldest124"
+    assert await last("append a 4", "get a") == "oldest1124"
+
+
+@holding_queues
+async def test_orphan_of_a_worker_is_replaced_by_its_copy(part):
+    *clients, last = await connect(part, 4)
+    async with outage(part):
+        for client in clients:
+            await abandon(client, "append rq:worker:a 1")
+    assert await last("append rq:worker:a 2", "get rq:worker:a") == "12"
+
+
+@pytest.mark.parametrize(("later", "value"), [("set b new", "new"), ("flushdb", None)])
+@holding_all
+async def test_write_that_follows_at_once_is_not_overwritten_by_an_orphan(part, later, value):
+    first, second = await connect(part, 2)
+    async with outage(part):
+        first.send("multi", "setrange b 0 old", "exec")
+        first.leave_after(0.01)
+        await asyncio.sleep(0.05)
+        second.send(later)
+    assert await second.read() == "OK"
+    await asyncio.sleep(1)
+    assert await second("get b") == value

@@ -3,8 +3,9 @@
 A client that times out may never send its write again, and that write may be the only copy of a job. Such an *orphan*
 therefore stays held, under these rules:
 
-- A later held write to one of its keys waits for it, so that the orphan does not overwrite newer data.
-- A copy that is executed replaces it, so that the retries of a client do not pile up.
+- From the moment when its client leaves, the account's later held writes to its keys wait for it, so that it does not
+  overwrite newer data. So do writes that name no keys, such as FLUSHDB.
+- With `--hold auto`, a copy that is executed replaces it, so that the retries of a worker do not pile up.
 - A command that takes items is dropped instead, because nobody would receive them.
 """
 
@@ -23,10 +24,16 @@ _TAKING: Final = b"pop", b"move", b"getdel", b"xreadgroup", b"claim"
 """The name of every command that takes items contains one of these."""
 
 
+def takes_items(request: Sequence[bytes]) -> bool:
+    """Return whether a command removes or claims the items that it returns."""
+    return any(part in request[0].lower() for part in _TAKING)
+
+
 @dataclass(eq=False)
 class Orphan:
     """One command, an EXEC, or the commands of a pipeline that are executed together."""
 
+    account: object
     fingerprint: Hashable
     keys: Set[Hashable]
     size: int
@@ -42,15 +49,17 @@ class Orphans:
         self.running: list[Orphan] = []
         """Read-only for other classes."""
 
-    def add(self, fingerprint: Hashable, keys: Set[Hashable], writes: Sequence[Request]) -> Orphan | None:
+    def add(
+        self, account: object, fingerprint: Hashable, keys: Set[Hashable], writes: Sequence[Request]
+    ) -> Orphan | None:
         """Return a new orphan, or None if the writes must be dropped. Without keys, nothing would wait for them."""
-        if not keys or any(part in write[0].lower() for write in writes for part in _TAKING):
+        if not keys or any(map(takes_items, writes)):
             return None
         size = sum(len(argument) + limits.ARGUMENT_OVERHEAD_BYTES for write in writes for argument in write)
         total = size + sum(other.size for other in self.running)
         if len(self.running) >= limits.ORPHANS or total > limits.ORPHANS_BYTES:
             return None
-        self.running.append(orphan := Orphan(fingerprint, keys, size, now_s() + limits.HOLD_S))
+        self.running.append(orphan := Orphan(account, fingerprint, keys, size, now_s() + limits.HOLD_S))
         return orphan
 
     def remove(self, orphan: Orphan) -> None:
@@ -58,11 +67,12 @@ class Orphans:
         self.running.remove(orphan)
         orphan.ended.set_result(None)
 
-    async def wait_for_earlier(self, fingerprint: Hashable, keys: Set[Hashable]) -> None:
+    async def wait_for_earlier(self, account: object, fingerprint: Hashable, keys: Set[Hashable]) -> None:
         """Before a write, drop the orphans of which it is a copy, and wait until all on its keys have ended."""
-        earlier = [orphan for orphan in self.running if not keys.isdisjoint(orphan.keys)]
+        own = (orphan for orphan in self.running if orphan.account is account)
+        earlier = [orphan for orphan in own if not keys or not keys.isdisjoint(orphan.keys)]
         for orphan in earlier:
-            if orphan.fingerprint == fingerprint:
+            if fingerprint is not None and orphan.fingerprint == fingerprint:
                 orphan.until_s = now_s()
         if earlier:
             await asyncio.wait([orphan.ended for orphan in earlier])

@@ -341,16 +341,23 @@ class Session:
         """Execute plans, and send their replies. `run` has the same plans if they are key commands. Raises Dropped."""
         holds, ended, began_s = self.host.holds, self.peer.ended, now_s()
         requests = [request for write in writes for request in write]
+        orphan: Orphan | None = None
+
+        def register(_: object) -> None:
+            nonlocal orphan
+            if requests and not holds.is_stopping:
+                orphan = holds.orphans.add(*self._identify(requests), requests)
 
         def give_up(may_have_effect: bool = True) -> bool:
-            if self.orphan is None and requests and not holds.is_stopping:
-                self.orphan = holds.orphans.add(*self._identify(requests), requests)
-                if self.orphan is not None:
-                    self.peer.abort()
+            if self.orphan is not orphan:
+                self.orphan = orphan
+                self.peer.abort()
             while (may_have_effect or self.orphan) and not self._is_worker and (left := writes or self._refused_copies):
                 holds.abandoned.add(fingerprint(self._machine, self.database_number, left.pop()))
             return self.orphan is None or holds.is_stopping or now_s() >= self.orphan.until_s
 
+        if requests:
+            ended.add_done_callback(register)
         try:
             if requests and holds.orphans.running:
                 await run_held(
@@ -365,18 +372,21 @@ class Session:
                     self._drop_if_worker(plan)
                 self._answer(reply)
         finally:
-            if self.orphan is not None:
-                holds.orphans.remove(self.orphan)
+            ended.remove_done_callback(register)
+            requests.clear()  # the callback may already be scheduled
+            if orphan is not None:
+                holds.orphans.remove(orphan)
         if self.orphan is not None:
             raise Dropped
 
-    def _identify(self, writes: list[Request]) -> tuple[Hashable, set[Hashable]]:
-        """Return the fingerprint of writes, and their keys. The keys of different accounts are never equal."""
+    def _identify(self, writes: list[Request]) -> tuple[object, Hashable, set[Hashable]]:
+        """Return the account, fingerprint and keys of writes. With `--hold always`, none counts as another's copy."""
         if self.account is None:
-            return None, set()
+            return None, None, set()
         plans = (table.find(write).plan(self, write) for write in writes)
         keys = (key for plan in plans for key in keys_of(plan.inside if type(plan) is Action else plan))
-        return fingerprint(self._machine, self.database_number, writes), {(self.database, key) for key in keys}
+        mark = fingerprint(self._machine, self.database_number, writes) if self.host.holds.mode == "auto" else None
+        return self.account, mark, {(self.database, key) for key in keys}
 
     async def _execute_held(self, plan: Plan, give_up: Callable[[bool], bool], began_s: float) -> Reply:
         """Execute a plan, and run it again for as long as an outage keeps it from having any effect. Raises Dropped.

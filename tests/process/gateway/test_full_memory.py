@@ -1,5 +1,6 @@
 """A full namespace and a full node accept the commands that a full Redis accepts, and stay within their bounds."""
 
+import socket
 from itertools import count
 
 import pytest
@@ -106,3 +107,20 @@ def test_full_namespace_renames_a_list_whose_items_are_written_ahead(cluster, na
         ask("rpush", "list0", *range(1000))
     fill(ask, [500_000, 50_000])
     assert [ask("rename", f"list{number}", f"list{number + 1}") for number in range(3)] == [OK] * 3
+
+
+def test_full_namespace_moves_back_the_item_of_a_client_that_has_left(cluster, gateway, namespace, ask):
+    cluster.set_namespace(namespace, quota="64KiB", eviction="none")
+    eventually(lambda: memory(ask, "maxmemory"), "the nodes know the quota")
+    ask.pipeline([["rpush", "jobs", "job"], ["rpush", "active", "other"], ["rpush", "a", 1, 2]])
+    fill(ask, [4000, 500, 1])
+    ask("rpoplpush", "a", "b")  # exceeds the quota
+    with RawClient(gateway.port) as client:
+        cluster.pause(*cluster.names)
+        try:
+            client.socket.sendall(b"blmove jobs active left right 0\r\n")
+            client.socket.shutdown(socket.SHUT_WR)
+        finally:
+            cluster.resume(*cluster.names)
+        assert b"job" not in client.socket.recv(100)
+    eventually(lambda: ask("lrange", "jobs", 0, -1) == [b"job"], "the job is back")

@@ -281,14 +281,18 @@ def test_script_of_a_client_that_has_left_commits_unless_it_returns_items(cluste
     monkeypatch.setattr(gateway.holds, "mode", "always")
     monkeypatch.setattr(limits, "HELD_TIMEOUTS", 100)
     ask("rpush", "jobs", "a")
-    sources = "return {redis.call('lpop', KEYS[1])}", "return redis.call('rpush', KEYS[1], 'b')"
+    pop = "redis.call('lpop', KEYS[1])"
+    sources = f"return {{{pop}}}", f"return {pop}", "return redis.call('rpush', KEYS[1], 'b')"
     digests = [ask("script", "load", source) for source in sources]
     with paused(cluster), monkeypatch.context() as patch:
         patch.setattr(limits, "DEADLINE_S", DEADLINE_S)
         for digest in digests:
             with RawClient(gateway.port) as client:
                 client.socket.sendall(packed("evalsha", digest, 1, "jobs"))
-        eventually(lambda: len(gateway.holds.orphans.running) == 2, "both scripts are orphans")
+                client.socket.shutdown(socket.SHUT_WR)
+                with suppress(ConnectionResetError):
+                    assert not client.socket.recv(1)  # the gateway gives up the connection
+        assert len(gateway.holds.orphans.running) == len(sources)
     assert ask.pipeline([["rpush", "jobs", "c"], ["lrange", "jobs", 0, -1]])[-1] == [b"a", b"b", b"c"]
 
 
