@@ -114,8 +114,14 @@ def transact_on(
     timeout_s: float,
     watched: WatchedKeys,
 ) -> Awaitable[T]:
-    """Run a transaction that waits for its turn on `keys` before its first run."""
-    return client._transact_on(keys, BoundFunction(body, (), {}), timeout_s, watched)
+    """Run a transaction that waits for its turn on `keys` before its first run.
+
+    It never waits for a turn within a run. A script would keep its interpreter meanwhile, and the script that has the
+    turn might need one.
+    """
+    function = BoundFunction(body, (), {})
+    function.code_id = None  # only a function that is recognized waits before its first read
+    return client._transact_on(keys, function, timeout_s, watched)
 
 
 def keep_deleted_puts(tx: AsyncTransaction) -> None:

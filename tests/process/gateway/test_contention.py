@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.gateway import RawClient, packed
 from zkv.client.transactions import commit
+from zkv.client.transactions.contender import Contender
 
 CONNECTIONS = 150
 SCRIPT = "redis.call('set', ARGV[1], 1) return redis.call('incr', 'hits')"
@@ -18,7 +19,12 @@ FORMS = {
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_every_connection_gets_its_own_number(gateway, ask, form):
+def test_every_connection_gets_its_own_number(gateway, ask, form, monkeypatch):
+    def read_without_wait(*arguments, before_read=Contender.before_read):
+        assert next(before_read(*arguments), None) is None, "a script must not keep its interpreter while it waits"
+        yield from ()
+
+    monkeypatch.setattr(Contender, "before_read", read_without_wait)
     with ExitStack() as stack:
         clients = [stack.enter_context(RawClient(gateway.port)) for _ in range(CONNECTIONS)]
         for number, client in enumerate(clients):

@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from unittest.mock import ANY
 
 import pytest

@@ -56,7 +56,7 @@ class BoundFunction:
             kwargs = function.keywords | dict(kwargs)
             function = function.func
         self._function = function
-        self.code_id = id(getattr(function, "__code__", type(function)))
+        self.code_id: int | None = id(getattr(function, "__code__", type(function)))
         """The same for all calls of one function, even if it is a closure that is created for each."""
         self._after = [self._add(value, f"argument {number} after `tx`") for number, value in enumerate(args, 1)]
         self._kwargs = {name: self._add(value, f"the argument {name!r}") for name, value in kwargs.items()}
