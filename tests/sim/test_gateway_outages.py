@@ -21,7 +21,7 @@ async def connect(part, count):
 
 
 async def abandon(client, *commands):
-    """Send commands and leave. The gateway must drop them."""
+    """Send commands and leave. The gateway must close the connection."""
     client.leave_after(0.01)
     assert (await client.pipeline(*commands))[-1] is CLOSED
 
@@ -32,7 +32,7 @@ async def test_commands_of_a_client_that_has_left_do_not_follow_those_that_it_se
     async with outage(part):
         await abandon(first, "set a old", "ping", "set a old", "incr n")
         second.send("set a new", "incr n")
-    assert [await second.read(), await second.read(), await second("mget a n")] == ["OK", 1, ["new", "1"]]
+    assert [await second.read(), await second.read(), await second("mget a n")] == ["OK", 2, ["new", "2"]]
 
 
 @holding_all
@@ -66,7 +66,7 @@ async def test_long_pipeline_of_a_client_that_has_left_is_dropped(part, monkeypa
     async with outage(part):
         client.send("get a")
         await asyncio.sleep(0.01)
-        await abandon(client, *["set a " + "x" * 2000] * 10)
+        await abandon(client, *["set a " + "x" * 8000] * 10)
     assert await other("get a") == "oldest"
 
 
@@ -195,3 +195,34 @@ async def test_write_that_follows_at_once_is_not_overwritten_by_an_orphan(part, 
     assert await second.read() == "OK"
     await asyncio.sleep(1)
     assert await second("get b") == value
+
+
+@pytest.mark.parametrize("first", ["get a", "lrem active 1 job", "watch a", "multi,del active,exec"])
+@holding_all
+async def test_pipelines_of_clients_that_have_left_are_finished_in_order(part, first):
+    *clients, last = await connect(part, 3)
+    async with outage(part):
+        for client, word in zip(clients, "12", strict=True):
+            await abandon(client, *first.split(","), "multi", f"rpush q {word}", "exec", "llen q", "rpush q end")
+        last.send("rpush q 3")
+    await last.read()
+    assert await last("lrange q 0 -1") == ["1", "end", "2", "end", "3"]
+
+
+@pytest.mark.parametrize("middle", ["lpop q", "blpop q 0", "select 1", "flushdb", "nonsense"])
+@holding_all
+async def test_pipeline_that_cannot_be_finished_ends_after_its_held_write(part, middle):
+    client, other = await connect(part, 2)
+    async with outage(part):
+        await abandon(client, "rpush q 1", "ping", middle, "rpush q 2")
+    await asyncio.sleep(1)
+    assert await other("lrange q 0 -1") == ["1"]
+
+
+@holding_queues
+async def test_rest_of_a_pipeline_is_dropped_by_default(part):
+    client, other = await connect(part, 2)
+    async with outage(part):
+        await abandon(client, "get rq:a", "incr rq:n")
+    await asyncio.sleep(1)
+    assert await other("get rq:n") is None

@@ -7,6 +7,7 @@ import logging
 import socket
 import ssl
 from contextlib import suppress
+from copy import deepcopy
 from typing import Final, cast
 
 from zkv.gateway import limits
@@ -114,6 +115,19 @@ class Connection(asyncio.Protocol):
                 return request
         return None
 
+    def peek_requests(self) -> list[Request] | None:
+        """Return the requests that `next_request` has yet to return, or None if they are too large for an orphan."""
+        if self._parser.unparsed_bytes > limits.ORPHANED_PIPELINE_BYTES:
+            return None
+        requests: list[Request] = []
+        if self._parser.can_advance and not self._is_closing:
+            parser = deepcopy(self._parser)
+            with suppress(BadRequest):
+                while parser.can_advance:
+                    if request := parser.next_request(self.session.account is not None):
+                        requests.append(request)
+        return requests
+
     def send(self, reply: Reply) -> None:
         """Send a reply before the gateway next waits for anything."""
         if self._is_aborted:
@@ -168,9 +182,14 @@ class Connection(asyncio.Protocol):
 
     def abort(self) -> None:
         """Close the connection at once, and drop its input and its replies."""
-        self._is_aborted = True
-        self._parser, self._output, self._output_bytes = RequestParser(), [], 0
+        self._parser = RequestParser()
         self.close()
+        self.hang_up()
+
+    def hang_up(self) -> None:
+        """Close the socket at once and drop all replies, but keep the requests that have arrived."""
+        self._is_aborted = True
+        self._output, self._output_bytes = [], 0
         if not self._is_lost:
             self._transport.abort()
 
@@ -285,6 +304,7 @@ class Connection(asyncio.Protocol):
         except Exception:  # noqa: BLE001 - other connections continue
             _LOG.exception("a command has failed unexpectedly, so its connection is closed")
         finally:
+            self.session.end_orphan()
             self._flush()
             if self._tls is not None:
                 self._end_tls(self._tls)

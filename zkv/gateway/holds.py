@@ -10,8 +10,8 @@ A held command takes effect at most once, and before the later commands of its c
 
 - Its requests have a long timeout. The client of the cluster repeats them under the same identity (SAFETY 24).
 - The command itself is run again only after a failure that has certainly changed nothing (SAFETY 25).
-- When its client leaves, the commands behind it are dropped, because the client may send them again. So is the command
-  itself, unless `orphans` keeps it. `resends` keeps the second copy of a write from taking effect too.
+- When its client leaves, it and the commands behind it are dropped, unless `orphans` keeps them. The client may send
+  them again, and with `--hold auto`, `resends` keeps the second copy of a write from taking effect too.
 """
 
 from __future__ import annotations

@@ -24,6 +24,8 @@ HELD_TIMEOUTS: Final = 3
 ORPHANS: Final = 256
 ORPHANS_BYTES: Final = 64 * MIB
 """The writes that stay held although their clients have left, and their total size. Further ones are dropped."""
+ORPHANED_PIPELINE_BYTES: Final = 64 * KIB
+"""The longest rest of a pipeline that is finished for a client that has left. Redis reads 16 KiB before it replies."""
 RESEND_S: Final = 3.0
 """How soon a client sends a command again after its own timeout. redis-py waits at most a second before it connects."""
 OUTAGE_LOGIN_S: Final = 0.5

@@ -6,6 +6,8 @@ therefore stays held, under these rules:
 - From the moment when its client leaves, the account's later held writes to its keys wait for it, so that it does not
   overwrite newer data. So do writes that name no keys, such as FLUSHDB.
 - With `--hold auto`, a copy that is executed replaces it, so that the retries of a worker do not pile up.
+- With `--hold always`, it includes the rest of its pipeline, because half of a pipeline may remove a job without adding
+  it elsewhere.
 - A command that takes items is dropped instead, because nobody would receive them.
 """
 
@@ -14,9 +16,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Hashable, Sequence, Set
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Final
 
-from zkv.gateway import limits
+from zkv.gateway import limits, table
+from zkv.gateway.resp.replies import CommandError
 from zkv.gateway.resp.requests import Request
 from zkv.runtime.clock import now_s
 
@@ -29,9 +33,20 @@ def takes_items(request: Sequence[bytes]) -> bool:
     return any(part in request[0].lower() for part in _TAKING)
 
 
+def writes_of_pipeline(requests: Sequence[Request]) -> list[Request]:
+    """Return the writes among requests, or none if any request is invalid, blocks, or changes the database or user."""
+    try:
+        commands = [table.find(request) for request in requests]
+    except CommandError:
+        return []
+    if any("blocking" in row.flags or row.name in ("select", "auth", "hello", "reset") for row in commands):
+        return []
+    return [request for row, request in zip(commands, requests, strict=True) if "write" in row.flags]
+
+
 @dataclass(eq=False)
 class Orphan:
-    """One command, an EXEC, or the commands of a pipeline that are executed together."""
+    """One command, an EXEC, or several commands of a pipeline."""
 
     account: object
     fingerprint: Hashable
@@ -40,6 +55,8 @@ class Orphan:
     until_s: float
     """When it must be dropped."""
     ended: asyncio.Future[None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    has_pipeline: bool = False
+    """Whether it includes all remaining commands of its connection."""
 
 
 class Orphans:
@@ -67,9 +84,15 @@ class Orphans:
         self.running.remove(orphan)
         orphan.ended.set_result(None)
 
-    async def wait_for_earlier(self, account: object, fingerprint: Hashable, keys: Set[Hashable]) -> None:
-        """Before a write, drop the orphans of which it is a copy, and wait until all on its keys have ended."""
-        own = (orphan for orphan in self.running if orphan.account is account)
+    async def wait_for_earlier(
+        self, account: object, fingerprint: Hashable, keys: Set[Hashable], place: Orphan | None
+    ) -> None:
+        """Before a write, drop the orphans of which it is a copy, and wait until all on its keys have ended.
+
+        A write that belongs to the orphan `place` waits only for older orphans.
+        """
+        older = takewhile(lambda orphan: orphan is not place, self.running)
+        own = (orphan for orphan in older if orphan.account is account)
         earlier = [orphan for orphan in own if not keys or not keys.isdisjoint(orphan.keys)]
         for orphan in earlier:
             if fingerprint is not None and orphan.fingerprint == fingerprint:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final, Protocol
 
 from zkv.client.for_gateway import Ticket, WatchedKey, is_silent
@@ -20,7 +20,7 @@ from zkv.gateway.failures import NO_AUTH, is_lost_result, outage_of, reply_to
 from zkv.gateway.holds import Dropped, Holds, run_held
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
-from zkv.gateway.orphans import Orphan
+from zkv.gateway.orphans import Orphan, writes_of_pipeline
 from zkv.gateway.outage_log import OutageLog
 from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resends import RESENT, fingerprint
@@ -52,11 +52,13 @@ class Peer(Protocol):
     address: str
 
     def next_request(self) -> Request | None: ...
+    def peek_requests(self) -> list[Request] | None: ...
     def send(self, reply: Reply) -> None: ...
     def keep_reading(self) -> None: ...
     def count_for(self, account: Account | None) -> None: ...
     def close(self) -> None: ...
     def abort(self) -> None: ...
+    def hang_up(self) -> None: ...
 
 
 class Host(Protocol):
@@ -126,6 +128,10 @@ class Session:
         """Whether the commands that are now being served wait for the end of an outage."""
         self.orphan: Orphan | None = None
         """The writes that are being finished although the client has left."""
+        self._registered: Orphan | None = None
+        """The same from the moment when the client stops sending. For a while, it may still read its replies."""
+        self._has_peeked = False
+        """Whether the rest of the pipeline has been examined. Doing so for each command would take quadratic time."""
         self._is_next_held = False
         """The same for the plan that `_next_plan` has last returned."""
         self._is_worker = False
@@ -165,6 +171,12 @@ class Session:
     def end_subscriptions(self) -> None:
         """End all subscriptions without a reply. The end of the connection does that by itself."""
         self.host.subscriptions.end(self)
+
+    def end_orphan(self) -> None:
+        """Let the writes begin that wait for this connection's orphan."""
+        if self._registered is not None:
+            self.host.holds.orphans.remove(self._registered)
+            self._registered = None
 
     async def serve(self) -> None:
         """Execute the requests that have arrived, and send their replies."""
@@ -341,28 +353,30 @@ class Session:
         """Execute plans, and send their replies. `run` has the same plans if they are key commands. Raises Dropped."""
         holds, ended, began_s = self.host.holds, self.peer.ended, now_s()
         requests = [request for write in writes for request in write]
-        orphan: Orphan | None = None
+        is_running = True
 
         def register(_: object) -> None:
-            nonlocal orphan
-            if requests and not holds.is_stopping:
-                orphan = holds.orphans.add(*self._identify(requests), requests)
+            if is_running and self._registered is None and not holds.is_stopping:
+                self._registered = self._add_pipeline(requests) or holds.orphans.add(
+                    *self._identify(requests), requests
+                )
 
         def give_up(may_have_effect: bool = True) -> bool:
-            if self.orphan is not orphan:
-                self.orphan = orphan
-                self.peer.abort()
+            if self.orphan is None and self._registered is not None:
+                self.orphan = self._registered
+                if self.orphan.has_pipeline:
+                    self.peer.hang_up()
+                else:
+                    self.peer.abort()
             while (may_have_effect or self.orphan) and not self._is_worker and (left := writes or self._refused_copies):
                 holds.abandoned.add(fingerprint(self._machine, self.database_number, left.pop()))
             return self.orphan is None or holds.is_stopping or now_s() >= self.orphan.until_s
 
-        if requests:
-            ended.add_done_callback(register)
+        ended.add_done_callback(register)
         try:
             if requests and holds.orphans.running:
-                await run_held(
-                    lambda: holds.orphans.wait_for_earlier(*self._identify(requests)), ended, give_up, began_s
-                )
+                wait = partial(holds.orphans.wait_for_earlier, *self._identify(requests), self._registered)
+                await run_held(wait, ended, give_up, began_s)
             replies = await run_held(lambda: self._execute_together(run), ended, give_up, began_s) if run[1:] else []
             for at, plan in enumerate(plans):
                 reply = replies[at] if at < len(replies) else _NOTHING
@@ -373,11 +387,24 @@ class Session:
                 self._answer(reply)
         finally:
             ended.remove_done_callback(register)
-            requests.clear()  # the callback may already be scheduled
-            if orphan is not None:
-                holds.orphans.remove(orphan)
-        if self.orphan is not None:
+            is_running = False  # the callback may already be scheduled
+            if self._registered is not None and not self._registered.has_pipeline:
+                self.end_orphan()
+        if self.orphan is not None and not self.orphan.has_pipeline:
             raise Dropped
+
+    def _add_pipeline(self, begun: list[Request]) -> Orphan | None:
+        """Return one orphan for the writes that have `begun` and all later ones, or None if some must be dropped."""
+        if self.host.holds.mode != "always" or self._has_peeked or (unread := self.peer.peek_requests()) is None:
+            return None
+        self._has_peeked = True
+        writes = writes_of_pipeline([call[1] for call in self._unanswered if call] + unread)
+        writes = list({id(write): write for write in begun + writes}.values())
+        if len(writes) == len(begun) or not all(self._identify([write])[2] for write in writes):
+            return None
+        if orphan := self.host.holds.orphans.add(*self._identify(writes), writes):
+            orphan.has_pipeline = True
+        return orphan
 
     def _identify(self, writes: list[Request]) -> tuple[object, Hashable, set[Hashable]]:
         """Return the account, fingerprint and keys of writes. With `--hold always`, none counts as another's copy."""
