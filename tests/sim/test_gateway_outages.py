@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.hosts import on_host, outage
+from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
 from zkv.sim.gateway.part import GatewayPart
 from zkv.sim.gateway.redis import CLOSED, Redis
@@ -226,3 +227,29 @@ async def test_rest_of_a_pipeline_is_dropped_by_default(part):
         await abandon(client, "get rq:a", "incr rq:n")
     await asyncio.sleep(1)
     assert await other("get rq:n") is None
+
+
+@pytest.mark.parametrize("handshake", ["hello 2", "client setinfo lib-name any"])
+@pytest.mark.parametrize("command", ["rpush q job", "lpop q"])
+@holding_all
+async def test_client_that_connects_again_in_an_outage_gets_no_further_than_its_handshake(part, handshake, command):
+    first, second, monitor = await connect(part, 3)
+    await first("select 1", "get a")
+    async with outage(part):
+        await abandon(first, command)
+        await asyncio.sleep(1)
+        reply = asyncio.create_task(second(handshake))
+        await asyncio.sleep(5)
+        assert not reply.done()
+        assert await monitor("ping") == "PONG"
+    assert await reply == "OK" or "redis" in await reply
+
+
+@on_host(GatewayPart, ClusterSettings(nodes=2, replicas=1, shards=4), hold="always", held_call_s=limits.HELD_CALL_S)
+async def test_handshake_is_answered_while_some_shards_are_available(part):
+    first, second = await connect(part, 2)
+    async with outage(part):
+        first.send("dbsize")
+        await asyncio.sleep(3)
+        assert await second("client setinfo lib-name any") == "OK"
+    assert await first.read() == 1

@@ -66,7 +66,12 @@ def inherit_map(client: AsyncClient, others: Iterable[AsyncClient]) -> None:
 
 def is_silent(client: AsyncClient) -> bool:
     """Return whether a client has not reached its cluster, or gets no answer from the primary of some shard."""
-    return not client._get_connection().map.version or bool(client._shared_state().silent_primaries())
+    return not client._get_connection().map.version or has_silent_primary(client)
+
+
+def has_silent_primary(client: AsyncClient) -> bool:
+    """Return whether a client knows a primary from which it gets no answer."""
+    return bool(client._shared_state().silent_primaries())
 
 
 def knows_feature(client: AsyncClient, name: str) -> bool:

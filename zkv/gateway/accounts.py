@@ -15,7 +15,7 @@ from zkv.client import for_gateway
 from zkv.client.for_gateway import HoldingClient, is_silent
 from zkv.codecs import Codec
 from zkv.core.shares import share_of
-from zkv.errors import AccessDenied, SettingError, Unavailable, ZkvError
+from zkv.errors import AccessDenied, SettingError, TimedOut, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.database import Database
 from zkv.gateway.failures import is_rejected_secret
@@ -39,6 +39,27 @@ def _client_keys(secret: SecretText) -> set[bytes]:
     return {part.connector_keys(CLIENT).own.public for part in read_secrets(secret) if part.role != MEMBER}
 
 
+async def _reach_any_node(client: AsyncClient) -> None:
+    """Read keys of various shards until one read gets an answer, which may be a refusal."""
+
+    async def read(key: str) -> None:
+        while True:
+            try:
+                await client.exists(key)
+            except ZkvError as error:
+                if isinstance(error, TimedOut | Unavailable):
+                    await asyncio.sleep(limits.OUTAGE_LOGIN_S)
+                    continue
+            return
+
+    reads = [asyncio.create_task(read(str(number))) for number in range(limits.PROBED_KEYS)]
+    try:
+        await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in reads:
+            task.cancel()
+
+
 class Account:
     """What the connections with one credential share."""
 
@@ -51,6 +72,7 @@ class Account:
         self.usage = UsageReader([namespace_of(namespace, number) for number in range(limits.DATABASES)])
         self.traffic = Traffic()
         self._unreadable: set[int] = set()
+        self._probe: asyncio.Task[None] | None = None
         self.used_s = now_s()
 
     def describe_share(self, pool: str) -> str:
@@ -93,8 +115,18 @@ class Account:
             self._unreadable.discard(number)
         return False
 
+    def end_of_outage(self) -> asyncio.Task[None] | None:
+        """If a primary is silent, return a task that ends as soon as any node answers. All callers share the task."""
+        if self._probe is None or self._probe.done():
+            clients = (database.client for database in self._databases.values())
+            client = next(filter(for_gateway.has_silent_primary, clients), None)
+            self._probe = None if client is None else asyncio.create_task(_reach_any_node(client))
+        return self._probe
+
     async def close(self) -> None:
         """Close the clients."""
+        if self._probe is not None:
+            self._probe.cancel()
         for database in list(self._databases.values()):
             await database.client.close()
 

@@ -28,6 +28,8 @@ ORPHANED_PIPELINE_BYTES: Final = 64 * KIB
 """The longest rest of a pipeline that is finished for a client that has left. Redis reads 16 KiB before it replies."""
 RESEND_S: Final = 3.0
 """How soon a client sends a command again after its own timeout. redis-py waits at most a second before it connects."""
+PROBED_KEYS: Final = 16
+"""How many keys are read to find out whether any shard is available."""
 OUTAGE_LOGIN_S: Final = 0.5
 """How long a login with a known password waits for the nodes if they have already stopped answering."""
 PUBLISH_CHECK_S: Final = 0.5

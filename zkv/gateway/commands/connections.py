@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 
 from zkv.gateway import limits
@@ -41,6 +42,16 @@ def select(session: Session, index: bytes) -> Plan:
     return Action(run)
 
 
+async def _hold_handshake(session: Session) -> None:
+    """With `--hold always`, wait while no node answers.
+
+    On a paused Redis, a client that connects again after each timeout gets no further than its handshake. Otherwise
+    each of its tries would leave another copy of a write, or another pop whose item nobody receives.
+    """
+    if session.host.holds.mode == "always" and session.account and (end := session.account.end_of_outage()):
+        await asyncio.wait([end, session.peer.ended], timeout=limits.HOLD_S, return_when=asyncio.FIRST_COMPLETED)
+
+
 @command("hello", "noscript", "no_multi", "no_auth", keys=NO_KEYS)
 def hello(session: Session, *arguments: bytes) -> Plan:
     protocol = session.protocol
@@ -62,6 +73,7 @@ def hello(session: Session, *arguments: bytes) -> Plan:
             await _log_in(session, *credential)
         if session.account is None:
             raise CommandError("NOAUTH HELLO must be called with the client already authenticated, or with AUTH")
+        await _hold_handshake(session)
         session.protocol, session.name = protocol, session.name if name is None else name
         names = {b"server": b"redis", b"version": b"7.0.0", b"proto": protocol, b"id": session.id}
         return names | {b"mode": b"standalone", b"role": b"master", b"modules": []}
@@ -164,6 +176,7 @@ def client_setinfo(session: Session, attribute: bytes, value: bytes) -> Plan:
     _checked_name(value)
 
     async def run() -> Reply:
+        await _hold_handshake(session)
         session.library[attribute.lower()] = value
         return OK
 
