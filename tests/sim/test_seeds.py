@@ -43,6 +43,7 @@ CACHED_SEEDS = (1, 8)
 PART_RULES = {
     "disks": (34, 35, 36, 37, 41, 67),
     "standbys": (39, 40),
+    "gateway": (69,),
     "transactions": (*range(42, 49), *range(50, 55), 58, 59, 68),
 }
 """The safety rules that only the seeds of one part exercise fully."""

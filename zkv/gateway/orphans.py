@@ -4,7 +4,7 @@ A client that times out may never send its write again, and that write may be th
 therefore stays held, under these rules:
 
 - From the moment when its client leaves, the account's later held writes to its keys wait for it, so that it does not
-  overwrite newer data. So do writes that name no keys, such as FLUSHDB.
+  overwrite newer data. So do writes that name no keys, such as FLUSHDB (SAFETY 69).
 - With `--hold auto`, a copy that is executed replaces it, so that the retries of a worker do not pile up.
 - With `--hold always`, it includes the rest of its pipeline, because half of a pipeline may remove a job without adding
   it elsewhere.

@@ -98,6 +98,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
         "commit groups with drafts",
         "commit groups with a member that only reads",
     ),
+    69: ("writes behind an orphan",),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

@@ -24,6 +24,7 @@ class GatewayPart(Servers):
         "commands held beyond their deadline",
         "commit groups of gateways",
         "resent writes refused",
+        "writes behind an orphan",
         "EXECs that a WATCH has stopped",
         "items of blocking pops",
         "blocking pops abandoned",

@@ -11,6 +11,7 @@ from zkv.client.recipes.mirrors import MirrorOperations
 from zkv.gateway import subscriptions
 from zkv.gateway.commands.pops import ListPop
 from zkv.gateway.database import Database
+from zkv.gateway.orphans import Orphans
 from zkv.gateway.resends import AbandonedWrites
 from zkv.sim.mutations.catalog import gateway_mutation, recipe_mutation
 from zkv.sim.mutations.patch import Patch
@@ -32,6 +33,12 @@ def resent_write_executed(patch: Patch) -> None:
 def abandoned_pop_keeps_its_item(patch: Patch) -> None:
     """The gateway does not put back an item that it has popped for a client that has left."""
     patch.set(ListPop, "put_back", lambda *_: asyncio.sleep(0))
+
+
+@gateway_mutation
+def rule_69_write_overtakes_orphan(patch: Patch) -> None:
+    """A write does not wait for the earlier writes of clients that have left."""
+    patch.set(Orphans, "wait_for_earlier", lambda *_: asyncio.sleep(0))
 
 
 @gateway_mutation
