@@ -17,6 +17,7 @@ from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.quotas.cluster import REFUSED, QuotaCluster
 from zkv.sim.quotas.keeping_trial import KeepingTrial
+from zkv.sim.quotas.move_trial import MOVES, MoveTrial
 from zkv.sim.quotas.step_checks import EVICTED, INTEGER_SPARE_BYTES, SUMS_CHECKED
 from zkv.sim.quotas.trial import QuotaTrial
 from zkv.sim.transactions.namespace import clients_in
@@ -90,6 +91,13 @@ def test_rule_60_only_accepted_writes_evict(name, eviction):
     sim.change(name, Policy(QUOTA, eviction))
     KeepingTrial(sim, sim.wait, name).check_keeping()
     assert not sim.counters[EVICTED]
+
+
+@pytest.mark.parametrize("name", ["shop", "{shop}"])
+def test_rule_60_moves_exceed_a_quota_by_at_most_a_quarter(name):
+    sim = Cluster()
+    MoveTrial(sim, sim.wait, name).check_moves()
+    assert sim.counters[MOVES] > 1
 
 
 def test_rule_60_value_counts_alike_in_memory_and_on_disk():

@@ -5,4 +5,5 @@
 - `needs`: the check that a quota evicts only what a write or a lowered quota needs.
 - `trial`: fills one namespace of a healthy cluster beyond its quota, and checks the result of each write.
 - `keeping_trial`: adds the calls that must not evict, and the writes that follow a delete.
+- `move_trial`: checks that a full namespace admits moves, and only within its bounded excess.
 """

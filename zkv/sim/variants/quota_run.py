@@ -30,6 +30,7 @@ from zkv.sim.processes import ClientProcess
 from zkv.sim.quotas import needs, step_checks
 from zkv.sim.quotas.cluster import SPREAD, QuotaCluster
 from zkv.sim.quotas.keeping_trial import KeepingTrial
+from zkv.sim.quotas.move_trial import MoveTrial
 from zkv.sim.quotas.trial import LONG_TTL_MS, TRIALS
 from zkv.sim.run import Part, SimRun
 from zkv.sim.variants.transaction_run import ClientPart
@@ -51,6 +52,8 @@ LARGE_SHARE: Final = 0.3
 """The fraction of runs in which some shards count as large and busy."""
 LARGE_NAMES: Final = 3
 LARGE_RUN_SHARDS: Final = 12
+MOVES_FROM_SEED: Final = 1000
+"""Lower seeds, which the tests pin, have no trial of moves."""
 SPLIT: Final = "split tables"
 COUNTERS: Final = (
     *RULE_COUNTERS[60],
@@ -192,9 +195,11 @@ class QuotaPart(Part):
         has_limit = sim.settings.memory_limit_bytes and sim.settings.overflow != "disk"
         names = [name for name in sim.manager.core.state.policies.table.quotas if name in self._keys]
         if names and min(replicas) >= sim.settings.min_in_sync and not has_limit:
-            trial = KeepingTrial(sim, self.run.wait, self.rng.choice(names))
+            trial = KeepingTrial(sim, self.run.wait, name := self.rng.choice(names))
             trial.fails_job = not any(part.workload.has_namespace for part in self.run.parts_of(ClientPart))
             trial.run(is_uneven=self.rng.random() < 0.5)
+            if self.run.seed >= MOVES_FROM_SEED:
+                MoveTrial(sim, self.run.wait, name).check_moves()
 
     def _awaited(self) -> list[str]:
         """Return the unconfirmed commands, and the nodes that lack the manager's table or have not counted yet."""
