@@ -8,7 +8,8 @@ its objects (ruff's SLF001). The wrappers return the client's awaitables, so the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
@@ -135,9 +136,19 @@ def keep_deleted_puts(tx: AsyncTransaction) -> None:
 
 
 def declare_move(tx: AsyncTransaction, target: Key) -> None:
-    """Say that `target` receives what the transaction removes from another key, so that a full node accepts it."""
+    """Say that further writes to `target` store what is removed from another key, so that a full node accepts them."""
     if tx._coordinator._shared.has_feature(features.QUOTA_TALLIES):
         tx._footprint.move_targets.add(stored_key(tx._client.namespace, checked_key(target)))
+
+
+@contextmanager
+def moving_to(tx: AsyncTransaction, target: Key) -> Iterator[None]:
+    """Like `declare_move`, but only for the writes within the block."""
+    declare_move(tx, target)
+    try:
+        yield
+    finally:
+        tx._footprint.move_targets.discard(stored_key(tx._client.namespace, checked_key(target)))
 
 
 def extend_deadline(tx: AsyncTransaction) -> float:

@@ -92,9 +92,15 @@ def test_commands_that_a_full_redis_accepts_get_its_replies(steady_cluster, redi
         adding = [["multi"], ["set", "new", "x" * 30_000], ["rename", "alone1", "b"], ["expire", "b", 600], ["exec"]]
         assert "OOM" in repr(ask.pipeline(adding)[-1])
         assert "OOM" in repr(ask.pipeline([*adding[:2], ["rename", "new", "b"], ["exec"]])[-1])
-        for number in range(20):  # data that is added to the destination of a move is admitted with it
-            key, source = f"grown{number}", f"grown{number - 1}" if number else "alone1"
-            ask.pipeline([["multi"], ["rename", source, key], ["append", key, "x" * 20_000], ["exec"]])
+        for requests in (
+            [["rename", "alone1", "b"], ["append", "b", "x" * 30_000]],
+            [["set", "alone1", "x" * 30_000], ["rename", "alone1", "b"]],
+            [["smove", "aloneset", "b", 3], ["sadd", "b", "x" * 30_000]],
+            [["sadd", "b", "x" * 30_000], ["smove", "aloneset", "b", 3]],
+        ):
+            assert "OOM" in repr(ask.pipeline([["multi"], *requests, ["exec"]])[-1])
+        moves = [["del", LONG], ["rename", "alone1", "b"], ["rename", "b", LONG], ["expire", LONG, 60]]
+        assert ask.pipeline([["multi"], *moves, ["exec"]])[-1] == [0, OK, OK, 1]
         assert memory(ask, "used_memory") <= (1.25 if limit == "quota" else 1) * memory(ask, "maxmemory")
         assert ask.pipeline(FLUSHES) == [OK] * len(FLUSHES)
 

@@ -365,8 +365,7 @@ class Coordinator:
         self, footprint: Footprint, shares: Mapping[int, Share], attempt: TransactionAttempt
     ) -> Generator[Step, Any, dict[int, OpResult]]:
         writes = not all(only_read(share.ops) for share in shares.values())
-        if footprint.move_targets:
-            attempt.is_move = footprint.is_move()
+        attempt.is_move = footprint.is_move()
         home, needs_versions = self.contender.home_of(shares), footprint.needs_versions
         began_ms = self._clock()
         try:

@@ -74,7 +74,11 @@ class Footprint:
         self.ranges: list[RangeRead] = []
         self.ops: list[Op] = []
         self.move_targets: set[StoredKey] = set()
-        """The keys that receive what the attempt removes from others."""
+        """The keys that are now receiving what the attempt removes from others."""
+        self._moved: set[int] = set()
+        """The indexes of the operations that were made on those keys meanwhile."""
+        self._has_replaced_put = False
+        """Whether any other put has been replaced. A move may have taken its value first."""
         self.requests = 0
         """The number of reads that the nodes have served separately. A single one needs no validation."""
         self.is_stale = False
@@ -96,8 +100,10 @@ class Footprint:
         return footprint
 
     def is_move(self) -> bool:
-        """Return whether the operations add data to `move_targets` and to no other key."""
-        return bool(self.move_targets) and not any(_adds_data(op) for op in self.ops if op.key not in self.move_targets)
+        """Return whether the operations move data, and add no other data."""
+        if not self._moved or self._has_replaced_put:
+            return False
+        return not any(_adds_data(op) for place, op in enumerate(self.ops) if place not in self._moved)
 
     def add_read(self, key: StoredKey, version: int) -> None:
         """Record a read of a key (SAFETY 43). Raises TooLarge."""
@@ -121,6 +127,8 @@ class Footprint:
     def add_op(self, step_op: Op) -> int:
         """Append an operation and return its index. Raises TooLarge."""
         self._grow(1, size_on_wire(step_op.key) + size_on_wire(step_op.value))
+        if step_op.key in self.move_targets:
+            self._moved.add(len(self.ops))
         self.ops.append(step_op)
         if step_op.op == operations.COLLECTION:
             self.count_items(step_op.value)
@@ -129,6 +137,11 @@ class Footprint:
     def replace_op(self, place: int, step_op: Op) -> None:
         """Replace an operation with another on the same key. Raises TooLarge."""
         self._grow(0, size_on_wire(step_op.value) - size_on_wire(self.ops[place].value))
+        if step_op.value is not self.ops[place].value:  # otherwise only the TTL changes
+            self._has_replaced_put |= place not in self._moved and _adds_data(self.ops[place])
+            self._moved.discard(place)
+        if step_op.key in self.move_targets:
+            self._moved.add(place)
         self.ops[place] = step_op
 
     def count_items(self, packed: bytes) -> None:

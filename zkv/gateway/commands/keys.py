@@ -7,7 +7,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.client.for_gateway import declare_move
+from zkv.client.for_gateway import moving_to
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import copy_key
 from zkv.gateway.commands.splitting import after_first_step
@@ -183,9 +183,9 @@ def _rename(source: Name, target: Name, *, replaces: bool) -> TransactionCommand
         if (kind := await tx.kind(source)) is None:
             raise CommandError("ERR no such key")
         if moves := source != target and (replaces or not await tx.exists(target)):
-            await copy_key(tx, kind, source, target, "RENAME")
+            with moving_to(tx, target):
+                await copy_key(tx, kind, source, target, "RENAME")
             await tx.delete(source)
-            declare_move(tx, target)
         return OK if replaces else int(moves)
 
     return TransactionCommand([source, target], run)

@@ -122,8 +122,8 @@ def smove(session: Session, source: bytes, destination: bytes, member: bytes) ->
         if old == new:
             return int(await tx.set(old).contains(name))
         if moved := await tx.set(old).discard(name):
-            await tx.set(new).add(name)
-            for_gateway.declare_move(tx, new)
+            with for_gateway.moving_to(tx, new):
+                await tx.set(new).add(name)
         return moved
 
     return TransactionCommand([old, new], body)

@@ -61,12 +61,12 @@ class GroupCommitter:
         group, attempt, whole = self.group, self._attempt, Footprint()
         for member in group.members:
             whole.ops += member.ops
-            attempt.is_move |= member.footprint.is_move()  # the other members must not cause its refusal
             whole.needs_versions |= member.footprint.needs_versions
             for key, version in member.reads.items():
                 whole.add_read(key, version)
         if whole.is_stale or group.is_abandoned:
             raise Conflict
+        attempt.is_move = all(member.footprint.is_move() for member in group.members)  # a refused one commits alone
         shares = whole.shares(shards)
         yield from attempt.drop_lost_locks(self._new_id)
         try:
