@@ -25,6 +25,7 @@ lua/           runs scripts in child processes
 plans          what a command does, independent of whether it runs alone, in a batch or in a transaction
 database       executes plans
 subscriptions  who is subscribed to what, and the delivery of messages
+postponed_messages  publishes after a commit the messages that do not fit into its transaction
 usage          asks the nodes for their memory and keys
 statistics     the counters of INFO for the whole gateway
 traffic        those for each account

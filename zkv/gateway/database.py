@@ -8,7 +8,7 @@ transaction.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import islice
 from typing import Any, Final
@@ -213,8 +213,13 @@ class Database:
         except ZkvError as error:
             return reply_to(error)
 
-    async def execute_atomically(self, plans: Sequence[Plan], watched: WatchedKeys = UNWATCHED) -> list[Reply]:
-        """Execute plans at one moment. Raises WatchedKeyChanged if a `watched` key has been written by then."""
+    async def execute_atomically(
+        self, plans: Sequence[Plan], watched: WatchedKeys = UNWATCHED, on_run: Callable[[], None] = lambda: None
+    ) -> list[Reply]:
+        """Execute plans at one moment. Raises WatchedKeyChanged if a `watched` key has been written by then.
+
+        `on_run` is called before each run of a transaction.
+        """
         until_s = now_s() + limits.DEADLINE_S
         keys = {key: None for plan in plans for key in keys_of(plan)}
         if len(keys) > TRANSACTION_KEYS:  # the client would find that out only after much work
@@ -234,7 +239,12 @@ class Database:
         if replies is not None:
             rest = iter(replies)
             return [_combined(plan, list(islice(rest, len(_calls_of(plan))))) for plan in plans]
-        return list(await self.transact(keys, lambda tx: _execute_all(plans, tx), until_s, watched))
+
+        async def run(tx: AsyncTransaction) -> list[Reply]:
+            on_run()
+            return await _execute_all(plans, tx)
+
+        return list(await self.transact(keys, run, until_s, watched))
 
     async def execute_as_batch(self, calls: Sequence[KeyCommand]) -> list[Reply] | None:
         """Execute calls at one moment, without a transaction function. Return None if that was refused as a whole."""

@@ -167,6 +167,8 @@ CONNECTION_SUBSCRIPTIONS: Final = 50_000
 SUBSCRIPTIONS: Final = 200_000
 SUBSCRIBED_PATTERN_BYTES: Final = 128 * KIB
 """All different patterns of a gateway's subscribers. A message may have to be matched against all of them."""
+ATOMIC_MESSAGES: Final = 4096
+"""Outside database 0, an EXEC with more messages sends them after its commit, which is faster."""
 KEPT_MESSAGES: Final = 50_000
 KEPT_MESSAGES_S: Final = 30.0
 """A gateway that falls further behind the published messages disconnects its subscribers."""

@@ -23,6 +23,7 @@ from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.orphans import Orphan, writes_of_pipeline
 from zkv.gateway.outage_log import OutageLog
 from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.postponed_messages import PostponedMessages
 from zkv.gateway.resends import RESENT, fingerprint
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several, Status
 from zkv.gateway.resp.requests import Request
@@ -122,6 +123,7 @@ class Session:
         self.subscriptions = 0
         self.is_blocked = False
         """Whether a command is waiting for an item or an entry."""
+        self.postponed = PostponedMessages()
         self.may_publish = False
         """Whether the current command has checked that right. It can be revoked, so this is not kept for longer."""
         self.is_held = False
@@ -214,7 +216,10 @@ class Session:
         try:
             if type(plan) is Action:
                 return await plan.run()
-            (reply,) = await self.database.execute_atomically([plan])
+            assert self.account is not None
+            (reply,), _ = await self.postponed.commit(
+                self.account, lambda: self.database.execute_atomically([plan], on_run=self.postponed.clear)
+            )
             return reply
         except CommandError as error:
             return error

@@ -5,7 +5,7 @@ rights while it has subscribers. A subscription changes only after the follower 
 when the command arrived. A subscriber therefore gets no message from before its SUBSCRIBE, and all from before its
 UNSUBSCRIBE. If the follower cannot continue without a gap, its subscribers are disconnected.
 
-An EXEC or a script adds its messages to the stream within its own transaction, whichever database it uses.
+An EXEC or a script adds its messages to the stream within its own transaction (but see `postponed_messages`).
 
 A change takes effect here first, is then shared with the other gateways, and is acknowledged last. A client that has
 counted a subscriber can therefore publish to it, and a subscriber that has its acknowledgement is counted everywhere.

@@ -86,7 +86,9 @@ def test_a_transaction_publishes_once_and_only_if_it_commits(ask, subscriber, da
 
 
 @pytest.mark.parametrize("first", [("set", "a", 1), ("setrange", "a", 0, 1)], ids=["batch", "transaction"])
-def test_messages_of_an_exec_in_another_database_keep_their_order(ask, subscriber, first):
+@pytest.mark.parametrize("most", [9, 10], ids=["postponed", "atomic"])
+def test_messages_of_an_exec_in_another_database_keep_their_order(ask, subscriber, monkeypatch, first, most):
+    monkeypatch.setattr(limits, "ATOMIC_MESSAGES", most)
     subscriber("subscribe", "news")
     requests = [("publish", "news", number) for number in range(10)]
     assert ask.pipeline([("select", 1), ("multi",), first, *requests, ("exec",)])[-1][1:] == [1] * 10

@@ -12,7 +12,7 @@ from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.failures import reply_to
 from zkv.gateway.patterns import Pattern
-from zkv.gateway.plans import Action, KeyCommand, Plan, TransactionCommand
+from zkv.gateway.plans import Action, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply, Several
 from zkv.gateway.session import Session
 from zkv.gateway.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL, Kind, message_stream
@@ -63,6 +63,8 @@ def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Pl
     assert account is not None
     database = account.database()
     key: Any = qualified_key(database.client, MESSAGES) if session.database_number else MESSAGES
+    session.postponed.is_possible = bool(session.database_number)
+    is_postponed = session.postponed.is_possible and session.postponed.is_active
 
     def add(kv: Any) -> Any:
         return message_stream(kv, key).add([kind == SHARD_CHANNEL, channel, message])
@@ -70,18 +72,24 @@ def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Pl
     def count(_: object) -> Reply:
         return session.host.subscriptions.receivers(kind, channel)
 
+    def postpone(_: object) -> Reply:
+        session.postponed.add(kind, channel, message)
+        return count(None)
+
     async def check_and_add(tx: AsyncTransaction) -> Reply:
         try:
             await check_right_to_publish(session)
         except AccessDenied as error:
             raise reply_to(error) from None
-        return count(await add(tx))
+        return postpone(None) if is_postponed else count(await add(tx))
 
     call = KeyCommand(key, add, count, is_direct=True)
     if not session.database_number and len(message) < limits.DIRECT_BYTES // 2:
         return call
+    inside: DataPlan = KeyCommands([], postpone) if is_postponed else call
+    if _must_check_right(session):
+        inside = TransactionCommand((), check_and_add)
     # Sent alone, a large message is still one request, and is not subject to the limits of a transaction.
-    inside = TransactionCommand((), check_and_add) if _must_check_right(session) else call
     return Action(lambda: database.execute(call), inside)
 
 

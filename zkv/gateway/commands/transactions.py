@@ -13,7 +13,7 @@ from zkv.gateway.budget import ReplyBudget
 from zkv.gateway.commands.pubsub import check_right_to_publish
 from zkv.gateway.data import Name, all_stored
 from zkv.gateway.database import keys_of, valid_keys
-from zkv.gateway.failures import reply_to_exec
+from zkv.gateway.failures import reply_to, reply_to_exec
 from zkv.gateway.pacing import in_portions
 from zkv.gateway.plans import Action, KeyCommand, Plan
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
@@ -78,14 +78,7 @@ def _publishes(kind: Command) -> bool:
     return kind.group == "pubsub" and "write" in kind.flags
 
 
-async def _execute(session: Session, queued: Queued) -> Reply:
-    watched, session.watched, session.queued = session.watched, {}, None
-    if queued.refusal is not None:
-        raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-    if any(_publishes(kind) for kind, _ in queued.requests):
-        with suppress(ZkvError):  # PUBLISH then checks again, which turns a batch into a slower transaction
-            await check_right_to_publish(session, limits.PUBLISH_CHECK_S)
-    budget = ReplyBudget()  # some plans are already replies
+async def _plan_all(session: Session, queued: Queued, budget: ReplyBudget) -> list[Plan]:
     plans = [
         budget.charge(queued_command.plan(session, request))
         async for portion in in_portions(queued.requests)
@@ -95,13 +88,31 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     for plan, (_, request) in zip(plans, queued.requests, strict=True):
         if type(plan) is KeyCommand and not is_small(request, queued.size):
             plan.is_direct = False
+    return plans
+
+
+async def _execute(session: Session, queued: Queued) -> Reply:
+    watched, session.watched, session.queued = session.watched, {}, None
+    if queued.refusal is not None:
+        raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+    if messages := sum(_publishes(kind) for kind, _ in queued.requests):
+        with suppress(ZkvError):  # PUBLISH then checks again, which turns a batch into a slower transaction
+            await check_right_to_publish(session, limits.PUBLISH_CHECK_S)
     observed = {key: read for key, read in watched.items() if read is not None}
     if len(observed) < len(watched):  # a client that has pipelined its WATCH has not seen the error
         return NULL_ARRAY
+    budget, plans = ReplyBudget(), list[Plan]()
 
-    try:
+    async def plan_and_execute() -> list[Reply]:
+        nonlocal budget, plans
+        budget = ReplyBudget()  # some plans are already replies
+        plans = await _plan_all(session, queued, budget)
         await session.database.watch_retries.check_overdue(session.retry_turn, observed)
-        replies = await session.database.execute_atomically(plans, observed)
+        return await session.database.execute_atomically(plans, observed, session.postponed.clear)
+
+    assert session.account is not None
+    try:
+        replies, refusals = await session.postponed.commit(session.account, plan_and_execute, messages)
     except ConditionFailed as error:
         changed = error.changed if isinstance(error, WatchedKeyChanged) else None
         if changed is not None and _may_write_any(session, queued, plans, observed):
@@ -109,6 +120,9 @@ async def _execute(session: Session, queued: Queued) -> Reply:
         return NULL_ARRAY
     except ZkvError as error:
         return reply_to_exec(error, len(plans))
+    for at, (kind, request) in enumerate(queued.requests if refusals else ()):
+        if _publishes(kind) and (refusal := refusals.get((request[1], request[2]))):
+            replies[at] = reply_to(refusal)
     for at, reply in enumerate(replies):
         if type(reply) is Action:
             replies[at] = budget.charge(await session.execute(reply))
