@@ -7,6 +7,7 @@ import pytest
 from tests.support.hosts import on_host, outage
 from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
+from zkv.gateway.commands.blocking import waits
 from zkv.sim.gateway.part import GatewayPart
 from zkv.sim.gateway.redis import CLOSED, Redis
 
@@ -253,3 +254,18 @@ async def test_handshake_is_answered_while_some_shards_are_available(part):
         await asyncio.sleep(3)
         assert await second("client setinfo lib-name any") == "OK"
     assert await first.read() == 1
+
+
+@holding_all
+async def test_blocking_moves_whose_clients_leave_before_their_turn_move_nothing(part, monkeypatch):
+    moved_back = []
+    monkeypatch.setattr(waits, "declare_move", lambda tx, key: moved_back.append(key))
+    *clients, last = await connect(part, 21)
+    await last("rpush q" + " job" * 20)
+    async with outage(part):
+        for client in clients:
+            client.send("blmove q active left right 0.1")
+            client.leave_after(0.01)
+    assert [await client.read() for client in clients] == [CLOSED] * 20
+    assert await last("llen q") == 20
+    assert len(moved_back) <= 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import cache, partial
 from math import inf
 from typing import Any, Final
@@ -17,7 +18,7 @@ from zkv.gateway.commands.blocking.lines import Items, Waiter
 from zkv.gateway.commands.lists import move
 from zkv.gateway.commands.pops import Pop, first_of
 from zkv.gateway.data import INT_MAX, Name, stored
-from zkv.gateway.plans import Action, KeyCommand, TransactionCommand
+from zkv.gateway.plans import Action, Body, KeyCommand, TransactionCommand
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several
 from zkv.gateway.session import Session
 from zkv.runtime.clock import now_s
@@ -124,8 +125,13 @@ async def _deliver(session: Session, reply: Reply, put_back: Callable[[], Awaita
 
 
 async def _attempt(session: Session, attempts: Sequence[KeyCommand | TransactionCommand]) -> Reply:
+    async def unless_left(body: Body, tx: AsyncTransaction) -> Reply:
+        # Taking an item and putting it back would delay the transactions behind, until their clients leave too.
+        return None if session.peer.ended.done() else await body(tx)
+
     for plan in attempts:
-        if _is_final(reply := await session.database.execute(plan)):
+        checked = replace(plan, body=partial(unless_left, plan.body)) if type(plan) is TransactionCommand else plan
+        if _is_final(reply := await session.database.execute(checked)):
             break
     return NULL_ARRAY if reply is None else reply
 
@@ -172,7 +178,7 @@ async def serve_in_turn(
             is_due = await must_fail()
         while not session.peer.ended.done():
             if is_due:
-                if _is_final(reply := await attempt()) or now_s() >= until_s:
+                if _is_final(reply := await attempt()) or (now_s() >= until_s and not session.peer.ended.done()):
                     return reply
                 waiter.wait_in_line()
             await sleep(session, waiter.woken, until_s)
