@@ -174,6 +174,7 @@ async def test_identical_orphans_all_take_effect_and_their_number_is_bounded(par
         for client, word in zip(clients, "1123", strict=True):
             await abandon(client, f"append a {word}")
     assert await last("append a 4", "get a") == "oldest1124"
+    assert sum("may drop further" in text for text in last.server.warnings) == 1
 
 
 @holding_queues
@@ -211,7 +212,7 @@ async def test_pipelines_of_clients_that_have_left_are_finished_in_order(part, f
     assert await last("lrange q 0 -1") == ["1", "end", "2", "end", "3"]
 
 
-@pytest.mark.parametrize("middle", ["lpop q", "blpop q 0", "select 1", "flushdb", "nonsense"])
+@pytest.mark.parametrize("middle", ["blpop q 0", "select 1", "flushdb", "nonsense"])
 @holding_all
 async def test_pipeline_that_cannot_be_finished_ends_after_its_held_write(part, middle):
     client, other = await connect(part, 2)
@@ -269,3 +270,41 @@ async def test_blocking_moves_whose_clients_leave_before_their_turn_move_nothing
     assert [await client.read() for client in clients] == [CLOSED] * 20
     assert await last("llen q") == 20
     assert len(moved_back) <= 1
+
+
+@pytest.mark.parametrize("text", ["flushdb", "multi,getdel a,lpop q 2,exec", "get a,set a old", "lpop q,ping,del a"])
+@holding_all
+async def test_write_is_not_overwritten_after_an_outage_that_is_shorter_than_a_deadline(part, text):
+    first, second = await connect(part, 2)
+    part.sim.nodes["server1"].pause()
+    first.send(*text.split(","))
+    first.leave_after(0.01)
+    await asyncio.sleep(0.03)
+    second.send("set a new")
+    await asyncio.sleep(0.01)
+    part.sim.nodes["server1"].resume()
+    assert await second.read() == "OK"
+    await asyncio.sleep(1)
+    assert await second("get a") == "new"
+
+
+@holding_queues
+async def test_write_that_is_not_held_follows_an_orphan_or_fails(part):
+    first, second = await connect(part, 2)
+    async with outage(part):
+        await abandon(first, "multi", "incr rq:n", "setrange a 0 old", "exec")
+        assert await second.pipeline("multi", "set a early", "exec") == ["OK", "QUEUED", "TRYAGAIN"]
+    while await second.pipeline("set a new") == ["TRYAGAIN"]:
+        pass
+    await asyncio.sleep(1)
+    assert await second("mget a rq:n") == ["new", "1"]
+
+
+@pytest.mark.parametrize("text", ["smove s q job", "sadd q job,lpop p,incr n", "multi,lpop p 2,sadd q job,exec"])
+@holding_all
+async def test_job_that_is_added_beside_a_removal_is_kept(part, text):
+    first, second = await connect(part, 2)
+    await first("sadd s job")
+    async with outage(part):
+        await abandon(first, *text.split(","))
+    assert await second("srem q job") == 1

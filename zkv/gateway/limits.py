@@ -21,7 +21,7 @@ HELD_CALL_S: Final = 120.0
 """The timeout of a held command's requests, which is the longest for which the nodes recognize a repeated write."""
 HELD_TIMEOUTS: Final = 3
 """How often a held command may run out of time although the cluster answers."""
-ORPHANS: Final = 256
+ORPHANS: Final = 1024
 ORPHANS_BYTES: Final = 64 * MIB
 """The writes that stay held although their clients have left, and their total size. Further ones are dropped."""
 ORPHANED_PIPELINE_BYTES: Final = 64 * KIB

@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from typing import Final, Protocol
 
 from zkv.client.for_gateway import Ticket, WatchedKey, is_silent
-from zkv.errors import TimedOut, ZkvError
+from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.gateway import limits, table
 from zkv.gateway.accounts import Account, Accounts
 from zkv.gateway.cursors import Cursors
@@ -266,6 +266,10 @@ class Session:
             self._blocking, self._is_next_held = plan, self.host.holds.mode != "never"
         if type(plan) is KeyCommand and not is_small(request, self.peer.request_bytes):
             plan.is_direct = False
+        if not is_held and self.host.holds.orphans.running and (writes := self._written_by(command, request)):
+            account, _, keys = self._identify(writes)
+            if earlier := self.host.holds.orphans.earlier(account, keys, None):
+                return Action(partial(self._execute_after, earlier, plan))
         return plan
 
     def _check_allowed(self, command: table.Command) -> None:
@@ -362,12 +366,12 @@ class Session:
 
         def register(_: object) -> None:
             if is_running and self._registered is None and not holds.is_stopping:
-                self._registered = self._add_pipeline(requests) or holds.orphans.add(
-                    *self._identify(requests), requests
-                )
+                self._registered = self._add_pipeline(requests)
+                if self._registered is None and requests:
+                    self._registered = holds.orphans.add(*self._identify(requests), requests)
 
         def give_up(may_have_effect: bool = True) -> bool:
-            if self.orphan is None and self._registered is not None:
+            if self.orphan is None and self._registered is not None and self._registered.is_kept:
                 self.orphan = self._registered
                 if self.orphan.has_pipeline:
                     self.peer.hang_up()
@@ -398,6 +402,15 @@ class Session:
         if self.orphan is not None and not self.orphan.has_pipeline:
             raise Dropped
 
+    async def _execute_after(self, orphans: list[Orphan], plan: Plan) -> Reply:
+        """Execute a write that is not held, if the orphans on its keys end soon."""
+        _, running = await asyncio.wait([orphan.ended for orphan in orphans], timeout=limits.DEADLINE_S / 4)
+        if not running:
+            return await self.execute(plan)
+        if self.queued is not None:
+            self.discard_transaction()
+        return reply_to(Unavailable("an earlier write to one of its keys is still waiting for the cluster"))
+
     def _add_pipeline(self, begun: list[Request]) -> Orphan | None:
         """Return one orphan for the writes that have `begun` and all later ones, or None if some must be dropped."""
         if self.host.holds.mode != "always" or self._has_peeked or (unread := self.peer.peek_requests()) is None:
@@ -407,8 +420,8 @@ class Session:
         writes = list({id(write): write for write in begun + writes}.values())
         if len(writes) == len(begun) or not all(self._identify([write])[2] for write in writes):
             return None
-        if orphan := self.host.holds.orphans.add(*self._identify(writes), writes):
-            orphan.has_pipeline = True
+        orphan = self.host.holds.orphans.add(*self._identify(writes), writes)
+        orphan.has_pipeline = True
         return orphan
 
     def _identify(self, writes: list[Request]) -> tuple[object, Hashable, set[Hashable]]:
