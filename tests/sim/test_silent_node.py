@@ -40,6 +40,16 @@ async def test_message_commits_with_its_exec_although_the_gateway_is_then_killed
     assert await subscriber("unsubscribe") == ["message", "result", "done"]
 
 
+@on_host(GatewayPart, hold="always", timeout_s=3.0)
+async def test_only_the_first_info_of_an_outage_waits_and_for_less_than_a_second(part):
+    ask = part.connect()
+    await ask("info memory")
+    async with outage(part):
+        for timeout_s in (0.9, 0.1, 0.1):
+            assert "used_memory" in await asyncio.wait_for(ask("info memory"), timeout_s)
+            await asyncio.sleep(0.1)
+
+
 @holding_nothing
 async def test_exec_that_only_reads_gets_tryagain(part):
     ask = part.connect()

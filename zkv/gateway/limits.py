@@ -44,7 +44,7 @@ CONNECTIONS_BYTES: Final = 1024 * MIB
 """The requests, replies and TLS state of all connections. Beyond it, those that hold the most are closed."""
 DESCRIBED_NAMES: Final = 1000
 """The arguments of COMMAND INFO, COMMAND DOCS and CONFIG GET."""
-USAGE_WAIT_S: Final = 1.0
+USAGE_WAIT_S: Final = 0.8
 USAGE_AWAY_WAIT_S: Final = 0.05
 """How long INFO waits for the nodes, and how long if they have not answered the last request."""
 KEYSPACE_AGE_S: Final = 1.0

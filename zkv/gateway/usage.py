@@ -77,6 +77,8 @@ class UsageReader:
         self._has_census = False
         """Whether `keyspaces` comes from the last replies of the nodes."""
         self._request: asyncio.Task[None] | None = None
+        self._asked_s = inf
+        """When the request in progress has begun. That of a held command does not fail during an outage."""
 
     def figures(self, selected: int) -> Figures | None:
         """Return the figures of a database's quota, or those of the cluster if it has none."""
@@ -111,8 +113,9 @@ class UsageReader:
         """Update the figures. If the keyspaces are older than `max_age_s`, wait for a census that has begun."""
         if selected is not None:
             self._selected.add(selected)
+        is_away = self._has_failed or now_s() - self._asked_s > limits.USAGE_WAIT_S
         with suppress(TimeoutError):
-            async with asyncio.timeout(limits.USAGE_AWAY_WAIT_S if self._has_failed else limits.USAGE_WAIT_S):
+            async with asyncio.timeout(limits.USAGE_AWAY_WAIT_S if is_away else limits.USAGE_WAIT_S):
                 if self._request is not None:  # it may miss the caller's last write
                     await asyncio.shield(self._request)
                 while True:
@@ -124,6 +127,7 @@ class UsageReader:
                     await asyncio.sleep(_POLL_S)
 
     async def _ask(self, client: AsyncClient) -> None:
+        self._asked_s = now_s()
         try:
             nodes, shard_map = await run_procedure(client, read_usage(client, self._namespaces))
             self._is_counting, self._has_failed = any(node.is_counting for node in nodes), False
@@ -139,7 +143,7 @@ class UsageReader:
             if isinstance(error, AccessDenied):
                 self.memory = self.keyspaces = None
         finally:
-            self._request, self.answered_s = None, now_s()
+            self._request, self._asked_s, self.answered_s = None, inf, now_s()
 
     async def _ask_about(self, client: AsyncClient, number: int) -> None:
         try:
