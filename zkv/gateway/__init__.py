@@ -3,6 +3,7 @@
 It uses only the public client and `zkv.client.for_gateway`.
 
 server         listens, and owns the connections
+listener       accepts connections in batches
 connection     one client's socket, with the limits on its input and output
 tls            encrypts and decrypts the bytes of one connection
 certificates   loads the certificate, and loads it again after a renewal

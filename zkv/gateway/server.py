@@ -21,6 +21,7 @@ from zkv.gateway.connection import Connection
 from zkv.gateway.cursors import Cursors
 from zkv.gateway.dollars import Dollars
 from zkv.gateway.holds import HoldMode, Holds
+from zkv.gateway.listener import Listener
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.outage_log import OutageLog
@@ -37,8 +38,6 @@ for _module in MODULES:
 __all__ = ["Gateway", "tls_context"]
 
 _LOG: Final = logging.getLogger("zkv.gateway")
-_BACKLOG: Final = 4096
-"""The connections that wait to be accepted. After a restart, all clients connect at once."""
 _DISCOVERY_PAUSE_S: Final = 0.25
 _REFUSAL: Final = "{host} is not a loopback address, so the gateway needs {lack}, or --insecure"
 
@@ -76,6 +75,7 @@ class Gateway:
         self.outages = OutageLog()
         self.statistics = Statistics()
         self._numbers = count(1)
+        self._server = Listener(self._accept)
 
     async def __aenter__(self) -> Self:
         """Start to listen, whether or not the cluster answers. Raises SettingError if that would be insecure."""
@@ -88,13 +88,12 @@ class Gateway:
         address: dict[str, Any] = {"sock": self._listener} if self._listener else {"host": self.host, "port": self.port}
         try:
             await self._wait_for_first_contact()
-            self._server = await asyncio.get_running_loop().create_server(self._accept, **address, backlog=_BACKLOG)
+            bound_host, self.port = await self._server.start(**address)
         except BaseException:
             await _cancel([self.discovery])
             await self.accounts.close()
             raise
-        self.port = self._server.sockets[0].getsockname()[1]
-        self._reporter.start(*self._server.sockets[0].getsockname()[:2])
+        self._reporter.start(bound_host, self.port)
         self._tasks = [self.discovery, asyncio.create_task(self._sweep()), asyncio.create_task(self._check_accounts())]
         if isinstance(self._tls, Certificate):
             self._tasks.append(asyncio.create_task(self._tls.follow()))
@@ -166,7 +165,7 @@ class Gateway:
 
     async def __aexit__(self, *error: object) -> None:
         """Finish the commands that have begun, and close all connections."""
-        self._server.close()
+        await self._server.close()
         self.holds.is_stopping = True
         await _cancel(self._tasks)
         connections = list(self.connections)
