@@ -7,10 +7,11 @@ Each failure therefore makes one later WATCH of its key wait for a turn, before 
 A turn is no lock: only other retries wait for it, and every EXEC checks its watched keys. It ends with the client's
 EXEC, DISCARD or UNWATCH, or after 0.1 seconds.
 
-No command waits longer than `MAX_WAIT_S`, because its client may have a short timeout. If the queue is longer than
-that, retries are *overdue*: they go ahead without a turn, and nearly all of them fail. To leave the cluster to the
-retries that have a turn, an overdue WATCH uses the versions that another WATCH has read. Its EXEC is delayed, and fails
-without a request if other versions have been read by then. No other EXEC is delayed, because its client may not retry.
+Unless hundreds of commands wait, none waits longer than `MAX_WAIT_S`, because its client may have a short timeout.
+After that, retries are *overdue*: they go ahead without a turn, and nearly all of them fail. To leave the cluster to
+the retries that have a turn, an overdue WATCH uses the versions that another WATCH has read. Its EXEC is delayed, and
+fails without a request if other versions have been read by then. No other EXEC is delayed, because its client may not
+retry.
 
 Invariant: a retry uses only reads that began after its WATCH arrived. It could have made any of them itself, so its
 EXEC misses no write, and fails only if the key has been written since that arrival.
@@ -20,8 +21,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from math import inf
 from typing import Final, TypeGuard
@@ -32,7 +33,10 @@ from zkv.runtime.clock import now_ms, now_s
 TURN_S: Final = 0.1
 """The longest turn. Its client may be slow, or may never send an EXEC."""
 MAX_WAIT_S: Final = 0.4
-"""The longest wait of one command. It must be well below one second, which is a common timeout of clients."""
+"""The usual limit of a wait. It must be well below one second, which is a common timeout of clients."""
+OVERDUE_PER_S: Final = 800
+CROWDED_WAIT_S: Final = 2.0
+"""More overdue commands per second would saturate the gateway. To prevent that, a command may wait up to this long."""
 SPACING_S: Final = 0.02
 """An overdue EXEC waits this long for each one that waits. The first ones thus return soon, and refill the queue."""
 CONTENDED_MS: Final = 5000.0
@@ -61,7 +65,7 @@ class WatchRetries:
         self._contended: OrderedDict[StoredKey, _Contention] = OrderedDict()
         """In the order of their last failures."""
         self._queues = KeyQueues(now_ms)
-        self._delayed_execs = 0
+        self._waiting_commands = self._delayed_execs = 0
 
     def record_failure(self, key: StoredKey) -> None:
         """Record that an EXEC has failed because this watched key has changed."""
@@ -79,8 +83,8 @@ class WatchRetries:
         ticket.wake = granted.set
         try:
             if not ticket.try_take((), keys):
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(MAX_WAIT_S):
+                with suppress(TimeoutError), self._waiting() as limit_s:
+                    async with asyncio.timeout(limit_s):
                         await granted.wait()
         finally:
             if ticket.has_turn:
@@ -112,12 +116,23 @@ class WatchRetries:
             return
         self._delayed_execs += 1
         try:
-            await asyncio.sleep(min(self._delayed_execs * SPACING_S, MAX_WAIT_S))
+            with self._waiting() as limit_s:
+                await asyncio.sleep(min(self._delayed_execs * SPACING_S, limit_s))
         finally:
             self._delayed_execs -= 1
         for key, latest in self._latest_reads(watched).items():
             if key in ticket.writes and latest.version != watched[key].version:
                 raise WatchedKeyChanged(changed=key)
+
+    @contextmanager
+    def _waiting(self) -> Iterator[float]:
+        """Count a command as waiting, and yield the longest time for which it may wait."""
+        limit_s = max(MAX_WAIT_S, min(self._waiting_commands / OVERDUE_PER_S, CROWDED_WAIT_S))
+        self._waiting_commands += 1
+        try:
+            yield limit_s
+        finally:
+            self._waiting_commands -= 1
 
     def _latest_reads(self, keys: Iterable[StoredKey], after_s: float = -inf) -> dict[StoredKey, WatchedKey]:
         known = filter(None, map(self._contended.get, keys))

@@ -1,6 +1,7 @@
 """The retries of EXECs that fail on the same watched keys take turns, within bounds of time and memory."""
 
 import asyncio
+from contextlib import ExitStack
 from itertools import count
 
 import pytest
@@ -91,6 +92,14 @@ def test_failures_are_forgotten_beyond_the_limits_of_keys_and_time(retries, monk
 
 def test_watch_and_exec_together_wait_less_than_a_common_timeout_of_clients():
     assert 2 * watch_retries.MAX_WAIT_S < 1
+
+
+def test_waits_are_longer_only_while_hundreds_of_commands_wait():
+    retries = WatchRetries()
+    for _ in range(2):
+        with ExitStack() as stack:
+            limits_s = [stack.enter_context(retries._waiting()) for _ in range(5000)]
+        assert [limits_s[ahead] for ahead in (0, 320, 800, 4999)] == [0.4, 0.4, 1, 2]
 
 
 @pytest.fixture
