@@ -166,7 +166,8 @@ class _RowTexts:
 def _unescaped_rows(texts: Iterator[str], dialect: Dialect) -> Iterator[list[str]]:
     """Yield the cells of each row. A backslash also makes a delimiter or a line break part of a cell."""
     delimiter = re.escape(dialect.delimiter)
-    character = rf"[^\\\r\n{delimiter}]++|\r(?=\\\n)"  # of CR LF, MySQL escapes only the LF
+    # Before Python 3.11.5, a lookahead within a possessive repeat can consume a character (CPython issue 100061).
+    character = rf"[^\\\r\n{delimiter}]++|\r\\\n"  # of CR LF, MySQL escapes only the LF
     cell = re.compile(rf"{' *' * dialect.skips_spaces}((?:{character}|\\.)*+)({delimiter})?", re.DOTALL)
     endings: set[bool] = set()
     for text in texts:
