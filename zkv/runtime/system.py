@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """A monotonic clock that keeps counting while the machine is suspended. On macOS, CLOCK_MONOTONIC does that."""
@@ -98,6 +98,15 @@ def read_cached(fd: int, length: int, offset: int) -> bytes:
 def path_of_descriptor(fd: int) -> str:
     """Return a short path that leads to an open file or directory. Valid only if `has_proc`."""
     return f"/proc/self/fd/{fd}"
+
+
+def anonymous_file() -> IO[bytes]:
+    """Return a file without a name. On Linux, it needs no writable directory, which a container may lack."""
+    if hasattr(os, "memfd_create"):
+        return open(os.memfd_create("zkv"), "rb")
+    import tempfile
+
+    return tempfile.TemporaryFile()
 
 
 @contextmanager

@@ -17,12 +17,12 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import count
 from subprocess import DEVNULL, PIPE, Popen
-from tempfile import TemporaryFile
-from typing import IO, Final
+from typing import Final
 
 from zkv.client.recipes.queues import Job
 from zkv.client.recipes.queues.delegation import PortableJob
 from zkv.errors import LaunchError
+from zkv.runtime.system import anonymous_file
 from zkv.worker.failures import STACK_SIGNAL, crash_cause, describe_exit, stack_of_dump, time_limit_cause
 from zkv.worker.messages import Finished, Loaded, Overdue, Run, encode, receive
 from zkv.worker.options import WorkerOptions
@@ -118,7 +118,7 @@ class Child:
 
     async def _live(self) -> None:
         try:
-            with _anonymous_file() as stack_file:
+            with anonymous_file() as stack_file:
                 status = await self._run_process(stack_file.fileno())
                 self._report_death(status, os.pread(stack_file.fileno(), DUMP_BYTES, 0).decode(errors="replace"))
             problem = f"its process {describe_exit(status)}"
@@ -181,10 +181,3 @@ class Child:
                 elif not self._has_timed_out:
                     cause = crash_cause(status, stack)
             running.outcome.set_result(Finished(number, cause) if cause else None)
-
-
-def _anonymous_file() -> IO[bytes]:
-    """Return a file without a name. On Linux, it needs no writable directory, which a container may lack."""
-    if hasattr(os, "memfd_create"):
-        return open(os.memfd_create("stack"), "rb")
-    return TemporaryFile()
