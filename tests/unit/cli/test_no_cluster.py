@@ -25,7 +25,7 @@ NEED_NO_CLUSTER = (
     "admin recover",
     "admin secret",
 )
-WAIT_FOR_A_CLUSTER = ("node", "web", "gateway", "admin backup")
+WAIT_FOR_A_CLUSTER = ("node", "web", "gateway", "worker", "admin backup")
 ARGUMENTS = {
     "cas": "a 1 --version 1",
     "touch": "a --ttl 1",
