@@ -35,7 +35,8 @@ def extract(commit, directory, paths=("zkv",)):
     """Write the release's `zkv` package, or the given paths, into the directory, and return the directory."""
     archive = git("archive", commit, *paths)
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        tar.extractall(directory, filter="data")
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
+        tar.extractall(directory)
     return Path(directory)
 
 
