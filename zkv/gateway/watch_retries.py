@@ -34,7 +34,7 @@ TURN_S: Final = 0.1
 """The longest turn. Its client may be slow, or may never send an EXEC."""
 MAX_WAIT_S: Final = 0.4
 """The usual limit of a wait. It must be well below one second, which is a common timeout of clients."""
-OVERDUE_PER_S: Final = 800
+OVERDUE_PER_S: Final = 500
 CROWDED_WAIT_S: Final = 2.0
 """More overdue commands per second would saturate the gateway. To prevent that, a command may wait up to this long."""
 SPACING_S: Final = 0.02

@@ -99,7 +99,7 @@ def test_waits_are_longer_only_while_hundreds_of_commands_wait():
     for _ in range(2):
         with ExitStack() as stack:
             limits_s = [stack.enter_context(retries._waiting()) for _ in range(5000)]
-        assert [limits_s[ahead] for ahead in (0, 320, 800, 4999)] == [0.4, 0.4, 1, 2]
+        assert [limits_s[ahead] for ahead in (0, 200, 500, 4999)] == [0.4, 0.4, 1, 2]
 
 
 @pytest.fixture
