@@ -20,7 +20,9 @@ from zkv.sim.mutations.patch import Patch
 @gateway_mutation
 def exec_ignores_watched_keys(patch: Patch) -> None:
     """An EXEC commits although a watched key has been written."""
-    execute: Any = patch.set(Database, "execute_atomically", lambda self, plans, watched=None, *rest: execute(self, plans, {}, *rest))
+    execute: Any = patch.set(
+        Database, "execute_atomically", lambda self, plans, watched=None, *rest: execute(self, plans, {}, *rest)
+    )
 
 
 @gateway_mutation
