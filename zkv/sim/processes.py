@@ -40,6 +40,8 @@ from zkv.sim.network import Network, VirtualClock
 MANAGER_PID: Final = "manager"
 WALL_MS: Final = 1_797_500_000_000
 """The wall clock at the start of a run, in milliseconds since 1970."""
+LONG_TTL_MS: Final = 4 * 10**9
+"""A TTL that outlasts a run. After a full stop, cluster time follows the wall clock, which may be days ahead."""
 MAX_EPOCHS: Final = 1000
 """An upper bound of the number of epochs in a run."""
 MAX_LOST_APPENDS: Final = 30

@@ -17,12 +17,10 @@ from zkv.core.node.storage.ledger import recount
 from zkv.core.protocol import wire
 from zkv.core.quotas import NO_POLICY, Policy
 from zkv.core.shardmap import shard_of
-from zkv.sim.processes import ClientProcess
+from zkv.sim.processes import LONG_TTL_MS, ClientProcess
 from zkv.sim.quotas.cluster import QuotaCluster
 
 TRIALS: Final = "namespaces filled after healing"
-LONG_TTL_MS: Final = 3_600_000
-"""A TTL that outlasts the run, and lets the policy `ttl` evict a key."""
 CALL_MS: Final = 3900.0
 SETTLE_MS: Final = 6000.0
 """The time limit for a policy to be confirmed, for a cache to shrink, and for the status to show the totals."""
@@ -157,7 +155,7 @@ class QuotaTrial:
         values = [f"q{next(self._numbers)}".ljust(length, ".") if length else None for _ in keys]
         pairs = zip(keys, values, strict=True)
         recorded = [sim.history.begin(self._client.pid, kind, key, value, sim.clock.now_ms) for key, value in pairs]
-        ttls = [LONG_TTL_MS] * len(keys) if length else None
+        ttls = [LONG_TTL_MS] * len(keys) if length else None  # lets the policy `ttl` evict the keys
         call = self._client.submit(op, list(keys), values if length else None, CALL_MS, (recorded, None), ttls=ttls)
         return list(self._completed(call).columns()[2])
 

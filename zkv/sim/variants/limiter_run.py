@@ -11,14 +11,12 @@ from typing import Final
 
 from zkv.checkers.linearizability import COUNTER, EXPIRING_COUNTER
 from zkv.core import operations
-from zkv.sim.processes import ClientProcess, op_counter
+from zkv.sim.processes import LONG_TTL_MS, ClientProcess, op_counter
 from zkv.sim.run import Part
 from zkv.sim.workload import COUNT, EXPIRE, EXPIRING_WRITES, READS
 
 OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.INCR_INTEGER, *operations.KEEPING_TTL)
 _INCREMENTS: Final = OPS[:2]
-LONG_TTL_MS: Final = 4 * 10**9
-"""After a full stop, cluster time follows the wall clock, which each simulated restore sets forward by over a day."""
 
 
 class LimiterPart(Part):

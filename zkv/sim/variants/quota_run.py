@@ -26,12 +26,12 @@ from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.checks.one_shard import ShardChecker
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.faults.overrides import large_shards
-from zkv.sim.processes import ClientProcess
+from zkv.sim.processes import LONG_TTL_MS, ClientProcess
 from zkv.sim.quotas import needs, step_checks
 from zkv.sim.quotas.cluster import SPREAD, QuotaCluster
 from zkv.sim.quotas.keeping_trial import KeepingTrial
 from zkv.sim.quotas.move_trial import MoveTrial
-from zkv.sim.quotas.trial import LONG_TTL_MS, TRIALS
+from zkv.sim.quotas.trial import TRIALS
 from zkv.sim.run import Part, SimRun
 from zkv.sim.variants.transaction_run import ClientPart
 
