@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from tests.process.support import WAIT_S
 from zkv import TimedOut
+from zkv.client.polling.interests import Item
 from zkv.core.shardmap import shard_of
 
 SHARDS = 8
@@ -307,7 +308,7 @@ class DequePopThatWaits(DequePop):
 
         if self.is_blocking:
             with self.points.skipped():  # like the main connection, that for waits is opened before the procedure
-                await kv.wait_for_change(self.key, timeout_s=0.005)
+                kv._run(kv._wait_for([Item(self.key)], 0.005))  # a public call may spend that time on its first read
         kv._wait_for = fill_and_wait  # the items arrive after the pop has found none
         try:
             self.popped = [await kv.deque(self.key).popleft(timeout_s=None)]
