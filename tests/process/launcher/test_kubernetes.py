@@ -155,8 +155,9 @@ class Kubelet:
         fields = {"status.podIP": self.network.address_of(pod), "metadata.name": pod, "spec.nodeName": f"vm{pod[-1]}"}
         variables = dict(self.settings) if "envFrom" in _container(pod) else {}
         for variable in _container(pod).get("env", ()):
-            source = variable["valueFrom"]
-            if "configMapKeyRef" in source:
+            if (source := variable.get("valueFrom")) is None:
+                variables[variable["name"]] = variable["value"]
+            elif "configMapKeyRef" in source:
                 variables[variable["name"]] = SETTINGS[source["configMapKeyRef"]["key"]]
             else:
                 variables[variable["name"]] = fields.get(source["fieldRef"]["fieldPath"], "")
