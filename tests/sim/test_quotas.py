@@ -96,8 +96,10 @@ def test_rule_60_only_accepted_writes_evict(name, eviction):
 @pytest.mark.parametrize("name", ["shop", "{shop}"])
 def test_rule_60_moves_exceed_a_quota_by_at_most_a_quarter(name):
     sim = Cluster()
-    MoveTrial(sim, sim.wait, name).check_moves()
+    trial = MoveTrial(sim, sim.wait, name)
+    trial.check_moves()
     assert sim.counters[MOVES] > 1
+    assert trial.sizes().keys() <= sim.history.operations.keys(), "a dump would read keys that nobody has written"
 
 
 def test_rule_60_value_counts_alike_in_memory_and_on_disk():

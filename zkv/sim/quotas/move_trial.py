@@ -41,6 +41,8 @@ class MoveTrial(QuotaTrial):
         self._sim.counters[MOVES] += 1 + sum(self._is_admitted(operations.ATOMIC, key) for key in others)
         if sum(self.sizes().values()) > MOST_BYTES:
             raise Violation("quota-exceeded", f"moves were admitted, so that {self._describe(self.sizes())}")
+        # The history has no writes of the targets, so a later dump must not find them.
+        self._completed(self._client.submit(operations.DELETE, [first, *others], None, CALL_MS, ([], None)))
         self._set_policy(NO_POLICY)
         self._client.kill()
 
