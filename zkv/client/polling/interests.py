@@ -88,7 +88,8 @@ def wait_for(
 ) -> Procedure[list[WakeUp | None]]:
     """Wait until some of the interests have a wake-up, and return that or None for each.
 
-    All are None after `wait_s`, but at most `LONGEST_WAIT_S`, or when the alarm is set.
+    All are None after `wait_s`, but at most `LONGEST_WAIT_S`, or when the alarm is set. Beside a wake-up, None says
+    nothing about an interest, because its node may not have answered yet.
     """
     wait_s = min(wait_s, LONGEST_WAIT_S)
     shard_map: ShardMap = yield FetchMap(None)

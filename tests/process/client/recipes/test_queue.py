@@ -13,6 +13,7 @@ import pytest
 
 from tests.process.support import STEADY, WAIT_S, environment, eventually
 from zkv import AsyncClient, LocalCluster, LockLost, OutOfMemory, UsageError
+from zkv.client.polling.interests import WakeUp
 from zkv.client.recipes.queues import wait_for_any
 from zkv.client.recipes.queues.layout import QueueKeys, new_rows
 
@@ -142,6 +143,17 @@ def test_backoff_doubles_up_to_its_limit_and_survives_pickling(kv):
     assert (jobs.take(0), jobs.counts()["delayed"]) == (None, 1)
     with pytest.raises(UsageError):
         kv.queue("jobs", backoff_s=-1)
+
+
+def test_wait_for_any_reads_the_other_queues_after_a_wake_up_in_doubt_at_its_timeout(kv, monkeypatch):
+    def lose_first_poll(*_):
+        yield from ()
+        return [WakeUp(is_known=False), None]
+
+    empty, filled = kv.queue("in doubt"), kv.queue("unanswered")
+    filled.put("job")
+    monkeypatch.setattr("zkv.client.recipes.queues.waiting.wait_for", lose_first_poll)
+    assert wait_for_any([empty, filled], 0) == [filled]
 
 
 def test_wait_for_any_reports_only_jobs_that_are_still_ready(kv):

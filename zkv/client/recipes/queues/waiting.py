@@ -32,11 +32,8 @@ def _wait_steps(
         for queue in queues:
             is_polling |= yield from queue._legacy.prepare_wait()
             end_s = min(end_s, queue._legacy.wake_up_s)
-        ready = []
         if is_polling:
-            for queue in queues:
-                if (yield from queue._count_steps())["ready"]:
-                    ready.append(queue)  # noqa: PERF401 - a comprehension cannot yield
+            ready = yield from _find_ready(queues)
             if not ready:
                 yield Pause(max(0, min(RETRY_S, until_s - now_s())))
         else:
@@ -55,4 +52,16 @@ def _await_ready(
     for queue, wake_up in zip(queues, wake_ups, strict=True):
         if wake_up is not None and (wake_up.is_known or (yield from queue._count_steps())["ready"]):
             ready.append(queue)
+    if not ready and any(wake_ups) and now_s() >= until_s:
+        # A wake-up ends the wait before the other queues' nodes have answered, and there is no time for another wait.
+        return (yield from _find_ready(queues))
+    return ready
+
+
+def _find_ready(queues: Sequence[WorkQueue]) -> Generator[Step, Any, list[WorkQueue]]:
+    """Read each queue, and return those that have a ready job."""
+    ready = []
+    for queue in queues:
+        if (yield from queue._count_steps())["ready"]:
+            ready.append(queue)  # noqa: PERF401 - a comprehension cannot yield
     return ready
