@@ -196,10 +196,11 @@ class QuotaChecker:
             return
         held = {core.name: _held_bytes(core, name) for core in primaries}
         if sum(held.values()) <= table.quotas[name]:
-            granted = (manager.state.allocator._primaries[boot].held_bytes(name) for boot in boots)
+            granted = [manager.state.allocator._primaries[boot].held_bytes(name) for boot in boots]
             used = (_own_and_reserved_bytes(core, name) for core in primaries)
-            if self._has_exempt_write and sum(map(max, granted, held.values(), used)) > table.quotas[name]:
-                return
+            taken_bytes = sum(map(max, granted, held.values(), used))
+            if self._has_exempt_write and taken_bytes > min(sum(granted), table.quotas[name]):
+                return  # the manager has not heard of the write yet, or has given its room to another primary
             self._divided[name] = period
             sim.counters[SUMS_CHECKED] += len(primaries) > 1
         elif self._divided.get(name) == period:
