@@ -30,8 +30,8 @@ RETRY_S: Final = 0.03
 TIMEOUTS_S: Final = (0.15, 1.5, 3.0)
 ACKS_AFTER_HEALING: Final = 3
 RECEIPT_KEYS: Final = 6
-IDS_IN_MESSAGE: Final = 20
-"""The message of a stored cause is cut off if it is much longer."""
+IDS_IN_MESSAGE: Final = 11
+"""So many ids fit into the first 256 bytes of a cause. A node that is short of room stores no more than those."""
 POISON_INTERVAL: Final = 13
 """One entry in so many fails in every attempt, if its group limits the attempts."""
 
@@ -173,7 +173,7 @@ class Actors:
         """Release jobs as a `with` block does after an exception, whose message has their ids."""
         for start in range(0, len(jobs), IDS_IN_MESSAGE):
             part = jobs[start : start + IDS_IN_MESSAGE]
-            error = GaveUp(" ".join([self._actions.padding, *(job.id for job in part)]))
+            error = GaveUp(" ".join([*(job.id for job in part), self._actions.padding]))
             yield from group._release_steps(part, group._backoff_ms, error=error)
 
     def handle(self, owner: Owner, name: GroupName, jobs: Sequence[Job]) -> Procedure[None]:
