@@ -12,13 +12,14 @@ A stale copy that comes back into the store must also have exactly the entries w
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import Any
 
 from zkv.checkers.violations import Violation
 from zkv.core.node.entries import StoredEntry, is_tombstone, unpack_entry, version_of
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
-from zkv.core.shardmap import Shard
+from zkv.core.shardmap import ShardMap
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.in_step import CheckedNode
 from zkv.sim.processes import NodeProcess
@@ -88,9 +89,11 @@ class CopyChecker:
 
     def _objection(self, core: Node, shard: int, position: int, has: Mapping[int, int]) -> str | None:
         """Return why a node may not have discarded its copy at `position`, or None if it may."""
-        # A step can install several maps, and the first that does without the node decides.
-        installed = core.step_maps[1:] if isinstance(core, CheckedNode) else ()
-        map = next((map for map in installed if not _names(map.shards[shard], core.boot)), core.map)
+        # A step can install several maps, and the first that removes the node decides. A copy that was stale already is
+        # discarded in the tick, which follows the last map.
+        changes = pairwise(core.step_maps if isinstance(core, CheckedNode) else ())
+        removals = (new for old, new in changes if _names(old, shard, core.boot) and not _names(new, shard, core.boot))
+        map = next(removals, core.map)
         if not core.map.shards:
             return "to join another cluster"
         entry = map.shards[shard]
@@ -119,8 +122,8 @@ class CopyChecker:
                 raise Violation("discarded-copy", f"{process.pid} loaded another value than that of {write}")
 
 
-def _names(entry: Shard, boot: int) -> bool:
-    return boot in entry.replicas or boot in entry.learners
+def _names(map: ShardMap, shard: int, boot: int) -> bool:
+    return bool(map.shards) and boot in (*map.shards[shard].replicas, *map.shards[shard].learners)
 
 
 def _versions(table: Mapping[Any, StoredEntry]) -> dict[Any, int]:
