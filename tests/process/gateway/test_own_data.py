@@ -62,9 +62,10 @@ def test_a_message_may_be_as_large_as_a_value(cluster, namespace, ask, database)
         ask("select", database)
         for message in (bytes(2_500_000), bytes(16 * MIB)):
             assert ask("publish", channel, message) == 0
+            first = subscriber.read()  # a node keeps two of the largest messages for only a second
             result = [("multi",), ("set", "result", message), ("publish", channel, message), ("exec",)]  # as Celery's
             assert ask.pipeline(result)[-1] == [OK, 0]
-            is_delivered = [subscriber.read(), subscriber.read()] == [[b"message", channel, message]] * 2
+            is_delivered = [first, subscriber.read()] == [[b"message", channel, message]] * 2
             assert is_delivered
         assert error_of(ask("publish", channel, bytes(17 * MIB)))
 
