@@ -10,7 +10,7 @@ import pytest
 
 from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, eventually, run, succeed
 from tests.support.processes import free_ports
-from zkv import Client
+from zkv import Client, LocalCluster
 
 NAMES = "a", "b", "c"
 TIMINGS = STEADY | {"suspect_ms": 1000}
@@ -122,3 +122,26 @@ def test_all_data_on_the_surviving_disk_comes_back(servers, order, survivor):
         assert dict(kv.hash("hash").items()) == dict.fromkeys(rounds, 1)
         assert [job.value for job in iter(lambda: kv.queue("jobs").take(timeout_s=0), None)] == rounds
         assert (kv.get("session"), kv.ttl("session") > 0) == (survivor, True)
+
+
+@pytest.mark.slow
+def test_full_node_without_wal_keeps_the_last_copy_of_a_shard(tmp_path):
+    layout = tmp_path / "map.json"
+    layout.write_text(
+        json.dumps({"nodes": ["server1", "server2"], "shards": {"0": ["server2", "server1"], "1": ["server1"]}})
+    )
+    value, keys = bytes(50_000), [f"key{number}" for number in range(200)]
+    options = {"shard_map": layout, "memory_limit": "1MiB", "suspect_ms": 1000, "dead_ms": 3000}
+    with LocalCluster(**options) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        shared = [key for key in keys if kv.locate(key) == "server2"][:10]
+        own = [key for key in keys if kv.locate(key) == "server1"]
+        kv.mput(dict.fromkeys(shared, value))
+        cluster.pause("server1")
+        kv.put(shared[0], value)  # returns when server1 is out of sync
+        cluster.kill("server2")
+        cluster.resume("server1")
+        for key in own[:15]:  # together with the stale copy, these exceed the limit
+            kv.put(key, value)
+        eventually(lambda: "adopt" in run("admin", "status", "--manager", cluster.manager).stdout, "a copy is offered")
+        succeed("admin", "adopt-shards", "--all-lost", "--yes", "--manager", cluster.manager)
+        assert kv.mget(shared) == [value] * len(shared)
