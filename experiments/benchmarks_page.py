@@ -37,6 +37,7 @@ USED: Final = (
     "memory",
     "items",
     "many_keys",
+    "lifecycle",
     "collections",
     "large_shard",
     "backup_delay",
@@ -328,7 +329,7 @@ def bulk_cells(line: Line, step: str) -> dict[str, str]:
 
 def many_keys() -> str:
     blocks = []
-    for line in recorded("many_keys"):
+    for line in (*recorded("many_keys"), *recorded("lifecycle")):
         where = " in one shard" if line["one_shard"] else ""
         blocks.append(
             f"With {line['size']:,} entries{where}, beside a client that makes {line['per_s']:,} calls a second:"

@@ -274,7 +274,9 @@ def main(
     groups, plan = parts[part]
     found = run(groups, plan, sides * rounds, "{many}" if one_shard else "many")
     setup: dict[str, Any] = {"part": part, "size": size, "one_shard": one_shard}
-    record("many_keys", key=list(setup), **setup, per_s=plan.load.per_s, steps=found)
+    # `make bench` empties many_keys.jsonl, and the lifecycle takes too long to be part of it.
+    name = "lifecycle" if part == "lifecycle" else "many_keys"
+    record(name, key=list(setup), **setup, per_s=plan.load.per_s, steps=found)
     errors = [(step, error) for step in found for error in found[step]["zkv"]["errors"]]
     sys.exit(int(any(error == WRONG or step != "restart" for step, error in errors)))
 

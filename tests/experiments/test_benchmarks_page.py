@@ -44,7 +44,8 @@ def test_section_on_many_keys_shows_each_part_and_guards_its_percentiles(monkeyp
     steps = {"idle": {"zkv": ours | {"p99_ms": 2}}, "flush": {"zkv": ours, "Redis": {"cpu_s": 0.5}}}
     line = {"size": 1000, "one_shard": False, "per_s": 2, "steps": steps}
     rows = {"cost": "3.0|6.0|–", "latency": "4.0|2.0", "lifecycle": "3.0|500|7"}
-    monkeypatch.setattr(benchmarks_page, "recorded", lambda _: [line | {"part": part} for part in rows])
+    files = {"many_keys": ["cost", "latency"], "lifecycle": ["lifecycle"]}
+    monkeypatch.setattr(benchmarks_page, "recorded", lambda name: [line | {"part": part} for part in files[name]])
     assert re.findall(r"`FLUSHDB`\|2\.0\|(.*)\|", benchmarks_page.many_keys()) == list(rows.values())
     ours["run_s"] = 9.9
     with pytest.raises(RunTooShort):
@@ -74,8 +75,8 @@ def test_every_figure_under_speed_in_the_readme_is_in_the_section_that_it_links_
         assert figures <= sections[anchor], claim
 
 
-def test_every_results_file_is_written_by_make_bench_or_make_soak() -> None:
-    assert {file.stem for file in RESULTS.glob("*.jsonl")} == {*bench.EXPERIMENTS, "campaign", "prove"}
+def test_every_results_file_is_written_by_make_bench_or_by_a_long_run() -> None:
+    assert {file.stem for file in RESULTS.glob("*.jsonl")} == {*bench.EXPERIMENTS, "campaign", "prove", "lifecycle"}
 
 
 def test_every_step_names_an_existing_script() -> None:
