@@ -14,7 +14,7 @@ To make a release:
 4. Upload `dist/*` with twine, and tag the commit. Before the first upload, check that the name is free on PyPI, set
    `project_urls` in `setup.cfg`, and change the README's install command.
 5. Run `python -m tests.compat.write_fixtures COMMIT`, add the commit to `RELEASES` and `UPGRADABLE` in
-   `tests/compat/releases.py`, empty `CORRECTIONS` in `tests/compat/test_manual_of_release.py`, and commit.
+   `tests/compat/releases.py`, and commit.
 """
 
 from __future__ import annotations

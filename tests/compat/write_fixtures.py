@@ -186,6 +186,45 @@ def write_tenants(target, scratch):
     set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
 
 
+def write_outage(target, scratch):
+    """Write what 0.5 added: a run directory with stale copies and missing nodes, and files with `outage_data`."""
+    from tests.compat import outage_data
+    from zkv import LocalCluster
+
+    run_dir = scratch / "outage"
+    target.mkdir()
+    with LocalCluster(3, 2, shards=4, run_dir=run_dir, data_dir=run_dir / "data") as cluster:
+        flags = "--manager", cluster.manager
+
+        def await_status(holds):
+            deadline_s = time.monotonic() + 3 * WAIT_S
+            while not holds(status := cli_json("admin", "status", *flags)[0]):
+                assert time.monotonic() < deadline_s, status
+                time.sleep(1)
+            return status
+
+        def kill(name):
+            cluster.kill(name)
+            await_status(lambda status: (name, "dead") in [(node["name"], node["state"]) for node in status["nodes"]])
+
+        with cluster.client(timeout_s=WAIT_S) as kv:
+            outage_data.store(kv)
+            cli("admin", "dump", target / "dump.zkv", *flags)
+            cli("client", "export", target / "export.jsonl", *flags)
+            with chdir(target):
+                cli("admin", "backup", "--backup-dir=backups", "--name=host1:/srv/backups", *flags)
+            kill("server3")  # after a minute it leaves the map, and only the list of missing nodes has it
+            await_status(lambda status: len(status["nodes"]) == 2 and status["health"] == "healthy")
+            kill("server1")
+            kv.put("newer", 1)
+        kill("server2")
+        cli("launch", "restart", "server1", "--run-dir", run_dir)
+        status = await_status(lambda status: "stale_copies" in status)
+    write_json(target / "facts.json", {name: status[name] for name in ("missing_nodes", "stale_copies")})
+    copy_run_directory(run_dir, target)
+    set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
+
+
 def copy_run_directory(run_dir, target):
     shutil.copytree(run_dir / "data", target / "run" / "data")
     shutil.copy(run_dir / "lock", target / "run")
@@ -235,7 +274,7 @@ def check_anonymous(target, scratch):
 
 
 def write_all(target):
-    from zkv import LocalCluster
+    from zkv import LocalCluster, __version__
 
     with tempfile.TemporaryDirectory() as scratch:
         write_cluster(target, Path(scratch))
@@ -243,6 +282,8 @@ def write_all(target):
             write_users(target / "users", Path(scratch))
         if hasattr(LocalCluster, "set_namespace"):
             write_tenants(target / "tenants", Path(scratch))
+        if tuple(map(int, __version__.split(".")[:2])) >= (0, 5):
+            write_outage(target / "outage", Path(scratch))
     if (target / "run").exists():  # these features are as old as data directories
         write_etcd(target)
         write_places(target)
