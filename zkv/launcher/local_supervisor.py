@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.datadir import open_data_dir, spec_files
 from zkv.launcher.files.disk_writer import Content
+from zkv.launcher.files.last_start import record_of_start
 from zkv.launcher.files.logfile import last_line, logger
 from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, Process, python_command
@@ -73,7 +75,14 @@ class LocalSupervisor(Supervisor):
     def _durable_files(self) -> dict[Path, Content]:
         if self._is_resuming and not self._has_run:  # do not store the options of a start that fails
             return {}
-        return spec_files(self.spec, self._members, formed=self._has_run, resizing=self._is_resizing)
+        files = spec_files(self.spec, self._members, formed=self._has_run, resizing=self._is_resizing)
+        if self._has_run and self.run_dir.lock.is_held and not self.spec.ephemeral:
+            files[self.run_dir.last_start_file] = self._start_record
+        return files
+
+    @cached_property
+    def _start_record(self) -> Content:
+        return record_of_start(self.spec, self.run_dir)
 
     def stop(self, reason: str, *, announce: bool = True) -> None:
         self._fail_restart_requests("the cluster is being stopped")

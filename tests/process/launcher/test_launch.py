@@ -159,6 +159,7 @@ def test_detached_cluster_from_start_to_stop(tmp_path: Path) -> None:
     assert gone(launcher)
     assert sorted(path.name for path in (tmp_path / "run").iterdir()) == [
         "data",
+        "last-start.json",
         "launcher.log",
         "lock",
         "manager.log",

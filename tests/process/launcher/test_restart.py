@@ -139,12 +139,6 @@ def test_start_on_unversioned_plan_recovers_shard_map_from_manager_state(tmp_pat
     assert (data / "shard-map.json").read_text() == file.read_text()
 
 
-def test_start_names_data_dir_of_last_start_if_it_is_not_given(launch, tmp_path):
-    launch("a", "start", "--nodes=1", "--shards=4", f"--data-dir={tmp_path / 'elsewhere'}")
-    launch("a", "stop")
-    assert f"--data-dir {tmp_path / 'elsewhere'}" in launch("a", "start", "--nodes=1", "--shards=4").stdout
-
-
 def test_start_without_usable_data_is_refused_and_changes_nothing(tmp_path):
     data = tmp_path / "top/data"
     stored_cluster(data)

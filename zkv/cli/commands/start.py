@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -31,14 +29,12 @@ from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
 from zkv.launcher.spec import HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
-from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.logs.options import LogOptions
 from zkv.text.render import counted
 
 if TYPE_CHECKING:
+    from zkv.launcher.files.last_start import LastStart
     from zkv.launcher.files.spec_builder import BuiltSpec
-
-_LAST_START: Final = "last-start.json"
 
 BRIEF: Final = """\
 Start a cluster: a manager and N storage nodes. The next start resumes it
@@ -216,8 +212,8 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     envvar="ZKV_DATA_DIR",
     show_envvar=True,
     help=(
-        "Directory for persistent data.  [default: data in the run directory; over ssh, ~/.zkv/clusters on each "
-        "host; on Slurm, none]"
+        "Directory for persistent data.  [default: as at the last start, or data in the run directory; over ssh, "
+        "~/.zkv/clusters on each host; on Slurm, none]"
     ),
 )
 @click.option(
@@ -250,7 +246,12 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     show_envvar=True,
     help="Start the nodes without direct connections, which speed up small calls. Not kept for the next start.",
 )
-@click.option("--fresh", is_flag=True, help="Delete the data of an earlier cluster and start empty.")
+@click.option(
+    "--fresh",
+    is_flag=True,
+    help="Delete the data of an earlier cluster and start empty. On this machine, the --data-dir of the last start "
+    "is neither used nor deleted unless you give it again.",
+)
 @click.option("--restore", is_flag=True, help="Start from a copy or backup of a run or data directory.")
 @click.option("--web/--no-web", default=None, help="Also start zkv-web, which serves a live page and metrics.")
 @click.option("--allow-changes", is_flag=True, help="Like --web, and allow the page to edit keys.")
@@ -325,6 +326,7 @@ def start(
     **settings: Any,
 ) -> None:
     """Start a manager and N storage nodes."""
+    from zkv.launcher.files.last_start import LastStart, data_dir_to_resume, read_last_start
     from zkv.launcher.files.spec_builder import build_spec
 
     for line in describe_unknown_variables():
@@ -342,22 +344,24 @@ def start(
         if is_on and is_off:
             raise click.UsageError(f"--no-{name} conflicts with another option: remove one of them")
     default_port = DEFAULT_PORT
-    # `data_dir` keeps its ~, which with --on means the home directory on each of the other machines.
-    local_dir = str(Path(os.path.expanduser(data_dir or resolve_run_dir(run_dir).path / "data")).absolute())
-    kept = None if durability == "none" else local_dir
+    directory = resolve_run_dir(run_dir)
     check_options(settings)
     remote = None
-    running_on = resolve_run_dir(run_dir).read().get("on") or ""
+    running_on = directory.read().get("on") or ""
     if running_on.startswith("ssh:") and not (settings["on"] or "").startswith("ssh:"):
-        raise CommandFailure(
-            f"the cluster in {resolve_run_dir(run_dir)} still runs --on {running_on}: use another --run-dir", 2
-        )
+        raise CommandFailure(f"the cluster in {directory} still runs --on {running_on}: use another --run-dir", 2)
+    last = LastStart() if data_dir or settings["on"] else read_last_start(directory)
+    # `data_dir` keeps its ~, which with --on means the home directory on each of the other machines.
+    local_dir = str(Path(os.path.expanduser(data_dir or directory.data)).absolute())
+    kept = None if durability == "none" else local_dir
+    if kept and not data_dir and not fresh:  # outside the run directory, --fresh deletes only what --data-dir names
+        kept = data_dir_to_resume(last, directory, restore=restore)
     if on := settings["on"]:
         if secure is False or shard_map or manager_restart is False or respawn is False:
             raise click.UsageError(
                 "--no-secure, --shard-map, --no-respawn and --no-manager-restart cannot be used with --on"
             )
-        kept = str(resolve_run_dir(run_dir).path / ("ssh" if on.startswith("ssh:") else "slurm"))
+        kept = str(directory.path / ("ssh" if on.startswith("ssh:") else "slurm"))
         given_durability = durability if was_given(context, "durability") else None
         remote, size, fresh = _resolve_remote(settings, kept, data_dir, given_durability, fresh=fresh)
         nodes, secure, respawn = size if nodes is None else nodes, True, True
@@ -391,21 +395,23 @@ def start(
     )
     built = build_spec(
         options,
-        run_dir=str(resolve_run_dir(run_dir).path),
+        run_dir=str(directory.path),
         data_dir=kept,
         default_port=default_port,
         unused_data_dir=local_dir,
+        last_security=last.security(),
         remote=remote,
         memory_settings=partial(memory_limit_for, settings["mem"]) if settings["mem"] else None,
         no_direct=no_direct,
     )
     spec = built.spec
     notes = [f"Warning: {text}." for text in ineffective_options(options, spec, has_data_dir=bool(data_dir))]
-    notes += _inheritance_notes(built, options)
+    if spec.data_dir == last.data_dir:
+        built.kept.insert(0, f"--data-dir {shlex.quote(last.data_dir)}")
+    notes += _inheritance_notes(built, options) + _last_start_notes(last, spec)
 
     def ready(status: dict[str, Any]) -> None:
-        lines = notes + _note_data_dir(spec, was_chosen=bool(data_dir or fresh or was_given(context, "durability")))
-        _print_ready(spec, status, lines, detached=detach, has_old_data=built.previous is not None)
+        _print_ready(spec, status, notes, detached=detach, has_old_data=built.previous is not None)
 
     show_progress = partial(echo, err=True)
     try:
@@ -445,25 +451,13 @@ def _inheritance_notes(built: BuiltSpec, options: Options) -> list[str]:
     return notes
 
 
-def _note_data_dir(spec: ClusterSpec, *, was_chosen: bool) -> list[str]:
-    """Record a non-default data directory, and return a note if the last start used one that this start does not.
-
-    The recorded directory is never reused automatically, because a copy of the run directory would then use the data of
-    the original.
-    """
-    if spec.remote is not None:
-        return []
-    file, notes = Path(spec.run_dir, _LAST_START), []
-    with suppress(OSError, ValueError, LookupError, TypeError):
-        last = json.loads(file.read_bytes())["data_dir"]
-        if last != spec.data_dir and not was_chosen:
-            flag = "--durability none" if last is None else f"--data-dir {shlex.quote(last)}"
-            notes.append(f"Note: the last start here used {flag}. That option and its other options are not kept.")
-    with suppress(OSError):
-        if spec.data_dir == str(Path(spec.run_dir, "data")):
-            file.unlink(missing_ok=True)
-        else:
-            write_atomically(file, json.dumps({"version": 1, "data_dir": spec.data_dir}), sync=False)
+def _last_start_notes(last: LastStart, spec: ClusterSpec) -> list[str]:
+    """Return the lines that say why this is not the last cluster of the run directory, if it is not."""
+    notes = []
+    if last.in_memory and spec.data_dir is not None and not spec.fresh:
+        notes.append("Note: the last start here used --durability none, which is not kept.")
+    if last.data_dir not in ("", spec.data_dir):
+        notes.append(f"Note: the data in {last.data_dir} is neither used nor deleted. --data-dir selects it.")
     return notes
 
 

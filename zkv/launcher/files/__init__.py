@@ -2,6 +2,7 @@
 
 rundir          the run directory: lock, `cluster.json`, logs
 datadir         the data directory and `plan.json`, from which the next start resumes
+last_start      the data directory that a start without --data-dir resumes
 spec_builder    builds the spec of a start from its options and the data directory
 resume          which options the next start inherits
 backup_schedule the same for the options of automatic backups

@@ -12,6 +12,7 @@ Some cluster settings can never change, so a start with different values is refu
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -107,6 +108,12 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
         known = rebuild_spec_fields(directory, nodes)
         previous = known | {"secure": known.get("secure", secure) or was_secure or (directory / SECURE_MARKER).exists()}
     return previous | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
+
+
+def run_dir_of(data_dir: Path) -> str | None:
+    """Return the real path of the run directory whose cluster last used the data, or None if that is unknown."""
+    run_dir = _read_spec_file(data_dir).get("run_dir")
+    return os.path.realpath(run_dir) if isinstance(run_dir, str) else None
 
 
 def _relocated(file: str, stored: Mapping[str, Any], data_dir: Path) -> str:
@@ -283,4 +290,12 @@ def _resumed_members(spec: ClusterSpec, data_dir: Path) -> dict[str, NodeTraits]
     return members
 
 
-__all__ = ["merge_spec_fields", "delete", "open_data_dir", "previous_cluster", "spec_files", "security_of"]
+__all__ = [
+    "merge_spec_fields",
+    "delete",
+    "open_data_dir",
+    "previous_cluster",
+    "run_dir_of",
+    "spec_files",
+    "security_of",
+]

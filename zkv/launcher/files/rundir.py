@@ -6,12 +6,12 @@
     data/           the default data directory (`zkv.launcher.files.datadir`)
     cuts.json       the simulated partitions, if any (`zkv.runtime.partition_file`; mode 0600)
     user-NAME.secret the secret of a user, written by `zkv launch env --user NAME` (mode 0600)
-    last-start.json the --data-dir of the last `zkv-launch start`, if that was not data/
+    last-start.json where the data of the last cluster is (`zkv.launcher.files.last_start`)
     state/          the manager's state, if the cluster has no data directory
     launcher.log    manager.log    server1.log …    and the previous cluster's logs: server1.log.old …
 
 Only `lock` shows whether a cluster is running here, because a killed launcher leaves the other files behind. A new
-start removes them, except for `data/` and the secrets of users.
+start removes them, except for `data/`, `last-start.json` and the secrets of users.
 """
 
 from __future__ import annotations
@@ -60,6 +60,8 @@ class RunDir:
         self.cluster_file = self.path / CLUSTER_FILE
         self.partitions_file = self.path / "cuts.json"
         self.socket = self.path / CONTROL_SOCKET
+        self.data = self.path / "data"
+        self.last_start_file = self.path / "last-start.json"
         self.state = self.path / "state"
         self.lock = DirectoryLock(self.path)
 
@@ -120,7 +122,7 @@ class RunDir:
 
     def _is_usable(self) -> bool:
         """Return whether the directory is empty or a run directory. A backup of one may lack the lock file."""
-        if any((self.path / name).exists() for name in ("lock", "launcher.log", "data/plan.json")):
+        if any((self.path / name).exists() for name in ("lock", "launcher.log", "last-start.json", "data/plan.json")):
             return True
         return all(file.name in ("ssh", "slurm", "data") for file in self.path.iterdir())
 

@@ -34,15 +34,18 @@ def build_spec(
     data_dir: str | None,
     default_port: int,
     unused_data_dir: str | None = None,
+    last_security: Mapping[str, Any] | None = None,
     remote: Remote | None = None,
     memory_settings: Callable[[int], Mapping[str, int]] | None = None,
     **launcher_fields: Any,
 ) -> BuiltSpec:
     """Return the spec for these options. Those that are not given keep the values of the last start on `data_dir`.
 
-    A cluster without a `data_dir` inherits only the encryption of the cluster in `unused_data_dir`. `memory_settings`
-    derives the memory limit from `history_bytes`, and is called only if the options have no limit. `launcher_fields`
-    are the fields of the spec that are never inherited, such as `start_timeout_s`.
+    A cluster without a `data_dir` inherits only the encryption of the cluster in `unused_data_dir`. A cluster that
+    starts empty prefers `last_security`, that of the cluster which it replaces, if that has encryption on.
+
+    `memory_settings` derives the memory limit from `history_bytes`, and is called only if the options have no limit.
+    `launcher_fields` are the fields of the spec that are never inherited, such as `start_timeout_s`.
 
     Raises SettingError for invalid or conflicting options.
     """
@@ -59,8 +62,9 @@ def build_spec(
 
     # The data directory of a remote cluster has no manager's state, in which `resume` would look for a placement.
     resumed = resume(options, previous, None if remote else data_dir, default_port)
+    security = last_security if last_security and last_security.get("secure") else security_of(stored)
     stored_fields = merge_spec_fields(
-        previous or security_of(stored),
+        previous or security,
         settings,
         nodes=resumed.nodes,
         replicas=resumed.replicas,

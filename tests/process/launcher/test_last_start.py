@@ -1,0 +1,133 @@
+"""A start without --data-dir resumes the last cluster of its run directory, or is refused."""
+
+import json
+import shutil
+import subprocess
+from contextlib import contextmanager
+
+import pytest
+
+from tests.compat.releases import RELEASES, is_available, source_of
+from tests.process.launcher.test_restart import files_in
+from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, succeed
+from zkv import Client, LocalCluster
+
+pytestmark = pytest.mark.process
+
+
+def start(run_dir, *flags, cwd=None, **variables):
+    usual = "--detach", "--port=0", "--nodes=1", "--shards=4", *as_flags(STEADY), f"--run-dir={run_dir}"
+    line = command("launch", "start", *usual, *flags)
+    return subprocess.run(line, cwd=cwd, env=environment(**variables), capture_output=True, text=True, timeout=WAIT_S)
+
+
+@contextmanager
+def started(run_dir, *flags, secret="", **options):
+    """Yield a client, which can connect only if the cluster has exactly this secret."""
+    done = start(run_dir, *flags, **options)
+    assert done.returncode == 0, done.stderr
+    try:
+        manager = json.loads((run_dir / "cluster.json").read_text())["manager"]["endpoint"]
+        with Client(manager, WAIT_S, secret=secret) as kv:
+            yield kv
+    finally:
+        succeed("launch", "stop", "--yes", f"--run-dir={run_dir}")
+
+
+def assert_resumes(run_dir, secret, *flags):
+    with started(run_dir, *flags, secret=secret) as kv:
+        assert kv.get("color") == "green"
+
+
+def assert_refused(run_dir, *flags, naming):
+    before = files_in(run_dir.parent), set(run_dir.parent.rglob("*"))
+    done = start(run_dir, *flags)
+    assert (done.returncode, str(naming) in done.stderr, "--data-dir" in done.stderr) == (2, True, True), done.stderr
+    assert (files_in(run_dir.parent), set(run_dir.parent.rglob("*"))) == before
+
+
+@pytest.fixture
+def run_dir(tmp_path):
+    return tmp_path / "run"
+
+
+@pytest.fixture
+def disk(run_dir, tmp_path):
+    """The data directory of the last cluster, which has a generated secret and one key."""
+    options = {"run_dir": run_dir, "data_dir": tmp_path / "disk", "secure": True}
+    with LocalCluster(1, shards=4, **options, **STEADY) as cluster, cluster.client() as kv:
+        kv.put("color", "green")
+    return tmp_path / "disk"
+
+
+def test_relative_paths_are_kept_after_the_working_directory_is_gone(run_dir, tmp_path):
+    secret, cwd = tmp_path / "key", tmp_path / "cwd"
+    cwd.mkdir()
+    succeed("admin", "secret", "new", str(secret))
+    with started(run_dir, "--data-dir=../my disk", "--secret=../key", secret=secret, cwd=cwd) as kv:
+        kv.put("color", "green")
+    cwd.rmdir()
+    assert_resumes(run_dir, secret)
+    shutil.rmtree(tmp_path / "my disk")
+    with started(run_dir, "--fresh", secret=secret) as kv:
+        assert kv.count() == 0
+
+
+def test_moved_directory_is_refused_until_its_new_location_is_given_once(run_dir, disk, tmp_path):
+    moved = disk.rename(tmp_path / "moved")
+    assert_refused(run_dir, naming=disk)
+    disk.mkdir()  # like a mount point without its disk
+    assert_refused(run_dir, naming=disk)
+    assert_resumes(run_dir, moved / "secret", f"--data-dir={moved}")
+    assert_resumes(run_dir, moved / "secret")
+
+
+def test_fresh_leaves_the_last_data_directory_alone_and_keeps_encryption(run_dir, disk):
+    before = files_in(disk)
+    for flags in (["--fresh"], []):
+        with started(run_dir, *flags, secret=run_dir / "data/secret") as kv:
+            assert kv.count() == 0
+    assert files_in(disk) == before
+
+
+def test_failed_start_and_cluster_in_memory_do_not_change_what_is_resumed(run_dir, disk, tmp_path):
+    assert start(run_dir, "--restore", f"--data-dir={tmp_path / 'mistyped'}").returncode == 2
+    with started(run_dir, "--durability=none", secret=run_dir / "secret") as kv:
+        assert kv.count() == 0
+    with LocalCluster(1, shards=4, run_dir=run_dir, **STEADY) as cluster, cluster.client() as kv:
+        assert kv.count() == 0
+    assert_resumes(run_dir, disk / "secret")
+
+
+def test_copy_of_run_directory_does_not_take_the_data_of_the_original(run_dir, disk, tmp_path):
+    copy = shutil.copytree(run_dir, tmp_path / "copy")
+    assert_refused(copy, naming=disk)
+    assert_refused(copy, "--restore", naming=disk)
+
+
+def test_restore_uses_the_only_directory_that_has_data(run_dir, disk):
+    backup = shutil.copytree(disk, run_dir / "data")
+    assert_refused(run_dir, "--restore", naming=backup)
+    shutil.rmtree(disk)
+    assert_refused(run_dir, naming=disk)
+    assert_resumes(run_dir, backup / "secret", "--restore")
+
+
+def test_unreadable_record_is_refused_until_the_directory_is_given(run_dir, disk):
+    record = run_dir / "last-start.json"
+    record.write_text('{"version": 99}')
+    assert "version 99" in start(run_dir).stderr
+    for text in ("", "[]", '{"data_dir": 1}'):
+        record.write_text(text)
+        assert_refused(run_dir, naming=record)
+    assert_resumes(run_dir, disk / "secret", f"--data-dir={disk}")
+
+
+@pytest.mark.parametrize("release", [RELEASES[2], RELEASES[-1]])
+def test_data_directory_that_a_release_has_recorded_is_resumed(release, run_dir, tmp_path):
+    if not is_available(release):
+        pytest.skip("needs git history and click 8.4")
+    secret, old = tmp_path / "disk/secret", str(source_of(release))
+    with started(run_dir, "--data-dir=disk", "--secure", secret=secret, cwd=tmp_path, PYTHONPATH=old) as kv:
+        kv.put("color", "green")
+    assert_resumes(run_dir, secret)
