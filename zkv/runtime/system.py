@@ -87,6 +87,16 @@ def _sync(fd: int, *, data_only: bool) -> None:
         os.fsync(fd)
 
 
+def allocate(fd: int, offset: int, length: int) -> None:
+    """Allocate disk space for a new range of a file. macOS has no call for that, and writes zeros. Raises OSError."""
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(fd, offset, length)
+        return
+    end = offset + length
+    while offset < end:
+        offset += os.pwrite(fd, bytes(min(end - offset, 2**20)), offset)
+
+
 def read_cached(fd: int, length: int, offset: int) -> bytes:
     """Read only the bytes that are in the page cache, which may be none. Raises OSError."""
     if not hasattr(os, "RWF_NOWAIT"):

@@ -1,0 +1,81 @@
+"""Hold disk space in advance, so that a process can still write after another one has filled the disk."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Final
+
+from zkv.runtime.system import allocate
+
+NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
+UNIT_BYTES: Final = 64 * 1024
+"""A reserve changes by multiples of this size, which cover whole blocks."""
+
+
+def free_bytes(file: int | Path) -> int:
+    """Return the free space of the file system that holds a descriptor or path. Raises OSError."""
+    found = os.statvfs(file)
+    return found.f_bavail * found.f_frsize
+
+
+class Reserve:
+    """Space that is allocated to a file without a name, so that no backup copies it and it ends with the process.
+
+    No method raises OSError, and any thread may call them. Another process can take released space first, and a
+    copy-on-write file system may release it late or never have allocated it. Callers must still handle ENOSPC.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._file: IO[bytes] | None = None
+        self._lock = threading.Lock()
+        self.bytes = 0
+        self.is_refused = False
+        """Whether the file system has refused the last growth although it showed free space, as under a quota."""
+
+    def resize(self, size: int, *, leave_bytes: int = 0) -> None:
+        """Shrink to `size`, or grow towards it as far as that leaves `leave_bytes` free."""
+        size = _round_up(size)
+        if size <= self.bytes:
+            self.release(self.bytes - size)
+            return
+        with self._lock:
+            try:
+                self._file = self._file or tempfile.TemporaryFile(buffering=0, dir=self._directory)  # noqa: SIM115
+                fd = self._file.fileno()
+                if (more := min(size - self.bytes, free_bytes(fd) - leave_bytes) // UNIT_BYTES * UNIT_BYTES) > 0:
+                    allocate(fd, self.bytes, more)
+                    self.bytes += more
+                self.is_refused = False
+            except OSError as error:
+                self.is_refused = error.errno in NO_SPACE
+                self._truncate()
+
+    def release(self, size: int) -> bool:
+        """Give `size` bytes back to the file system, or all that are left. Return whether there were any."""
+        with self._lock:
+            if released := min(self.bytes, _round_up(size)):
+                self.bytes -= released
+                self._truncate()
+        return released > 0
+
+    def _truncate(self) -> None:
+        if self._file is not None:
+            with suppress(OSError):
+                self._file.truncate(self.bytes)
+
+    def close(self) -> None:
+        """Give all space back. A later `resize` allocates it again."""
+        with self._lock, suppress(OSError):
+            file, self._file, self.bytes = self._file, None, 0
+            if file is not None:
+                file.close()
+
+
+def _round_up(size: int) -> int:
+    return -(-size // UNIT_BYTES) * UNIT_BYTES
