@@ -53,6 +53,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     "replica-divergence": KindInfo("In-sync replicas have different entries or session records.", (16, 17, 23, 24)),
     "wrong-shard": KindInfo("A key is stored in another shard than its own, or than its namespace's.", (59,)),
     "wrong-count": KindInfo("The keys or bytes that a node counts for a namespace differ from a recount.", (60,)),
+    "unlogged-write": KindInfo("A write was acknowledged that no in-sync replica has in its WAL.", (70,)),
     "under-replicated": KindInfo("A write was acknowledged with fewer than `min_in_sync` replicas.", (27,)),
     "fencing": KindInfo("A node ignored an epoch change or a refusal that should have fenced it.", (3, 6, 19)),
     "wrong-backfill": KindInfo("A backfill dropped a tombstone, or was reported too early or too late.", (20, 22)),

@@ -16,6 +16,7 @@ core's `step` and sends the frames that it returns: `zkv.runtime` does so on Zer
     settings     every setting, with its bounds and help text
     limits       fixed limits on the resources that one peer can use
     shares       how much of a bounded pool one user may hold
+    disk_room    what gives way as a disk fills up
     features     features that are enabled once all members support them
     stalls       waits that make no progress, which keep a cluster from being healthy
     clock_accuracy  when an exchange is fast enough to take cluster time from it

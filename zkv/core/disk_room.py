@@ -1,4 +1,4 @@
-"""The rule for room on a disk: what gives way as the free space falls (SAFETY 71).
+"""The rule for room on a disk, and the states of a node's WAL (SAFETY 71).
 
 Every process applies the same thresholds to the free space of the file system, so processes that share a disk need no
 coordination. What must continue on a disk without any free space has a reserve (`zkv.runtime.files.reserve`).
@@ -10,16 +10,58 @@ from typing import Final, NamedTuple
 
 MIB: Final = 1024 * 1024
 
+FULL: Final = "full"
+"""The WAL is up to date, but the node accepts only deletes from clients."""
+PAUSED: Final = "paused"
+"""The newest records wait in memory for room. The WAL has every committed write."""
+FAILED: Final = "failed"
+"""Records are dropped."""
+REWRITING: Final = "rewriting"
+"""Records are appended again, and the entries of the dropped ones are being added."""
+NOT_DURABLE: Final = frozenset((FAILED, REWRITING))
+
+AMPLE_FACTOR: Final = 16
+"""Backfills are not limited while this multiple of `Thresholds.writes_bytes` is free."""
+
+
+class Room(NamedTuple):
+    """What the free space of a disk allows a node to do."""
+
+    is_short: bool = False
+    """Whether the node must give up what it can do without."""
+    is_full: bool = False
+    """Whether it refuses writes other than deletes."""
+    backfill_bytes: int | None = None
+    """How much it may receive in backfills, or None for any amount."""
+    delays_deletes: bool = False
+    """Whether even deletes wait while compaction is making room."""
+
 
 class Thresholds(NamedTuple):
-    """The free space that each use of the disk must leave, from the first to give way to the last."""
+    """The space that each use of the disk must leave, from the first to give way to the last."""
 
     copies_bytes: int
     """For data that exists elsewhere too: backups, stale copies, and the overwritten entries in a WAL."""
     writes_bytes: int
     """For the writes of clients, other than deletes. Below this, the disk counts as full."""
     backfills_bytes: int
-    """For backfills. They may go further than writes, so that a node that was full can get all its data back."""
+    """For backfills. They go further than writes, so that a node that was full can get all its data back."""
+    deletes_bytes: int
+    """For deletes, as long as compaction is making room. Otherwise they may use everything."""
+
+    def room(self, free_bytes: int, reserved_bytes: int) -> Room:
+        """Apply the rule. The last two thresholds count what is left of the node's reserve for appends as free."""
+        if free_bytes >= AMPLE_FACTOR * self.writes_bytes:
+            return Room()
+        usable_bytes = free_bytes + reserved_bytes
+        return Room(
+            is_short=free_bytes < self.copies_bytes,
+            is_full=free_bytes < self.writes_bytes,
+            backfill_bytes=max(0, usable_bytes - self.backfills_bytes),
+            delays_deletes=usable_bytes < self.deletes_bytes,
+        )
 
 
-LEAVE_FREE: Final = Thresholds(copies_bytes=80 * MIB, writes_bytes=64 * MIB, backfills_bytes=32 * MIB)
+LEAVE_FREE: Final = Thresholds(
+    copies_bytes=80 * MIB, writes_bytes=64 * MIB, backfills_bytes=5 * MIB, deletes_bytes=4 * MIB
+)

@@ -75,6 +75,8 @@ DIRECT_OUTCOMES: Final = "direct-outcomes"
 """Nodes accept RESOLVE on a direct connection, and a RESOLVE may name several participants."""
 INLINE_COLLECTIONS: Final = "inline-collections"
 """Primaries store a small hash or set in its header (`zkv.core.protocol.inline`)."""
+DISK_ROOM: Final = "disk-room"
+"""A GRANT may have `backfill_bytes`."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -82,6 +84,7 @@ SUPPORTED: Final = frozenset(
         CACHED_READS,
         COLLECTIONS,
         DIRECT_OUTCOMES,
+        DISK_ROOM,
         DRAFTS,
         FULL_COLLECTIONS,
         GATEWAY_CALLS,

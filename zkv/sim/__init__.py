@@ -10,7 +10,7 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `workload`: the keys and the mix of calls of a run.
 - `cluster`: the simulated cluster, which connects the processes, the network and the checks.
 - `processes`: nodes, managers and clients, each with an inbox and a drifting clock.
-- `disk`: the WAL of a node.
+- `disk`, `wal_driver`: the WAL of a node, its file system, and the code that appends, compacts and repairs it.
 - `network`: virtual time, and a network that loses, delays and duplicates frames.
 - `direct`: direct connections, which stall and break independently of that network.
 - `bandwidth`, `cpu_model`: optional models of limited bandwidth and processor time.

@@ -37,7 +37,7 @@ from zkv.sim.checks.lease_safety import LeaseChecker
 from zkv.sim.checks.replies import ReplyChecker
 from zkv.sim.checks.write_ledger import WriteLedger
 from zkv.sim.direct import DirectNetwork
-from zkv.sim.disk import SimDisk
+from zkv.sim.disk import SimDisk, Volume
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess, op_counter
@@ -93,6 +93,8 @@ class SimCluster:
         """A separate generator for disks, so that they do not affect the other random choices."""
         self.spill_bytes = 0
         """The memory use beyond which a node spills values to disk, if overflow is enabled."""
+        self.volumes: dict[str, Volume] = {}
+        """Node name -> the file system of its WAL, if that has a limited size."""
         self.torn: set[str] = set()
         """Nodes whose disks lost their last appends in a power failure."""
         self.manager_state: StoredState | None = None

@@ -1,15 +1,18 @@
-"""The disk of a simulated node."""
+"""The WAL of a simulated node, and the file system that holds it."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
+from zkv.core.disk_room import Room, Thresholds
 from zkv.core.node.entries import WalLocation
 from zkv.core.node.node import Node
 
 EMPTY_APPEND: Final = b"\x90"
 """The placeholder for an append that compaction has removed."""
+THRESHOLDS: Final = Thresholds(copies_bytes=10_000, writes_bytes=8000, backfills_bytes=1000, deletes_bytes=800)
+"""The rule for room, at the scale of the simulator's data."""
 
 
 class SimDisk(list[bytes]):
@@ -42,6 +45,19 @@ class SimDisk(list[bytes]):
             read=self.read_value,
         )
 
+    def size(self) -> int:
+        """Return the space that the WAL and its stale copies take."""
+        return sum(map(len, self[self.segments[0] if self.segments else 0 :])) + sum(map(len, self.retired.values()))
+
+    def roll(self, header: bytes) -> None:
+        """Start a new segment."""
+        self.segments.append(len(self))
+        self.append(header)
+
+    def delete_retired(self, held: Collection[range]) -> None:
+        """Delete the retired appends that are no longer `held`."""
+        self.retired = {at: body for at, body in self.retired.items() if any(at in numbers for numbers in held)}
+
     def retire(self, end: int, held: Collection[range]) -> None:
         """Remove the appends before index `end` from the WAL, and delete those that are not `held`."""
         for place in range(self.segments[0], end):
@@ -64,9 +80,47 @@ class SimDisk(list[bytes]):
         copy += self
         copy.segments += self.segments
         copy.retired |= self.retired
+        copy.is_marked = self.is_marked
         return copy
 
     def lose(self, first: int) -> None:
         """Discard the appends from index `first` on."""
         del self[first:]
         self.segments = [begin for begin in self.segments if begin < first]
+
+
+class Volume:
+    """A file system of a fixed size, which holds the WALs of some nodes and the files of another program."""
+
+    def __init__(self, size: int, drives: Mapping[str, SimDisk], names: Iterable[str], reserve_bytes: int = 0) -> None:
+        self._size, self._drives, self._reserve_bytes = size, drives, reserve_bytes
+        self._reserves = dict.fromkeys(names, reserve_bytes)
+        """Node name -> what is left of its reserve."""
+        self._foreign_bytes = 0
+
+    def free_bytes(self) -> int:
+        """Return the free space."""
+        used_bytes = sum(self._drives[name].size() for name in self._reserves if name in self._drives)
+        return max(0, self._size - self._foreign_bytes - used_bytes - sum(self._reserves.values()))
+
+    def fill(self, leave_bytes: int = 0) -> None:
+        """Let the other program take the free space, except `leave_bytes`."""
+        self._foreign_bytes += max(0, self.free_bytes() - leave_bytes)
+
+    def free(self) -> None:
+        """Delete the files of the other program."""
+        self._foreign_bytes = 0
+
+    def room(self, name: str) -> Room:
+        """Refill the reserve of a node, and return what the free space allows it to do."""
+        free_bytes = self.free_bytes()
+        added_bytes = min(free_bytes, self._reserve_bytes - self._reserves[name])
+        self._reserves[name] += added_bytes
+        return THRESHOLDS.room(free_bytes - added_bytes, self._reserves[name])
+
+    def take(self, name: str, size: int) -> bool:
+        """Return whether a node can append `size` bytes, and release as much of its reserve as that needs."""
+        lacking_bytes = max(0, size - self.free_bytes())
+        if fits := lacking_bytes <= self._reserves[name]:
+            self._reserves[name] -= lacking_bytes
+        return fits

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
 from typing import Any, Final, Protocol
@@ -23,11 +23,9 @@ from zkv.core.client.links import Link
 from zkv.core.epochs import MINUTE_MS, ORIGIN_MS
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, StoredState
 from zkv.core.node.entries import StoredEntry, WalLocation, expires_ms_of, location_of, pack_entry, version_of
-from zkv.core.node.events import DirectChanged, DiskReport, Event, ValuesRead
+from zkv.core.node.events import DirectChanged, Event, ValuesRead
 from zkv.core.node.node import Node
 from zkv.core.node.replication.takeover import Takeover
-from zkv.core.node.storage.wal_records import entries_in
-from zkv.core.node.wal.disk_health import FAILED, REWRITING
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
@@ -36,6 +34,7 @@ from zkv.sim.disk import SimDisk
 from zkv.sim.faults import forged_frames
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
+from zkv.sim.wal_driver import READ_MS, DiskEnvironment, WalDriver
 
 MANAGER_PID: Final = "manager"
 WALL_MS: Final = 1_797_500_000_000
@@ -44,12 +43,6 @@ LONG_TTL_MS: Final = 4 * 10**9
 """A TTL that outlasts a run. After a full stop, cluster time follows the wall clock, which may be days ahead."""
 MAX_EPOCHS: Final = 1000
 """An upper bound of the number of epochs in a run."""
-MAX_LOST_APPENDS: Final = 30
-"""The most WAL appends that a power failure can lose."""
-ROLL_RATE: Final = 0.02
-"""Probability that a new WAL segment starts after an append."""
-READ_MS: Final = (0.05, 20.0)
-"""Range of the time that a disk takes to read a value or to sync."""
 STEP_DELAY_MS: Final = (0.01, 0.4)
 """Range of the time that a frame waits for its receiver's next step. Frames that wait together share a step."""
 MAX_SILENT_STEPS: Final = 3000
@@ -163,13 +156,12 @@ class SimulatedProcess:
         raise NotImplementedError
 
 
-class NodeEnvironment(Environment, Protocol):
+class NodeEnvironment(Environment, DiskEnvironment, Protocol):
     """What a node needs from the simulated cluster."""
 
     work_ms: float
     drives: dict[str, SimDisk] | None
     torn: set[str]
-    disk_rng: random.Random
     spill_bytes: int
 
     def create_node_core(self, name: str, boot: int, endpoint: str) -> Node: ...
@@ -206,21 +198,7 @@ class NodeProcess(SimulatedProcess):
         """The node's disk, or None if it has none."""
         self._read: list[tuple[bytes, bytes | None]] = []
         """Values that were read from the disk, to be passed to the next step."""
-        self._compacted = 0
-        """How many appends of the oldest segment have been compacted."""
-        self._droppable_at = 0
-        """The length of the WAL at which the oldest segment can be dropped safely."""
-        self.is_strict = False
-        """Whether the node treats a disk failure as it does with `--durability disk`."""
-        self._disk_state = REWRITING if self.drive is not None and self.drive.is_marked else ""
-        self._rewriting: Iterator[None] | None = None
-        self._rewritten_from = 0
-        self._loader: Iterator[None] | None = None
-        self._held_until: dict[range, int] = {}
-        """The segments of each stale copy -> the length of the WAL when the node last had that copy."""
-        self._synced_appends = 0
-        self.synced = 0
-        """Number of WAL appends that have been synced."""
+        self.wal: WalDriver | None = None
         self.knows_time = False
         """Whether the node knew cluster time at the last check."""
         self._silent_steps = 0
@@ -229,10 +207,7 @@ class NodeProcess(SimulatedProcess):
             self.drive.replay(self.core, self.now_ms(), is_torn=name in sim.torn)
             self.drive.is_restored = False
             sim.torn.discard(name)
-            self.core.wal.allow_suffixes()
-            self._roll(self.drive)
-            self.core.wal.on_segments_dropped(self.drive.segments[0])
-            self.synced = len(self.drive)
+            self.wal = WalDriver(sim, name, self.core.wal, self.drive)
             sim.counters["nodes restarted with data"] += bool(self.core.wal.recovered.shards)
         self.wake_in(0.0)
 
@@ -248,17 +223,17 @@ class NodeProcess(SimulatedProcess):
         # With `work_ms`, forged frames would be charged time and so change the run.
         if self._wakeups % forged_frames.STEP_INTERVAL == 0 and not self.sim.work_ms:
             frames += forged_frames.for_node(self.core)
-        if self.drive is not None:
-            events.append(self._disk_report(self.drive))
+        if self.wal is not None:
+            events.append(self.wal.report())
         out = self.core.step(frames, now_ms, clock, events)
         if any(address is forged_frames.ROUTE for address, _ in out):
             raise Violation("forged-frame", f"{self.pid} granted a lease to a client (SAFETY 38)")
-        if self.drive is not None:
+        if self.wal is not None:
             records = self.core.wal.take_records()
             if self.loses_power_before_sync and records and self.core.wal.may_send_before_sync:
                 self._lose_power_after_batches(out)
                 return
-            self._do_disk_io(self.drive, records)
+            self._do_disk_io(self.wal, records)
             out = self.core.wal.sendable(out)
         die_at = len(out)
         if self.crash_in_batches:
@@ -295,94 +270,25 @@ class NodeProcess(SimulatedProcess):
                 self.sim.from_node(self, address, frame)
         self.sim.crash_node(self.name)
 
-    def _do_disk_io(self, drive: SimDisk, records: bytes | None) -> None:
+    def _do_disk_io(self, wal: WalDriver, records: bytes | None) -> None:
         """Append this step's WAL records, advance compaction, and start reads of spilled values."""
-        core, sim = self.core, self.sim
-        if records and (drive.is_failing or self._disk_state == FAILED):
-            core.wal.on_appended(None)
-            self._disk_state, self._rewriting = FAILED, None
-            drive.is_marked |= drive.takes_mark
-            core.wal.on_failure(self._disk_report(drive))
-        elif records:
-            drive.append(records)
-            core.wal.on_appended((len(drive) - 1, 0))
-            if core.wal.take_sync_request():
-                sim.clock.after(sim.disk_rng.uniform(*READ_MS), partial(self._sync, len(drive), core.state.wal.appends))
-            if sim.disk_rng.random() < ROLL_RATE:
-                self._roll(drive)
-        self._held_until.update(dict.fromkeys(core.wal.held_segments(), len(drive)))
-        self._load(drive)
-        if core.wal.needs_header and not (self._disk_state or drive.is_failing):
-            self._roll(drive)
-        if self._disk_state and not drive.is_failing:
-            self._rewrite(drive)
-        elif not drive.is_failing:
-            drive.is_marked &= core.wal.recovered.is_incomplete and bool(core.wal.recovered.shards)
-            if len(drive.segments) > 1:
-                self._compact(drive)
-        for name, place in core.wal.take_reads():
-            sim.counters["values read from disks"] += 1
-            sim.clock.after(sim.disk_rng.uniform(*READ_MS), partial(self._finish_read, drive, name, place))
-
-    def _held_segments(self) -> list[range]:
-        """Return the segments of the stale copies that the node has, or would have after a power failure."""
-        safe = max(self.synced, len(self.drive or ()) - MAX_LOST_APPENDS)
-        return [numbers for numbers, length in self._held_until.items() if length >= safe]
-
-    def _load(self, drive: SimDisk) -> None:
-        """Advance the load of adopted copies."""
-        self._loader = self._loader or self.core.wal.load_from_segments(drive.read_segments, drive.read_value)
-        if self._loader is not None:
-            if next(self._loader, True):
-                self._loader = None
-            if not (drive.is_failing or self._disk_state == FAILED) and (records := self.core.wal.take_records()):
-                drive.append(records)
-                self.core.wal.on_appended((len(drive) - 1, 0))
+        sim = self.sim
+        wal.step(records)
+        if wal.is_busy:
             self.wake_in(STEP_DELAY_MS[1])
+        for name, place in self.core.wal.take_reads():
+            sim.counters["values read from disks"] += 1
+            sim.clock.after(sim.disk_rng.uniform(*READ_MS), partial(self._finish_read, name, place))
 
-    def _roll(self, drive: SimDisk) -> None:
-        """Start a new segment."""
-        drive.segments.append(len(drive))
-        drive.append(self.core.wal.segment_header())
+    @property
+    def synced(self) -> int:
+        """The number of WAL appends that have been synced."""
+        return 0 if self.wal is None else self.wal.synced
 
-    def _disk_report(self, drive: SimDisk) -> DiskReport:
-        return DiskReport(self._disk_state, False, drive.is_marked, self.is_strict, self._synced_appends)
-
-    def _rewrite(self, drive: SimDisk) -> None:
-        """Advance the rewrite of all entries by one step, and drop the older segments when it is complete."""
-        if self._rewriting is None:
-            self._disk_state, self._rewriting, drive.is_marked = REWRITING, self.core.wal.rewrite(), True
-            self._rewritten_from = len(drive)
-            self._roll(drive)
-        for _ in self._rewriting:
-            if records := self.core.wal.take_records():
-                drive.append(records)
-                self.core.wal.on_appended((len(drive) - 1, 0))
-            return
-        first = self._rewritten_from
-        self.core.wal.on_segments_dropped(first)
-        drive.retire(first, self._held_segments())
-        self._disk_state, self._rewriting, self._compacted = "", None, 0
-        self._sync(len(drive), self.core.state.wal.appends)
-
-    def _sync(self, upto: int, appends: int) -> None:
-        """Complete a sync of the first `upto` appends."""
-        if self.alive and not self._disk_state:
-            self.synced, self._synced_appends = max(self.synced, upto), max(self._synced_appends, appends)
-
-    def _compact(self, drive: SimDisk) -> None:
-        """Compact one append of the oldest segment, or drop that segment once it is no longer needed."""
-        begin, end = drive.segments[:2]
-        if begin + self._compacted < end:
-            for entries in entries_in([drive[begin + self._compacted]]):
-                self.core.wal.compact(entries)
-            self._compacted += 1
-            self._droppable_at = len(drive) + 1 + MAX_LOST_APPENDS
-        elif len(drive) >= self._droppable_at:
-            drive.retire(end, self._held_segments())
-            self.core.wal.on_segments_dropped(end)
-            self._compacted = 0
-            self.sim.counters["segments dropped"] += 1
+    def kill(self) -> None:
+        super().kill()
+        if self.wal is not None:
+            self.wal.is_closed = True
 
     def with_value(self, entry: StoredEntry) -> StoredEntry:
         """Return an entry with its value, reading the value from the disk if it was spilled."""
@@ -393,10 +299,9 @@ class NodeProcess(SimulatedProcess):
         value = wire.unpack(self.drive[place.segment][place.begin : place.begin + place.length])
         return pack_entry(version_of(entry), value, expires_ms_of(entry))
 
-    def _finish_read(self, drive: SimDisk, name: bytes, place: WalLocation) -> None:
-        if self.alive:
-            content = drive[place.segment][place.begin : place.begin + place.length]
-            self._read.append((name, content or None))
+    def _finish_read(self, name: bytes, place: WalLocation) -> None:
+        if self.alive and self.drive is not None:
+            self._read.append((name, self.drive.read_value(place) or None))
             self.wake_in(0.0)
 
 

@@ -13,7 +13,8 @@ from zkv.text.stalls import stall_steps
 
 _DISK_STEPS: Final = {
     "full": "free disk space on {names}, or {add_node}",
-    "failed": "repair the disk of {names}, or move the data away with `zkv admin drain NAME`",
+    "paused": "free disk space on {names}",
+    "failed": "repair the disk of {names} or free space on it, or move the data away with `zkv admin drain NAME`",
     "rewriting": "wait until the WAL of {names} has been rewritten",
 }
 _IF_DISKS_ARE_LOST: Final = 'If those disks are lost, see "Lost shards" in docs/operating/troubleshooting.md'

@@ -89,9 +89,8 @@ def test_rewritten_wal_counts_as_complete_again() -> None:
     assert managed.get(managed.client("reader"), KEYS) == NEW | {KEYS[0]: None}
 
 
-def test_failed_primary_with_disk_durability_serves_reads_and_acknowledges_no_write() -> None:
+def test_failed_sole_replica_serves_reads_and_acknowledges_no_write() -> None:
     managed, client = formed(nodes=1)
-    managed.nodes["server1"].is_strict = True
     drive = managed.drives["server1"]
     drive.is_failing = True
     assert acknowledged_puts(managed, client, "new") == set()

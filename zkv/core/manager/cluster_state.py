@@ -17,6 +17,7 @@ from zkv.core.manager.effects import StoredState, count_resets
 from zkv.core.manager.event_log import CLIENT_EVENT_EVERY_MS, CLIENT_EVENTS_BURST, EventLog
 from zkv.core.manager.idle_mode import IdleMode
 from zkv.core.manager.membership.departures import Departures
+from zkv.core.manager.membership.disk_reports import DiskRanks
 from zkv.core.manager.membership.memory_reports import MemoryReports
 from zkv.core.manager.membership.roster import LivenessVerdict, Roster
 from zkv.core.manager.membership.user_sync import UserSync
@@ -88,6 +89,7 @@ class ClusterState:
         self.memory = MemoryReports(log)
         self.pressure = MemoryPressure(settings, log, self.memory, stored.factors, stored.events)
         self.outliers = Outliers(log)
+        self.disks = DiskRanks()
         self._dumped: set[int] = set()
         """The members that have announced a running dump."""
         self.users = UserSync(stored.users, log, is_new=is_new)
@@ -209,7 +211,9 @@ class ClusterState:
         changed = self.pressure.update(self.map, nodes, roster.load, busy or is_spreading, roster.awake_ms)
         if self.outliers.is_due(roster.awake_ms):
             busy = busy or changed or self.pressure.relocation is not None or bool(roster.separated_pairs())
-            cluster = Cluster(self.map, {node.boot: node for node in nodes}, roster.load, roster.excluded)
+            cluster = Cluster(
+                self.map, {node.boot: node for node in nodes}, roster.load, roster.excluded.union(self.disks.ranks)
+            )
             self.outliers.update(cluster, roster.awake_ms, is_settled=not busy and self.health().health != "healing")
         return self.pressure.factors if changed else None
 
@@ -333,6 +337,7 @@ class ClusterState:
             relocation=self.pressure.relocation or self.outliers.move,
             busy=self.outliers.busy,
             dumped=self._dumped - roster.excluded,
+            disks=self.disks,
         )
 
     def check_invariants(self) -> None:

@@ -198,6 +198,8 @@ class Manager:
         if state.map.version or self._may_form:  # until then, members may bring back a lost cluster and its time
             state.resolve_time(wall_ms)
         state.evaluate_members(prune=is_tick)
+        if is_tick and state.recovery.is_done:
+            state.disks = self._disks.review(state.map, state.roster, state.liveness.fresh)
         if is_tick or state.roster.dirty:
             state.update_starting()
         persist = self._decide(wall_ms, is_tick=is_tick)

@@ -126,6 +126,7 @@ class MapBuilder:
             state.durations.record_loss(lost, state.now_ms)
         if not (has_changed or self._postponed or liveness.pairs or reports.exhausted):
             return self._restore_from_disks(version)
+        draining = (boot for boot, member in roster.members.items() if member.draining)
         changes = reconfigure(
             state.map,
             roster.members,
@@ -134,7 +135,7 @@ class MapBuilder:
             reports.active,
             version,
             reports.backfilled,
-            last_choice=roster.excluded.union(boot for boot, member in roster.members.items() if member.draining),
+            last_choice=roster.excluded.union(draining, state.disks.ranks),
             exhausted=reports.exhausted,
         )
         reports.exhausted.clear()

@@ -8,6 +8,7 @@ Invariant: a node discards a complete copy only in these cases.
   because the manager may not have noticed their deaths yet.
 - The shard was reset, which a user has asked for.
 - The copy is only in memory, the node needs that memory, and a replica is up.
+- The copy is on a disk that is short of space, and a replica with a disk is up (SAFETY 71).
 - Its backfill begins, and the primary may be older than zkv 0.4. This node would not learn when the new copy is
   complete, and after a restart it would prefer the stale copy to one that the manager counts on.
 
@@ -22,10 +23,10 @@ from math import inf
 from typing import Final
 
 from zkv.core import features
+from zkv.core.disk_room import NOT_DURABLE
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.stale_copies import MemoryCopy, StaleCopy
-from zkv.core.node.wal.disk_health import FAILED, REWRITING
 from zkv.core.node.wal.port import WalPort
 from zkv.core.node.wal.rewrite import session_rows
 from zkv.core.protocol.messages import CopyReport
@@ -50,6 +51,9 @@ class CopyKeeper:
         self._review_ms = -inf
         self._settled_ms: dict[int, float] = {}
         """Shard -> since when it has done without this node."""
+        self._logged_ms: dict[int, float] = {}
+        """Shard -> since when it has had a replica up with a disk, while this node's disk is short of space."""
+        self._disk_review_ms = -inf
         self._offered: set[int] = set()
         """The shards in any JOIN of this node. While one of them is lost, the manager needs a current report."""
         self._loader: Iterator[None] | None = None
@@ -64,6 +68,7 @@ class CopyKeeper:
         for shard in changed if old.version else ():
             before, after = old.shards[shard], state.map.shards[shard]
             self._settled_ms.pop(shard, None)
+            self._logged_ms.pop(shard, None)
             if after.created_epoch > before.epoch or (state.boot in after.learners and not self._sees_backfills_end):
                 state.storage.drop_stale(shard)
             elif state.boot in after.replicas:
@@ -126,7 +131,7 @@ class CopyKeeper:
         if not reports:
             return
         state = self.state
-        has_gaps = state.wal.disk.trouble in (FAILED, REWRITING)
+        has_gaps = state.wal.disk.trouble in NOT_DURABLE
         in_memory = not state.wal.exists or (has_gaps and not state.storage.store.spilled_bytes)
         sessions = session_rows(state) if in_memory else ()
         for report in reports:
@@ -174,6 +179,8 @@ class CopyKeeper:
             return inf
         if state.storage.limit_bytes:
             self._make_room()
+        if state.now_ms >= self._disk_review_ms:
+            self._make_disk_room()
         self._loader = self._loader or self.wal.load_from_memory()
         if self._loader is None:
             return self._review_ms if self.manager_link.is_idle else inf
@@ -196,6 +203,33 @@ class CopyKeeper:
                 state.storage.drop_stale(shard)
         if len(self._stale.copies) != count:
             self.wal.repeat_header()
+
+    def _make_disk_room(self) -> None:
+        """Discard the copies that hold segments on a disk that is short of space, unless one of them is needed."""
+        state, stale = self.state, self._stale
+        if not state.wal.disk.is_short or self.manager_link.is_cut_off(state.now_ms):
+            self._logged_ms.clear()
+            return
+        self._disk_review_ms = state.now_ms + state.settings.heartbeat_ms
+        on_disk = {shard: copy.segments for shard, copy in stale.copies.items() if copy.segments}
+        needed = {segments for shard, segments in on_disk.items() if not self.is_logged_elsewhere(shard)}
+        if spare := [shard for shard, segments in on_disk.items() if segments not in needed]:
+            for shard in spare:
+                state.storage.drop_stale(shard)
+            state.counters["stale copies discarded for disk space"] += len(spare)
+            self.wal.repeat_header()
+
+    def is_logged_elsewhere(self, shard: int) -> bool:
+        """Return whether a replica with a disk is up. It must have been heard, or have outlasted failure detection."""
+        state, members, dead_ms = self.state, self.state.map.members, self.state.settings.dead_ms
+        logging = [
+            boot for boot in state.map.shards[shard].replicas if members[boot].state == UP and members[boot].disk
+        ]
+        if not logging or state.boot not in members or shard in self._stale.loading:
+            self._logged_ms.pop(shard, None)
+            return False
+        has_lasted = state.now_ms - self._logged_ms.setdefault(shard, state.now_ms) >= 2 * dead_ms
+        return has_lasted or any(self.manager_link.has_heard(boot, state.now_ms - dead_ms) for boot in logging)
 
     def _make_room(self) -> None:
         """Discard copies in memory while they exceed the room that the store leaves, unless they may be the last."""

@@ -15,19 +15,22 @@ class DiskReport(NamedTuple):
     """The condition of the WAL. A runtime that keeps a WAL passes one to every step."""
 
     trouble: str = ""
-    """Empty if the WAL is healthy, otherwise `FULL`, `FAILED` or `REWRITING` (see `wal.disk_health`)."""
+    """Empty if the WAL is healthy, otherwise one of the states in `zkv.core.disk_room`."""
     is_full: bool = False
     """Whether the disk is nearly full."""
     is_marked: bool = False
     """Whether the data directory has the marker that tells a later boot that the WAL is incomplete."""
-    is_strict: bool = False
-    """Whether an acknowledgement promises that the write is on disk."""
     synced_appends: int = 0
     """Number of WAL appends that have been synced."""
     is_compaction_behind: bool = False
     """Whether compaction cannot keep up with the writes, so that the node must slow them down."""
     slow_ms: int = 0
     """For how long syncs have been hanging or slow, or 0 if they are not."""
+    is_short: bool = False
+    backfill_bytes: int | None = None
+    """As in `zkv.core.disk_room.Room`."""
+    awaits_compaction: bool = False
+    """Whether even deletes must wait for the room that compaction is making."""
 
 
 class ValuesRead(NamedTuple):

@@ -475,6 +475,8 @@ class FastPath:
         stream = self.state.peers.incoming.get(sender)
         if found is None or stream is None or stream.refused or sender in self.backup.distrusted:
             return False
+        if self.state.wal.disk.holds_commits:
+            return False
         seq, committed, part = found
         if seq != stream.received + 1 or max(part.shards, default=wire.NOW) >= len(self.primary.bases):
             return False

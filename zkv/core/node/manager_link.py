@@ -299,6 +299,10 @@ class ManagerLink:
         if peer in self._since_ms:
             self._peer_active_ms[peer] = now_ms
 
+    def has_heard(self, peer: int, since_ms: float) -> bool:
+        """Return whether `peer` has sent a batch or a lease request since a time."""
+        return self._peer_active_ms.get(peer, float("-inf")) >= since_ms
+
     def set_peers(self, peers: Iterable[int], primaries: Iterable[int], now_ms: float) -> None:
         """Set the `peers` that back up this node's shards, and the `primaries` whose shards this node backs up."""
         self._peers, self._primaries = set(peers), set(primaries)

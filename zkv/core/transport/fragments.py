@@ -168,6 +168,10 @@ class Fragments:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
+    def drop_outgoing(self) -> None:
+        """Abandon all frames that have not been sent completely, as if the network had lost them."""
+        self._outboxes.clear()
+
     def outgoing(self, out: list[tuple[Address, bytes]], now_ms: float) -> list[tuple[Address, bytes]]:
         """Accept the frames in `out`, and return the frames, fragments and acknowledgements to send now.
 

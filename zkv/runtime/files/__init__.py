@@ -4,6 +4,7 @@ Modules:
     atomic          atomic and durable replacement of a file
     disk_watchdog   logs writes that hang or are slow
     lock            exclusive file locks
+    reserve         disk space that is held in advance
     format_version  the version check for JSON files
     origin          detects that a directory is a copy of another one
 """

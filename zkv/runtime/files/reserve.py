@@ -43,18 +43,22 @@ class Reserve:
         size = _round_up(size)
         if size <= self.bytes:
             self.release(self.bytes - size)
+            self.is_refused = False
             return
-        with self._lock:
-            try:
-                self._file = self._file or tempfile.TemporaryFile(buffering=0, dir=self._directory)  # noqa: SIM115
-                fd = self._file.fileno()
-                if (more := min(size - self.bytes, free_bytes(fd) - leave_bytes) // UNIT_BYTES * UNIT_BYTES) > 0:
-                    allocate(fd, self.bytes, more)
-                    self.bytes += more
-                self.is_refused = False
-            except OSError as error:
-                self.is_refused = error.errno in NO_SPACE
-                self._truncate()
+        with self._lock, suppress(OSError):
+            self._file = self._file or tempfile.TemporaryFile(buffering=0, dir=self._directory)  # noqa: SIM115
+            fd, is_refused = self._file.fileno(), False
+            units = min(size - self.bytes, free_bytes(fd) - leave_bytes) // UNIT_BYTES
+            end = self.bytes + units * UNIT_BYTES
+            while units > 0 and self.bytes + units * UNIT_BYTES <= end:
+                try:
+                    allocate(fd, self.bytes, units * UNIT_BYTES)
+                    self.bytes += units * UNIT_BYTES
+                except OSError as error:
+                    self._truncate()
+                    is_refused = error.errno in NO_SPACE
+                units //= 2
+            self.is_refused = is_refused
 
     def release(self, size: int) -> bool:
         """Give `size` bytes back to the file system, or all that are left. Return whether there were any."""

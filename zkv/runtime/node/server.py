@@ -61,7 +61,7 @@ from zkv.runtime.transport.auth import IDLE_CHECK_MS, LOG_INTERVAL_MS, Listeners
 from zkv.runtime.transport.links import Context, Links, Socket
 from zkv.runtime.transport.poller import READABLE
 from zkv.runtime.wal import node_options
-from zkv.runtime.wal.maintenance import Maintenance
+from zkv.runtime.wal.maintenance import POLL_MS, Maintenance
 from zkv.runtime.wal.overflow_reader import OverflowReader
 from zkv.runtime.wal.segments import FORMAT
 from zkv.runtime.wal.writer import WalWriter
@@ -159,8 +159,6 @@ class NodeServer:
         self._open_direct_listener(config, address, bound)
         self._was_direct = False
         """Whether the last step has handled or sent a frame on a direct connection."""
-        self._written_bytes = 0
-        """Bytes appended to the WAL since the last `Maintenance.step`."""
         if self.reader is not None:
             self.links.poller.register(self.reader.fd)
         self.publisher: Socket | None = None
@@ -209,6 +207,8 @@ class NodeServer:
         self._report_load(self._load_meter.before_wait(began_ms), events)
         if self._has_work():
             timeout_ms = 0
+        elif self.maintenance is not None and self.maintenance.is_waiting:
+            timeout_ms = min(timeout_ms, POLL_MS)
         links_ms = IDLE_CHECK_MS if self._is_resting() else self._link_monitor.due_ms - began_ms
         timeout_ms = min(timeout_ms, links_ms, self._listeners.connections.due_ms - began_ms)
         ready = self.links.poller.poll(int(timeout_ms) + 1 if timeout_ms > 0 else 0)
@@ -261,7 +261,8 @@ class NodeServer:
         self._update_sockets(woke_ms)
         self._send(out)
         self.core.record_sent(now_ms())
-        has_worked = self._written_bytes or self._was_direct or self._has_work() or not self._is_resting()
+        has_wal_work = self.maintenance is not None and (self.maintenance.has_written or self.maintenance.is_waiting)
+        has_worked = has_wal_work or self._was_direct or self._has_work() or not self._is_resting()
         if has_worked or self._listeners.needs_tick(self.core.rejections, woke_ms):
             self._run_upkeep(woke_ms)
             return True
@@ -283,9 +284,8 @@ class NodeServer:
     def _run_upkeep(self, woke_ms: float) -> None:
         """Maintain the WAL, the listeners and the links."""
         if self.maintenance is not None:
-            written_bytes, self._written_bytes = self._written_bytes, 0
             began_ms = now_ms()
-            self.maintenance.step(written_bytes, woke_ms)
+            self.maintenance.step(woke_ms)
             self.core.work_queue.record_upkeep(now_ms() - began_ms)
         self._direct.tick(self.core.rejections, woke_ms)
         if self._listeners.tick(self.core.rejections, woke_ms):
@@ -346,26 +346,18 @@ class NodeServer:
         """Append the records of a step before any of its frames is sent (SAFETY 34). Return the frames to send."""
         port = self.core.wal
         began_ms = now_ms()
-        if records := port.take_records():
-            self._written_bytes += len(records)
-            overlaps = wal.durability == "disk" and port.may_send_before_sync
-            location = wal.append(records, port.segment_header, is_awaited=not overlaps)
-            if overlaps and location is not None:
-                # Let the backups sync at the same time as this node. Byte 3 of a frame's header is its kind.
-                self._send(outgoing for outgoing in out if outgoing[1][wire.KIND_OFFSET] == wire.BATCH)
-                out = [outgoing for outgoing in out if outgoing[1][wire.KIND_OFFSET] != wire.BATCH]
-                wal.sync()
-                location = location if wal.failure is None else None
-            port.on_appended(location)
-            if location is None:
-                assert self.maintenance is not None
-                port.on_failure(self.maintenance.report(now_ms()))
-            if port.take_sync_request():
-                wal.request_sync()
+        if port.state.wal.records:
+            assert self.maintenance is not None
+            self.maintenance.append_step(partial(self._send_batches, out))
         if port.reads_values:
             self._read_values(wal)
         self.core.work_queue.record_upkeep(now_ms() - began_ms)
         return port.sendable(out)
+
+    def _send_batches(self, out: list[tuple[Address, bytes]]) -> None:
+        """Send the batches among the frames of a step, and remove them from `out`."""
+        self._send(outgoing for outgoing in out if outgoing[1][wire.KIND_OFFSET] == wire.BATCH)
+        out[:] = [outgoing for outgoing in out if outgoing[1][wire.KIND_OFFSET] != wire.BATCH]
 
     def _send(self, out: Iterable[tuple[Address, bytes]]) -> None:
         if self._partition is not None and self._partition.active:

@@ -1,13 +1,14 @@
 """The write-ahead log (WAL) of a node, and its data directory.
 
 The core encodes the changes of each step as WAL records. The node's event loop (`zkv.runtime.node.server`) passes them
-to `writer.WalWriter.append` before it sends the step's frames. With durability "disk", `append` also syncs them;
-otherwise a background thread of the writer syncs once a second.
+to `maintenance.Maintenance.append_step` before it sends the step's frames. With durability "disk", that also syncs
+them; otherwise a background thread of the writer syncs once a second.
 
     writer           appends to the WAL, syncs it, and rolls and retires segments
     segments         the on-disk format, and reading a WAL for replay
+    space            the reserves for a disk without free space
     compaction       reclaims the space of overwritten and deleted entries
-    maintenance      schedules compaction, and rewrites the WAL after an I/O error
+    maintenance      schedules compaction, pauses the WAL on a full disk, and rewrites it after a failure
     overflow_reader  reads spilled values back from the WAL
     node_options     the node's options, which are recorded next to the WAL
     node_directory   offline inspection and repair of one data directory

@@ -8,16 +8,20 @@ processes `PACE` bytes for each byte that is written in the meantime. If it fall
 wait for a few steps. Small requests do not, because most of them are reads. After each step, compaction then continues
 until it has made up for the writes among them and those of cleanup. It then works for its usual time, so that it
 catches up even if every step writes. While it owes little, it yields to clients (see `zkv.core.node.pacing`).
+
+On a disk that is short of space, any garbage is worth a *pass* over all segments. Compaction asks for room before each
+append, and waits if there is none (SAFETY 71).
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from typing import Final
 
-from zkv.core.node.storage.wal_records import entries_in
+from zkv.core.node.sizes import size_of
+from zkv.core.node.storage.wal_records import EntryRow, entries_in
 from zkv.core.node.wal.port import WalPort
 from zkv.runtime.wal import writer
 from zkv.runtime.wal.segments import WalDamaged
@@ -38,12 +42,18 @@ SEGMENTS_SPARE: Final = 8
 CHECK_MS: Final = 1000.0
 CHECK_BYTES: Final = 1024 * 1024
 """The WAL's size is checked again after this time or this many written bytes."""
+PASS_BYTES: Final = 1024 * 1024
+"""The least garbage that starts a pass on a disk that is short of space."""
+STUCK_S: Final = 2.0
+"""If compaction has waited this long for room, no deletion of a segment is about to provide it."""
 
 
 class Compactor:
     """Compacts the WAL of one node."""
 
-    def __init__(self, wal: WalWriter, node: WalPort) -> None:
+    def __init__(self, wal: WalWriter, node: WalPort, append: Callable[[], object]) -> None:
+        """`append` appends the records that the node has queued."""
+        self._append = append
         self._wal = wal
         self._node = node
         self._work: Iterator[None] | None = None
@@ -58,25 +68,43 @@ class Compactor:
         size.
         """
         self._check_ms = float("-inf")
+        self._pass_end = 0
+        """The last segment of the latest pass."""
+        self._logged_bytes = wal.size()
+        """The live data at the start of that pass, plus all later writes. What exceeds the live data is garbage. Unlike
+        the WAL's size, this is not misled by a constant error in the estimate of the live data.
+        """
+        self._waits_since_s = inf
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether compaction waits for room."""
+        return self._waits_since_s < inf
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether deletes must wait for the room that compaction is making."""
+        is_needed = self._wal.room.delays_deletes and self._work is not None
+        return is_needed and time.monotonic() < self._waits_since_s + STUCK_S
 
     @property
     def is_busy(self) -> bool:
         """Whether the next step should follow without a wait."""
-        return self._work is not None and (self._is_urgent or self._node.compaction_pace.is_due)
+        return self._work is not None and not self.is_waiting and (self._is_urgent or self._node.compaction_pace.is_due)
 
     @property
     def is_behind(self) -> bool:
         """Whether writes arrive faster than they are compacted, so that the node must slow them down."""
-        return self._owed_bytes > writer.SEGMENT_BYTES // 4
+        return self._owed_bytes > writer.SEGMENT_BYTES // 4 and not self.is_waiting
 
     @property
     def _is_urgent(self) -> bool:
         """Whether compaction must not rest, because writers would soon have to wait for it."""
-        return self._owed_bytes > writer.SEGMENT_BYTES // 8 or self._node.lacks_locations
+        return self._owed_bytes > writer.SEGMENT_BYTES // 8 or self._node.lacks_locations or self.is_awaited
 
     def abandon(self) -> None:
-        """Drop the work in progress, because the WAL has failed."""
-        self._work, self._owed_bytes = None, 0
+        """Drop the work in progress, because the WAL has failed or is paused."""
+        self._work, self._owed_bytes, self._waits_since_s = None, 0, inf
 
     def step(self, written_bytes: int, now_ms: float) -> None:
         """Do a bounded amount of compaction if any is due. Raises WalDamaged.
@@ -85,6 +113,7 @@ class Compactor:
         """
         if written_bytes:
             self._written = self._wal.number
+            self._logged_bytes += written_bytes
         if self._work is None:
             self._check_ms -= CHECK_MS * written_bytes / CHECK_BYTES
             if now_ms >= self._check_ms:
@@ -103,7 +132,7 @@ class Compactor:
             if is_making_up:
                 until_s = min(now_s + STEP_S, began_s + LONG_STEP_S)
                 is_making_up = self._owed_bytes > most_owed_bytes
-            if self._owed_bytes <= 0 or now_s >= until_s:
+            if self._owed_bytes <= 0 or now_s >= until_s or self.is_waiting or self._work is None:
                 break
         else:
             self._work, self._owed_bytes = None, 0
@@ -116,7 +145,11 @@ class Compactor:
             self._forced = self._forced or wal.number
             if oldest > self._forced:
                 node.on_locations_known()
-        if node.lacks_locations:
+        if wal.room.is_short and oldest > self._pass_end:
+            live_bytes = node.live_bytes()
+            if self._logged_bytes - live_bytes >= max(PASS_BYTES, min(size // 20, wal.free_bytes() // 4)):
+                self._pass_end, self._logged_bytes = wal.number, live_bytes
+        if node.lacks_locations or oldest <= self._pass_end:
             return True
         if not wal.segments or oldest > self._written:
             return False
@@ -127,25 +160,44 @@ class Compactor:
         """Compact segments for as long as compaction is due, yielding wherever the work can be paused."""
         wal, node = self._wal, self._node
         while wal.failure is None and self._is_due():
-            if not wal.segments:
+            if not wal.segments or wal.number == self._pass_end:
                 wal.roll(node.segment_header())
-                continue
-            number, size = wal.segments[0]
-            fetching = wal.prefetch(number)
-            while fetching.is_alive():
-                fetching.join(STEP_S / 4)
-                yield
-            for bodies in self._read_batches(number, size):
-                for entries in entries_in(bodies):
-                    node.compact(entries)
-                    if appended := node.take_records():
-                        node.on_appended(wal.append(appended, node.segment_header, is_awaited=False))
-                    yield
-                self._owed_bytes -= sum(map(len, bodies))
-            if wal.failure is None:
-                node.on_segments_dropped(number + 1)
-                wal.retire(number + 1)
+            if not wal.segments:
+                return  # there is no room for a header
+            yield from self.compact_oldest()
+
+    def compact_oldest(self) -> Iterator[None]:
+        """Compact and retire the oldest segment. Raises WalDamaged.
+
+        If an append does not succeed, the caller must not resume this generator.
+        """
+        wal, node = self._wal, self._node
+        number, size = wal.segments[0]
+        fetching = wal.prefetch(number)
+        while fetching.is_alive():
+            fetching.join(STEP_S / 4)
             yield
+        for bodies in self._read_batches(number, size):
+            for entries in entries_in(bodies):
+                while self._lacks_room(entries):
+                    self._waits_since_s = min(self._waits_since_s, time.monotonic())
+                    yield
+                self._waits_since_s = inf
+                node.compact(entries)
+                self._append()
+                yield
+            self._owed_bytes -= sum(map(len, bodies))
+        if wal.failure is None:
+            node.on_segments_dropped(number + 1)
+            wal.retire(number + 1)
+        yield
+
+    def _lacks_room(self, entries: Sequence[EntryRow]) -> bool:
+        """Return whether compaction would leave less than a margin for deletes, if all these entries are current."""
+        if not self._wal.room.is_full:
+            return False
+        size = sum(size_of(key) + size_of(value) for _, key, _, value in entries)
+        return not self._wal.has_room(size + PASS_BYTES, both_reserves=True) and self._node.has_any(entries)
 
     def _read_batches(self, number: int, size: int) -> Iterator[list[bytes]]:
         """Yield the records of a segment in batches, skipping its header. Raises WalDamaged."""

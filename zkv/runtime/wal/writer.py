@@ -1,8 +1,8 @@
 """Write and sync a node's WAL, so that the node can recover its data after a restart.
 
 `WalWriter.append` writes the records of one step, and `WalWriter._sync` flushes them to disk. Written records survive a
-process crash at once, and a power failure after they are synced. With durability "disk", `append` syncs before it
-returns. In addition, a background thread syncs every second, checks that the files still exist, and records the
+process crash at once, and a power failure after they are synced. With durability "disk", the node syncs after each
+append. In addition, a background thread syncs every second, checks that the files still exist, and records the
 *extent*: the first segment that is needed and the point up to which the WAL is synced (like Kafka's recovery point).
 
 The WAL is append-only and its index is in memory, as in Bitcask (Sheehy and Smith, 2010). `zkv.runtime.wal.segments`
@@ -12,7 +12,8 @@ may still need it, and for as long as it holds a stale copy (SAFETY 67).
 
 A sync that hangs raises no error, so a `DiskWatchdog` times the appends and the background syncs.
 
-After any I/O error, the writer sets `failure` and discards all records until `zkv.runtime.wal.maintenance` starts a
+A write that finds no room, even in the reserves (`zkv.runtime.wal.space`), is undone and can be repeated. After any
+other I/O error, the writer sets `failure` and discards all records until `zkv.runtime.wal.maintenance` starts a
 rewrite.
 """
 
@@ -26,14 +27,17 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+from zkv.core.disk_room import LEAVE_FREE, Room
 from zkv.core.node.entries import WalLocation
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
 from zkv.runtime.files.lock import open_locked
+from zkv.runtime.files.reserve import NO_SPACE, free_bytes
 from zkv.runtime.system import boot_id, sync_file
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal import segments as layout
@@ -49,12 +53,15 @@ from zkv.runtime.wal.segments import (
     framed,
     segment_name,
 )
+from zkv.runtime.wal.space import NoRoom, WalReserves
 
 logger = logging.getLogger("zkv.node")
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
-SPARE_BYTES: Final = 4 * SEGMENT_BYTES
-"""Free space below which a disk counts as full."""
+MEASURE_BYTES: Final = 1024 * 1024
+"""The free space is measured after this many appended bytes, and with each background sync."""
+RELEASE_ATTEMPTS: Final = 16
+"""How often a write is repeated if other processes take the space that a reserve has released for it."""
 SYNC_S: Final = 1.0
 """Interval between background syncs."""
 PROBE_S: Final = 5.0
@@ -62,7 +69,7 @@ PROBE_S: Final = 5.0
 RETIRED_S: Final = 600.0
 """How long a retired segment is kept for file backups in progress."""
 RETIRED_PART: Final = 0.1
-"""Retired segments may use at most this fraction of the free space beyond `SPARE_BYTES`."""
+"""Retired segments may use at most this fraction of the free space that copies may take."""
 RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
 """Retired segments are also limited to this total size, or to the size of the WAL if that is larger."""
 _IF_SLOW: Final = {
@@ -95,10 +102,6 @@ class WalWriter:
             """Whether this directory is a file copy of another one, whose node may still be running."""
             is_original = words[:1] == [inode]
             self._existing = WalReader(self.path, is_original=is_original)
-            self.is_full = self.free_bytes() < SPARE_BYTES
-            """Whether writes must be refused, because the remaining space is reserved for replication and
-            compaction.
-            """
         except OSError as error:
             self._release()
             raise UsageError(
@@ -140,6 +143,10 @@ class WalWriter:
         """Number of calls to `append`, and how many of them have been synced."""
         self.failure: str | None = None
         """Why the WAL cannot be written at present, or None if it can."""
+        self.reserves = WalReserves(self.path)
+        self.room = Room()
+        """What the free space allowed when it was last measured."""
+        self._unmeasured_bytes = 0
         self._rewritten_from = 0
         """The segment with which the last rewrite began."""
         self._lacks_entries = False
@@ -209,7 +216,7 @@ class WalWriter:
 
         This may be called at any time after `begin`, and does nothing once it has succeeded.
         """
-        if self.format == FORMAT or self.failure is not None:
+        if self.format == FORMAT or self.failure is not None or self.room.is_full:
             return
         with self._files_lock, self._catch_io_errors():
             self._move_aside(
@@ -219,7 +226,7 @@ class WalWriter:
             write_atomically(self.path / "format", layout.format_line(FORMAT))
             self.format = FORMAT
             self._rename_segments()
-            self._write(self._checkpoint())
+            self._write(self._checkpoint(), both_reserves=True)
 
     def _rename_segments(self) -> None:
         """Give all segments the suffix of format 3. After a crash in between, the next run finishes the renaming."""
@@ -238,9 +245,23 @@ class WalWriter:
         return self._size + sum(size for _, size in self.segments)
 
     def free_bytes(self) -> int:
-        """Return the free space of the disk. Raises OSError."""
-        found = os.statvfs(self._lock)
-        return found.f_bavail * found.f_frsize
+        """Return the free space of the disk, or 0 if a quota is used up. An I/O error sets `failure`."""
+        with self._catch_io_errors():
+            return 0 if self.reserves.appends.is_refused else free_bytes(self._lock)
+        return 0
+
+    def measure(self, *, has_deleted: bool = False) -> None:
+        """Refill the reserves, and update `room`."""
+        with self._segments_lock:
+            largest = max([self._size, *(size for _, size in self.segments)])
+        self._unmeasured_bytes = 0
+        self.reserves.refill(largest, has_deleted=has_deleted)
+        self.room = LEAVE_FREE.room(self.free_bytes(), self.reserves.appends.bytes)
+
+    def has_room(self, size: int, *, both_reserves: bool) -> bool:
+        """Return whether an append of this size would fit now."""
+        lacking_bytes = size - self.reserves.size(both=both_reserves)
+        return lacking_bytes <= 0 or lacking_bytes <= self.free_bytes()
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -320,6 +341,7 @@ class WalWriter:
         if self.failure is not None:
             self.watchdog.close()
             raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
+        self.measure()
         self._syncer.start()
 
     def _record_options(self) -> None:
@@ -358,22 +380,26 @@ class WalWriter:
                 if number >= found.extent.last or not self.is_intact:
                     sync_path(file)  # a killed process or a copy may have left it in the page cache
 
-    def append(self, records: bytes, header: Callable[[], bytes], *, is_awaited: bool = True) -> tuple[int, int] | None:
+    def append(
+        self, records: bytes, header: Callable[[], bytes], *, both_reserves: bool = False
+    ) -> tuple[int, int] | None:
         """Write the records of one step, and return their location as (segment, offset), or None if the WAL has failed.
 
-        Pass `is_awaited` if frames that depend on the records are sent next. With durability "disk", the records are
-        then synced before this returns. `header` is called if a new segment must be started.
+        `header` is called if a new segment must be started.
+        Raises NoRoom. Only with `both_reserves` may the records use the reserve for compaction.
         """
         location = self.number, self._size + RECORD_HEADER.size
         if self.failure is None:
             try:
                 with self.watchdog.writes:
-                    self._write(framed(records))
+                    self._write(framed(records), both_reserves=both_reserves)
+                    if self._unmeasured_bytes >= MEASURE_BYTES:
+                        self.measure()
+            except NoRoom:
+                raise
             except OSError as error:
                 self.fail(_reason(error))
         self._appended += 1
-        if is_awaited and self.durability == "disk":
-            self.sync()
         if self._size >= self._roll_at and self.failure is None:
             self.roll(header())
         return location if self.failure is None else None
@@ -389,16 +415,18 @@ class WalWriter:
         self._wake.set()
 
     def roll(self, header: bytes) -> None:
-        """Start a new segment with this header. An I/O error sets `failure`."""
-        with self.watchdog.writes, self._catch_io_errors():
+        """Start a new segment with this header, unless there is no room for it. An I/O error sets `failure`."""
+        self._roll_at = self._size + MEASURE_BYTES  # the next attempt, if this one finds no room
+        with self.watchdog.writes, self._catch_io_errors(), suppress(NoRoom):
             self._roll(header)
 
     def _roll(self, header: bytes) -> None:
         file = self._file(self.number + 1)
         start = PREDECESSOR.pack(self.number, self._size) + self._checkpoint() + framed(header)
-        fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
+        fd = self._with_reserves(partial(os.open, file, flags, 0o600), len(start), both=True)
         try:
-            _write_all(fd, start)
+            self._write_to(fd, start, both_reserves=True)
         except OSError:
             _close(fd)
             file.unlink()
@@ -410,7 +438,6 @@ class WalWriter:
             self._fd, self.number, self._size = fd, self.number + 1, len(start)
             self._pin(self.number)
         self._roll_at = self._size + SEGMENT_BYTES
-        self.is_full = self.free_bytes() < SPARE_BYTES  # the reserve could be used up between two periodic checks
         self._wake.set()
 
     def _checkpoint(self) -> bytes:
@@ -433,12 +460,37 @@ class WalWriter:
                 self._retired.append((number, size, time.monotonic() + RETIRED_S * keep))
                 if self._pinned is not None:
                     _close(self._pinned.pop(number, -1))
-            self._write(self._checkpoint())
+            with suppress(NoRoom):  # deleting the segments makes room, and the next roll or retirement writes it
+                self._write(self._checkpoint(), both_reserves=True)
         self._wake.set()
 
-    def _write(self, record: bytes) -> None:
-        _write_all(self._fd, record)
+    def _write(self, record: bytes, *, both_reserves: bool) -> None:
+        """Append a record to the active segment. Raises NoRoom, or another OSError."""
+        try:
+            self._write_to(self._fd, record, both_reserves=both_reserves)
+        except NoRoom:
+            os.ftruncate(self._fd, self._size)
+            raise
         self._size += len(record)
+        self._unmeasured_bytes += len(record)
+
+    def _write_to(self, fd: int, content: bytes, *, both_reserves: bool) -> None:
+        while content:
+            content = content[self._with_reserves(partial(os.write, fd, content), len(content), both=both_reserves) :]
+
+    def _with_reserves(self, call: Callable[[], int], size: int, *, both: bool) -> int:
+        """Return the result of a system call that needs `size` bytes, releasing reserves until it finds them."""
+        for _ in range(RELEASE_ATTEMPTS):
+            try:
+                return call()
+            except OSError as error:
+                if error.errno not in NO_SPACE:
+                    raise
+            has_released = self.reserves.release(size, both=both)
+            self.room = LEAVE_FREE.room(0, self.reserves.appends.bytes)
+            if not has_released:
+                break
+        raise NoRoom(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def _sync(self) -> None:
         """Flush everything that was written so far to disk, and advance `synced_appends`. Raises OSError."""
@@ -498,7 +550,7 @@ class WalWriter:
         if not retired:
             return
         kept_bytes = sum(size for _, size, _ in retired)
-        most_bytes = min(most_bytes, int(RETIRED_PART * (self.free_bytes() - SPARE_BYTES)))
+        most_bytes = min(most_bytes, int(RETIRED_PART * (self.free_bytes() - LEAVE_FREE.copies_bytes)))
         for segment in retired:
             number, size, until_s = segment
             if everything or kept_bytes > most_bytes or time.monotonic() >= until_s:
@@ -506,6 +558,7 @@ class WalWriter:
                 kept_bytes -= size
                 with self._segments_lock:
                     self._retired.remove(segment)
+                self.measure(has_deleted=True)
 
     def _check_files(self) -> None:
         """Raise OSError if a file of the WAL was deleted, replaced or truncated, or the disk became read-only."""
@@ -551,7 +604,7 @@ class WalWriter:
                         self._sync_and_record()
                 elif self._holds_lock():
                     self._delete_retired(everything=True)
-                self.is_full = self.free_bytes() < SPARE_BYTES
+                self.measure()
 
     # --- failures ----------------------------------------------------------------------------------------------------
 
@@ -586,7 +639,7 @@ class WalWriter:
     def start_rewrite(self, header: bytes, needed_bytes: int) -> None:
         """Start the segment from which all entries will be written again, and clear `failure`.
 
-        The older segments are kept until `finish_rewrite`. Raises OSError or UsageError if the directory is still not
+        `finish_rewrite` retires the older segments. Raises OSError or UsageError if the directory is still not
         writable.
         """
         with self._files_lock, self._sync_lock:
@@ -595,11 +648,13 @@ class WalWriter:
                 if layout.all_segment_files(self.path) and not _is_same(os.fstat(self._directory), self.path):
                     raise UsageError(f"{self.path} was replaced by a directory with other data")
                 self._take_lock()
+                self.reserves.close()  # the new directory may be on another disk
             self.mark_incomplete()
             if not self.is_incomplete:
                 raise OSError(errno.EIO, self.failure or f"cannot create {INCOMPLETE}")
-            if (free_bytes := self.free_bytes()) < needed_bytes:
-                raise OSError(errno.ENOSPC, f"the disk is full: {needed_bytes:,} bytes are needed, {free_bytes:,} free")
+            if not self.has_room(needed_bytes, both_reserves=False):
+                raise OSError(errno.ENOSPC, f"the disk is full, and {needed_bytes:,} bytes are needed")
+            self.reserves.release(1, both=True)  # for the small files
             write_atomically(self.path / "format", layout.format_line(self.format))
             self._record_options()
             self._sign_lock()
@@ -647,6 +702,7 @@ class WalWriter:
             if self.failure is not None:
                 logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
         self.watchdog.close()
+        self.reserves.close()
         _close(self._fd, *self._unsynced, *(self._pinned or {}).values())
         self._fd, self._unsynced, self._pinned = -1, [], None
         if remove and self._holds_lock():
@@ -678,7 +734,7 @@ def _is_same(opened: os.stat_result, path: Path | str) -> bool:
 def _reason(error: OSError) -> str:
     if isinstance(error, FileNotFoundError) and error.filename:
         return f"{Path(error.filename).name} was deleted"
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+    if error.errno in NO_SPACE:
         return f"the disk is full ({error.strerror})"
     return error.strerror or str(error)
 

@@ -233,6 +233,14 @@ class CommitChecker:
                     f"{version:#x} of shard {shard} is committed, but the in-sync replica {process.pid} lacks it",
                 )
 
+    def check_logged(self, core: Node, shard: int, version: int) -> None:
+        """Check that a write which `core` acknowledges is in the WAL of an in-sync replica (SAFETY 70)."""
+        if (own := self._processes[core.boot].wal) is None or not own.trouble:
+            return  # it has no WAL, or has appended all its records
+        wals = (self._processes[boot].wal for boot in core.map.shards[shard].replicas)
+        if not any(wal is not None and wal.logged.get(shard, 0) >= version for wal in wals):
+            raise Violation("unlogged-write", f"{core.name} acknowledged {version:#x} of shard {shard} without a WAL")
+
     def _lacks(self, core: Node, shard: int, key: str, version: int) -> bool:
         entry = core.state.storage.store.tables[shard].get(key)
         if entry is not None:

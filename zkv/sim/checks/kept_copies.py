@@ -4,7 +4,7 @@ A copy that vanishes from a node, or from its disk at a restart, needs one of th
 
 - The shard was reset.
 - The node's map has a replica that is up, and that replica has had every committed write of the copy. If the node is a
-  learner, only a lack of memory lets it discard the copy.
+  learner, only a lack of memory or disk space lets it discard the copy.
 
 A stale copy that comes back into the store must also have exactly the entries with which it left.
 """
@@ -103,6 +103,8 @@ class CopyChecker:
             if not map.has_replica_up(entry):
                 return "which has no replica up"
             may_lack_room = core.state.storage.limit_bytes and not core.state.wal.exists
+            if core.state.wal.disk.is_short:
+                may_lack_room = any(map.members[boot].disk for boot in entry.replicas)
             if core.boot in entry.learners and not may_lack_room:
                 return "whose backfill is not complete"
         reached = max(has.get(shard, 0), *(self._last_held.get(boot, {}).get(shard, 0) for boot in entry.replicas))

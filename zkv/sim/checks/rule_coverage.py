@@ -99,6 +99,8 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
         "commit groups with a member that only reads",
     ),
     69: ("writes behind an orphan",),
+    70: ("paused WALs resumed", "paused WALs excused"),
+    71: ("disks filled", "WALs repaired in place", "writes after a full disk"),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

@@ -7,6 +7,9 @@ be lost. At the end, when all nodes have restarted, every key must be readable.
 Managers and nodes are also restored from backups (`zkv.sim.faults.backups`). Some runs have a *long outage*, in which a
 restored manager runs alone for long enough to start a timeline of its own before the nodes return.
 
+In half of the runs, another program also fills and frees the disks (`zkv.sim.faults.full_disks`). Once they are free,
+every node must log again without help, and every shard must accept writes.
+
 No key expires in these runs. After a full stop, cluster time advances by the wall clock, and the simulated wall
 clocks differ far more than real ones do.
 """
@@ -29,14 +32,18 @@ from zkv.core.settings import ClusterSettings
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.backups import Backups
-from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
+from zkv.sim.faults.full_disks import FullDisks
+from zkv.sim.processes import WALL_MS, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 from zkv.sim.run import Part, mixes_freely
 from zkv.sim.variants.disaster_run import DisasterRun
+from zkv.sim.wal_driver import MAX_LOST_APPENDS
 from zkv.sim.workload import APPEND, EXPIRE
 
 FAULT_PHASE_MS: Final = 6000.0
 SPILL_SHARE: Final = 0.5
 """The fraction of runs in which values are spilled to disk."""
+FILL_SHARE: Final = 0.5
+"""The fraction of runs in which disks fill up."""
 LIMIT_BYTES: Final = 10**6
 CLONE_SHARE: Final = 0.3
 """The fraction of full stops after which a machine is cloned."""
@@ -172,6 +179,8 @@ class DiskPart(Part):
     def start(self) -> None:
         if self.restore_share:
             self.backups.begin()
+        if (rng := random.Random(f"{self.run.seed} full")).random() < FILL_SHARE:
+            FullDisks(self.sim, rng, lambda: self.run.in_fault_phase).begin()
         self._schedule_full_stop()
 
     # --- Full stops ---------------------------------------------------------------------------------------------------
@@ -264,7 +273,9 @@ class DiskPart(Part):
             self.sim.start_node(name)
 
     def heal(self) -> None:
-        """Restart all nodes."""
+        """Free all disks, and restart all nodes."""
+        for volume in self.sim.volumes.values():
+            volume.free()
         self._stop_clone()
         self.sim.is_in_outage = False
         for name in sorted(self.sim.nodes):
@@ -277,8 +288,10 @@ class DiskPart(Part):
                 f"all nodes restarted with their data, but shards {self._lost_shards()} are lost: "
                 f"{self.run.describe_cluster()}",
             )
-        # The earlier boot of a restored node is not proven dead, so the manager awaits it for a while (SAFETY 28).
         sim = self.sim
+        if not self.run.wait(lambda: not self._troubles(), REJOIN_MS):
+            raise Violation("no-convergence", f"nodes do not log although their disks are free: {self._troubles()}")
+        # The earlier boot of a restored node is not proven dead, so the manager awaits it for a while (SAFETY 28).
         if sim.restored_pids and not self.run.wait(lambda: sim.manager.core.clock.is_known, NO_MEMBERS_WAIT_MS):
             raise Violation("unavailable", f"the manager has not recovered cluster time: {self.run.describe_cluster()}")
 
@@ -287,6 +300,10 @@ class DiskPart(Part):
         if status["features"]["pending"] or "diverged" in status:
             left = status["features"]["pending"] or status["diverged"]
             raise Violation("no-convergence", f"the manager has not recovered {left}: {self.run.describe_cluster()}")
+
+    def _troubles(self) -> dict[str, str]:
+        nodes = (node for node in self.sim.nodes.values() if node.alive)
+        return {node.pid: trouble for node in nodes if (trouble := node.core.state.wal.disk.trouble)}
 
     def _lost_shards(self) -> list[int]:
         """Return the shards that have no live replica."""

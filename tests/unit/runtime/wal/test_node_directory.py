@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from tests.process.support import eventually
 from tests.scenario.harness import Bench, apply_event, enable_wal
 from zkv.cli.commands.datadir import recover, verify
+from zkv.core.disk_room import LEAVE_FREE
 from zkv.core.node.node import Node
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.wal import compaction, maintenance, node_directory, writer
@@ -35,11 +36,9 @@ class WalNode:
 
     def step(self):
         self.steps += 1
-        records = self.core.wal.take_records()
-        if records:
-            self.core.wal.on_appended(self.wal.append(records, self.core.wal.segment_header))
+        self.maintenance.append_step(lambda: None)
         apply_event(self.core, self.maintenance.report(1000.0 * self.steps))
-        self.maintenance.step(len(records or b""), 1000.0 * self.steps)
+        self.maintenance.step(1000.0 * self.steps)
         return self.core.state.wal.disk.trouble
 
     def write(self, count, keys=1000):
@@ -280,7 +279,7 @@ def test_retired_segments_are_deleted_when_space_is_short(start, monkeypatch) ->
     # Compaction waits for a prefetch thread, and advances only in steps.
     eventually(lambda: not node.step() and 1 not in dict(node.wal.segments), "the first segment is retired")
     assert (node.path / "00000001.wal").exists()
-    monkeypatch.setattr(node.wal, "free_bytes", lambda: writer.SPARE_BYTES)
+    monkeypatch.setattr(node.wal, "free_bytes", lambda: LEAVE_FREE.copies_bytes)
     eventually(lambda: not (node.path / "00000001.wal").exists(), "it is deleted")
 
 

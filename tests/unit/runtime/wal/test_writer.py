@@ -22,7 +22,9 @@ from zkv.core.protocol.wire import Malformed
 from zkv.errors import UsageError
 from zkv.runtime.wal import compaction, writer
 from zkv.runtime.wal.compaction import Compactor
+from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.space import NoRoom
 from zkv.runtime.wal.writer import WalWriter
 
 
@@ -44,6 +46,10 @@ def read(path: Path) -> list[bytes]:
     found = [body for _, _, body in wal.records()]
     wal.close()
     return found
+
+
+def compactor_of(wal, port) -> Compactor:
+    return Maintenance(wal, port).compactor
 
 
 def finish(compactor: Compactor) -> None:
@@ -223,24 +229,26 @@ def test_foreign_or_newer_directory_is_rejected(tmp_path: Path) -> None:
     assert isinstance(caught.value.__cause__, FileExistsError)
 
 
-def test_append_on_full_disk_sets_failure_and_keeps_earlier_records(tmp_path, monkeypatch) -> None:
+def test_append_on_full_disk_is_undone_and_can_be_repeated(tmp_path, monkeypatch) -> None:
     wal = WalWriter(tmp_path)
     wal.begin(b"header")
     wal.append(b"one", lambda: b"header")
     write = os.write
 
     def write_five_bytes(fd, record):
+        if fd != wal._fd:
+            return write(fd, record)
         if len(record) < 8:
             raise OSError(errno.ENOSPC, "No space left on device")
         return write(fd, record[:5])
 
     monkeypatch.setattr(os, "write", write_five_bytes)
-    assert wal.append(b"two", lambda: b"header") is None
+    with pytest.raises(NoRoom):
+        wal.append(b"two", lambda: b"header")
     monkeypatch.undo()
-    assert wal.failure is not None
-    assert wal.append(b"three", lambda: b"header") is None
+    assert wal.append(b"two", lambda: b"header") is not None
     wal.close()
-    assert read(tmp_path) == [b"header", b"one"]
+    assert read(tmp_path) == [b"header", b"one", b"two"]
 
 
 def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -253,7 +261,7 @@ def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkey
     enable_wal(node)
     wal = WalWriter(tmp_path)
     wal.begin(node.wal.segment_header())
-    compactor = Compactor(wal, node.wal)
+    compactor = compactor_of(wal, node.wal)
     for step in range(1500):
         bench.put("P", [f"key{step % 40}"], [f"{step} " * 20], watermark=step)
         if step % 7 == 0:
@@ -287,7 +295,7 @@ def test_compaction_keeps_up_with_small_writes(tmp_path: Path, monkeypatch: pyte
     wal = WalWriter(tmp_path)
     wal.begin(node.wal.segment_header())
     monkeypatch.setattr(wal, "prefetch", lambda number: SimpleNamespace(is_alive=bool))
-    compactor, numbers, sizes = Compactor(wal, node.wal), count(), []
+    compactor, numbers, sizes = compactor_of(wal, node.wal), count(), []
     for step in range(150):
         for number in islice(numbers, 10):
             bench.put("P", f"key{number % 200}", bytes(3000), watermark=number)
@@ -304,7 +312,7 @@ def test_compaction_catches_up_although_every_step_writes(tmp_path: Path, monkey
     """Making up for the writes of a step takes longer than `STEP_S`. Batches wait until compaction has caught up."""
     monkeypatch.setattr(compaction, "time", SimpleNamespace(monotonic=count(0, 0.6 * compaction.STEP_S).__next__))
     wal, piece_bytes = WalWriter(tmp_path), writer.SEGMENT_BYTES // 100
-    compactor = Compactor(wal, Bench(s="P", t="P").node("P").wal)
+    compactor = compactor_of(wal, Bench(s="P", t="P").node("P").wal)
 
     def compact() -> Iterator[None]:
         while True:
@@ -333,7 +341,7 @@ def test_compaction_keeps_damaged_segment(tmp_path: Path, monkeypatch: pytest.Mo
     first = tmp_path / "00000001.wal"
     with first.open("r+b") as file:  # in place, because a truncation would be detected first
         file.write(first.read_bytes().replace(b"valuevalue", b"valueVALUE", 1))
-    compactor = Compactor(wal, node.wal)
+    compactor = compactor_of(wal, node.wal)
     with raises(WalDamaged) as caught:
         finish(compactor)
     assert re.search(r"\d+", str(caught.value))[0] == "1"  # the segment's number

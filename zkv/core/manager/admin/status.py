@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from zkv.core.disk_room import NOT_DURABLE
 from zkv.core.manager.admin.capacity import memory_status
 from zkv.core.manager.admin.failure_impact import failure_impact
 from zkv.core.manager.admin.health import HealthReport, reported_health
 from zkv.core.manager.effects import Departure
-from zkv.core.manager.membership.disk_reports import NOT_DURABLE
 from zkv.core.protocol.messages import DURABILITIES, Load, SettingsReport
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, STATE_NAMES, UP, Member, ShardMap

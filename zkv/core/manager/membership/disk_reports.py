@@ -1,20 +1,43 @@
-"""Track the disk problems that nodes report, for status and events."""
+"""Track the disk problems that nodes report, and decide how the cluster works around them (SAFETY 70).
+
+A primary acknowledges only what its own WAL holds, so the replica with the best disk should be the primary. A node
+whose WAL is paused holds up all its shards. The manager *excuses* it from logging if other replicas log each of them.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from collections.abc import Set as AbstractSet
+from math import inf
+from types import MappingProxyType
+from typing import Final, NamedTuple
 
+from zkv.core.disk_room import FAILED, FULL, NOT_DURABLE, PAUSED, REWRITING
 from zkv.core.manager.event_log import EventLog
-from zkv.core.shardmap import UP, Member
+from zkv.core.manager.membership.roster import Roster
+from zkv.core.shardmap import UP, Member, ShardMap
 
 TROUBLES: Final = {
-    "full": "its disk is nearly full, so it refuses writes; free some disk space",
-    "failed": "it cannot write its WAL, so its data is in memory only; see its log file for the cause",
-    "rewriting": "it is rewriting its WAL from memory; its data is not durable until that is done",
+    FULL: "its disk is nearly full, so it refuses writes; free some disk space",
+    PAUSED: "its disk has no space left, so its shards accept no writes or deletes; free some disk space",
+    FAILED: "it cannot write its WAL, so its data is in memory only; see its log file for the cause",
+    REWRITING: "it is rewriting its WAL from memory; its data is not durable until that is done",
 }
 """The states that a node reports, with their explanations."""
-NOT_DURABLE: Final = frozenset(("failed", "rewriting"))
+SETTLE_MS: Final = 1500.0
+"""How long the manager waits before it acts on a change of which disks are full. Nodes that share a disk notice the
+change within about a second of each other, and nothing is gained by moving shards between them.
+"""
+_IS_FULL, _CANNOT_LOG = 1, 2
+
+
+class DiskRanks(NamedTuple):
+    """What the disks mean for the placement of shards."""
+
+    ranks: Mapping[int, int] = MappingProxyType({})
+    """A replica with a lower rank is the better primary. Members with healthy disks have rank 0, and are left out."""
+    paused: AbstractSet[int] = frozenset()
+    """The members that cannot take part in a new epoch now."""
 
 
 def describe(name: str, trouble: str) -> str:
@@ -28,6 +51,9 @@ class DiskReports:
     def __init__(self, log: EventLog) -> None:
         self._log = log
         self._troubles: dict[int, str] = {}
+        self._short: set[int] = set()
+        """The members that had a problem when the reports last settled."""
+        self._settles_ms = inf
 
     def record(self, member: Member, trouble: str) -> None:
         """Record a report, and log an event if it differs from the previous one. An empty string means no problem."""
@@ -44,3 +70,25 @@ class DiskReports:
         """Return the disk problems of the members that are up, by boot id."""
         self._troubles = {boot: trouble for boot, trouble in self._troubles.items() if boot in members}
         return {boot: trouble for boot, trouble in self._troubles.items() if members[boot].state == UP}
+
+    def review(self, map: ShardMap, roster: Roster, fresh: AbstractSet[int]) -> DiskRanks:
+        """Excuse the paused members that no shard depends on, and return the ranks. Call this once per tick."""
+        members, troubles = roster.members, self.troubles(roster.members)
+        if troubles.keys() == self._short or roster.awake_ms >= self._settles_ms:
+            self._short, self._settles_ms = set(troubles), inf
+        else:
+            self._settles_ms = min(self._settles_ms, roster.awake_ms + SETTLE_MS)
+        if not (troubles or self._short):
+            return DiskRanks()
+        paused = {boot for boot, trouble in troubles.items() if trouble == PAUSED}
+        logging = {boot for boot, member in members.items() if member.disk and troubles.get(boot) not in NOT_DURABLE}
+        for boot in sorted(paused & logging):
+            if may_excuse(boot, map, (logging & fresh) - paused):
+                roster.set_disk(boot, False)
+        ranks = dict.fromkeys(self._short, _IS_FULL) | dict.fromkeys(members.keys() - logging, _CANNOT_LOG)
+        return DiskRanks(ranks, paused)
+
+
+def may_excuse(boot: int, map: ShardMap, logging: AbstractSet[int]) -> bool:
+    """Return whether every shard of which `boot` is a replica has another one among `logging`."""
+    return all(not logging.isdisjoint(shard.replicas) for shard in map.shards if boot in shard.replicas)

@@ -16,8 +16,10 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from math import inf
 from typing import Final, NamedTuple
 
+from zkv.core.manager.membership.disk_reports import DiskRanks
 from zkv.core.manager.shards.heavy_shards import Handover, Relocation, rearrange_around
 from zkv.core.manager.shards.moves import MoveKind, MoveStep, SpecialMembers, keeping_primary, next_step
 from zkv.core.manager.shards.reconfigure import next_entry
@@ -72,6 +74,7 @@ class ClusterView(NamedTuple):
     """Shards whose primary should not change for balance."""
     dumped: AbstractSet[int] = frozenset()
     """Members that should remain primaries for now, because a dump would otherwise start again (SAFETY 49)."""
+    disks: DiskRanks = DiskRanks()
 
 
 class Scheduler:
@@ -84,7 +87,7 @@ class Scheduler:
         self.target: list[tuple[int, ...]] = []
         """By shard, the nodes that should hold it, primary first. A list is short if too few nodes are up."""
         self._base_target: list[tuple[int, ...]] = []
-        """The target before excluded members are moved out of the primary position."""
+        """The target before members with a rank are moved out of the primary position."""
         self._inputs: object = None
         """The nodes, placement file, separated pairs and relocation for which the latest computation was started."""
         self._slices: Iterator[Arrangement | None] = iter(())
@@ -93,7 +96,8 @@ class Scheduler:
         """Whether that computation has not produced its final result yet."""
         self._is_outdated = False
         """Whether the target was computed for inputs that have since changed."""
-        self._excluded: AbstractSet[int] = frozenset()
+        self._ranks: Mapping[int, float] = {}
+        """The members that should not be primary if a replica with a lower rank, or with none, can be."""
         self._pending: set[int] = set()
         """The shards that may differ from their target, which `next_changes` examines."""
         self._ticks = 0
@@ -130,16 +134,15 @@ class Scheduler:
         for plan in self._slices:
             if is_sliced and not (plan is None and at_once and self._is_outdated):
                 break
+        ranks = {**view.disks.ranks, **dict.fromkeys(view.excluded, inf)}
         if plan is not None:
             self._base_target, self.is_planning, self._is_outdated = plan.sets, not plan.is_final, False
             if view.separated:
                 _separate_pairs(self._base_target, view.map, eligible, view.separated)
-        elif view.excluded == self._excluded:
+        elif ranks == self._ranks:
             return
-        self._excluded = set(view.excluded)
-        self.target = (
-            [self._excluded_last(replicas) for replicas in self._base_target] if self._excluded else self._base_target
-        )
+        self._ranks = ranks
+        self.target = [self._by_rank(replicas) for replicas in self._base_target] if ranks else self._base_target
         self._pending.update(range(len(view.map.shards)))
 
     def _start_planning(self, view: ClusterView, eligible: Sequence[Member]) -> Iterator[Arrangement | None]:
@@ -167,9 +170,8 @@ class Scheduler:
             expected.append(there)
         return expected
 
-    def _excluded_last(self, replicas: tuple[int, ...]) -> tuple[int, ...]:
-        """Return `replicas` with excluded members last, so that the primary is not excluded if that can be avoided."""
-        return tuple(sorted(replicas, key=self._excluded.__contains__)) if self._excluded else replicas
+    def _by_rank(self, replicas: tuple[int, ...]) -> tuple[int, ...]:
+        return tuple(sorted(replicas, key=lambda boot: self._ranks.get(boot, 0)))
 
     def next_changes(self, view: ClusterView) -> SchedulerDecisions:
         """Return the changes to make now. Call this once per tick, after `update_target`."""
@@ -202,19 +204,21 @@ class Scheduler:
                 (is_complete and not may_rebalance)
                 or active[number] != shard.epoch
                 or not up.issuperset(shard.replicas)
+                or not view.disks.paused.isdisjoint(shard.replicas)
             ):
                 continue
             backfilled = view.backfilled.get(number, frozenset())
-            step = next_step(shard, target, self.wanted(number), backfilled, view.special)
+            urgent = _leave_bad_disk(shard, target, view.disks.ranks)
+            step = urgent or next_step(shard, target, self.wanted(number), backfilled, view.special)
             if step is None:
                 if not shard.learners and view.special.on_probation.isdisjoint(shard.replicas):
                     self._pending.discard(number)
                 continue
-            if shard.primary in view.dumped:
+            if shard.primary in view.dumped and not urgent:
                 step = keeping_primary(step, shard)
             if step is None or not _is_safe(step, shard, view.fresh):
                 continue
-            if step.kind in (MoveKind.MOVE, MoveKind.HANDOVER):
+            if step.kind in (MoveKind.MOVE, MoveKind.HANDOVER) and not urgent:
                 if in_progress >= limit:
                     continue
                 in_progress += 1
@@ -244,6 +248,16 @@ class Scheduler:
             candidates = [boot for boot in (*self.target[number], *keep) if boot in keep and boot in view.fresh]
             keep = tuple(dict.fromkeys((*candidates[:1], *keep)))
         return next_entry(shard, version, view.members, view.active[number], keep, withheld=not wanted)
+
+
+def _leave_bad_disk(shard: Shard, target: Sequence[int], ranks: Mapping[int, int]) -> MoveStep | None:
+    """Return the handover to a replica with a better disk. It waits for nothing, because writes fail until then."""
+    if shard.primary not in ranks:
+        return None
+    best = next((boot for boot in target if boot in shard.replicas), shard.primary)
+    if ranks.get(best, 0) >= ranks[shard.primary]:
+        return None
+    return MoveStep(MoveKind.HANDOVER, tuple(dict.fromkeys((best, *shard.replicas))), shard.learners)
 
 
 def _is_safe(step: MoveStep, shard: Shard, fresh: AbstractSet[int]) -> bool:

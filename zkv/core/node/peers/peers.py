@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -41,6 +42,10 @@ class Peers:
         """The leases that this node has granted to primaries."""
         self.spare_bytes: dict[int, int | None] = {}
         """What is left of `Grant.spare_bytes` in the last grant of each backup."""
+        self.backfill_bytes: dict[int, int | None] = {}
+        """`Grant.backfill_bytes` in the last grant of each backup."""
+        self.backfilled_bytes: Counter[int] = Counter()
+        """What has been sent in backfills to each learner since its last grant."""
         self.cache_notices = CacheNotices(self._context)
         self.backups: set[int] = set()
         """Members that are a backup or learner of a shard of which this node is the primary."""
@@ -64,6 +69,13 @@ class Peers:
             self.outgoing.pop(peer, None)
             self.incoming.pop(peer, None)
             self.spare_bytes.pop(peer, None)
+            self.backfill_bytes.pop(peer, None)
+            self.backfilled_bytes.pop(peer, None)
+
+    def has_disk_room(self, learner: int) -> bool:
+        """Return whether the last grant of a learner allows another chunk (SAFETY 71)."""
+        granted = self.backfill_bytes.get(learner)
+        return granted is None or self.backfilled_bytes[learner] < granted
 
     @property
     def has_exchanged_batches(self) -> bool:

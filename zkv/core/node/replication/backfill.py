@@ -18,7 +18,8 @@ Any change of the shard's epoch aborts the backfill, and the next one starts fro
 Backfills are throttled. Only a few chunks per learner may be in flight, and the total rate is limited to
 `fill_bytes_per_s`. While clients keep the node busy, backfills use only spare capacity, as in LEDBAT (RFC 6817): chunks
 are smaller, each late acknowledgement lowers the rate toward a minimum, and each timely one raises it. The shards of
-one learner are sent sequentially, and different learners are served concurrently.
+one learner are sent sequentially, and different learners are served concurrently. A learner whose disk is
+filling up limits in each grant what it is sent, and the backfill waits while that limit is 0.
 """
 
 from __future__ import annotations
@@ -256,12 +257,14 @@ class Backfills:
             while (
                 in_flight < (WINDOW_CHUNKS if stream.waiting else window)
                 and self._budget_bytes > 0
+                and self.state.peers.has_disk_room(backfill.learner)
                 and (packed := self._next_chunk(backfill))
             ):
                 backfill.last_seq = self.state.peers.send_batch(backfill.learner, packed, commits=False)
                 backfill.in_flight.append((backfill.last_seq, now_ms))
                 in_flight += 1
                 self._budget_bytes -= len(packed)
+                self.state.peers.backfilled_bytes[backfill.learner] += len(packed)
                 self.state.stats.fill_bytes += len(packed)
                 self.state.counters["chunks sent"] += 1
 

@@ -85,6 +85,8 @@ class Backup:
     def on_batch(self, route: Address, header: wire.Header, frame: bytes) -> None:
         """Handle a batch from a primary's stream."""
         state = self.state
+        if state.wal.disk.holds_commits:
+            return  # the primary resends the batch (SAFETY 34)
         if len(frame) < wire.HEADER.size + wire.STREAM.size:
             raise Malformed("invalid batch: the stream header is missing")
         seq, committed = wire.STREAM.unpack_from(frame, wire.HEADER.size)
@@ -366,7 +368,7 @@ class Backup:
             for shard, epoch in zip(*request, strict=True)
             if self._is_current_primary(header.sender, shard, epoch) and self._is_tail_due(shard, epoch)
         ]
-        if not mine:
+        if not mine or state.wal.disk.holds_commits:
             return
         tails = state.storage.tails_of(mine)
         entries, positions = state.map.shards, state.storage.store.positions

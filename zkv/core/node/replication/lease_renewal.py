@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from zkv.core import features
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.replication.backfill import Backfills
 from zkv.core.node.replication.backup import Backup
@@ -22,6 +23,8 @@ BACKOFF_FRACTION: Final = 0.25
 """The interval grows to this fraction of the time for which a request has been unanswered. A peer may be late because
 it is overloaded, and frequent requests would then queue up there until every grant is too old to be of use.
 """
+DISK_ROOM_DIVISOR: Final = 8
+"""A round of grants offers one in this many bytes of the room for backfills, because other nodes may share the disk."""
 
 
 class LeaseRenewal:
@@ -62,7 +65,7 @@ class LeaseRenewal:
     def _interval_ms(self, peer: int) -> float:
         """Return the time from the last request to `peer` until the next one, outside idle mode."""
         leases, renewal_ms = self.state.peers.leases, self.state.settings.lease_ms / 5
-        if not (self._needs_grant(peer) or self.backfills.awaits_sync(peer)):
+        if not (self._needs_grant(peer) or self.backfills.awaits_sync(peer) or self._has_used_room(peer)):
             return renewal_ms
         unanswered_ms = leases.requested_ms(peer) - leases.waiting_since_ms(peer)
         return max(LEASE_RETRY_MS, min(BACKOFF_FRACTION * unanswered_ms, renewal_ms))
@@ -78,6 +81,17 @@ class LeaseRenewal:
         changed = self.primary.changed_with.get(peer)
         return changed is not None and self.state.peers.leases.until_ms((peer,), changed) <= self.state.now_ms
 
+    def _has_used_room(self, peer: int) -> bool:
+        """Return whether a backfill has used the room in the last grant of `peer`, which may well have more."""
+        peers = self.state.peers
+        return bool(peers.backfill_bytes.get(peer)) and not peers.has_disk_room(peer)
+
+    def _backfill_bytes_per_primary(self) -> int | None:
+        state = self.state
+        if state.wal.backfill_bytes is None or features.DISK_ROOM not in state.used_features:
+            return None
+        return state.wal.backfill_bytes // (DISK_ROOM_DIVISOR * max(1, len(state.peers.primaries)))
+
     def on_lease(self, source: Address, header: wire.Header, lease: Lease, spare_bytes: int | None) -> None:
         """Grant a lease to a primary, and release the batches that it reports as committed."""
         token, committed = lease
@@ -87,17 +101,19 @@ class LeaseRenewal:
         self.manager_link.record_peer_activity(header.sender, state.now_ms)
         state.peers.grants.record_grant(header.sender, state.now_ms)
         synced = state.peers.synced_seq_of(state.peers.incoming.get(header.sender))
-        state.outbox.send(source, Grant(token, synced, spare_bytes))
+        state.outbox.send(source, Grant(token, synced, spare_bytes, self._backfill_bytes_per_primary()))
         self.backup.release(header, committed)
 
     def on_grant(self, header: wire.Header, grant: Grant) -> None:
         """Extend the lease of this node from a backup."""
-        token, kept, spare_bytes = grant
+        token, kept, spare_bytes, backfill_bytes = grant
         state = self.state
         stream = state.peers.stream_to(header.sender)
         stream.synced_seq = max(stream.synced_seq, kept)
         if state.peers.leases.record_grant(header.sender, token, header.map_version, state.map.version):
             state.peers.spare_bytes[header.sender] = spare_bytes
+            state.peers.backfill_bytes[header.sender] = backfill_bytes
+            state.peers.backfilled_bytes[header.sender] = 0
             self.manager_link.record_peer_reply(header.sender, state.now_ms)
             stream.round_trip.record(state.now_ms - state.peers.leases.confirmed_ms(header.sender))
             self.primary.refresh_leases()

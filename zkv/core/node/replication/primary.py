@@ -87,6 +87,8 @@ class Primary:
         """The groups that have parts for the next `flush`."""
         self._deferred: list[tuple[int, int]] = []
         """(peer, sequence number) of the batches that streams may count as committed once the new map is installed."""
+        self.is_held = False
+        """Whether a commit waits for this node's own WAL."""
         self._sources = 0
         """The `ReplicaGroup.source` of the newest group. It counts down from 0."""
 
@@ -175,7 +177,8 @@ class Primary:
         for group, positions in self._split_by_group(part.shards).items():
             assert group is not None, "writes must go to active shards"
             last = part.versions[positions[-1]] & wire.COUNTER_MASK
-            if not group.members:
+            commits_at_once = not (group.members or self.state.wal.disk.holds_commits)
+            if commits_at_once:
                 group.committed = last
                 if not group.receivers:
                     continue
@@ -185,7 +188,7 @@ class Primary:
                 share = part.pick(positions)
             group.parts.append(share)
             self._dirty[group] = None
-            if group.members:
+            if not commits_at_once:
                 waits[group] = last
 
     def _split_by_group(self, shards: Sequence[int]) -> Mapping[ReplicaGroup | None, Sequence[int]]:
@@ -284,6 +287,9 @@ class Primary:
 
     def _advance_commit(self, group: ReplicaGroup) -> None:
         """Commit, in order, the batches that every required member has acknowledged, and reply (SAFETY 5, 8)."""
+        if self.state.wal.disk.holds_commits:
+            self.is_held = True
+            return
         outgoing = self.state.peers.outgoing
         pending = group.pending
         streams = [outgoing[peer] for peer in group.receivers]
@@ -311,6 +317,24 @@ class Primary:
         waiters = group.waiters
         while waiters and waiters[0][0] <= group.committed:
             self._resolve(waiters.popleft()[1])
+
+    def retract(self, unlogged: Iterable[tuple[int, int]]) -> None:
+        """Undo the commits of the last step's writes, given as (shard, version), because the WAL lacks them.
+
+        Only a sole replica commits before the append. No frame of that step is sent, so nobody knows (SAFETY 34).
+        """
+        for shard, version in unlogged:
+            if (group := self.group_of_committed(shard, version)) is not None and version > self.bases[shard]:
+                group.committed = version - self.bases[shard] - 1
+                self._dirty[group] = None
+        self.flush()
+
+    def resume_commits(self) -> None:
+        """Commit what has waited only for this node's WAL, if that wait is over."""
+        self.is_held = False
+        for group in list(self.groups):
+            if group.pending:
+                self._advance_commit(group)
 
     def _acked_by_all(self, streams: Sequence[Any], seqs: Sequence[int]) -> bool:
         return all(map(ge, map(_ACKED, streams), seqs))

@@ -31,6 +31,10 @@ _NEWEST: Final = 2**64
 """A number above all versions."""
 WAITS_FOR_CACHES: Final = "other clients may still serve the key from their caches"
 """The cause that a reply names when a write could not wait for a recall."""
+WAITS_FOR_DISK: Final = "its disk is full or has failed"
+"""The cause that a reply names while a write waits for compaction or for another primary."""
+HANDOVER_MS: Final = 3000.0
+"""For how long after its WAL has stopped a primary expects the manager to give its shards to their backups."""
 
 
 Execute = Callable[[ClientRequest, PendingReply, Sequence[int]], dict[ReplicaGroup, int]]
@@ -155,7 +159,8 @@ class Admission:
         `is_background` means that the request does not count as load of the clients (see `pacing`).
         """
         reply.is_undecided = False
-        if reply.writes and self.state.wal.disk.refuses_writes and self.is_served(request):
+        disk = self.state.wal.disk
+        if reply.writes and (disk.refuses_writes or disk.awaits_compaction) and self.is_served(request):
             self._refuse_undurable(request, reply)
         else:
             self._execute_admitted(request, reply, execute)
@@ -249,6 +254,8 @@ class Admission:
             return wire.NOT_READY
         if writes and self.primary.is_under_replicated((shard,)):
             return wire.THIN
+        if writes and state.wal.disk.refuses_writes:
+            return wire.BUSY  # a retry that has only shards of this node gets the error
         if len(self.primary.waiting) >= REPLIES_LIMIT or (writes and not full.isdisjoint(group.receivers)):
             return wire.BUSY
         return wire.OK
@@ -281,10 +288,21 @@ class Admission:
         record = session.records.get(request.batch) if session is not None else None
         if record is not None and record.of_shards(set(reply.shards)) is not None:
             self.refuse_attempt(request, reply, wire.MAYBE)
+        elif not self.state.wal.disk.refuses_writes or self._expects_handover(reply):
+            reply.busy_cause = WAITS_FOR_DISK
+            self.refuse_attempt(request, reply, wire.BUSY)
         else:
             details = limit_details(wire.NO_ROOM, self.memory)
             reply.values = [[0, details] if request.op in operations.PACKED else details] * len(reply.shards)
             self.refuse_attempt(request, reply, wire.NO_ROOM)
+
+    def _expects_handover(self, reply: PendingReply) -> bool:
+        """Return whether a backup that can log may take over while the client still retries (SAFETY 70)."""
+        state = self.state
+        if not state.now_ms < state.wal.refuses_since_ms + HANDOVER_MS < reply.deadline_ms - MARGIN_MS:
+            return False
+        entries, members = state.map.shards, state.map.members
+        return any(members[boot].disk for shard in set(reply.shards) for boot in entries[shard].replicas[1:])
 
     def refuse(self, reply: PendingReply, status: int) -> None:
         """Refuse all operations of a request with one status."""

@@ -39,6 +39,7 @@ What a write leaves behind:
 - `watch_history`: the recent writes from which watch events are taken.
 - `wal_records`: the record types of the WAL, and their encoding.
 - `wal_buffer`: the records of the current step, and how many appends have been synced.
+- `unlogged`: the keys whose entries a failed WAL lacks.
 - `debts`: makes writers wait for cleanup that has fallen behind.
 - `backfill_reuse`: the large values that a restarted learner already has, and that a backfill can therefore skip.
 """

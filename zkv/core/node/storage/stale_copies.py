@@ -87,6 +87,12 @@ class StaleCopies:
             if copy.last is None:
                 copy.last = segment
 
+    def on_dropped(self) -> None:
+        """Record that an append has failed. The copies whose end it should have marked may lack entries."""
+        for copy in self.copies.values() if self.has_open_ends else ():
+            if copy.first is not None and copy.last is None:
+                copy.report = copy.report._replace(is_incomplete=True)
+
     def held_segments(self) -> frozenset[range]:
         """Return the segments that must not be deleted."""
         distinct = {(copy.first, copy.last): copy for copy in self.copies.values() if copy.report.position}

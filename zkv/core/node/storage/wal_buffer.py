@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from zkv.core.node.storage.wal_records import WalRecord
@@ -11,11 +12,16 @@ class DiskStatus(NamedTuple):
     """What the condition of the WAL means for writes. `DiskHealth` derives it from the runtime's reports."""
 
     trouble: str = ""
-    """Empty (healthy), "full" (no space), "failed" (appends fail, so data is in memory only) or "rewriting"."""
+    """Empty if the WAL is healthy, otherwise one of the states in `zkv.core.disk_room`."""
     is_full: bool = False
     """Whether writes are refused as they are at the memory limit."""
     refuses_writes: bool = False
-    """Whether writes must not be acknowledged, because this node cannot provide the promised durability."""
+    """Whether writes must not be acknowledged, because this node cannot log them (SAFETY 70)."""
+    holds_commits: bool = False
+    """Whether nothing may commit here, because the WAL lacks records and would still pass for complete (SAFETY 34)."""
+    is_short: bool = False
+    awaits_compaction: bool = False
+    """As in `DiskReport`."""
 
 
 class WalBuffer:
@@ -31,6 +37,10 @@ class WalBuffer:
         self.records: list[WalRecord] = []
         """Read-only for other classes."""
         self.disk = DiskStatus()
+        self.refuses_since_ms = 0.0
+        """When `disk.refuses_writes` last became true."""
+        self.backfill_bytes: int | None = None
+        """The room that the disk has for backfills, or None if there is plenty."""
         self.is_compaction_behind = False
         """Whether batches and large requests wait for the compaction of the WAL."""
         self.appends = 0
@@ -52,6 +62,11 @@ class WalBuffer:
         records, self.records = self.records, []
         self.appends += 1
         return records
+
+    def put_back(self, records: Sequence[WalRecord]) -> None:
+        """Undo the last `take`."""
+        self.records[:0] = records
+        self.appends -= 1
 
     def request_sync(self) -> int:
         """Have the next append synced without delay, and return its number."""

@@ -3,8 +3,8 @@
 The node does no I/O. It hands out packed records and read requests here, and is told where the records were written.
 After each step the runtime must:
 
-1. append the result of `take_records` to the WAL, and call `on_appended`;
-2. call `on_failure` if the append failed;
+1. append the result of `take_records` to the WAL, and call `on_appended`, or `put_back` if there was no room;
+2. call `on_failure` unless the append has succeeded;
 3. send only the frames that `sendable` returns (SAFETY 34).
 
 Between steps, compaction and rewrites produce further records, which are appended in the same way. No method here
@@ -36,9 +36,9 @@ from zkv.core.node.wal.copy_loader import ReadSegments, load_from_memory, load_f
 from zkv.core.node.wal.disk_health import DiskHealth
 from zkv.core.node.wal.recovery import DiskAge, ReadValue, RecoveredShards, WalAppend, read_appends, replay
 from zkv.core.node.wal.replayed_tombstones import DROP_AFTER_BYTES, drop_replayed_tombstones
-from zkv.core.node.wal.rewrite import compact, header_records, rewrite
+from zkv.core.node.wal.rewrite import add_unlogged, compact, header_records, rewrite
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.core.protocol.messages import Load, SuffixesPart, WritesPart
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import ClusterSettings
@@ -49,12 +49,22 @@ class WalPort:
     """The WAL of one node, as its runtime sees it."""
 
     def __init__(
-        self, state: NodeState, manager_link: ManagerLink, reset: Callable[[ClusterSettings, int], None]
+        self,
+        state: NodeState,
+        manager_link: ManagerLink,
+        reset: Callable[[ClusterSettings, int], None],
+        retract: Callable[[Sequence[WalRecord]], None],
     ) -> None:
-        """`reset` discards the node's data and prepares it for a cluster with the given settings and id."""
+        """`reset` discards the node's data and prepares it for a cluster with the given settings and id.
+
+        `retract` withdraws what the last step has concluded from records that were not appended.
+        """
         self.state = state
         self._manager_link = manager_link
         self._reset = reset
+        self._retract = retract
+        self._is_retracted = False
+        """Whether the frames of the last step may depend on records that were not appended."""
         self.recovered = RecoveredShards()
         self.health = DiskHealth()
         self.compaction_pace = UpkeepPace(state, state.client_load, state.timer)
@@ -240,18 +250,28 @@ class WalPort:
         This holds if the records are only writes. None of them is acknowledged until this node has synced it, and the
         backups sync them meanwhile (SAFETY 34).
         """
-        return not self.health.is_behind and all(
+        return not self.state.wal.disk.refuses_writes and all(
             type(record) in (WritesPart, SuffixesPart) for record in self._last_append[0]
         )
 
     def on_appended(self, location: tuple[int, int] | None) -> None:
         """Record the (segment, offset) of the last append, or None if it failed."""
         records, body = self._last_append
-        self._last_append = (), b""
         if location is None:
-            self.health.is_behind = True
+            self.state.storage.unlogged.add(records)
+            self.state.storage.stale.on_dropped()
         else:
+            self._last_append = (), b""
             self._locate(records, body, *location)
+
+    def put_back(self) -> None:
+        """Keep the last records, for which the disk had no room. The next `take_records` begins with them."""
+        self.state.wal.put_back(self._last_append[0])
+
+    @property
+    def is_excused(self) -> bool:
+        """Whether the runtime should drop the records that were put back, and treat the WAL as failed (SAFETY 70)."""
+        return self.health.is_excused
 
     def _locate(self, records: Sequence[WalRecord], body: bytes, segment: int, begin: int) -> None:
         storage = self.state.storage
@@ -261,15 +281,23 @@ class WalPort:
 
     def on_failure(self, report: DiskReport) -> None:
         """Take the report that follows a failed append. It decides which frames of the last step are `sendable`."""
+        records, self._last_append = self._last_append[0], ((), b"")
+        before = self.state.wal.disk
         self.health.report(self.state, self._manager_link, report)
+        if not before.refuses_writes or (self.state.wal.disk.holds_commits and not before.holds_commits):
+            self._is_retracted = True
+            self._retract(records)
 
     def take_sync_request(self) -> bool:
         """Return whether a peer is waiting for the last append to be synced."""
         return self.state.wal.take_sync_request()
 
     def sendable(self, frames: list[tuple[Address, bytes]]) -> list[tuple[Address, bytes]]:
-        """Return those frames of the last step that may be sent in the current condition of the WAL."""
-        return self.health.sendable(frames)
+        """Return those frames of the last step that may be sent. The protocol treats the others as lost."""
+        if not self._is_retracted:
+            return frames
+        self._is_retracted = False
+        return [frame for frame in frames if frame[0] in (MANAGER, PUBLISH)]
 
     # --- compaction ---------------------------------------------------------------------------------------------------
 
@@ -293,10 +321,31 @@ class WalPort:
         """Queue WAL records for those of the `old` entries that are current, so that their segment can be deleted."""
         compact(self.state, old)
 
+    def has_any(self, old: Iterable[EntryRow]) -> bool:
+        """Return whether the key of some `old` entry still has a value. If not, `compact` needs hardly any room."""
+        store = self.state.storage.store
+        return not all(is_tombstone(store.entry(shard, key)) for shard, key, _, _ in old)
+
+    def on_rewrite_started(self, segment: int) -> None:
+        """Record the segment whose header is the first append after a failure."""
+        self.state.storage.stale.on_appended(segment)
+
     def rewrite(self) -> Iterator[None]:
         """Queue WAL records for all entries, yielding after each portion, so that all older segments can be deleted."""
+        return self._in_this_cluster(rewrite(self.state))
+
+    def add_unlogged(self) -> Iterator[None]:
+        """Do what `rewrite` does, for a WAL whose older segments have all been compacted."""
+        return self._in_this_cluster(add_unlogged(self.state))
+
+    @property
+    def has_unlogged(self) -> bool:
+        """Whether writes have been dropped since this node started or last repaired its WAL."""
+        return bool(self.state.storage.unlogged)
+
+    def _in_this_cluster(self, work: Iterator[None]) -> Iterator[None]:
         storage = self.state.storage
-        for _ in rewrite(self.state):
+        for _ in work:
             yield
             if self.state.storage is not storage:
                 return  # the node has joined another cluster and has no entries left

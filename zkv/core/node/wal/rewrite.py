@@ -2,18 +2,21 @@
 
 The WAL is compacted segment by segment, oldest first. Each segment starts with a `segment_header`, so older segments
 are needed only for their entries, and only for the newest entry of each key. `compact` appends those again, after which
-the old segment can be deleted. After a disk failure, `rewrite` appends every entry from memory.
+the old segment can be deleted. After a disk failure, `rewrite` appends every entry from memory. If there is no room for
+that, the runtime instead compacts all old segments, and `add_unlogged` then appends the entries that they lacked.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress
 from operator import eq
 
 from zkv.core import quotas
 from zkv.core.node.entries import columns_of, expires_ms_of, versions_of
+from zkv.core.node.sizes import size_of
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.unlogged import LoggedRow
 from zkv.core.node.storage.wal_records import (
     AT_ONCE,
     AT_ONCE_BYTES,
@@ -68,7 +71,8 @@ def session_rows(state: NodeState) -> list[SessionRow]:
 def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
     """Queue a WAL record with those entries of an old segment that are still the newest of their keys.
 
-    An entry that later suffixes may extend is replaced by the current value of its key (SAFETY 41).
+    An entry that later suffixes may extend is replaced by the current value of its key (SAFETY 41), and so is one whose
+    successor the WAL lacks.
     """
     store, chains = state.storage.store, state.storage.chains
     old = list(old)
@@ -83,8 +87,30 @@ def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
             if (whole := chains.take(shard, key)) is not None and whole[0] != version:
                 alive.append((shard, whole[0], key, whole[1], whole[2]))
                 state.counters["chains compacted"] += 1
-    if alive:
-        shards, versions, keys, values, expiries = zip(*alive, strict=True)
+    if unlogged := state.storage.unlogged:
+        alive += [row for shard, key, version, _ in old if (row := unlogged.take(shard, key)) and row[1] != version]
+    _add_entries(state, alive)
+
+
+def add_unlogged(state: NodeState) -> Iterator[None]:
+    """Queue WAL records for the entries that the WAL still lacks, in portions like those of `rewrite`."""
+    rows: list[LoggedRow] = []
+    size = 0
+    for count, row in enumerate(state.storage.unlogged.take_all(), 1):
+        if row is not None:
+            rows.append(row)
+            size += size_of(row[3])
+        if count % AT_ONCE == 0 or size >= AT_ONCE_BYTES:
+            _add_entries(state, rows)
+            rows, size = [], 0
+            yield
+    _add_entries(state, rows)
+    yield
+
+
+def _add_entries(state: NodeState, rows: Sequence[LoggedRow]) -> None:
+    if rows:
+        shards, versions, keys, values, expiries = zip(*rows, strict=True)
         state.wal.add(Entries(shards, versions, keys, values, expiries if any(expiries) else None))
 
 
@@ -115,3 +141,4 @@ def rewrite(state: NodeState) -> Iterator[None]:
                     until = expiries if any(expiries) else None
                     state.wal.add(Entries([shard] * len(chosen), versions, list(chosen), values, until))
                 yield
+    state.storage.unlogged.clear()

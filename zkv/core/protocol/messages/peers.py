@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated, Final, NamedTuple
 
 from zkv.core.keys import TRANSACTION_ID_BYTES
@@ -16,6 +17,7 @@ from zkv.core.protocol.codegen import (
     array_of,
     as_single_field,
     number_up_to,
+    with_optional_fields,
     with_optional_last,
 )
 from zkv.core.protocol.messages.batches import Rows
@@ -45,7 +47,7 @@ class _Token(NamedTuple):
     token: Number
 
 
-@body_of(wire.GRANT, with_optional_last)
+@body_of(wire.GRANT, partial(with_optional_fields, count=2))
 class Grant(NamedTuple):
     """A backup's grant of a lease."""
 
@@ -54,6 +56,8 @@ class Grant(NamedTuple):
     """Sequence number of the batch that ended the requester's last backfill to this node, or 0 until it is synced."""
     spare_bytes: Number | None = None
     """The requester's part of this node's room for optional data, if that is limited. It needs `quota-tallies`."""
+    backfill_bytes: Number | None = None
+    """What the requester may send in backfills until the next grant, if the disk limits that. It needs `disk-room`."""
 
 
 @body_of(wire.TAIL_PULL)
