@@ -63,6 +63,8 @@ class MapBuilder:
         else:
             shards = self._fail_over(version)
             shards.update(self._adopt_copies(restored=shards))
+            if is_tick and state.disk_rejoin:
+                shards.update(self._adopt_last_logged(restored=shards))
             if is_tick or state.lost_shards.reset_requested:
                 shards.update(self._reset_lost(restored=shards))
             if state.least_epoch and not shards:
@@ -206,6 +208,23 @@ class MapBuilder:
             if any(requested[number].copy.is_incomplete for number in made):
                 self.stale_data_warning = "DATA MAY BE OLD: an operator adopted copies from a WAL that has gaps"
             state.log.add("adopted", text, shards=len(made), first=min(made))
+        return made
+
+    def _adopt_last_logged(self, restored: Container[int]) -> dict[int, Shard]:
+        """Return entries for the lost shards whose last replicas had no working disk (SAFETY 70)."""
+        state, roster, made = self._state, self._state.roster, {}
+        for number in () if state.diverged.names(roster.awake_ms) else state.lost_shards.since_ms:
+            offer = state.disk_rejoin.last_logged(
+                number, state.map.shards[number], roster.members, state.liveness.fresh, roster.awake_ms, state.settings
+            )
+            if offer is not None and number not in restored and state.knows_copies_of(number):
+                made[number] = adopted_entry(state.map, roster.members, state.reports.active, offer, state.log.wall_ms)
+        if made:
+            state.lost_shards.is_current = False
+            names = join_names(sorted({roster.members[entry.primary].name for entry in made.values()}))
+            text = f"restored {len(made)} shards from the disks of {names}, because later replicas had no working disk"
+            self.stale_data_warning = f"DATA MAY BE OLD: {text}; nothing is missing if those disks were only full"
+            state.log.add("regained", text, shards=len(made), first=min(made))
         return made
 
     def _reset_lost(self, restored: Container[int]) -> dict[int, Shard]:

@@ -99,6 +99,9 @@ class DiskCluster(SimCluster):
         return super().start_node(name)
 
     def persist(self, effect: Persist) -> None:
+        for shard, entry in effect.delta.shards.items() if effect.delta and self.volumes else ():
+            if shard in self.by_boot[entry.primary].core.state.storage.stale.copies:
+                self.commit_checker.adopted.add((shard, entry.primary))  # it must have every commit once it is loaded
         super().persist(effect)
         if self.on_new_timeline and effect.delta is not None and effect.delta.version != effect.delta.base + 1:
             self.on_new_timeline()
@@ -180,6 +183,7 @@ class DiskPart(Part):
         if self.restore_share:
             self.backups.begin()
         if (rng := random.Random(f"{self.run.seed} full")).random() < FILL_SHARE:
+            self.sim.copy_checker.expects_adoptions = True
             FullDisks(self.sim, rng, lambda: self.run.in_fault_phase).begin()
         self._schedule_full_stop()
 

@@ -174,6 +174,7 @@ def test_new_segment_syncs_its_directory(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
     for record in (b"one", b"two"):
         wal.append(record, lambda: b"header")
+    wal.sync()
     assert tmp_path.stat().st_ino in synced
     wal.close()
 

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from zkv.core.epochs import epoch_after_backup, first_epoch
 from zkv.core.manager.membership.departures import Departures
 from zkv.core.manager.shards.reconfigure import next_entry
-from zkv.core.manager.shards.stale_offers import Offer, StaleOffers
+from zkv.core.manager.shards.stale_offers import Offer, StaleOffers, newest
 from zkv.core.manager.shards.starting_shards import expected_after_restart
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import CopyReport, Join
@@ -206,8 +206,7 @@ class DiskRejoin:
         changes: dict[int, Shard] = {}
         self.incomplete = []
         has_absent = bool(expected_after_restart(members))
-        are_fresh = all(boot in fresh for boot, member in members.items() if member.state == UP)
-        all_reported = are_fresh and awake_ms - self._progress_ms >= REPORT_WAIT_MS
+        all_reported = self._have_all_reported(members, fresh, awake_ms)
         load = Counter(shard.primary for shard in map.shards)
         for number in lost:
             shard = map.shards[number]
@@ -238,7 +237,8 @@ class DiskRejoin:
             returned = complete or returned
             furthest = max(returned.values())
             chosen = sorted(
-                (boot for boot in returned if returned[boot] == furthest), key=lambda boot: (load[boot], boot)
+                (boot for boot in returned if returned[boot] == furthest),
+                key=lambda boot: (self._claims[boot].is_incomplete, load[boot], boot),
             )
             if not complete:
                 del chosen[1:]
@@ -291,17 +291,52 @@ class DiskRejoin:
         claims = [self._claims[boot] for boot in returned]
         if is_whole and any(claim.disk_version >= shard.changed for claim in claims):
             return False  # every other node had left the shard before that backup was made
-        certain = max(returned.values()) if is_whole else 0
+        # A WAL that only the map disqualifies ends early, but has no gaps.
+        furthest = max(returned.values())
+        has_gaps = all(self._claims[boot].is_incomplete for boot in returned if returned[boot] == furthest)
+        certain = 0 if has_gaps else furthest
         if any(offer.copy.position > certain for offer in self._stale.of(number, members)):
             return True
         if self.has_unreported_copy(number, shard, members):
             return True
+        is_node_missing = not all_reported or self._is_node_missing(claims, members, settings)
+        return is_node_missing and (is_whole or len(shard.replicas) < settings.replicas)
+
+    def _have_all_reported(self, members: Mapping[int, Member], fresh: AbstractSet[int], awake_ms: float) -> bool:
+        are_fresh = all(boot in fresh for boot, member in members.items() if member.state == UP)
+        return are_fresh and awake_ms - self._progress_ms >= REPORT_WAIT_MS
+
+    def _is_node_missing(
+        self, claims: Iterable[DiskClaim], members: Mapping[int, Member], settings: ClusterSettings
+    ) -> bool:
         # The departures are lost with the manager's state, so the number of nodes counts too.
         up = sum(member.state == UP for member in members.values())
-        expected = max(settings.nodes, *(claim.disk_nodes for claim in claims))
-        is_node_missing = not all_reported or up < expected or bool(expected_after_restart(members))
-        is_node_missing |= any(departure.member.disk for departure in self._departures.missing())
-        return is_node_missing and (is_whole or len(shard.replicas) < settings.replicas)
+        if up < max([settings.nodes, *(claim.disk_nodes for claim in claims)]) or expected_after_restart(members):
+            return True
+        return any(departure.member.disk for departure in self._departures.missing())
+
+    def last_logged(
+        self,
+        number: int,
+        shard: Shard,
+        members: Mapping[int, Member],
+        fresh: AbstractSet[int],
+        awake_ms: float,
+        settings: ClusterSettings,
+    ) -> Offer | None:
+        """Return the stale copy from which a shard continues by itself, because its last replicas could not log.
+
+        They have acknowledged nothing without a WAL (SAFETY 70), so the copy lacks no write unless a WAL is ahead.
+        """
+        if any(members[boot].disk or members[boot].state != DEAD for boot in shard.replicas):
+            return None
+        own, stale = self.waiting(number, shard, members), self._stale.of(number, members)
+        if (best := newest(stale)) is None or best.copy.is_incomplete or len(own) < len(shard.replicas):
+            return None
+        if any(copy.is_restored or copy.position > best.copy.position for _, copy in (*own, *stale)):
+            return None
+        is_missing = self._is_node_missing((self._claims[boot] for boot, _ in own), members, settings)
+        return best if self._have_all_reported(members, fresh, awake_ms) and not is_missing else None
 
     def _awaits_newer_map(self, returned: Collection[int], awake_ms: float) -> bool:
         """Return whether to wait for nodes that are no replicas, because the map may be stale (SAFETY 30).

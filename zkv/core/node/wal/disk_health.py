@@ -2,7 +2,7 @@
 
 Two invariants hold while the WAL lacks records:
 
-- The node acknowledges no write to a client.
+- The node acknowledges no write to a client, and resumes that only when the map lists it with a disk again.
 - Nothing commits with this node's help until the WAL is *disqualified*, which prevents a later boot from presenting it
   as up to date. Either of two durable facts disqualifies it: a marker in the data directory, or a shard map that lists
   this member as having no disk.
@@ -35,7 +35,8 @@ class DiskHealth:
             state.storage.overflow.forget_locations()
         has_gaps = trouble in NOT_DURABLE
         is_unlisted = self._declare(state, manager_link, report)
-        refuses_writes = has_gaps or trouble == PAUSED
+        member = state.map.members.get(state.boot)
+        refuses_writes = has_gaps or trouble == PAUSED or (wal.exists and member is not None and not member.disk)
         holds_commits = trouble == PAUSED or (has_gaps and not (report.is_marked or is_unlisted))
         if refuses_writes and not wal.disk.refuses_writes:
             wal.refuses_since_ms = state.now_ms
@@ -61,5 +62,5 @@ class DiskHealth:
             manager_link.join_template = manager_link.join_template._replace(disk=declared or None)
             state.timer.request()
         if member.disk != declared and not self.is_excused:
-            manager_link.request_rejoin()
+            manager_link.report_copies()  # with a HELLO, because the manager may still take this WAL for paused
         return not member.disk and not declared
