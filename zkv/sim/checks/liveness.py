@@ -162,7 +162,7 @@ class Liveness:
                 f"writes fail although all shards are fully replicated: {call.failures} {self.run.describe_cluster()}",
             )
         if self.sim.counters["disks filled"]:
-            if [] in call.columns()[0]:  # the details of NO_ROOM are empty if a disk is the cause
+            if [] in call.columns()[1]:  # the details of NO_ROOM are empty if a disk is the cause
                 raise Violation("unavailable", "writes are refused although all disks have been freed (SAFETY 71)")
             self.sim.counters["writes after a full disk"] += 1
 

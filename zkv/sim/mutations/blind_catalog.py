@@ -36,6 +36,7 @@ from zkv.sim.mutations import (  # noqa: F401
     cache_catalog,
     collection_catalog,
     dump_catalog,
+    full_disk_catalog,
     group_catalog,
     group_commit_catalog,
     health_catalog,

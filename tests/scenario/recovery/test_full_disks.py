@@ -1,0 +1,168 @@
+"""Tests that a full disk loses no acknowledged write, and that its nodes return by themselves (SAFETY 70, 71)."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.scenario.managed_cluster import ManagedCluster
+from zkv.core import operations
+from zkv.core.protocol import wire
+from zkv.sim.disk import Volume
+
+KEYS = [f"key{number}" for number in range(12)]
+OLD, NEW = dict.fromkeys(KEYS, "old"), dict.fromkeys(KEYS, "new")
+
+
+class Cluster(ManagedCluster):
+    has_drives = True
+
+    def __init__(self, nodes, seed=1):
+        super().__init__(seed, nodes=nodes, replicas=nodes, scatter_width=max(1, nodes - 1))
+        self.form()
+        self.writer = self.client()
+        assert self.write(OLD) == {wire.OK}
+
+    def fill(self, *names, reserve_bytes=0):
+        """Put the nodes on one disk without free space, and return it."""
+        volume = Volume(10**7, self.drives, names, reserve_bytes)
+        self.volumes |= dict.fromkeys(names, volume)
+        volume.fill()
+        return volume
+
+    def write(self, items, timeout_ms=5000.0):
+        """Put the items, or delete a list of keys. Return the statuses, with None for a call that has failed."""
+        op, values = (operations.PUT, list(items.values())) if isinstance(items, dict) else (operations.DELETE, None)
+        call = self.ask(self.writer, op, list(items), values, timeout_ms)
+        return {None if at in call.failures else status for at, status in enumerate(call.columns()[2])}
+
+    def troubles(self):
+        return [node.core.state.wal.disk.trouble for node in self.nodes.values()]
+
+    def is_healthy(self):
+        return self.manager.core.status()["health"] == "healthy" and not any(self.troubles())
+
+    def restart(self, *names):
+        """Stop everything, free the disks, start these nodes, and return the values of all keys."""
+        self.stop_all()
+        self.volumes.clear()
+        self.start_manager()
+        for name in names:
+            self.start_node(name)
+        assert self.until(self.served)
+        return self.get(self.client("reader"), KEYS)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_rule_70_write_without_room_is_not_acknowledged_and_reads_continue(nodes):
+    cluster = Cluster(nodes)
+    cluster.fill(*cluster.nodes)
+    assert cluster.write(KEYS[:6]) == {None}
+    assert cluster.write(KEYS[6:]) == cluster.write(NEW) == {wire.NO_ROOM}
+    assert cluster.get(cluster.writer, KEYS[6:]) == dict.fromkeys(KEYS[6:], "old")
+
+
+def test_rule_70_unlogged_write_is_never_read_and_the_wal_stays_complete():
+    cluster = Cluster(1)
+    cluster.fill("server1")
+    cluster.write(KEYS[:1])
+    assert not cluster.drives["server1"].is_marked
+    assert cluster.get(cluster.writer, KEYS[:1], 500.0) != {KEYS[0]: None}
+    assert cluster.restart("server1") == OLD
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_rule_70_write_that_waits_for_room_is_acknowledged_once_it_is_logged(nodes):
+    cluster = Cluster(nodes)
+    cluster.clock.after(1000.0, cluster.fill(*cluster.nodes).free)
+    assert cluster.write(KEYS) == {wire.OK}
+    assert cluster.restart(*cluster.nodes) == dict.fromkeys(KEYS)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_rule_70_no_write_is_acknowledged_when_all_disks_fail_at_once(seed):
+    cluster = Cluster(3, seed)
+    for drive in cluster.drives.values():
+        drive.is_failing = True
+    assert wire.OK not in cluster.write(dict.fromkeys(KEYS[:6], "new"))
+    assert cluster.write(NEW) == {wire.NO_ROOM}
+    assert cluster.get(cluster.writer, KEYS[6:]) == dict.fromkeys(KEYS[6:], "old")
+
+
+def test_rule_70_one_failed_disk_fails_no_write():
+    cluster = Cluster(3)
+    cluster.drives["server1"].is_failing = True
+    assert cluster.write(NEW) == cluster.write(KEYS) == {wire.OK}
+
+
+def with_excused_node(seed=1):
+    """Return a cluster in which server1 has missed a delete of the first key and new values of the others."""
+    cluster = Cluster(2, seed)
+    volume = cluster.fill("server1")
+    cluster.advance(3000.0)
+    assert cluster.write(NEW) == cluster.write(KEYS[:1]) == {wire.OK}
+    assert cluster.troubles() == ["failed", ""]
+    return cluster, volume
+
+
+def test_rule_71_wal_that_was_repaired_in_place_has_everything():
+    cluster, volume = with_excused_node()
+    volume.free()
+    volume.fill(leave_bytes=7000)
+    assert cluster.until(lambda: cluster.map.members[cluster.nodes["server1"].boot].disk)
+    assert cluster.counters["WALs repaired in place"] == 1
+    assert cluster.restart("server1") == NEW | {KEYS[0]: None}
+
+
+def test_rule_71_node_becomes_a_primary_again_when_its_disk_has_room():
+    cluster, volume = with_excused_node()
+    assert not cluster.nodes["server1"].core.primary.active
+    volume.free()
+    assert cluster.until(lambda: cluster.is_healthy() and len(cluster.nodes["server1"].core.primary.active) == 2)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_rule_70_last_logged_copy_is_served_if_the_node_without_a_disk_stops_last(seed):
+    cluster, _ = with_excused_node(seed)
+    cluster.crash_node("server2")
+    assert cluster.until(lambda: len(cluster.nodes["server1"].core.primary.active) == 4)
+    assert cluster.write(OLD) == {wire.NO_ROOM}
+    assert cluster.restart("server1", "server2") == NEW | {KEYS[0]: None}
+
+
+def test_rule_71_shared_disk_that_fills_moves_no_shard():
+    cluster = Cluster(3)
+    assert cluster.until(cluster.is_healthy)
+    version, volume = cluster.map.version, cluster.fill(*cluster.nodes, reserve_bytes=50_000)
+    assert (cluster.write(NEW), cluster.write(KEYS[:1])) == ({wire.NO_ROOM}, {wire.OK})
+    cluster.advance(5000.0)
+    volume.free()
+    cluster.advance(5000.0)
+    assert (cluster.write(NEW), cluster.map.version) == ({wire.OK}, version)
+
+
+def test_rule_71_backfill_waits_for_room_on_the_learner():
+    cluster = Cluster(2)
+    cluster.crash_node("server2")
+    del cluster.drives["server2"]
+    many = {f"large{number}": "x" * 10_000 for number in range(300)}
+    assert cluster.write(many) == {wire.OK}
+    volume = cluster.fill("server2", reserve_bytes=1_000_000)
+    learner = cluster.start_node("server2")
+    learner.wal._room = lambda: volume.room("server2")._replace(backfill_bytes=0)
+    cluster.advance(5000.0)
+    assert learner.drive.size() < 500_000
+    assert cluster.troubles() == ["", "full"]
+    del learner.wal._room
+    volume.free()
+    assert cluster.until(cluster.is_healthy)
+
+
+def test_rule_71_stale_copy_is_kept_on_a_full_disk_while_no_replica_is_up():
+    cluster = Cluster(2)
+    cluster.crash_node("server1")
+    assert cluster.write(NEW) == {wire.OK}
+    cluster.nodes["server2"].pause()  # the map still lists it as up
+    cluster.fill("server1", reserve_bytes=50_000)
+    stale = cluster.start_node("server1").core.state.storage.stale
+    cluster.advance(10_000.0)
+    assert len(stale.copies) == 4
