@@ -297,9 +297,10 @@ class ClusterState:
         is_pending = self.disk_rejoin.has_unreported_copy(shard, self.map.shards[shard], members)
         return self.recovery.is_done and are_current and not is_pending
 
-    def has_restored_copy(self, shard: int) -> bool:
-        """Return whether an operator has restored a copy of a lost shard, which is too old to be used by itself."""
-        return any(offer.copy.is_restored for offer in self.stale_offers.of(shard, self.roster.members))
+    def restored_holders(self, shard: int) -> list[str]:
+        """Return the names of the nodes that have a lost shard in a backup or a copied directory, for adoption."""
+        members = self.roster.members
+        return sorted(members[boot].name for boot, copy in self.stale_offers.of(shard, members) if copy.is_restored)
 
     def is_busy(self) -> bool:
         """Return whether shards are moving, being repaired or waiting for activation, or nodes lack a change.

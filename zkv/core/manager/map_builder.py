@@ -231,11 +231,13 @@ class MapBuilder:
         """Return entries that re-create lost shards empty, except those `restored` in this step (SAFETY 33)."""
         state = self._state
         roster = state.roster
+        if state.settings.on_loss == "reset":
+            state.lost_shards.spare(filter(state.restored_holders, state.lost_shards.since_ms), roster.awake_ms)
         due = state.lost_shards.due_for_reset(
             state.map, roster.members, state.reports.maybe_backfilled, roster.awake_ms
         )
         due = [number for number in due if number not in restored and not state.offers_for(number)]
-        due = [number for number in due if not state.has_restored_copy(number)]
+        due = [number for number in due if not state.restored_holders(number)]
         if not due or state.diverged.names(roster.awake_ms):
             return {}
         state.scheduler.update_target(state.view(), at_once=True)

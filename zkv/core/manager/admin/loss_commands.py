@@ -26,8 +26,11 @@ def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     for number in requested:
         if offering := state.offers_for(number):
             raise CommandRefused(f"cannot reset shard {number}: {describe_offers(offering)}")
-        if state.has_restored_copy(number):
-            raise CommandRefused(f"cannot reset shard {number}: a node has a backup of it; run zkv admin adopt-shards")
+        if holders := state.restored_holders(number):
+            raise CommandRefused(
+                f"cannot reset shard {number}: its data is in a copied directory or a backup on {join_names(holders)}; "
+                "run zkv admin adopt-shards --all-lost"
+            )
         if state.disk_rejoin.has_unreported_copy(number, state.map.shards[number], state.roster.members):
             raise CommandRefused(f"cannot reset shard {number}: a node has just returned with a copy; see zkv status")
     replaced = _require_dead(state, requested, "reset")

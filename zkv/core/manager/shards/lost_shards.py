@@ -13,7 +13,7 @@ from collections.abc import Set as AbstractSet
 from zkv.core.epochs import first_epoch
 from zkv.core.manager.event_log import EventLog, join_names
 from zkv.core.manager.shards.reconfigure import is_proven_lost, reset_entry
-from zkv.core.manager.shards.starting_shards import StartingShards
+from zkv.core.manager.shards.starting_shards import SPARED_MS, StartingShards
 from zkv.core.manager.state.map_recovery import RESTART_WAIT_MS
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
@@ -34,6 +34,8 @@ class LostShards:
         """By lost shard, when it was lost on the awake clock."""
         self.reset_requested: set[int] = set()
         """Shards that an operator has asked to re-create in this step."""
+        self._spared_ms: dict[int, float] = {}
+        """By lost shard, until when it is spared from an automatic reset, on the awake clock."""
 
     def refresh(
         self, map: ShardMap, members: Mapping[int, Member], backfilled: Mapping[int, AbstractSet[int]], awake_ms: float
@@ -86,6 +88,11 @@ class LostShards:
         }
         return [member for boot, member in members.items() if boot in boots]
 
+    def spare(self, shards: Iterable[int], awake_ms: float) -> None:
+        """Postpone the automatic reset of shards whose copies await adoption, so that their nodes can restart."""
+        kept = {number: ms for number, ms in self._spared_ms.items() if ms > awake_ms and number in self.since_ms}
+        self._spared_ms = kept | dict.fromkeys(shards, awake_ms + SPARED_MS)
+
     def due_for_reset(
         self, map: ShardMap, members: Mapping[int, Member], backfilled: Mapping[int, AbstractSet[int]], awake_ms: float
     ) -> list[int]:
@@ -104,7 +111,7 @@ class LostShards:
 
     def _is_given_up(self, number: int, shard: Shard, members: Mapping[int, Member], lost_ms: float) -> bool:
         """Return whether the settings ask for the reset of a shard that has had no replica for `lost_ms`."""
-        if self._settings.on_loss != "reset" or number in self._starting.shards:
+        if self._settings.on_loss != "reset" or number in self._starting.shards or number in self._spared_ms:
             return False
         if not self._starting.spared.isdisjoint(shard.replicas):
             return False
