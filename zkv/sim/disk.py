@@ -30,6 +30,8 @@ class SimDisk(list[bytes]):
         """Whether the WAL is marked as incomplete, because appends have failed or it is being rewritten."""
         self.is_restored = False
         """Whether this is a copy that has replaced its original, and no node has started on it yet."""
+        self.is_copy = False
+        """Whether this is a copy that nobody has adopted, and no node has started on it yet."""
         self.retired: dict[int, bytes] = {}
         """The appends that a restart does not replay, but that stale copies needed when they were retired."""
 
@@ -39,6 +41,7 @@ class SimDisk(list[bytes]):
             [(place, 0, records) for place, records in enumerate(self)],
             now_ms,
             newest=next(((place, self[place]) for place in reversed(self.segments)), None),
+            is_copy=self.is_copy,
             is_restored=self.is_restored,
             whole=not (is_torn or self.is_restored or self.is_marked),
             is_incomplete=self.is_marked,

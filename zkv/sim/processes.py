@@ -205,7 +205,7 @@ class NodeProcess(SimulatedProcess):
         self.core = sim.create_node_core(name, self.boot, self.endpoint)
         if self.drive is not None:
             self.drive.replay(self.core, self.now_ms(), is_torn=name in sim.torn)
-            self.drive.is_restored = False
+            self.drive.is_restored = self.drive.is_copy = False
             sim.torn.discard(name)
             self.wal = WalDriver(sim, name, self.core.wal, self.drive)
             sim.counters["nodes restarted with data"] += bool(self.core.wal.recovered.shards)

@@ -18,6 +18,7 @@ _DISK_STEPS: Final = {
     "rewriting": "wait until the WAL of {names} has been rewritten",
 }
 _IF_DISKS_ARE_LOST: Final = 'If those disks are lost, see "Lost shards" in docs/operating/troubleshooting.md'
+_IF_MOVED: Final = '. If a directory was only moved, see "Moving a node\'s directory" in docs/operating/file-backup.md'
 _REMEDIES_SHOWN: Final = 5
 _WATCH: Final = "`zkv status --watch` shows the progress"
 
@@ -153,7 +154,7 @@ def _adoption_steps(status: Mapping[str, Any], stopped: list[str]) -> Iterator[s
         yield f"restart {join_names(stopped)}{_restart_hint(status, _argument(stopped))}, whose data may be newer"
     yield (
         f"once every node that still has its data is running, {ADOPT_COMMAND} continues with the newest copies, and "
-        "gives up any later writes"
+        f"gives up any later writes{_IF_MOVED if any(copy['restored'] for copy in status['stale_copies']) else ''}"
     )
 
 

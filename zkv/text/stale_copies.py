@@ -15,7 +15,7 @@ _COPIES_SHOWN: Final = 10
 def describe_copy(copy: Mapping[str, Any]) -> str:
     """Return where an item of `stale_copies` is, and how old. The text follows "the copy"."""
     if copy["restored"]:
-        age = "was restored from a backup"
+        age = "was started on a copied directory or a backup"
     elif copy["out_of_sync_ms"] is None:
         age = "fell out of sync at an unknown time"
     else:

@@ -94,7 +94,7 @@ class CopyKeeper:
     def must_keep(self, shard: int, before: Shard, after: Shard) -> bool:
         """Return whether to set aside the complete copy of a shard whose new entry does not have it as a replica."""
         if shard in self.wal.recovered.shards:
-            return not self.wal.recovered.stays_assigned(shard, after)  # otherwise it stays in the store
+            return not self.wal.recovered.stays_assigned(shard, after, self.state.boot)  # or it stays in the store
         has_enough = len(after.replicas) >= self.state.settings.replicas
         return not (after.epoch == before.epoch + 1 and has_enough and self._does_without_node(after))
 
@@ -107,8 +107,8 @@ class CopyKeeper:
     def _describe(self, map: ShardMap, shard: int) -> CopyReport | None:
         """Describe the copy that the store has under `map`. Return None unless that copy is complete."""
         state, recovered, entry = self.state, self.wal.recovered, map.shards[shard]
-        is_recovered = shard in recovered.shards
-        boots = recovered.former_boots if is_recovered else {state.boot}
+        is_recovered, is_inherited = shard in recovered.shards, shard in recovered.inherited
+        boots = recovered.writers_of(shard) if is_recovered else {state.boot}
         if own := boots.intersection(entry.replicas):
             holder = min(own)
         elif shard in self._stale.sealed:
@@ -120,10 +120,10 @@ class CopyKeeper:
             shard,
             state.storage.store.positions[shard],
             entry.epoch,
-            entry.changed,
+            min(entry.changed, recovered.inherited_age.version) if is_inherited else entry.changed,
             holder,
             since_ms=0,
-            is_restored=is_recovered and recovered.is_restored,
+            is_restored=is_inherited or (is_recovered and recovered.is_restored),
             is_incomplete=is_recovered and (recovered.is_incomplete or lost_disk),
         )
 
@@ -148,11 +148,10 @@ class CopyKeeper:
     # --- periodic work ------------------------------------------------------------------------------------------------
 
     def reports(self) -> list[CopyReport]:
-        """Return the copies that an operator could adopt: the stale ones, and complete backfills of lost shards."""
+        """Return the copies that an operator could adopt: stale and inherited ones, and backfills of lost shards."""
         shard_map, stale = self.state.map, self._stale
-        if self.wal.recovered.is_copy:
-            return []
-        filled = (self._describe(shard_map, shard) for shard in stale.sealed if self._is_lost(shard))
+        stored = dict.fromkeys((*filter(self._is_lost, stale.sealed), *sorted(self.wal.recovered.inherited)))
+        filled = (self._describe(shard_map, shard) for shard in stored)
         reports = [*(copy.report for copy in stale.copies.values()), *filter(None, filled)]
         self._offered.update(self.wal.recovered.shards, (report.shard for report in reports))
         return reports
@@ -162,8 +161,8 @@ class CopyKeeper:
 
     @property
     def may_have_last_copy(self) -> bool:
-        """Whether this node has a stale copy of a shard that has no replica up."""
-        return any(map(self._is_lost, self._stale.copies))
+        """Whether this node has a stale or inherited copy of a shard that has no replica up."""
+        return any(map(self._is_lost, (*self._stale.copies, *self.wal.recovered.inherited)))
 
     def tick(self) -> float:
         """Load, discard and report copies. Return the time of the next tick."""
@@ -171,9 +170,8 @@ class CopyKeeper:
         if state.now_ms >= self._review_ms:
             self._review_ms = state.now_ms + REVIEW_MS
             self._discard_replaced()
-            if any(
-                map(self._is_lost, (self._offered - self.wal.recovered.shards.keys()).union(stale.copies, stale.sealed))
-            ):
+            withdrawn = self._offered - self.wal.recovered.shards.keys()
+            if self.may_have_last_copy or any(map(self._is_lost, withdrawn.union(stale.sealed))):
                 self.manager_link.report_copies()
         if not stale.copies:
             return inf

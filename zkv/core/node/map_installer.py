@@ -163,6 +163,8 @@ class MapInstaller:
             elif was_primary:
                 demoted.add(shard)
                 self.takeovers.abandon(shard)
+        if self.recovered.originals:
+            self.recovered.disown_originals(state, changed)
         if self.recovered.former_boots:
             self.recovered.advertise(state, self.manager_link)
         self.primary.suspend(suspended)

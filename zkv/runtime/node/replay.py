@@ -44,6 +44,7 @@ def replay_wal(
             began_ms,
             newest=wal.newest_header(),
             is_copy=wal.is_copy,
+            has_run_here=wal.has_run_here,
             is_restored=wal.is_restored,
             whole=wal.is_intact,
             is_incomplete=wal.is_incomplete,
@@ -62,13 +63,14 @@ def replay_wal(
     if core.wal.recovered.shards:
         keys, shards = core.wal.recovered_entries(), len(core.wal.recovered.shards)
         logger.info("recovered %d keys of %d shards from %s in %d ms", keys, shards, wal.path, now_ms() - began_ms)
+    wal.is_copy = bool(core.wal.recovered.inherited)
     if wal.is_copy:
         lifecycle.warning(
             (
-                "%s is a copy of another node's directory, so %s. If the original is permanently lost, "
-                "stop this node and run `zkv admin recover %s`"
+                "%s is a copy of another node's directory, so %s to serve for %d shards. It keeps the copied data "
+                "until other nodes have replaced it. If they cannot, `zkv status` says how to continue from the copy"
             ),
-            *(wal.path, WITHOUT_DATA, wal.path),
+            *(wal.path, WITHOUT_DATA, len(core.wal.recovered.inherited)),
         )
     if wal.is_incomplete and core.wal.recovered.shards:
         lifecycle.warning("%s: it is used only for shards of which no node has a complete copy", INCOMPLETE_DATA)

@@ -191,6 +191,8 @@ class Maintenance:
         written_bytes, self._written_bytes = self._written_bytes, 0
         if self._node.reads_values:
             wal.pin()
+        if wal.is_copy and not self._node.recovered.inherited:
+            wal.unmark_copy()
         wal.held = self._node.held_segments()
         self._loader = self._loader or self._node.load_from_segments(*self._readers)
         if self._loader is not None and self._trouble != PAUSED and wal.room.backfill_bytes != 0:

@@ -17,6 +17,7 @@ from zkv.runtime.files.atomic import sync_path, write_atomically
 from zkv.runtime.files.lock import LocksUnsupported, open_locked
 from zkv.runtime.system import sync_file
 from zkv.runtime.wal.segments import (
+    COPY_MARK,
     INCOMPLETE,
     UNREADABLE,
     WalDamaged,
@@ -80,19 +81,19 @@ def needs_rewrite(directory: Path) -> bool:
         return True
 
 
-def _lock_matches(directory: Path) -> bool | None:
-    """Return whether the lock file records its own inode, as it does in an original; None if it is missing or empty."""
+def _lock_matches(directory: Path, *, ignored: str = COPY_MARK) -> bool | None:
+    """Return whether the lock file records its own inode, after any `ignored` mark; None if it is missing or empty."""
     lock = directory / "lock"
     try:
         recorded = lock.read_text(errors="replace").split()
-        return recorded[0] == str(lock.stat().st_ino) if recorded else None
+        return recorded[0].removeprefix(ignored) == str(lock.stat().st_ino) if recorded else None
     except FileNotFoundError:
         return None
 
 
 def is_copy(directory: Path) -> bool:
-    """Return whether the directory is a file copy that a node would not use until `adopt_copy` is called."""
-    return _lock_matches(directory) is False
+    """Return whether the directory has copied data that a node would not claim until `adopt_copy` is called."""
+    return _lock_matches(directory, ignored="") is False
 
 
 @contextmanager

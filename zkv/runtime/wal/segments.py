@@ -43,6 +43,10 @@ from zkv.errors import UsageError, ZkvError
 FORMAT: Final = 3
 SUFFIXES: Final = {2: ".log", 3: ".wal"}
 """Suffix of new segments, by format."""
+COPY_MARK: Final = "copy-"
+"""Precedes the inode in the file `lock` while a copied directory has inherited shards (SAFETY 36). Releases before 0.6
+then see another inode, and treat the whole directory as a copy.
+"""
 INCOMPLETE: Final = "incomplete"
 RECORD_HEADER: Final = Struct("<II")
 """The length and CRC-32 of a record's body."""

@@ -99,8 +99,8 @@ class WalWriter:
             inode, machine, _ = self._identity()
             words = os.read(self._lock, 200).decode(errors="replace").split()
             self.is_copy = bool(words) and words[0] != inode
-            """Whether this directory is a file copy of another one, whose node may still be running."""
-            is_original = words[:1] == [inode]
+            """Whether this directory has data that was copied from another one, whose node may still be running."""
+            is_original = self.has_run_here = words[:1] in ([inode], [layout.COPY_MARK + inode])
             self._existing = WalReader(self.path, is_original=is_original)
         except OSError as error:
             self._release()
@@ -183,13 +183,19 @@ class WalWriter:
         return [str(os.fstat(self._lock).st_ino), _machine_boot_id(), self.durability]
 
     def _sign_lock(self) -> None:
-        """Write the lock file's inode, the machine's boot id and the durability into the lock file, except in a copy.
+        """Write the lock file's inode, the machine's boot id and the durability into the lock file.
 
         The next run derives `is_copy` and `is_intact` from them.
         """
-        if not self.is_copy:
-            os.pwrite(self._lock, " ".join(self._identity()).ljust(100).encode(), 0)
-            sync_file(self._lock)
+        mark = layout.COPY_MARK if self.is_copy else ""
+        os.pwrite(self._lock, (mark + " ".join(self._identity())).ljust(100).encode(), 0)
+        sync_file(self._lock)
+
+    def unmark_copy(self) -> None:
+        """Record that the node has no inherited shards left (SAFETY 36). An I/O error sets `failure`."""
+        self.is_copy = False
+        with self.watchdog.event_loop, self._catch_io_errors():
+            self._sign_lock()
 
     def _check_format(self) -> int:
         """Return the directory's format, and correct its `format` file. Raises UsageError if it is not zkv's."""

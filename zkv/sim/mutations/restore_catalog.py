@@ -11,6 +11,7 @@ from zkv.core.node.copy_keeper import CopyKeeper
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.wal.port import WalPort
+from zkv.core.node.wal.recovery import RecoveredShards
 from zkv.sim.mutations.catalog import disk_mutation, mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -113,6 +114,12 @@ def rule_33_reset_despite_offered_copy(patch: Patch) -> None:
 def rule_35_restored_copy_does_not_wait(patch: Patch) -> None:
     """A copy from a backup is served after five seconds, although a replica with newer data may still return."""
     patch.set(DiskRejoin, "_has_current_copy", lambda self, boots: bool(boots))
+
+
+@disk_mutation
+def rule_36_copy_forgets_its_originals(patch: Patch) -> None:
+    """A header does not record where the data comes from, so a copy claims its original's place after a restart."""
+    patch.set(RecoveredShards, "as_settings", lambda self: {})
 
 
 @disk_mutation

@@ -26,6 +26,12 @@ RESTORED: Final = "restored"
 
 Its value is a `DiskAge`. Releases before 0.5 write True.
 """
+COPIED: Final = "copied"
+"""An entry in `NodeStarted.settings`: some of the earlier boots ran on a directory of which this one is a copy.
+
+Its value is a pair: the ids of those boots, and the `DiskAge` of their data, or None if the store has none of it left.
+Releases before 0.6 ignore it.
+"""
 
 
 class NodeStarted(NamedTuple):
@@ -34,8 +40,8 @@ class NodeStarted(NamedTuple):
     boot: Number
     cluster: Number
     settings: dict[str, Any]
-    """The settings of the cluster, with further entries for the features in use, the policies, the stale copies
-    and `RESTORED`."""
+    """The settings of the cluster, with further entries for the features in use, the policies, the stale copies,
+    `RESTORED` and `COPIED`."""
     formers: Numbers
     """The boot ids of the earlier boots whose data it holds."""
 

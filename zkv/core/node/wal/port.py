@@ -24,6 +24,7 @@ from zkv.core.node.pacing import UpkeepPace
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.stale_copies import StaleCopy
 from zkv.core.node.storage.wal_records import (
+    COPIED,
     RESTORED,
     CopiesDiscarded,
     EntryRow,
@@ -86,6 +87,7 @@ class WalPort:
         *,
         newest: tuple[int, bytes] | None = None,
         is_copy: bool = False,
+        has_run_here: bool = False,
         is_restored: bool = False,
         whole: bool = True,
         is_incomplete: bool = False,
@@ -95,12 +97,14 @@ class WalPort:
 
         `written` yields the appends of earlier boots as (segment, offset, packed records). `newest` is the number and
         header of the last segment. `is_copy` means that those boots may still be running with a WAL of their own.
+        `has_run_here` means that a node has started on this very copy, and has recorded which boots those are.
         `is_restored` means that the WAL is a copy that has replaced its original. `whole` means that nothing they wrote
         is missing. `is_incomplete` means that the WAL may have gaps, or that they may have kept running after their
         last append. `read` fetches a value that was spilled during this replay. Raises one of `wire.UNPARSABLE` if the
         WAL is invalid.
         """
         formers: dict[int, None] = {}
+        copied, is_adopted = None, is_restored
         self.state.wal.is_recording = False
         self.state.now_ms = now_ms
         last, latest = (newest[0], unpack_records(newest[1])[0]) if newest else (0, None)
@@ -124,6 +128,7 @@ class WalPort:
                     if quotas.SETTING in record.settings:
                         self.state.quotas.merge(quotas.PolicyTable.unpacked(record.settings[quotas.SETTING]))
                     formers.update(dict.fromkeys((*record.formers, record.boot)))
+                    copied = record.settings.get(COPIED)
                     self.state.storage.stale.read_header(record.settings)
                     self.state.storage.sessions.clear()  # the segment header lists all sessions again
                 elif isinstance(record, CopiesDiscarded):
@@ -149,7 +154,9 @@ class WalPort:
             is_restored, age = True, latest.settings[RESTORED]
             self.recovered.disk_age = DiskAge() if age is True else DiskAge(*age)
         self.recovered.is_restored, self.recovered.is_incomplete = is_restored, is_incomplete
-        self.recovered.finish_recovery(self.state, list(formers), is_copy=is_copy, whole=whole)
+        is_new_copy = is_copy and not (has_run_here and copied)  # a release before 0.6 drops the record
+        self.recovered.find_originals(formers, copied, is_new_copy=is_new_copy, is_adopted=is_adopted)
+        self.recovered.finish_recovery(self.state, list(formers), whole=whole and not is_new_copy)
         self.state.storage.store.chores.finish()
         if (broken := self.state.storage.chains.take_broken()) and not is_incomplete:
             raise Malformed(f"the WAL has appends to {len(broken)} keys but lacks the values that they extend")

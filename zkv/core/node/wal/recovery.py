@@ -1,15 +1,19 @@
-"""Replay WAL records at startup, and track the recovered shards (SAFETY 34, 35).
+"""Replay WAL records at startup, and track the recovered shards (SAFETY 34-36).
 
 A node that starts from a WAL is a new member with a new boot id, which holds the data of a *former boot*. It tells the
 manager which shards it has recovered and at which positions. It keeps each of them for as long as the map assigns the
 shard to that former boot, and becomes a replica only when the map says so.
+
+In a copied directory, the boots from before the copy are its *originals*, and their shards are *inherited*. An original
+may still run, or may have accepted later writes, so the node never claims its place. It only reports the inherited
+shards as copies that an operator can adopt. What the node has received since the copy is its own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zkv.core.node.entries import MAX_PACKED_BYTES, WalLocation, location_of
 from zkv.core.node.manager_link import ManagerLink
@@ -18,6 +22,8 @@ from zkv.core.node.storage.overflow import with_content
 from zkv.core.node.storage.suffixes import expand, join_runs, stored_bases
 from zkv.core.node.storage.wal_records import (
     AT_ONCE,
+    COPIED,
+    RESTORED,
     CopiesDiscarded,
     Entries,
     MapChanged,
@@ -63,8 +69,11 @@ class RecoveredShards:
         """The ids of the boots that wrote the recovered data."""
         self.shards: dict[int, Shard] = {}
         """Shard -> its map entry, which names one of the former boots."""
-        self.is_copy = False
-        """Whether the data may be a copy of a WAL that is still in use elsewhere. If so, it is never offered."""
+        self.originals: set[int] = set()
+        """The boots that ran on a directory of which this one is a copy, unless an operator has adopted it."""
+        self.inherited: set[int] = set()
+        """Those of `shards` whose data was written by one of the `originals`."""
+        self.inherited_age = DiskAge()
         self.is_restored = False
         """Whether the data is a copy that an operator has adopted, so that its original may have gone further."""
         self.is_incomplete = False
@@ -72,6 +81,37 @@ class RecoveredShards:
         self.discarded: set[tuple[int, int]] = set()
         """(shard, former boot) of the copies that were cleared, although the map still lists them."""
         self.disk_age = DiskAge()
+
+    @property
+    def own_boots(self) -> set[int]:
+        """The former boots whose place this node may claim, because its lock proves them dead (SAFETY 36)."""
+        return self.former_boots - self.originals
+
+    def writers_of(self, shard: int) -> set[int]:
+        """Return the former boots under which the map may list the recovered copy of a shard."""
+        if shard in self.inherited:
+            return {boot for boot in self.originals if (shard, boot) not in self.discarded}
+        return self.own_boots
+
+    def as_settings(self) -> dict[str, Any]:
+        """Return the entries of a header that record where the recovered data comes from."""
+        settings: dict[str, Any] = {}
+        if self.is_restored and self.shards:
+            settings[RESTORED] = list(self.disk_age)
+        if self.originals:
+            settings[COPIED] = [sorted(self.originals), list(self.inherited_age) if self.inherited else None]
+        return settings
+
+    def find_originals(self, starts: Iterable[int], recorded: Any, *, is_new_copy: bool, is_adopted: bool) -> None:
+        """Decide which of the boots in `starts` ran elsewhere. `recorded` is the last header's `COPIED`, or None."""
+        boots, age = recorded or ((), None)
+        self.inherited_age = DiskAge(*age) if age else self.disk_age
+        if is_adopted:
+            self.disk_age = self.inherited_age  # the maps that the copy has logged have not made its data newer
+        elif is_new_copy:
+            self.originals, self.is_restored = set(starts), False
+        else:
+            self.originals = set(starts).intersection(boots)
 
     def has_all_chunks(self, state: NodeState, shard: int) -> bool:
         """Return whether the WAL holds the whole backfill of a shard's entry, whatever is missing at its end."""
@@ -81,32 +121,38 @@ class RecoveredShards:
         """Return whether a shard's map entry names one of the former boots."""
         return not self.former_boots.isdisjoint((*entry.replicas, *entry.learners))
 
-    def stays_assigned(self, shard: int, entry: Shard) -> bool:
+    def stays_assigned(self, shard: int, entry: Shard, boot: int) -> bool:
         """Return whether a recovered shard's new map entry still refers to the recovered copy.
 
-        A replica's copy is stale if a former boot has since become a learner, in a part of the WAL that is lost.
+        A replica's copy is stale if a former boot has since become a learner, in a part of the WAL that is lost. An
+        inherited copy is stale once this node, `boot`, is backfilled beside its original.
         """
-        was_replica = not self.former_boots.isdisjoint(self.shards[shard].replicas)
-        return not self.former_boots.isdisjoint(entry.replicas) if was_replica else self.is_assigned(entry)
+        if shard in self.inherited and boot in entry.learners:
+            return False
+        writers = self.writers_of(shard)
+        was_replica = not writers.isdisjoint(self.shards[shard].replicas)
+        return not writers.isdisjoint(entry.replicas if was_replica else (*entry.replicas, *entry.learners))
 
-    def finish_recovery(self, state: NodeState, starts: Sequence[int], *, is_copy: bool, whole: bool) -> None:
+    def finish_recovery(self, state: NodeState, starts: Sequence[int], *, whole: bool) -> None:
         """Keep the shards that the last known map assigns to earlier boots, and clear the others.
 
-        `starts` lists the ids of those boots. See `WalPort.recover` for `is_copy` and `whole`.
+        `starts` lists the ids of those boots. See `WalPort.recover` for `whole`.
         """
         shards = state.map.shards
         named = {boot for entry in shards for boot in (*entry.replicas, *entry.learners)}
         self.former_boots = named.intersection(starts) | set(starts[-MAX_FORMER_BOOTS:])
-        self.is_copy = is_copy
         if not whole and starts:
             # A learner has its position from the start of the backfill, but some chunks may be in the lost part of the
             # WAL. If none is, the lost part may hold the map that made this the only replica (SAFETY 35).
             last = starts[-1]
             self.discarded |= {
-                (number, last)
+                (number, boot)
                 for number, entry in enumerate(shards)
                 if last in entry.learners and not self.has_all_chunks(state, number)
+                for boot in (last, *self.former_boots.intersection(entry.replicas))  # a replica here is its original
             }
+        if self.is_restored:
+            self._discard_partial_backfills(state)
         self._review_stale_copies(state)
         self.discarded = {
             (number, boot)
@@ -121,6 +167,10 @@ class RecoveredShards:
                 for boot in (*entry.replicas, *entry.learners)
             )
         }
+        own = self.own_boots
+        self.inherited = {
+            number for number, entry in self.shards.items() if own.isdisjoint((*entry.replicas, *entry.learners))
+        }
         state.storage.clear_shards(set(range(len(shards))) - self.shards.keys())
         state.storage.tails.forget(self.shards.keys())  # drop the entries that earlier takeovers adopted
         for shard in self.shards:
@@ -128,8 +178,14 @@ class RecoveredShards:
             floor = max(state.storage.store.positions[shard], state.storage.incarnation_floor(shard))
             state.storage.history.begin(shard, floor)
             state.storage.reusable.keep(shard, state.storage.store.view(shard).values())
-        if self.is_restored:
-            state.storage.history.restored.update(self.shards)
+        state.storage.history.restored.update(self.shards if self.is_restored else self.inherited)
+
+    def _discard_partial_backfills(self, state: NodeState) -> None:
+        """Discard the unfinished backfills that an adopted directory would offer in the name of a replica."""
+        for number, boot in sorted(self.discarded):
+            entry = state.map.shards[number]
+            if boot in entry.replicas and not self.has_all_chunks(state, number):
+                self.discarded.update((number, learner) for learner in self.former_boots.intersection(entry.learners))
 
     def _review_stale_copies(self, state: NodeState) -> None:
         """Discard the loads and backfills that were interrupted, and forget the copies that were only in memory."""
@@ -143,6 +199,7 @@ class RecoveredShards:
 
     def on_first_map(self, shards: Sequence[Shard]) -> None:
         """Handle the first map that any boot of this node has seen. Shards assigned to a former boot are empty."""
+        self.former_boots = self.own_boots
         self.shards = {number: entry for number, entry in enumerate(shards) if self.is_assigned(entry)}
 
     def disown_cleared(self, state: NodeState, new: ShardMap) -> None:
@@ -156,6 +213,20 @@ class RecoveredShards:
             for boot in (*entry.replicas, *entry.learners)
             if boot in self.former_boots and number not in self.shards
         ]
+        self._disown(state, gone)
+
+    def disown_originals(self, state: NodeState, changed: Iterable[int]) -> None:
+        """Log the `changed` shards that the map lists for an original, but whose inherited copies this node lacks."""
+        shards = state.map.shards
+        gone = [
+            (number, boot)
+            for number in changed
+            for boot in (*shards[number].replicas, *shards[number].learners)
+            if boot in self.originals and number not in self.inherited and (number, boot) not in self.discarded
+        ]
+        self._disown(state, gone)
+
+    def _disown(self, state: NodeState, gone: Sequence[tuple[int, int]]) -> None:
         if gone:
             self.discarded.update(gone)
             state.wal.add(CopiesDiscarded(*zip(*gone, strict=True)))
@@ -164,37 +235,37 @@ class RecoveredShards:
         """Handle a shard's new map entry. Return whether the recovered copy must be cleared."""
         if shard not in self.shards:
             return False
-        if boot not in entry.replicas and self.stays_assigned(shard, entry):
+        if boot not in entry.replicas and self.stays_assigned(shard, entry, boot):
             self.shards[shard] = entry
             return False
         del self.shards[shard]
+        self.inherited.discard(shard)
         return boot not in entry.replicas
 
     def reset(self, *, had_map: bool) -> None:
         """Forget the recovered data when the node starts over. `had_map` means that it already had a shard map."""
         # An earlier boot that never saw a map has no data, but it may have been assigned shards that now wait for it.
-        if had_map or self.is_copy:
-            self.former_boots = set()
-        self.shards, self.discarded = {}, set()
-        self.is_copy = self.is_restored = self.is_incomplete = False
+        self.former_boots = set() if had_map else self.own_boots
+        self.shards, self.discarded, self.inherited = {}, set(), set()
+        self.is_restored = self.is_incomplete = False
 
     def advertise(self, state: NodeState, manager_link: ManagerLink) -> None:
         """Include the recovered shards in every JOIN."""
         manager_link.join_template = self._add_to_join(manager_link.join_template, state.storage.store.positions)
 
     def _add_to_join(self, about: Join, positions: dict[int, int]) -> Join:
-        """Return the JOIN `about` with the recovered shards and their positions filled in."""
+        """Return the JOIN `about` with this node's own recovered shards and their positions filled in."""
         version, nodes = self.disk_age if self.shards else (None, None)
         about = about._replace(disk_version=version, disk_nodes=nodes)
-        if not self.former_boots or self.is_copy:
+        if not self.former_boots:
             return about._replace(formers=None, shards=None, positions=None, restored=None)
-        shards = sorted(self.shards)
+        shards = sorted(self.shards.keys() - self.inherited)
         reached = [positions[shard] for shard in shards]
         if self.is_incomplete:
             # Listing a shard a second time, at position 0, marks it as incomplete. Managers of earlier releases use the
             # last position listed, so they also prefer other copies.
             shards, reached = shards * 2, reached + [0] * len(shards)
-        formers = sorted(self.former_boots)
+        formers = sorted(self.own_boots)
         return about._replace(formers=formers, shards=shards, positions=reached, restored=self.is_restored or None)
 
 

@@ -20,7 +20,6 @@ from zkv.core.node.storage.unlogged import LoggedRow
 from zkv.core.node.storage.wal_records import (
     AT_ONCE,
     AT_ONCE_BYTES,
-    RESTORED,
     CopiesDiscarded,
     Entries,
     EntryRow,
@@ -38,9 +37,7 @@ from zkv.core.protocol.messages import SessionsPart
 def header_records(state: NodeState, recovered: RecoveredShards) -> list[WalRecord]:
     """Return the records that start a WAL segment: all of the node's durable state except its entries."""
     shard_map = state.map
-    settings = state.recorded_settings() | state.storage.stale.as_settings()
-    if recovered.is_restored and recovered.shards:
-        settings[RESTORED] = list(recovered.disk_age)
+    settings = state.recorded_settings() | state.storage.stale.as_settings() | recovered.as_settings()
     if state.quotas.table.digest:
         settings[quotas.SETTING] = state.quotas.table.packed
     records: list[WalRecord] = [NodeStarted(state.boot, shard_map.cluster, settings, sorted(recovered.former_boots))]
