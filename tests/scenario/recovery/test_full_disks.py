@@ -166,3 +166,24 @@ def test_rule_71_stale_copy_is_kept_on_a_full_disk_while_no_replica_is_up():
     stale = cluster.start_node("server1").core.state.storage.stale
     cluster.advance(10_000.0)
     assert len(stale.copies) == 4
+
+
+def test_rule_70_node_with_the_last_logged_copy_is_not_excused():
+    cluster, _ = with_excused_node()
+    cluster.crash_node("server2")
+    assert cluster.until(lambda: len(cluster.nodes["server1"].core.primary.active) == 4)
+    cluster.fill("server2")
+    cluster.start_node("server2")
+    cluster.advance(3000.0)
+    assert cluster.troubles() == ["failed", "paused"]
+    assert cluster.restart("server1", "server2") == NEW | {KEYS[0]: None}
+
+
+def test_rule_70_forced_drain_keeps_the_last_replica_that_logs():
+    cluster, volume = with_excused_node()
+    cluster.send_admin("drain", name="server2", force=True)
+    cluster.advance(5000.0)
+    assert {len(shard.replicas) for shard in cluster.map.shards} == {2}
+    volume.free()
+    assert cluster.until(lambda: cluster.alive() == {"server1"})
+    assert cluster.restart("server1") == NEW | {KEYS[0]: None}

@@ -252,9 +252,11 @@ class WalWriter:
 
     def free_bytes(self) -> int:
         """Return the free space of the disk, or 0 if a quota is used up. An I/O error sets `failure`."""
-        with self._catch_io_errors():
+        try:
             return 0 if self.reserves.appends.is_refused else free_bytes(self._lock)
-        return 0
+        except OSError as error:
+            self.fail(_reason(error))
+            return 0
 
     def measure(self, *, has_deleted: bool = False) -> None:
         """Refill the reserves, and update `room`."""

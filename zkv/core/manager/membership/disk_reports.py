@@ -1,12 +1,12 @@
 """Track the disk problems that nodes report, and decide how the cluster works around them (SAFETY 70).
 
 A primary acknowledges only what its own WAL holds, so the replica with the best disk should be the primary. A node
-whose WAL is paused holds up all its shards. The manager *excuses* it from logging if other replicas log each of them.
+whose WAL is paused holds up all its shards. The manager *excuses* it from logging if other nodes log every shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from math import inf
 from types import MappingProxyType
@@ -38,6 +38,10 @@ class DiskRanks(NamedTuple):
     """A replica with a lower rank is the better primary. Members with healthy disks have rank 0, and are left out."""
     paused: AbstractSet[int] = frozenset()
     """The members that cannot take part in a new epoch now."""
+
+    def any_logs(self, boots: Iterable[int]) -> bool:
+        """Return False if some disk has a problem, and none of these members has a working WAL."""
+        return any(self.ranks.get(boot) != _CANNOT_LOG for boot in boots)
 
 
 def describe(name: str, trouble: str) -> str:
@@ -82,13 +86,16 @@ class DiskReports:
             return DiskRanks()
         paused = {boot for boot, trouble in troubles.items() if trouble == PAUSED}
         logging = {boot for boot, member in members.items() if member.disk and troubles.get(boot) not in NOT_DURABLE}
-        for boot in sorted(paused & logging):
-            if may_excuse(boot, map, (logging & fresh) - paused):
+        if paused & logging and may_excuse(map, (logging & fresh) - paused):
+            for boot in sorted(paused):
                 roster.set_disk(boot, False)
         ranks = dict.fromkeys(self._short, _IS_FULL) | dict.fromkeys(members.keys() - logging, _CANNOT_LOG)
         return DiskRanks(ranks, paused)
 
 
-def may_excuse(boot: int, map: ShardMap, logging: AbstractSet[int]) -> bool:
-    """Return whether every shard of which `boot` is a replica has another one among `logging`."""
-    return all(not logging.isdisjoint(shard.replicas) for shard in map.shards if boot in shard.replicas)
+def may_excuse(map: ShardMap, logging: AbstractSet[int]) -> bool:
+    """Return whether every shard has a replica among `logging`.
+
+    All shards count, because a paused node may have the last whole copy of one of which it is no replica.
+    """
+    return all(not logging.isdisjoint(shard.replicas) for shard in map.shards)

@@ -218,6 +218,8 @@ class Scheduler:
                 step = keeping_primary(step, shard)
             if step is None or not _is_safe(step, shard, view.fresh):
                 continue
+            if view.disks.any_logs(shard.replicas) and not view.disks.any_logs(step.replicas):
+                continue  # the replica that leaves would clear the last WAL of the shard (SAFETY 70)
             if step.kind in (MoveKind.MOVE, MoveKind.HANDOVER) and not urgent:
                 if in_progress >= limit:
                     continue
