@@ -14,7 +14,7 @@ from zkv.text.tuple_keys import parse_tuple
 from zkv.transfer.csv_delimiter import find_delimiter
 from zkv.transfer.csv_layout import find_header, normalized
 from zkv.transfer.csv_parsing import CsvRow, Dialect, Null, Sample, parse_rows, parse_tab_rows, quoting_of_start
-from zkv.transfer.records import BadInput, ReadOptions, Record, ttl_to_ms
+from zkv.transfer.records import BadInput, ReadOptions, Record, check_roles, ttl_to_ms
 from zkv.transfer.text_input import BOM, Line, TextInput
 from zkv.values import TYPED
 from zkv.values.codes import short
@@ -141,10 +141,13 @@ class _Columns:
         while is_header and not self._names[-1]:
             self._names.pop()
         self._normalized = list(map(normalized, self._names))
-        self._key = self._find(options.key_column, "key", 0)
+        self._ttl = self._find(options.ttl_column, "ttl") if options.ttl_column else None
+        self._key = self._find(options.key_column, "key")
         self.key_name = self._normalized[self._key]
-        self._value = None if options.as_dict else self._find(options.value_column, "value", int(self._key == 0))
-        self._ttl = self._find(options.ttl_column, "ttl", 0) if options.ttl_column else None
+        self._value = None if options.as_dict else self._find(options.value_column, "value")
+        roles = {"key": self._key, "value": self._value, "ttl": self._ttl}
+        if len(self._names) > 1 or self._ttl is not None:  # a list of keys has no other column for the value
+            check_roles(roles, self._describe, options, first.line)
         if self._value is None and ("" in self._names or len(set(self._names)) < len(self._names)):
             raise BadInput("--as-dict needs a header with a different name for each column: add the names", first.line)
         value = "the whole row" if self._value is None else self._describe(self._value)
@@ -180,14 +183,16 @@ class _Columns:
         ttl_ms = ttl_to_ms(int(ttl)) if ttl else 0
         return Record(parse_tuple(key) if self._of_tuples else key, TYPED.encode(value), ttl_ms=ttl_ms, line=row.line)
 
-    def _find(self, column: str | None, role: str, default: int) -> int:
+    def _find(self, column: str | None, role: str) -> int:
         """Return the index of the column that an option selects by name or by number."""
         flag, names = f"--{role}-column", self._normalized
         if column is None:
+            free = [index for index in range(len(names)) if role == "key" or index not in (self._key, self._ttl)]
+            default = free[0] if free else int(self._key == 0)
             if role in names and names[default:][:1] != [role]:
                 cause = f"column {names.index(role) + 1} is named {role!r}, but the default is column {default + 1}"
                 raise BadInput(f"{cause}: pass {flag}", self._line)
-            if role == "value" and self._key > 0 and len(names) > 2:
+            if role == "value" and len(free) > 1 and (self._key, default) != (0, 1):
                 raise BadInput(f"several columns could hold the value: pass {flag} or --as-dict", self._line)
             column = str(default + 1)
         elif names.count(normalized(column)) > 1:

@@ -26,7 +26,7 @@ from zkv.transfer.json_streams import (
     groups_from_json,
 )
 from zkv.transfer.json_types import from_json, to_json
-from zkv.transfer.records import BadInput, CollectionPart, ReadOptions, Record, ttl_to_ms
+from zkv.transfer.records import BadInput, CollectionPart, ReadOptions, Record, check_roles, ttl_to_ms
 from zkv.transfer.text_input import Line, TextInput
 from zkv.values.codes import short
 from zkv.values.keys import utf8_length
@@ -114,6 +114,9 @@ def _valid_fields(options: ReadOptions) -> frozenset[str] | None:
 def _records(objects: Iterable[JsonObject], options: ReadOptions) -> Iterator[Record]:
     if options.delimiter or options.quoting or options.header is not None:
         raise BadInput("--delimiter, --quoting and --header apply only to CSV: remove them, or pass --format csv")
+    value = None if options.as_dict else options.value_column or "value"
+    roles = {"key": options.key_column or "key", "value": value, "ttl": options.ttl_column}
+    check_roles(roles, "the field {!r}".format, options)
     selects_fields = _valid_fields(options) is None
     for line, item, fields in objects:
         try:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import combinations
+from typing import Any, NamedTuple
 
 from zkv.client.arguments import TTL_LIMIT_S
 from zkv.client.collections.stored_items import Item
@@ -79,6 +80,18 @@ class BadInput(UsageError):
     def __init__(self, cause: str, line: int = 0) -> None:
         super().__init__(f"line {line}: {cause}" if line else cause)
         self.line = line
+
+
+def check_roles(roles: Mapping[str, Any], describe: Callable[[Any], str], options: ReadOptions, line: int = 0) -> None:
+    """Raise BadInput if `roles` maps two of "key", "value" and "ttl" to the same column or field. None means unused.
+
+    A key may be its own value if both options name its column, because no default has then displaced the real values.
+    """
+    for first, second in combinations(roles, 2):
+        is_intended = "ttl" not in (first, second) and options.key_column and options.value_column
+        if roles[first] is not None and roles[first] == roles[second] and not is_intended:
+            cause = f"{describe(roles[first])} would be both the {first} and the {second.replace('ttl', 'TTL')}"
+            raise BadInput(f"{cause}: select different ones with --{first}-column and --{second}-column", line)
 
 
 def ttl_to_ms(seconds: object) -> int:

@@ -1,6 +1,7 @@
 """`zkv import --dry-run` on files: what is read, and what is refused."""
 
 import json
+from itertools import permutations
 
 import pytest
 from click.testing import CliRunner
@@ -202,3 +203,36 @@ def test_queue_is_accepted_only_with_jobs_that_workers_would_receive(name):
     for wrong in (f"copy-{key}", f"{key}1", [key, 1]):
         with pytest.raises(BadInput, match="no queue is stored under"):
             read(wrong, "a")
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_value_is_the_column_that_has_no_other_role(order):
+    rows = ("token", "life", "user"), ("t1", "60", "ada")
+    data = "".join(",".join(row[index] for index in order) + "\n" for row in rows)
+    result = dry_run(data, "--key-column", "token", "--ttl-column", "life")
+    assert json.loads(result.stdout) == {"key": "t1", "value": "ada", "ttl": 60}
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "flag"),
+    [
+        ("id,ttl\n1,60\n", "--ttl-column ttl", "--value-column"),
+        ("id,ttl,user,city\n1,60,ada,Rome\n", "--ttl-column ttl", "--value-column"),
+        ("id,ttl,user\n1,60,ada\n", "--ttl-column ttl --key-column id --value-column 2", "--value-column"),
+        ("ttl,id,user\n60,1,ada\n", "--ttl-column ttl --value-column user", "--key-column"),
+        ("ttl,id,user\n60,1,ada\n", "--ttl-column ttl --as-dict", "--key-column"),
+        ("user,id\nada,1\n", "--value-column user", "--key-column"),
+        ('{"key": "a", "value": 60}', "--ttl-column value", "--value-column"),
+        ('{"key": "a", "value": "b"}', "--key-column value", "--value-column"),
+        ('{"key": 60, "value": "b"}', "--ttl-column key", "--key-column"),
+    ],
+)
+def test_column_with_two_roles_is_refused(data, options, flag):
+    result = dry_run(data, *options.split())
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert flag in result.stderr
+
+
+def test_key_is_its_own_value_on_request():
+    assert entries("id,user\n1,ada\n", "--key-column=id", "--value-column=id") == {"1": "1"}
+    assert entries("ada\n", "--no-header", "--value-column=1") == {"ada": "ada"}
