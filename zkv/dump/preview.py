@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zkv.client.collections.calls import result_of
 from zkv.client.collections.stored_items import replies_of
-from zkv.client.plans import FetchMap, Many
+from zkv.client.plans import Many
 from zkv.core import operations
 from zkv.core.client.calls import Call
-from zkv.core.gateway_keys import is_pubsub
 from zkv.core.namespaces import Key
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import PREFIX_OF, QUEUE, STREAM, header_of
@@ -68,8 +67,6 @@ class Preview(NamedTuple):
     kept_collections_count: int
     kept_items: int
     """The number of items that the dump has in all of them."""
-    recreated: int = 0
-    """How many of them were deleted from this cluster after the dump, and have been created again."""
 
     @property
     def created(self) -> int:
@@ -89,7 +86,7 @@ def preview(
 ) -> Preview:
     """Compare a verified dump with the cluster, without writing. `now_ms` is the cluster time. Raises ZkvError."""
     batches = Batches(source, contents, selection)
-    written = expired = kept = overwritten = rewound_count = kept_count = kept_items = recreated = 0
+    written = expired = kept = overwritten = rewound_count = kept_count = kept_items = 0
     longest: list[KeptCollection] = []
     rewound: list[Rewound] = []
     for batch in batches:
@@ -113,26 +110,13 @@ def preview(
                 for key, header, kind in zip(put.keys, map(header_of, put.values), kinds, strict=True)
                 if header and header.length and kind is not None
             ]
-            if skipped and kv._run(FetchMap(None)).cluster == contents.head.cluster:
-                recreated += _count_recreated(kv, put.keys, put.values, kinds)
             kept_count += len(skipped)
             kept_items += sum(each.dumped_length for each in skipped)
             longest = nsmallest(REWOUND_LISTED, longest + skipped, key=lambda each: -each.dumped_length)
         show(written + expired + kept + batches.skipped, contents.keys)
     outcome = Loaded(written, expired, kept, batches.left_out, batches.coordination)
     rewound = [_with_length(kv, each) for each in rewound]
-    return Preview(outcome, overwritten, rewound, rewound_count, longest, kept_count, kept_items, recreated)
-
-
-def _count_recreated(kv: Client, keys: Sequence[Key], values: Sequence[Any], kinds: Sequence[int | None]) -> int:
-    """Count the dumped collections with items whose keys now hold a value, or another generation."""
-    rows = zip(keys, map(header_of, values), kinds, strict=True)
-    kept = [row for row in rows if row[1] and row[1].length and row[2] is not None and not is_pubsub(row[0])]
-    dumped = {key: header.generation for key, header, kind in kept if header and header.kind == kind}
-    plan = Many(operations.GET, list(dumped), lambda call, _: replies_of(call, kv.manager), stored=True)
-    present = [header_of(reply.value) for reply in kv._run(plan)] if dumped else []
-    pairs = zip(present, dumped.values(), strict=True)
-    return len(kept) - sum(header is not None and header.generation == generation for header, generation in pairs)
+    return Preview(outcome, overwritten, rewound, rewound_count, longest, kept_count, kept_items)
 
 
 def _rewound(key: Key, value: Any, kind: int | None) -> Rewound | None:

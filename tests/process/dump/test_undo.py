@@ -237,7 +237,7 @@ def test_undo_names_the_collections_that_were_created_again(zkv, kv, monkeypatch
     assert (listed, result["items_not_loaded"]) == ([("queue", 3), ("deque", 2), ("stream", 1)], 6)
     monkeypatch.setattr(preview, "REWOUND_LISTED", 2)
     undo = zkv("admin", "load", "file.zkv", "--if-absent", how=run)
-    assert undo.returncode == 5
+    assert undo.returncode == 0
     for part in "queue 'mail'", "3 jobs", "deque 'line'", "1 item of 1 more collection", "--into":
         assert part in undo.stdout
     assert load(zkv)["kept_collections"] == []
@@ -255,16 +255,17 @@ def test_undo_warns_of_a_collection_that_is_created_during_the_load(zkv, kv, mon
 
     monkeypatch.setattr(preview, "preview", compare_and_write)
     undo = zkv("admin", "load", "file.zkv", "--if-absent", "--json", how=run)
-    assert undo.returncode == 5
+    assert undo.returncode == 0
     assert "--into" in json.loads(undo.stdout)["warning"]
 
 
-def test_skipping_a_collection_that_was_never_deleted_fails_only_if_it_is_named(zkv, kv):
-    kv.queue("mail").put(1)
-    zkv("admin", "dump", "file.zkv")
-    kv.queue("mail").put(2)
-    assert load(zkv, "--if-absent")["incomplete"] is None
-    assert zkv("admin", "load", "file.zkv", "--if-absent", "--queue", "mail", how=run).returncode == 5
+@pytest.mark.parametrize("selection", ["", "--queue mail", "--key plain --key prices", "--prefix p"])
+def test_load_if_absent_can_be_repeated(zkv, kv, selection):
+    kv.queue("mail").put(1), kv.hash("prices").put("lamp", 40), kv.put("plain", 1), kv.stream("log").add(1)
+    flush(zkv, "--all", "--save", "file.zkv")
+    first, second = (load(zkv, "--if-absent", *selection.split()) for _ in range(2))
+    assert (second["keys"], second["incomplete"]) == (0, None)
+    assert second["kept"] == first["keys"] == kv.count() > 0
 
 
 def test_keys_that_are_written_after_the_save_are_not_deleted(zkv, kv, monkeypatch):

@@ -116,7 +116,7 @@ def test_if_absent_fills_a_stream_that_a_worker_has_created_again(tool, kv, run,
         planned = json.loads(run(*restore, "--if-absent", "--dry-run", "--json").stdout)
         assert (planned["keys"], planned["kept"], planned["kept_collections_total"]) == (1, 2, 2)
     kv.stream("s").group("newer")
-    done = json.loads(run(*restore, "--if-absent", "--json", status=5 if tool == "dump" else 0).stdout)
+    done = json.loads(run(*restore, "--if-absent", "--json").stdout)
     assert sorted(kv.stream("s").groups()) == ["g", "newer"]
     assert (done["keys"], done["kept"]) == (1, 2)
     assert [job.value for job in group.take_many(9, timeout_s=0)] == [2, 3]

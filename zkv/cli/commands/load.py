@@ -75,8 +75,8 @@ higher after the load than they were in the dumped cluster.
 Loading is idempotent and can be repeated after an error or an interruption. A load that stops early reports how
 many keys were loaded, were not loaded, or have an unknown outcome.
 
-The exit status is 5 if a key named with --key or --queue is skipped or evicted, if keys of the namespace named with
---namespace are evicted, or if --if-absent skips a collection that was deleted and created again since the dump.
+The exit status is 5 if loaded keys have been evicted, or if a key named with --key or --queue is skipped because it
+has expired, is a lock or is ephemeral. Keys that --if-absent skips do not change the exit status.
 
 Examples:
 
@@ -152,7 +152,7 @@ def load(
         selection = selection._replace(namespace=namespace, into=into, with_locks=with_locks)
         _require_keys(dump, selection)
         compare = partial(_preview, dump, selection, timeout_s=timeout, if_absent=if_absent, quiet=json_)
-        preview, obstacle, evictions, late = None, "", Evictions(), 0
+        preview, obstacle, evictions = None, "", Evictions()
         warning = None
         if dry_run:
             try:
@@ -184,7 +184,7 @@ def load(
             )
         if warning and not json_:
             echo(f"Warning: {warning}", err=True)
-        shortfall = None if dry_run else _shortfall(selection, done, preview, evictions, late)
+        shortfall = None if dry_run else _shortfall(selection, done, evictions)
         if json_:
             fields = {"file": file, "dry_run": dry_run, **done._asdict(), **preview_fields(preview), "warning": warning}
             fields |= {"bytes": contents.bytes, "seconds": round(seconds, 3), "in_file": dump_fields(contents)}
@@ -366,16 +366,12 @@ def _lack_of_room(dump: _Dump, selection: Selection, manager: str, timeout_s: fl
     return None
 
 
-def _shortfall(
-    selection: Selection, done: Loaded, preview: Preview | None, evictions: Evictions, late: int
-) -> str | None:
-    """Say what was asked for and is not back. `late` keys were skipped because programs created them meanwhile."""
-    if selection.keys and (skipped := done.expired + done.kept + done.coordination):
+def _shortfall(selection: Selection, done: Loaded, evictions: Evictions) -> str | None:
+    """Say what was asked for and is not back, or return None."""
+    if selection.keys and (skipped := done.expired + done.coordination):
         return f"it has skipped {counted(skipped, 'key')} of those that you named"
-    if evictions.missing and (selection.keys or selection.namespace is not None):
-        return f"the cluster lacks {counted(evictions.missing, 'key')} of those that you selected"
-    if recreated := max(0, late) + (preview.recreated if preview else 0):
-        return f"it has skipped {counted(recreated, 'key')} that had been deleted and created again"
+    if evictions.missing:
+        return f"the cluster lacks {counted(evictions.missing, 'key')} of those that were loaded"
     return None
 
 
