@@ -122,6 +122,16 @@ class RedisSource:
         self.skipped["unstorable"] += 1
         self._add_example("unstorable", str(cause))
 
+    def _skip_unread(self, key: _Key, ttl_ms: int) -> None:
+        """Record that a read has found nothing, because the key was removed or has got another type."""
+        exists = ttl_ms != -2 and self._server.ask([("pttl", key.name)]) != [-2]
+        self.skipped["replaced meanwhile" if exists else "vanished"] += 1
+
+    @property
+    def left_out(self) -> int:
+        """The number of matching keys that Redis still had, and that were not copied."""
+        return self.skipped.total() - self.skipped["vanished"]
+
     # --- choosing -----------------------------------------------------------------------------------------------------
 
     def _typed(self, names: Sequence[bytes]) -> list[_Key]:
@@ -168,7 +178,7 @@ class RedisSource:
             if isinstance(content, PermissionError):
                 self.skipped["not permitted"] += 1
             elif ttl_ms == -2 or content is None or (key.type.kind and not content):
-                self.skipped["vanished"] += 1
+                self._skip_unread(key, ttl_ms)
             elif key.type.kind:
                 yield from self._parts(self._record(key, asked_ms, ttl_ms), key, [_raw_items(key, content)])
             else:
@@ -188,7 +198,7 @@ class RedisSource:
 
         parts = self._parts(self._record(key, asked_ms, ttl_ms), key, () if ttl_ms == -2 else pages())
         if (first := next(parts, None)) is None:
-            self.skipped["vanished"] += 1
+            self._skip_unread(key, ttl_ms)
             return
         yield first
         yield from parts
@@ -227,7 +237,7 @@ class RedisSource:
             if isinstance(entries, PermissionError) or isinstance(info, PermissionError):
                 self.skipped["not permitted"] += 1
             elif ttl_ms == -2 or entries is None or info is None:
-                self.skipped["vanished"] += 1
+                self._skip_unread(key, ttl_ms)
             else:
                 parts = (
                     list(part) for page in self._stream_pages(key, entries, info, count) for part in parts_of(page)

@@ -65,3 +65,15 @@ def test_dry_run_warns_of_a_load_that_lacks_room(steady_cluster, tmp_path):
         assert "--memory-limit" in json.loads(run("admin", "load", *words, "--dry-run").stdout)["warning"]
         kv.delete("line")
         assert json.loads(run("admin", "load", *words, "--dry-run").stdout)["warning"] is None
+
+
+@pytest.mark.parametrize("tool", TOOLS)
+def test_evicted_keys_are_a_failure_without_a_namespace(steady_cluster, tmp_path, tool):
+    cluster, (saving, restoring) = steady_cluster(1, shards=4), TOOLS[tool]
+    words = str(tmp_path / "file"), "--json", "--manager", cluster.manager
+    with cluster.client(namespace="shop", timeout_s=WAIT_S) as kv:
+        kv.mput({f"cart:{number}": KILOBYTE for number in range(200)})
+        succeed(*saving, *words)
+        kv.flush("")
+        cluster.set_namespace("shop", quota="100KiB", eviction="lru")
+        assert run(*restoring, *words).returncode == 5

@@ -200,7 +200,7 @@ def test_groups_of_redis_keep_their_consumers_and_pending_entries(kv, run, sourc
     source.xclaim("s", "g", "bob", 0, ["30-0"], idle=HOUR_MS, retrycount=7)
     source.xtrim("s", 395, approximate=False), source.xdel("s", "100-0")
     source.xgroup_create("long", "g" * (GROUP_NAME_BYTES + 1), mkstream=True)
-    assert "shorten it" in run("client", "import", url_of(source, "reader")).stdout
+    assert "shorten it" in run("client", "import", url_of(source, "reader"), status=5).stdout
     state = state_of(caller(kv))
     counts, consumers, pending = state[b"g"]
     assert (counts.position, counts.entries_read, counts.lag, counts.taken) == (entry(300), 300, 100, 299)

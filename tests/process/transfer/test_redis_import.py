@@ -29,10 +29,10 @@ def source():
         yield source
 
 
-def dry_run(url):
+def dry_run(url, *options, status=0):
     """Return the items or the value of each key, and the summary."""
-    result = CliRunner().invoke(main, ["import", "--dry-run", "--timeout", "30", url])
-    assert result.exit_code == 0, result.stderr
+    result = CliRunner().invoke(main, ["import", "--dry-run", "--timeout", "30", url, *options])
+    assert result.exit_code == status, result.stderr
     copied = {}
     for line in map(json.loads, result.stdout.splitlines()):
         copied[line["key"]] = copied.get(line["key"], []) + line["items"] if "items" in line else line["value"]
@@ -110,9 +110,26 @@ def test_odd_keys_are_reported_and_do_not_stop_the_others(source, monkeypatch):
     source.rpush("list", *range(600))
     with redis.Redis("127.0.0.1", source.port, db=3) as other:
         other.mset({"b": 1, "c": 2})
-    copied, summary = dry_run(url_of(source))
+    copied, summary = dry_run(url_of(source), status=5)
     assert (sorted(copied), len(copied["list"])) == (["a", "centuries", "list"], 600)
     check_wording("\n".join(sorted(summary.splitlines())))
+
+
+@pytest.mark.parametrize("key", ["small", "large", "stream"])
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_key_that_is_gone_when_it_is_read_is_a_failure_only_if_it_exists(source, monkeypatch, key, is_replaced):
+    source.rpush("small", 1), source.rpush("large", *range(20)), source.xadd("stream", {"f": 1})
+    sort = redis_source.RedisSource._sort_by_size
+
+    def sort_and_change(self, keys):
+        result = sort(self, keys)
+        source.set(key, "text") if is_replaced else source.delete(key)
+        return result
+
+    monkeypatch.setattr(redis_source.RedisSource, "_sort_by_size", sort_and_change)
+    monkeypatch.setattr(redis_source, "WHOLE_ITEMS", 10)
+    copied, summary = dry_run(url_of(source), "--json", status=5 * is_replaced)
+    assert (len(copied), json.loads(summary)["ok"]) == (2, not is_replaced)
 
 
 def test_hashes_whose_fields_expire_are_named(source, monkeypatch):
@@ -140,7 +157,8 @@ def test_read_only_user_copies_its_keys_and_learns_of_the_others(source):
     source.hset("app:h", "f", 1)
     with redis.Redis("127.0.0.1", source.port, db=15) as other:
         other.set("app:b", 1)
-    copied, summary = dry_run(url_of(source, "reader"))
+    assert len(dry_run(url_of(source, "reader"), "--match=app:*")[0]) == 2
+    copied, summary = dry_run(url_of(source, "reader"), status=5)
     assert copied == {"app:a": "1", "app:h": [{"field": "f", "value": "1"}]}
     assert "1 not permitted" in summary
     assert "1 key in /15" in summary
@@ -179,7 +197,7 @@ def test_read_only_user_never_copies_just_one_node_of_a_cluster():
 def test_keys_of_other_types_are_counted(source, monkeypatch):
     source.sadd("set", 1)
     monkeypatch.delitem(redis_source._TYPES, b"set")  # the remaining types need modules
-    copied, summary = dry_run(url_of(source))
+    copied, summary = dry_run(url_of(source), status=5)
     assert (copied, "1 set" in summary) == ({}, True)
 
 

@@ -104,6 +104,8 @@ The whole source is checked before the first write, which needs temporary disk s
 overwritten, and entries that have expired are skipped. An import that stops early reports how many keys it wrote,
 and can be repeated. From Redis, the command copies strings, hashes, lists, sets, sorted sets, and streams with
 their consumer groups. A Redis password can be given in the URL or in REDISCLI_AUTH.
+
+The exit status is 5 if keys of Redis cannot be copied, even in a dry run, or if imported keys have been evicted.
 """)
 @click.argument("source", type=UserPath(allow_dash=True, readable=False))
 @click.option("--dry-run", is_flag=True, help="Print the entries as JSON Lines and write nothing; needs no cluster.")
@@ -197,7 +199,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
                     redis.skip(cause)
                 show(number)
         staging.finish()
-        notes += ["the source has no entries"] * (not staging.keys and not locks)
+        notes += ["the source has no entries"] * (not (staging.keys or locks or fields.get("skipped")))
         notes += [f"keys of locks and other coordination were left out (see --with-locks): {locks:,}"] * bool(locks)
         if dry_run:
             keys = _print_unexpired(staging.records(), now_ms())
@@ -221,16 +223,11 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
                 evictions = room.evictions()
             fields |= evictions._asdict()
             notes += eviction_lines(evictions)
-        is_incomplete = fields.get("missing") and context.named_namespace is not None
-        fields |= {
-            "ok": not is_incomplete,
-            "keys": keys,
-            "expired": expired,
-            "kept": kept,
-            "duplicates": staging.repeated,
-        }
+        lacking = (fields.get("missing") or 0) + (redis.left_out if is_url else 0)
+        notes += [f"the import is incomplete: it lacks {counted(lacking, 'key')} of the source"] * bool(lacking)
+        fields |= {"ok": not lacking, "keys": keys, "expired": expired, "kept": kept, "duplicates": staging.repeated}
         echo(as_json({**fields, "notes": notes}) if context.json else _summary(fields, notes), err=dry_run)
-    if is_incomplete:
+    if lacking:
         ctx.exit(EXIT_CONDITION)
 
 
