@@ -82,6 +82,46 @@ def test_recovered_node_with_a_gap_loses_to_a_complete_node_that_is_behind(copy)
         eventually(lambda: not node_directory.inspect(copy / "server2").is_incomplete, "the node is complete again")
 
 
+def shorten(file):
+    os.truncate(file, (file.stat().st_size - 3) | 1)
+
+
+INTERRUPTIONS = {
+    "no extent": lambda node: (node / "extent").unlink(),
+    "empty extent": lambda node: os.truncate(node / "extent", 0),
+    "no format": lambda node: (node / "format").unlink(),
+    "no segments": lambda node: [file.unlink() for file in list(node.glob("*.wal"))],
+    "short segment": lambda node: shorten(max(node.glob("*.wal"))),
+    "empty segment": lambda node: os.truncate(max(node.glob("*.wal")), 0),
+    "empty next segment": lambda node: (
+        (node / "extent").write_bytes((extent := read_extent(node))._replace(last=extent.last + 1).packed()),
+        (node / f"{extent.last + 1:08}.wal").touch(),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", INTERRUPTIONS)
+def test_verify_rejects_a_hot_copy_that_was_cut_short(copy, name) -> None:
+    for node, is_complete in (copy / "server1", True), (copy / "server2", False):
+        INTERRUPTIONS[name](node)
+        status, result = command(verify, copy)
+        assert (command(verify, node)[0], status, result["complete"]) == (1, 1, is_complete)
+
+
+def test_verify_accepts_a_directory_without_a_wal_only_if_its_node_has_no_shards(copy) -> None:
+    drained = shutil.copytree(copy / "server1", copy / "server3", ignore=shutil.ignore_patterns("*.wal", "extent"))
+    assert command(verify, copy)[0] == 0
+    shutil.rmtree(copy / "server1")
+    drained.rename(copy / "server1")
+    assert command(verify, copy)[0] == 1
+
+
+def test_verify_accepts_a_hot_copy_that_ends_within_a_write_in_progress(copy) -> None:
+    file = max(copy.glob("server2/*.wal"))
+    os.truncate(file, file.stat().st_size // 4096 * 4096)
+    assert command(verify, copy)[0] == 0
+
+
 def test_verify_lists_shards_without_a_complete_copy(copy) -> None:
     shutil.rmtree(copy / "server1")
     corrupt(copy / "server2", b"key17")

@@ -25,8 +25,8 @@ _json_option: Final = click.option("--json", "json_", is_flag=True, help="Print 
     context_settings=CONTEXT,
     epilog="""\
 PATH is a dump file, a run directory, a cluster's data directory or the directory of one node. The command verifies
-every checksum. For a cluster, it also checks that every shard has a complete replica. For a dump, it prints
-the date and the namespaces. It contacts no cluster.
+every checksum, and looks for missing and truncated files. For a cluster, it also checks that every shard has a
+complete replica. For a dump, it prints the date and the namespaces. It contacts no cluster.
 
 Examples:
 
@@ -147,6 +147,7 @@ def _check_directory(path: Path) -> dict[str, Any]:
             "copy": files.is_copy,
             "incomplete": files.is_incomplete,
             "ends_early": files.ends_early,
+            "cut_short": bool(cut_short),
             "format": files.format,
             "segments": files.segments,
             "bytes": files.bytes,
@@ -156,10 +157,11 @@ def _check_directory(path: Path) -> dict[str, Any]:
             "stale_keys": sum(held.stale_keys.values()) if held else 0,
             "set_aside": list(map(str, files.set_aside)),
         }
-        for directory, files, held in reports
+        for directory, files, held, cut_short in reports
     ]
     faults = [node["problem"] for node in nodes if node["problem"]]
-    faults += [held.stale_problem for _, _, held in reports if held and held.stale_problem]
+    faults += [held.stale_problem for _, _, held, _ in reports if held and held.stale_problem]
+    faults += [f"{node.path} is incomplete: {node.cut_short}" for node in reports if node.cut_short]
     faults += [f"{node['path']} may lack acknowledged writes" for node in nodes if node["incomplete"]]
     faults += [
         f"{node['path']} has no keys, and an earlier WAL is set aside in {node['set_aside'][-1]}"
@@ -205,7 +207,7 @@ def _describe(result: dict[str, Any]) -> list[str]:
         if node["stale_keys"]:
             stale = f"{counted(node['stale_keys'], 'key')} in stale copies of {counted(node['stale_shards'], 'shard')}"
             lines.append(f"  it also keeps {stale}")
-        if node["ends_early"] and not node["incomplete"]:
+        if node["ends_early"] and not (node["incomplete"] or node["cut_short"]):
             lines.append("  later writes are missing: normal for a copy of a running node, but not of a stopped one")
         lines += [f"  an earlier WAL is set aside in {aside}" for aside in node["set_aside"]]
     if "namespaces" in result:

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from zkv.core.manager.effects import StoredState
 from zkv.core.manager.state.pages import StatePages
@@ -18,7 +18,10 @@ from zkv.errors import UsageError, ZkvError
 from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
 from zkv.runtime.node.users_file import read_users
 from zkv.runtime.wal.node_directory import Inspection, ReplayedData, has_segments, inspect, replay
-from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.segments import WalDamaged, WalReader, read_format
+
+PAGE_BYTES: Final = 4096
+"""While a write is in progress, other processes see the file end at a multiple of this size."""
 
 
 class NodeReport(NamedTuple):
@@ -27,6 +30,13 @@ class NodeReport(NamedTuple):
     path: Path
     files: Inspection
     held: ReplayedData | None
+    cut_short: str = ""
+    """The evidence that the directory was not copied to its end, or "". A node could start on it nevertheless."""
+
+    @property
+    def may_lack_writes(self) -> bool:
+        """Whether the directory is marked as incomplete or was cut short."""
+        return self.files.is_incomplete or bool(self.cut_short)
 
 
 class Coverage(NamedTuple):
@@ -73,19 +83,41 @@ def _is_readable_node(path: Path) -> bool:
 
 def check_node(directory: Path) -> NodeReport:
     """Check and replay one node directory."""
-    files, held = inspect(directory), None
+    files, held, cut_short = inspect(directory), None, ""
     if not files.problem:
         try:
             held = replay(directory)
+            cut_short = "" if files.is_incomplete else _cut_short(directory)
             read_users(directory)  # a node does not start with a damaged table, although its keys are whole
         except (WalDamaged, UsageError, OSError) as error:
             files = files._replace(problem=str(error))
-    return NodeReport(directory, files, held)
+    return NodeReport(directory, files, held, cut_short)
+
+
+def _cut_short(directory: Path) -> str:
+    """Return what shows that a readable directory is not a finished copy, or "". Raises OSError.
+
+    It is no evidence that the segments end before `extent`, because a tool may copy that file last while the node keeps
+    writing. Such a copy still has all other files, and its last segment has a size that the original once had.
+    """
+    wal = WalReader(directory, is_original=False)
+    if not wal.files:
+        return ""  # a drained node deletes its WAL, and `coverage` notices if the map still needs this one
+    if not wal.extent.last:
+        return "the file `extent` is missing or invalid"
+    if read_format(directory) is None:
+        return "the file `format` is missing or empty"
+    number, file = max(wal.files.items())
+    size = file.stat().st_size
+    is_possible_end = size == wal.sizes.get(number) or (size > 0 and size % PAGE_BYTES == 0)
+    if (number, size) < wal.extent.end and not is_possible_end:
+        return f"{file.name} is truncated at byte {size:,}"
+    return ""
 
 
 def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
     """Determine what a restart would serve for each shard, using the newest map that was found (SAFETY 35)."""
-    opened = [(node.held, node.files.is_incomplete) for node in nodes if node.held and node.held.map.version]
+    opened = [(node.held, node.may_lack_writes) for node in nodes if node.held and node.held.map.version]
     maps = [held.map for held, _ in opened]
     if (stored := stored_state(state_dir)) is not None and stored.map.version:
         cluster = stored.map.cluster
@@ -100,15 +132,15 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
     keys, incomplete, missing = 0, [], []
     for number, shard in enumerate(newest.shards):
         # One (is complete, position, number of keys) for each directory that holds the data of a listed replica. It is
-        # complete unless it is marked as incomplete or the map says that its member had no working WAL. `max` therefore
+        # complete unless it may lack writes or the map says that its member had no working WAL. `max` therefore
         # prefers a complete copy, and then the highest position.
         copies = [
             (
-                not is_marked and all(newest.members[boot].disk for boot in boots),
+                not may_lack_writes and all(newest.members[boot].disk for boot in boots),
                 held.positions[number],
                 held.keys[number],
             )
-            for held, is_marked in opened
+            for held, may_lack_writes in opened
             if number in held.positions and (boots := held.former_boots.intersection(shard.replicas))
         ]
         if not copies:
