@@ -16,6 +16,7 @@ dumped_streams converts the members of a stream and its groups to the items of a
 rebuilding     turns copies of collections into calls
 old_clusters   writes collections to a cluster before zkv 0.5
 replacing      sends those calls, so that each collection replaces its key whole (pure)
+sizes          estimates the room that keys take (pure)
 room           checks that a load fits, and counts what the cluster has evicted
 scratch        the temporary database of loads and imports
 tally          counts a command's writes by outcome

@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from itertools import chain
+from itertools import chain, groupby
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 from zkv.client.namespaces import stored_key
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from zkv.client import Client
     from zkv.core.client.calls import Call
     from zkv.core.settings import ClusterSettings
+    from zkv.dump.room import RoomCheck
 
 __all__ = ["BATCH_KEYS", "ClusterTime", "DumpSummary", "Loaded", "Spool", "check_limits", "count", "load", "verify"]
 
@@ -167,6 +168,13 @@ class ClusterTime(OffsetClock):
         super().__init__(cluster_ms, lambda: int(clock.now_ms()))
 
 
+class InPlace(NamedTuple):
+    """Allows a load to delete the keys of `room.in_place` to make room. `warn` is called before each delete."""
+
+    room: RoomCheck
+    warn: Callable[[str | bytes], object]
+
+
 def load(
     kv: Client,
     source: ByteSource,
@@ -178,6 +186,7 @@ def load(
     timeout_s: Duration | None = None,
     show: OnProgress = ignore_progress,
     tally: WriteTally | None = None,
+    in_place: InPlace | None = None,
 ) -> Loaded:
     """Write the entries of a verified dump. `source` must be rewound; it is read to its end and is not closed.
 
@@ -208,6 +217,7 @@ def load(
             show=lambda done: show(done + batches.skipped, contents.keys),
             tally=tally or WriteTally(),
             collections=collections,
+            in_place=in_place,
         )
     return loaded._replace(left_out=batches.left_out, coordination=batches.coordination)
 
@@ -242,6 +252,7 @@ def write_batches(
     show: Callable[[int], object],
     tally: WriteTally,
     collections: Iterable[Copy] = (),
+    in_place: InPlace | None = None,
 ) -> Loaded:
     """Write batches of stored keys concurrently, and then `collections`, as described for `load`.
 
@@ -284,7 +295,9 @@ def write_batches(
         pool.shutdown(wait=False, cancel_futures=True)
     if not errors:
         try:
-            _write_collections(kv, collections, now_ms, tally, report, if_absent=if_absent, timeout_s=timeout_s)
+            _write_collections(
+                kv, collections, now_ms, tally, report, in_place, if_absent=if_absent, timeout_s=timeout_s
+            )
         except ZkvError as error:
             errors.append(error)
     if failure := main_error(errors):
@@ -299,6 +312,7 @@ def _write_collections(
     now_ms: Callable[[], int],
     tally: WriteTally,
     report: Callable[[Loaded], None],
+    in_place: InPlace | None,
     *,
     if_absent: bool,
     timeout_s: Duration | None,
@@ -315,7 +329,15 @@ def _write_collections(
         return
     copies = chain([first], others)
     if can_replace(kv, first.key):
-        kv._run(Replacer(kv.manager, now_ms, tally, report, if_absent=if_absent, timeout_s=timeout_s).write(copies))
+        replacer = Replacer(kv.manager, now_ms, tally, report, if_absent=if_absent, timeout_s=timeout_s)
+        chosen = frozenset(in_place.room.in_place if in_place else ())
+        for is_chosen, run in groupby(copies, lambda copy: copy.key in chosen):
+            if in_place and is_chosen:
+                for copy in run:
+                    is_confirmed = in_place.room.confirm_in_place(copy)
+                    kv._run(replacer.write_in_place(copy, in_place.warn) if is_confirmed else replacer.write([copy]))
+            else:
+                kv._run(replacer.write(run))
         return
     writer = OldClusterWriter(kv, now_ms, if_absent=if_absent, timeout_s=timeout_s)
     for copy in copies:

@@ -2,6 +2,9 @@
 
 The sizes are estimates that err on the low side, so that no load is refused that would have fitted. A node may
 therefore still refuse a key later, as it may if programs take the room meanwhile. That key then stays as it was.
+
+A large collection is built beside the value that it replaces. If a node lacks the room for both, the collection is
+replaced *in place*: the old value is deleted first. That requires a high estimate to fit without evictions (SAFETY 51).
 """
 
 from __future__ import annotations
@@ -12,24 +15,23 @@ from itertools import chain, islice
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zkv.client.collections.stored_items import Item, replies_of
+from zkv.client.collections.stored_items import Item, ItemPages, replies_of
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import FetchMap, Many
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.gateway_keys import is_pubsub
 from zkv.core.key_names import name_of
-from zkv.core.keys import NUMBER_BYTES, member_prefix
 from zkv.core.namespaces import Key, split
 from zkv.core.node.execution.validation import PAGES_LIMIT
-from zkv.core.node.memory.growth import size_in_quota
-from zkv.core.protocol import inline
-from zkv.core.protocol.collections import DEQUE, JOB_FIELDS, QUEUE, SORTED_SET, STREAM, Header
+from zkv.core.node.memory.growth import size_in_memory
+from zkv.core.protocol.collections import QUEUE, header_of
 from zkv.core.protocol.usage import Room
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.dump.load_batches import BATCH_KEYS, LoadBatch
 from zkv.dump.rebuilding import Copy
 from zkv.dump.replacing import instalments_of
+from zkv.dump.sizes import least_size, least_size_of, most_size_of
 from zkv.errors import OutOfMemory, Unsupported, ZkvError
 
 if TYPE_CHECKING:
@@ -39,8 +41,6 @@ Source = Callable[[], Iterable[LoadBatch | Copy]]
 """Returns what a load writes, in order."""
 REMEMBERED_KEYS: Final = 65_536
 """A source with fewer keys is read only once for the check."""
-_ANCHOR: Final = member_prefix(0, 0)
-_POSITION: Final = bytes(8)
 
 
 class Evictions(NamedTuple):
@@ -55,9 +55,19 @@ class Evictions(NamedTuple):
 class _Write(NamedTuple):
     key: Key
     size: int
+    most_size: int
+    """The low and the high estimate."""
     kind: int = operations.PLAIN_VALUE
     is_built_aside: bool = False
     if_absent: bool = False
+
+
+class _Forecast(NamedTuple):
+    shortage: str
+    """A description of the limit that the writes would exceed most, or ""."""
+    is_tight: bool
+    """Whether a node may lack the room to build a collection aside."""
+    in_place: list[Key]
 
 
 class RoomCheck:
@@ -66,6 +76,8 @@ class RoomCheck:
     def __init__(self, kv: Client, source: Source, namespaces: Iterable[str], now_ms: Callable[[], int]) -> None:
         self._kv, self._source, self._namespaces, self._now_ms = kv, source, sorted(namespaces), now_ms
         self._map, self._rooms = self._ask_primaries()
+        self.in_place: list[Key] = []
+        """The stored keys that `require` has chosen to replace in place."""
 
     def _ask_primaries(self) -> tuple[ShardMap, dict[tuple[str, int], Room]]:
         """Return the map, and the room by namespace and node. Nodes before zkv 0.5 and silent nodes are omitted."""
@@ -95,9 +107,10 @@ class RoomCheck:
             if not isinstance(part, Copy):
                 for key, value, expires_ms in zip(part.keys, part.values, part.expiries, strict=True):
                     if not 0 < expires_ms <= now_ms:
-                        yield _Write(key, _least_size(key, value), if_absent=part.if_absent)
+                        sizes = least_size(key, value), size_in_memory(key, value, expires_ms)
+                        yield _Write(key, *sizes, if_absent=part.if_absent)
             elif not (0 < part.expires_ms <= now_ms or is_pubsub(part.key)):
-                yield _Write(part.key, least_size_of(part), part.kind, not next(instalments_of(part))[0].is_last)
+                yield _write_of(part)
 
     def _read(self, op: int, writes: Sequence[_Write]) -> list[Any]:
         keys = [write.key for write in writes]
@@ -109,46 +122,60 @@ class RoomCheck:
     # --- before the load ----------------------------------------------------------------------------------------------
 
     def require(self, *, if_absent: bool) -> None:
-        """Raise OutOfMemory if a quota or a node lacks the room for the load."""
+        """Raise OutOfMemory if a quota or a node lacks the room for the load. Otherwise set `in_place`."""
         if not any(room.quota_bytes or room.max_bytes for room in self._rooms.values()):
             return
         writes = self._writes()
         first = list(islice(writes, REMEMBERED_KEYS))
         # Most loads fit even if they free nothing, and then the sizes of the existing keys are not needed.
-        if not self._shortage((write, 0) for write in chain(first, writes)):
+        forecast = _forecast(self._map, self._rooms, ((write, 0) for write in chain(first, writes)))
+        if not (forecast.shortage or forecast.is_tight):
             return
         again = iter(first) if len(first) < REMEMBERED_KEYS else self._writes()
-        if shortage := self._shortage(self._with_present_sizes(again, if_absent)):
-            raise OutOfMemory(shortage)
+        forecast = _forecast(self._map, self._rooms, self._with_present_sizes(again, if_absent))
+        if forecast.shortage:
+            raise OutOfMemory(forecast.shortage)
+        self.in_place = forecast.in_place
 
     def _with_present_sizes(self, writes: Iterator[_Write], if_absent: bool) -> Iterator[tuple[_Write, int]]:
         while page := list(islice(writes, PAGES_LIMIT)):
             rows = zip(page, self._read(operations.SIZE, page), strict=True)
             yield from ((write, size or 0) for write, size in rows if not (size and (if_absent or write.if_absent)))
 
-    def _shortage(self, writes: Iterable[tuple[_Write, int]]) -> str:
-        """Describe the limit that these writes would exceed most, or return "". Each comes with the size it frees."""
-        in_namespace: Counter[str] = Counter()
-        for (name, _), each in self._rooms.items():
-            in_namespace[name] += each.namespace_bytes
-        at_node = Counter({node: each.used_bytes for (_, node), each in self._rooms.items()})
-        worst: tuple[float, str] = 0, ""
-        for write, freed in writes:
-            name, shard = split(write.key)[0] or "", self._map.shards[shard_of(write.key, len(self._map.shards))]
-            if not shard.replicas or (room := self._rooms.get((name, shard.primary))) is None:
-                continue
-            size = write.size
-            in_namespace[name] += size - freed
-            at_node.update(dict.fromkeys(shard.replicas, size - freed))
-            needed = size if room.namespace_evicts else in_namespace[name]
-            if size > freed and (lacking := needed - (room.quota_bytes or inf)) > worst[0]:
-                worst = lacking, _describe_quota(name, needed, room)
-            is_aside = freed > 0 and write.is_built_aside
-            needed = (size if room.node_evicts else at_node[shard.primary]) + freed * is_aside
-            if (size > freed or is_aside) and (lacking := needed - (room.max_bytes or inf)) > worst[0]:
-                node = self._map.name_of(shard.primary)
-                worst = lacking, _describe_node(node, needed, room, write.key if is_aside else None)
-        return worst[1]
+    # --- during the load ----------------------------------------------------------------------------------------------
+
+    def confirm_in_place(self, copy: Copy) -> bool:
+        """Return whether a key of `in_place` is to be deleted now, because programs may have taken or freed room.
+
+        Raises OutOfMemory if the copy is not known to fit.
+        """
+        write, name = _write_of(copy), split(copy.key)[0] or ""
+        has_quota = any(room.quota_bytes for (each, _), room in self._rooms.items() if each == name)
+        growth = most_size_of(copy, in_quota=True) - self._least_present_size(write) if has_quota else 0
+        shard_map, rooms = self._ask_primaries()
+        forecast = _forecast(shard_map, rooms, self._with_present_sizes(iter([write]), False))
+        if forecast.shortage:
+            raise OutOfMemory(forecast.shortage)
+        own = {node: room for (each, node), room in rooms.items() if each == name}
+        if forecast.in_place and (quota_bytes := max(room.quota_bytes for room in own.values())):
+            is_known = has_quota and all(shard.primary in own for shard in shard_map.shards if shard.replicas)
+            if not is_known or sum(room.namespace_bytes for room in own.values()) + growth > quota_bytes:
+                raise OutOfMemory(
+                    f"{name_of(copy.key).describe()} was kept, because its replacement is not known to fit into the "
+                    f"quota of {quota_bytes:,} bytes: raise the quota or --memory-limit, or delete keys"
+                )
+        return bool(forecast.in_place)
+
+    def _least_present_size(self, write: _Write) -> int:
+        """Read a key to find out what its delete frees in a quota. SIZE tells its memory, which can be much more."""
+        (value,) = self._read(operations.GET, [write])
+        if (header := header_of(value)) is None:
+            return least_size(write.key, value)
+
+        def items() -> Iterator[Item]:
+            return chain.from_iterable(ItemPages(self._kv, write.key, header.kind, stored=True))
+
+        return least_size_of(Copy(write.key, header.kind, 0, items))
 
     # --- after the load -----------------------------------------------------------------------------------------------
 
@@ -185,6 +212,48 @@ class RoomCheck:
         return missing
 
 
+def _write_of(copy: Copy) -> _Write:
+    is_built_aside = not next(instalments_of(copy))[0].is_last
+    return _Write(copy.key, least_size_of(copy), most_size_of(copy), copy.kind, is_built_aside)
+
+
+def _forecast(
+    shard_map: ShardMap, rooms: dict[tuple[str, int], Room], writes: Iterable[tuple[_Write, int]]
+) -> _Forecast:
+    """Compare writes with the limits. Each comes with the size that it frees."""
+    in_namespace: Counter[str] = Counter()
+    for (name, _), each in rooms.items():
+        in_namespace[name] += each.namespace_bytes
+    at_node = Counter({node: each.used_bytes for (_, node), each in rooms.items()})
+    most_at_node = at_node.copy()
+    worst: tuple[float, str] = 0, ""
+    is_tight, in_place = False, []
+    for write, freed in writes:
+        name, shard = split(write.key)[0] or "", shard_map.shards[shard_of(write.key, len(shard_map.shards))]
+        if not shard.replicas or (room := rooms.get((name, shard.primary))) is None:
+            continue
+        size, max_bytes = write.size, room.max_bytes or inf
+        in_namespace[name] += size - freed
+        for replica in shard.replicas:
+            at_node[replica] += size - freed
+            most_at_node[replica] += write.most_size - freed
+        needed = size if room.namespace_evicts else in_namespace[name]
+        if size > freed and (lacking := needed - (room.quota_bytes or inf)) > worst[0]:
+            worst = lacking, _describe_quota(name, needed, room)
+        if write.is_built_aside and most_at_node[shard.primary] + freed > max_bytes:
+            is_tight = True
+            if room.used_bytes and most_at_node[shard.primary] <= max_bytes:  # a user is not told `used_bytes`
+                in_place.append(write.key)
+                continue
+        needed = size if room.node_evicts else at_node[shard.primary]
+        is_aside = freed > 0 and write.is_built_aside
+        needed += freed * is_aside
+        if (size > freed or is_aside) and (lacking := needed - max_bytes) > worst[0]:
+            node = shard_map.name_of(shard.primary)
+            worst = lacking, _describe_node(node, needed, room, write.key if is_aside else None)
+    return _Forecast(worst[1], is_tight, in_place)
+
+
 def _describe_quota(namespace: str, needed: int, room: Room) -> str:
     return (
         f"the namespace {namespace!r} would need at least {needed:,} bytes, and its quota is {room.quota_bytes:,}: "
@@ -198,31 +267,3 @@ def _describe_node(node: str, needed: int, room: Room, replaced: Key | None) -> 
         f"{node} would need at least {needed:,} bytes{both}, and its memory limit allows {room.max_bytes:,}: "
         "raise --memory-limit, delete keys, or select fewer keys"
     )
-
-
-def least_size_of(copy: Copy) -> int:
-    """Return a low estimate of the memory that a collection takes at one replica."""
-    if copy.kind in inline.KINDS:
-        items = islice(copy.items(), inline.MAX_ITEMS + 1)
-        too_long = bytes(inline.MAX_BYTES)  # in place of values that are too large to keep many in memory
-        first = {item[0]: too_long if operations.exceeds(item[1], len(too_long)) else item[1] for item in items}
-        if inline.is_small(header := inline.packed(copy.kind, 0, len(first), first), first.values()):
-            return _least_size(copy.key, header)
-    members = (member for item in copy.items() for member in _members_of(copy.kind, item))
-    size = _least_size(copy.key, Header(copy.kind, 0, 0, 0).packed()) + _least_size(_ANCHOR, copy.key)
-    return size + sum(_least_size(_ANCHOR + suffix, value) for suffix, value in members)
-
-
-def _members_of(kind: int, item: Item) -> list[tuple[bytes, Any]]:
-    """Return (suffix, value) of about the size of each member in which a node stores an item."""
-    name, value = item[:2]
-    if kind == SORTED_SET:
-        return [(name, value), (name + bytes(NUMBER_BYTES), True)]
-    if kind == QUEUE:
-        return [(name, value), (name, bytes(JOB_FIELDS.size)), (_POSITION, name)]
-    return [] if kind == STREAM and not name else [(_POSITION if kind == DEQUE else name, value)]
-
-
-def _least_size(key: Key, value: Any) -> int:
-    """Return the size of an entry in a quota, which is at most its memory, with an integer at its shortest."""
-    return size_in_quota(key, True if type(value) is int else value)

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.process.support import WAIT_S, run, succeed
+from zkv.dump.room import RoomCheck
 
 pytestmark = pytest.mark.process
 
@@ -19,7 +20,7 @@ def tools(request, tmp_path):
 
     def restore(kv):
         done = run(*restoring, "--json", "--manager", kv.manager)
-        return done.returncode, json.loads(done.stdout)
+        return done.returncode, json.loads(done.stdout) | {"stderr": done.stderr}
 
     return lambda kv: succeed(*saving, "--manager", kv.manager), restore
 
@@ -44,16 +45,42 @@ def test_quota_counts_the_difference_and_evictions_are_reported(steady_cluster, 
         assert status == 5
 
 
-def test_node_needs_room_for_the_old_and_the_new_collection(steady_cluster, tools):
+@pytest.mark.parametrize(("nodes", "eviction", "quota"), [(1, "none", None), (1, "lru", None), (2, "none", "2700KiB")])
+def test_collection_that_fits_only_once_is_replaced_in_place(steady_cluster, tools, nodes, eviction, quota):
+    cluster, (save, restore) = steady_cluster(nodes, shards=4, memory_limit_bytes=4 * 2**20, eviction=eviction), tools
+    with cluster.client(namespace="shop", timeout_s=WAIT_S) as kv:
+        kv.deque("line").extend([KILOBYTE] * 2000), kv.hash("small").put("field", 1)
+        save(kv)
+        kv.deque("line").append("mistake"), kv.put("bystander", 1)
+        if quota:
+            cluster.set_namespace("shop", quota=quota, eviction="none")
+        for _ in range(2):
+            status, result = restore(kv)
+            assert (status, result["keys"], result["stderr"].count("in place")) == (0, 2, 1)
+            assert (list(kv.deque("line")), kv.get("bystander")) == ([KILOBYTE] * 2000, 1)
+
+
+@pytest.mark.parametrize("obstacle", ["memory", "memory after the check", "quota"])
+def test_collection_is_kept_if_its_replacement_does_not_fit(steady_cluster, tools, monkeypatch, obstacle):
     cluster, (save, restore) = steady_cluster(1, shards=4, memory_limit_bytes=4 * 2**20), tools
     with cluster.client(namespace="shop", timeout_s=WAIT_S) as kv:
-        kv.deque("line").extend([KILOBYTE] * 2000), kv.put("plain", "old")
+        # Text that is not ASCII takes much more memory than quota, which misleads a low estimate.
+        wide, require = "é" + "x" * 300, RoomCheck.require
+        kv.deque("line").extend([KILOBYTE if obstacle == "quota" else wide] * 2000)
         save(kv)
-        kv.put("plain", "newer")
+        kv.delete("line"), kv.deque("line").extend([wide] * 1500)
+
+        def fill():
+            kv.put("other", 900 * KILOBYTE)
+
+        if obstacle == "quota":
+            cluster.set_namespace("shop", quota="2MiB", eviction="none")
+        elif obstacle == "memory":
+            fill()
+        else:
+            monkeypatch.setattr(RoomCheck, "require", lambda self, **options: (require(self, **options), fill()))
         status, result = restore(kv)
-        assert (status, result["done"], kv.get("plain"), len(kv.deque("line"))) == (3, 0, "newer", 2000)
-        kv.delete("line")
-        assert (restore(kv)[0], len(kv.deque("line"))) == (0, 2000)
+        assert (status, result["error"], result["unknown"], len(kv.deque("line"))) == (3, "OutOfMemory", 0, 1500)
 
 
 def test_dry_run_warns_of_a_load_that_lacks_room(steady_cluster, tmp_path):
@@ -62,8 +89,11 @@ def test_dry_run_warns_of_a_load_that_lacks_room(steady_cluster, tmp_path):
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.deque("line").extend([KILOBYTE] * 2000)
         succeed("admin", "dump", *words)
+        assert "in place" in json.loads(run("admin", "load", *words, "--dry-run").stdout)["warning"]
+        assert json.loads(run("admin", "load", *words, "--if-absent").stdout)["kept"] == 1
+        kv.delete("line"), kv.deque("other").extend([KILOBYTE] * 2000)
         assert "--memory-limit" in json.loads(run("admin", "load", *words, "--dry-run").stdout)["warning"]
-        kv.delete("line")
+        kv.delete("other")
         assert json.loads(run("admin", "load", *words, "--dry-run").stdout)["warning"] is None
 
 

@@ -26,7 +26,14 @@ from zkv.cli.common.dump_context import (
     read_cluster_ms,
     resolve_managers_for,
 )
-from zkv.cli.common.load_text import describe_effect, eviction_lines, preview_fields, warning_lines
+from zkv.cli.common.load_text import (
+    describe_effect,
+    describe_in_place,
+    eviction_lines,
+    preview_fields,
+    warn_in_place,
+    warning_lines,
+)
 from zkv.cli.common.options import (
     CONTEXT,
     EXIT_CONDITION,
@@ -59,7 +66,8 @@ if TYPE_CHECKING:
     epilog="""\
 The whole file is verified first, and nothing is loaded from a damaged or truncated one. Input from a pipe is
 spooled to a temporary file for this. Keys and values are also checked against the cluster's size limits, quotas and
-memory limit before the first write. Each key is replaced whole or stays as it was, even if the load fails.
+memory limit before the first write. Each key is replaced whole or stays as it was, even if the load fails. The
+exception is a collection that fits into memory once but not twice: the command prints a warning and deletes it first.
 
 Keys in the dump overwrite existing keys; other keys are kept. A queue or stream is one key, so loading it deletes its
 newer jobs or entries. The consumer groups of a stream return to their state in the dump, and deliver again the entries
@@ -135,7 +143,7 @@ def load(
     json_: bool,
 ) -> None:
     """Load the keys from FILE, or from standard input (-)."""
-    from zkv.dump.loading import count
+    from zkv.dump.loading import InPlace, count
     from zkv.dump.room import Evictions
 
     started_s = time.monotonic()
@@ -170,9 +178,12 @@ def load(
             room = stack.enter_context(_room_check(dump, selection, to, timeout))
             room.require(if_absent=if_absent)
             if not (if_absent or yes or json_):
-                _confirm(to, preview)
+                _confirm(to, preview, room.in_place)
+            in_place = InPlace(room, warn_in_place)
             with _key_bar("loaded", json_) as show:
-                done = _load(dump, to, timeout, selection, if_absent=if_absent, show=show, tally=tally)
+                done = _load(
+                    dump, to, timeout, selection, if_absent=if_absent, show=show, tally=tally, in_place=in_place
+                )
             evictions = room.evictions()
         seconds = time.monotonic() - started_s
         if selection.is_partial and done.left_out == contents.keys:
@@ -355,7 +366,7 @@ def _room_check(dump: _Dump, selection: Selection, manager: str, timeout_s: floa
 
 
 def _lack_of_room(dump: _Dump, selection: Selection, manager: str, timeout_s: float, *, if_absent: bool) -> str | None:
-    """Return the warning of a dry run whose load would be refused for the lack of room, or None."""
+    """Return the warning of a dry run whose load would be refused or would replace keys in place, or None."""
     try:
         with _room_check(dump, selection, manager, timeout_s) as room:
             room.require(if_absent=if_absent)
@@ -363,7 +374,7 @@ def _lack_of_room(dump: _Dump, selection: Selection, manager: str, timeout_s: fl
         return f"the load would be refused, because {error}"
     except ZkvError as error:
         return f"the room for the load was not checked: {error}"
-    return None
+    return "; ".join(map(describe_in_place, room.in_place)) or None
 
 
 def _shortfall(selection: Selection, done: Loaded, evictions: Evictions) -> str | None:
@@ -375,11 +386,13 @@ def _shortfall(selection: Selection, done: Loaded, evictions: Evictions) -> str 
     return None
 
 
-def _confirm(manager: str, preview: Preview) -> None:
+def _confirm(manager: str, preview: Preview, in_place: Sequence[str | bytes]) -> None:
     """On a terminal, ask whether to load into a cluster that is in use, and exit if the user declines."""
     if sys.stdin.isatty() and preview.outcome.keys and ((held := describe_key_count(manager)) or preview.rewound):
         for line in warning_lines(preview):
             echo(line)
+        for key in in_place:
+            echo(f"Warning: {describe_in_place(key)}")
         what = f"{counted(preview.outcome.keys, 'key')} into the cluster at {manager}, which holds {held or 'no keys'}"
         effect = f"{preview.created} would be created and {preview.overwritten} overwritten"
         confirm_or_exit(f"Load {what}? Of these, {effect}.", yes=False)

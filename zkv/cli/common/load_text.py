@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from zkv.cli.common.output import echo
 from zkv.core.key_names import name_of
 from zkv.core.protocol.collections import KIND_NAMES, QUEUE, STREAM
 from zkv.text.render import counted
@@ -27,6 +28,19 @@ def warning_lines(preview: Preview, *, is_done: bool = False) -> list[str]:
         lines.append(f"the same applies to {counted(others, 'more queue or stream', 'more queues or streams')}")
     lines += _describe_kept(preview, "not restored" if is_done else "would not be restored")
     return [f"Warning: {line}" for line in lines]
+
+
+def describe_in_place(key: Key, be: str = "would be") -> str:
+    """Return the warning for a key that is deleted before its replacement is written."""
+    return (
+        f"{name_of(key).describe()} {be} replaced in place, because its node has no room for a second copy: "
+        "it is missing until it has been written, and stays missing if the command stops before that"
+    )
+
+
+def warn_in_place(key: Key) -> None:
+    """Say on standard error that a key is about to be deleted, so that even a killed command has named it."""
+    echo(f"Warning: {describe_in_place(key, 'is being')}", err=True)
 
 
 def eviction_lines(evictions: Evictions) -> list[str]:

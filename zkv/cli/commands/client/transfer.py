@@ -148,9 +148,9 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
 
     SOURCE is a file, - for standard input, or a redis:// URL. A file may be compressed with gzip, bzip2 or xz.
     """
-    from zkv.cli.common.load_text import eviction_lines
+    from zkv.cli.common.load_text import eviction_lines, warn_in_place
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
-    from zkv.dump.loading import ClusterTime, write_batches
+    from zkv.dump.loading import ClusterTime, InPlace, write_batches
     from zkv.dump.room import RoomCheck
     from zkv.dump.scratch import temporary_database
     from zkv.dump.selection import is_coordination_entry
@@ -219,6 +219,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
                     show=show,
                     tally=tally,
                     collections=staging.collections(),
+                    in_place=InPlace(room, warn_in_place),
                 )
                 evictions = room.evictions()
             fields |= evictions._asdict()
