@@ -2,6 +2,9 @@
 
 The database uses `journal_mode=WAL` and `synchronous=FULL`, so each swap costs one fsync. The lock is SQLite's own
 exclusive lock. The kernel releases it when the process exits, so nothing needs cleaning up after a SIGKILL.
+
+The store holds a reserve of disk space (SAFETY 71). A manager that cannot write admits no clients, so without the
+reserve nobody could connect to a cluster on a full disk in order to delete keys.
 """
 
 from __future__ import annotations
@@ -13,16 +16,23 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+from zkv.core.disk_room import MIB
 from zkv.core.manager.state.election import HEAD
 from zkv.core.manager.state.pages import FORMAT, DamagedState, Pages, StatePages
 from zkv.errors import SettingError, UsageError
 from zkv.runtime.files.lock import LocksUnsupported, check_record_locks
+from zkv.runtime.files.reserve import UNIT_BYTES, Reserve
 from zkv.runtime.manager.stores import format4
 from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 logger = logging.getLogger("zkv.manager")
 
 FILE_NAME: Final = "manager.sqlite"
+RESERVE_BYTES: Final = 4 * MIB
+_LEAVE_BYTES: Final = MIB
+"""The free space that the reserve leaves when it grows, for the small files that a starting cluster writes."""
+_NO_SPACE: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE)
+"""SQLite reports an exceeded quota as a failed write."""
 
 
 def _check_locks(directory: Path) -> None:
@@ -43,6 +53,7 @@ class Sqlite:
 
     def __init__(self, directory: str | Path | None) -> None:
         self._path = ":memory:" if directory is None else Path(directory, FILE_NAME)
+        self._reserve = None if directory is None else Reserve(Path(directory))
         try:
             if directory is not None:
                 Path(directory).mkdir(parents=True, exist_ok=True)
@@ -66,6 +77,7 @@ class Sqlite:
             raise UsageError(f"cannot use the state in {self._path}: {error}") from error
         except (sqlite3.Error, DamagedState) as error:
             raise DamagedState(f"{self._path} does not hold valid manager state: {error}") from error
+        self._refill_reserve()
 
     def _open(self) -> None:
         """Take the lock, which is held until `close`, migrate an older format, and read all pages."""
@@ -130,14 +142,39 @@ class Sqlite:
             return None
         rows = [(name, version + 1, body) for name, body in pages.items()]
         try:
-            with self._db:
-                self._db.execute("BEGIN IMMEDIATE")
-                self._db.executemany("REPLACE INTO pages VALUES (?, ?, ?)", rows)
+            self._write(rows)
         except sqlite3.Error as error:
             raise StoreUnavailable(f"the manager cannot write its state to {self._path}: {error}") from error
         self._pages |= pages
         self._version += 1
+        self._refill_reserve()
         return self._version
 
+    def _write(self, rows: list[tuple[str, int, bytes]]) -> None:
+        """Commit rows. If the disk is full, make room and try again until the reserve is used up."""
+        release_bytes = 0  # the first retry needs only a checkpoint, unless the state has grown
+        while True:
+            try:
+                with self._db:
+                    self._db.execute("BEGIN IMMEDIATE")
+                    self._db.executemany("REPLACE INTO pages VALUES (?, ?, ?)", rows)
+            except sqlite3.OperationalError as error:
+                if self._reserve is None or error.sqlite_errorcode not in _NO_SPACE:
+                    raise
+                if release_bytes and not self._reserve.release(release_bytes):
+                    raise
+            else:
+                return
+            # After a checkpoint, SQLite overwrites its WAL file from the start instead of extending it.
+            with suppress(sqlite3.OperationalError):
+                self._db.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
+            release_bytes = 2 * release_bytes or UNIT_BYTES
+
+    def _refill_reserve(self) -> None:
+        if self._reserve is not None:
+            self._reserve.resize(RESERVE_BYTES, leave_bytes=_LEAVE_BYTES)
+
     def close(self) -> None:
+        if self._reserve is not None:
+            self._reserve.close()  # first, because SQLite's last checkpoint may need the space
         self._db.close()
