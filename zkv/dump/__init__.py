@@ -21,5 +21,6 @@ room           checks that a load fits, and counts what the cluster has evicted
 scratch        the temporary database of loads and imports
 tally          counts a command's writes by outcome
 atomic_file    an output file that appears only when it is complete
+shared_disk    keeps such a file from taking the disk space that nodes need
 backups/       automatic backups
 """

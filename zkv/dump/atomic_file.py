@@ -18,6 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from zkv.dump.shared_disk import RoomLeavingFile
 from zkv.errors import UsageError
 from zkv.runtime.files.atomic import sync_path
 from zkv.runtime.files.lock import LocksUnsupported, open_locked
@@ -33,7 +34,9 @@ class AtomicFile:
     Raises UsageError if FILE is not a regular file or another process is writing it, and OSError for I/O errors.
     """
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
+    def __init__(self, path: str | os.PathLike[str], *, leaves_room: bool = False) -> None:
+        """With `leaves_room`, writing fails before it takes space that nodes need (`zkv.dump.shared_disk`)."""
+        self._file_type = RoomLeavingFile if leaves_room else FileIO
         self.path = Path(os.path.realpath(path))  # replace the target of a symbolic link, not the link
         self.partial = self.path.with_name(self.path.name + SUFFIX)
         self.committed = False
@@ -47,7 +50,7 @@ class AtomicFile:
         try:
             with _signals_blocked():
                 self._fd = self._open_locked()
-            self._stream = BufferedWriter(FileIO(self._fd, "wb", closefd=False), 2**20)
+            self._stream = BufferedWriter(self._file_type(self._fd, "wb", closefd=False), 2**20)
         except BaseException:  # for example from a signal that was pending
             self._discard()
             raise

@@ -69,7 +69,7 @@ def dump(file: str, namespace: str | None, manager: str | None, timeout: float, 
             done = _dump(sys.stdout.buffer, namespace, manager, timeout, json_)
             sys.stdout.buffer.flush()
         else:
-            target = AtomicFile(file)
+            target = AtomicFile(file, leaves_room=True)
             stack.enter_context(exit_on_signal(lambda: _describe_target_file(file, target)))
             stack.enter_context(target)
             done = _dump(target, namespace, manager, timeout, json_)

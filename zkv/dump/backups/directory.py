@@ -108,7 +108,7 @@ class BackupDirectory:
         with ExitStack() as stack:
             with self._timer:
                 path.unlink(missing_ok=True)
-                file = stack.enter_context(AtomicFile(path))
+                file = stack.enter_context(AtomicFile(path, leaves_room=True))
             lineage = write(_TimedFile(file, self._timer))
             with self._timer:
                 file.commit()
