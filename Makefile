@@ -38,7 +38,7 @@ PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-extended test-slow test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
+.PHONY: help demo test test-extended test-slow test-disks test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -57,6 +57,9 @@ test-extended: ## Run the longer tests that `make test` leaves out (about 50 min
 
 test-slow: ## Run all slow tests (about an hour)
 	@ZKVTEST_TIERS=slow $(MAKE) --no-print-directory pytest
+
+test-disks: ## Run the tests with full file systems that CI runs for every commit (needs root; two minutes)
+	@ZKVTEST_TIERS=slow PYTEST_ADDOPTS="-m every_commit" $(MAKE) --no-print-directory pytest TESTS=tests/process/disks
 
 test-tenth: ## Run the tenth of the extended and slow tests that CI runs for this commit (TENTH=0 to 9 chooses another)
 	@echo "running tenth $(TENTH) of the tests; to repeat: make $@ TENTH=$(TENTH)"

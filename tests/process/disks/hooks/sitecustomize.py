@@ -1,0 +1,42 @@
+"""With this folder on PYTHONPATH, a process waits in the middle of an activity while the test fills the disk.
+
+A compaction of little data is too short to be caught from outside. See `Breakpoint` in `tests.process.disks.support`.
+"""
+
+import itertools
+import os
+import pkgutil
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+ACTIVITIES = {
+    "compaction": ("zkv.cli.node", "zkv.core.node.wal.port:WalPort", "compact"),
+    "backfill": ("zkv.cli.node", "zkv.core.node.replication.backup:Backup", "_apply_chunk"),
+    "backup": ("backup", "zkv.dump.format.writer:DumpWriter", "entries"),
+}
+"""An argument of the process, and the class and the method that handle each portion of the work."""
+PORTIONS_BEFORE = 3
+
+
+def install(directory):
+    argument, class_name, method = ACTIVITIES[directory.name]
+    if argument not in sys.orig_argv:
+        return
+    owner = pkgutil.resolve_name(class_name)
+    original, portions = getattr(owner, method), itertools.count()
+
+    def wait_and_call(*arguments, **options):
+        if (directory / "armed").exists() and next(portions) >= PORTIONS_BEFORE:
+            with suppress(FileNotFoundError):  # another node was first
+                (directory / "armed").rename(directory / "reached")
+            while (directory / "reached").exists():
+                time.sleep(0.01)
+        return original(*arguments, **options)
+
+    setattr(owner, method, wait_and_call)
+
+
+if "ZKVTEST_BREAKPOINT" in os.environ:
+    install(Path(os.environ["ZKVTEST_BREAKPOINT"]))
