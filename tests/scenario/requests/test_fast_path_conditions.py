@@ -19,6 +19,7 @@ from zkv.core.node import fast_path
 from zkv.core.node.execution.order import HeldRequest
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.serving import admission
+from zkv.core.node.storage.wal_buffer import DiskStatus
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import ClientRoute, ReaderRoute
@@ -162,6 +163,7 @@ CASES = {
         "stream is None": BATCH | {"sender": LOW},
         "refused": BATCH | {"before": "refused"},
         "distrusted": BATCH | {".backup.distrusted": {LOW + ord("P")}},
+        "holds_commits": BATCH | {".state.wal.disk": DiskStatus(holds_commits=True)},
         "received": BATCH | {"before": "repeated"},
         "bases": BATCH | {".primary.bases": []},
     },

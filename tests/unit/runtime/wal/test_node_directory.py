@@ -15,6 +15,7 @@ from tests.process.support import eventually
 from tests.scenario.harness import Bench, apply_event, enable_wal
 from zkv.cli.commands.datadir import recover, verify
 from zkv.core.disk_room import LEAVE_FREE
+from zkv.core.node.entries import is_tombstone
 from zkv.core.node.node import Node
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.wal import compaction, maintenance, node_directory, writer
@@ -420,6 +421,49 @@ def test_nearly_full_disk_is_reported_until_there_is_space(start, monkeypatch) -
         eventually(lambda: node.step() == "full", "it is noticed")
         assert node.bench.put("P", "key1", "value").status == "NO_ROOM"
     eventually(lambda: not node.step(), "it is over")
+
+
+def without_room(node, patch):
+    """Let the appends to a node's WAL fail with ENOSPC."""
+    write = os.write
+    patch.setattr(os, "write", lambda fd, data: (failing(errno.ENOSPC) if fd == node.wal._fd else write)(fd, data))
+
+
+def test_append_without_room_waits_and_needs_no_rewrite(start, monkeypatch) -> None:
+    node = start()
+    node.write(5)
+    with monkeypatch.context() as patch:
+        without_room(node, patch)
+        node.write(1)
+        assert (node.step(), node.bench.delete("P", "key1").status) == ("paused", "NO_ROOM")
+    eventually(lambda: not node.step(), "it has resumed")
+    assert (node.wal.is_incomplete, node.wal.number) == (False, 1)
+    assert replayed(stopped(node)) == node.entries()
+
+
+def test_failed_wal_on_a_short_disk_is_repaired_without_a_second_copy(start, monkeypatch) -> None:
+    node = start()
+    node.write(200)
+    monkeypatch.setattr(node.wal, "free_bytes", lambda: LEAVE_FREE.writes_bytes)
+    node.bench.put("P", ["key1", "key9999"], ["changed", "added"])
+    node.bench.delete("P", ["key2"])
+    node.wal.fail("the disk is full")
+    sizes = [node.wal.size()]
+    eventually(lambda: sizes.append(node.wal.size()) or not node.step(), "it is repaired")
+    assert max(sizes) < sizes[0] + 2 * writer.SEGMENT_BYTES
+    assert not node_directory.inspect(stopped(node)).is_incomplete
+    expected = [{key: entry for key, entry in table.items() if not is_tombstone(entry)} for table in node.entries()]
+    assert (replayed(node.path), sum(map(len, expected))) == (expected, 200)
+
+
+def test_lost_segment_on_a_short_disk_is_replaced_from_memory(start, monkeypatch) -> None:
+    node = start()
+    node.write(70)
+    monkeypatch.setattr(node.wal, "free_bytes", lambda: LEAVE_FREE.writes_bytes)
+    LOSSES["oldest segment"](node.path)
+    eventually(lambda: node.step() == "failed", "it is noticed")
+    eventually(lambda: not node.step(), "it is rewritten")
+    assert replayed(stopped(node)) == node.entries()
 
 
 def test_begin_on_a_full_disk_names_the_cause(tmp_path, monkeypatch) -> None:
