@@ -6,6 +6,7 @@ them; otherwise a background thread of the writer syncs once a second.
 
     writer           appends to the WAL, syncs it, and rolls and retires segments
     segments         the on-disk format, and reading a WAL for replay
+    directory_lock   claims the directory for one node
     space            the reserves for a disk without free space
     compaction       reclaims the space of overwritten and deleted entries
     maintenance      schedules compaction, pauses the WAL on a full disk, and rewrites it after a failure

@@ -34,13 +34,13 @@ from typing import Final
 from zkv.core.disk_room import LEAVE_FREE, Room
 from zkv.core.node.entries import WalLocation
 from zkv.errors import UsageError, ZkvError
-from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
+from zkv.runtime.files.atomic import sync_path, write_atomically
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
-from zkv.runtime.files.lock import open_locked
 from zkv.runtime.files.reserve import NO_SPACE, free_bytes
-from zkv.runtime.system import boot_id, sync_file
+from zkv.runtime.system import sync_file
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal import segments as layout
+from zkv.runtime.wal.directory_lock import DirectoryLock, check_format, close_all, is_same
 from zkv.runtime.wal.segments import (
     FORMAT,
     INCOMPLETE,
@@ -91,19 +91,20 @@ class WalWriter:
         self._options = options
         self.path = Path(directory)
         self.durability = durability
-        self._lock = self._directory = self._fd = -1
+        self._lock = DirectoryLock(self.path, durability)
+        self._fd = -1
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self.format = self._check_format()
-            self._take_lock()
-            inode, machine, _ = self._identity()
-            words = os.read(self._lock, 200).decode(errors="replace").split()
+            self.format = check_format(self.path)
+            self._lock.take()
+            inode, machine, _ = self._lock.identity()
+            words = self._lock.signature()
             self.is_copy = bool(words) and words[0] != inode
             """Whether this directory has data that was copied from another one, whose node may still be running."""
             is_original = self.has_run_here = words[:1] in ([inode], [layout.COPY_MARK + inode])
             self._existing = WalReader(self.path, is_original=is_original)
         except OSError as error:
-            self._release()
+            self._lock.release()
             raise UsageError(
                 f"cannot use the data directory {directory}: {_reason(error)}; choose another one with --data-dir"
             ) from error
@@ -164,58 +165,11 @@ class WalWriter:
         self._syncer = threading.Thread(target=self._sync_loop, name="wal-sync", daemon=True)
         self.watchdog = DiskWatchdog(logger, f"the WAL in {self.path}", _IF_SLOW[durability])
 
-    def _take_lock(self) -> None:
-        try:
-            lock = open_locked(self.path / "lock")
-        except BlockingIOError:
-            raise UsageError(
-                f"another node uses the data directory {self.path}: stop it, or choose another one with --data-dir"
-            ) from None
-        self._release()
-        self._lock = lock
-        self._directory = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-
-    def _release(self) -> None:
-        _close(self._lock, self._directory)
-        self._lock = self._directory = -1
-
-    def _identity(self) -> list[str]:
-        return [str(os.fstat(self._lock).st_ino), _machine_boot_id(), self.durability]
-
-    def _sign_lock(self) -> None:
-        """Write the lock file's inode, the machine's boot id and the durability into the lock file.
-
-        The next run derives `is_copy` and `is_intact` from them.
-        """
-        mark = layout.COPY_MARK if self.is_copy else ""
-        os.pwrite(self._lock, (mark + " ".join(self._identity())).ljust(100).encode(), 0)
-        sync_file(self._lock)
-
     def unmark_copy(self) -> None:
         """Record that the node has no inherited shards left (SAFETY 36). An I/O error sets `failure`."""
         self.is_copy = False
         with self.watchdog.event_loop, self._catch_io_errors():
-            self._sign_lock()
-
-    def _check_format(self) -> int:
-        """Return the directory's format, and correct its `format` file. Raises UsageError if it is not zkv's."""
-        version, files = layout.read_format(self.path), layout.segment_files(self.path).values()
-        if any(file.suffix == layout.SUFFIXES[FORMAT] for file in files):
-            found = FORMAT  # in a copy, the `format` file may predate a migration
-        else:
-            found = version or (2 if files else FORMAT)
-        if version is None:
-            names = {file.name for file in self.path.iterdir() if file.suffix != TEMPORARY_SUFFIX}
-            names -= {"format", "lock", "lost+found", INCOMPLETE, node_options.FILE_NAME}
-            if names and "extent" not in names and not (files and found == FORMAT):
-                raise UsageError(
-                    f"{self.path} is not a zkv data directory (it contains {min(names)}): choose another --data-dir"
-                )
-        if found != version:
-            write_atomically(self.path / "format", layout.format_line(found))
-            with suppress(PermissionError):
-                sync_path(self.path.parent)
-        return found
+            self._lock.sign(is_copy=self.is_copy)
 
     def upgrade_format(self) -> None:
         """Migrate the directory to the newest format, which earlier releases cannot open. An I/O error sets `failure`.
@@ -253,7 +207,7 @@ class WalWriter:
     def free_bytes(self) -> int:
         """Return the free space of the disk, or 0 if a quota is used up. An I/O error sets `failure`."""
         try:
-            return 0 if self.reserves.appends.is_refused else free_bytes(self._lock)
+            return 0 if self.reserves.appends.is_refused else free_bytes(self._lock.fd)
         except OSError as error:
             self.fail(_reason(error))
             return 0
@@ -345,7 +299,7 @@ class WalWriter:
             self._record_options()
             self._roll(header)
             self._sync_and_record()  # otherwise the next run would not know about this one
-            self._sign_lock()  # last, because the header records the consequences of a WAL that was not intact
+            self._lock.sign(is_copy=self.is_copy)  # last: the header records that a WAL was not intact
         if self.failure is not None:
             self.watchdog.close()
             raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
@@ -436,7 +390,7 @@ class WalWriter:
         try:
             self._write_to(fd, start, both_reserves=True)
         except OSError:
-            _close(fd)
+            close_all(fd)
             file.unlink()
             raise
         with self._segments_lock:
@@ -467,7 +421,7 @@ class WalWriter:
                 number, size = self.segments.popleft()
                 self._retired.append((number, size, time.monotonic() + RETIRED_S * keep))
                 if self._pinned is not None:
-                    _close(self._pinned.pop(number, -1))
+                    close_all(self._pinned.pop(number, -1))
             with suppress(NoRoom):  # deleting the segments makes room, and the next roll or retirement writes it
                 self._write(self._checkpoint(), both_reserves=True)
         self._wake.set()
@@ -512,7 +466,7 @@ class WalWriter:
                     for former in finished:
                         sync_file(former, data_only=True)
                 finally:
-                    _close(*finished)
+                    close_all(*finished)
                 if upto > self._synced:
                     sync_file(fd, data_only=True)
                     if not os.fstat(fd).st_nlink:
@@ -574,11 +528,11 @@ class WalWriter:
             needed = [(self.number, self._size), *self.segments]
             written = os.fstat(self._fd)
         with self.watchdog.checks:
-            if os.statvfs(self._lock).f_flag & os.ST_RDONLY:
+            if os.statvfs(self._lock.fd).f_flag & os.ST_RDONLY:
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS))
             # An idle node does little else, so build the paths as text, which takes half the time.
             active = f"{self.path}/{segment_name(needed[0][0], self.format)}"
-            if not self._holds_lock() or not _is_same(written, active):
+            if not self._lock.is_held() or not is_same(written, active):
                 raise FileNotFoundError(errno.ENOENT, "its files were deleted or replaced")
             for name in ("format", "extent"):
                 os.stat(f"{self.path}/{name}")
@@ -595,9 +549,6 @@ class WalWriter:
                 self._check_files()
                 self._sync_and_record()
 
-    def _holds_lock(self) -> bool:
-        return _is_same(os.fstat(self._lock), f"{self.path}/lock")
-
     def _sync_loop(self) -> None:
         """Check the files and sync every `SYNC_S` or on request. This is the body of the background thread."""
         while True:
@@ -610,7 +561,7 @@ class WalWriter:
                     self._check_files()
                     with self.watchdog.background:
                         self._sync_and_record()
-                elif self._holds_lock():
+                elif self._lock.is_held():
                     self._delete_retired(everything=True)
                 self.measure()
 
@@ -631,10 +582,7 @@ class WalWriter:
         """Try to record on disk that the WAL lacks writes. `is_incomplete` then says whether that has succeeded."""
         self.is_incomplete = False
         with suppress(OSError):
-            # Use the descriptor: the directory may have been moved, and another one may now have its name.
-            if os.fstat(self._directory).st_nlink:
-                os.close(os.open(INCOMPLETE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=self._directory))
-                sync_file(self._directory)
+            self._lock.mark_incomplete()
             self.is_incomplete = True
 
     def mark_complete(self) -> None:
@@ -651,11 +599,8 @@ class WalWriter:
         writable.
         """
         with self._files_lock, self._sync_lock:
-            if not self._holds_lock():
-                self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-                if layout.all_segment_files(self.path) and not _is_same(os.fstat(self._directory), self.path):
-                    raise UsageError(f"{self.path} was replaced by a directory with other data")
-                self._take_lock()
+            if not self._lock.is_held():
+                self._lock.take_again()
                 self.reserves.close()  # the new directory may be on another disk
             self.mark_incomplete()
             if not self.is_incomplete:
@@ -665,11 +610,11 @@ class WalWriter:
             self.reserves.release(1, both=True)  # for the small files
             write_atomically(self.path / "format", layout.format_line(self.format))
             self._record_options()
-            self._sign_lock()
+            self._lock.sign(is_copy=self.is_copy)
             with self._segments_lock:
                 if self._fd >= 0:
                     self.segments.append((self.number, self._size))
-                _close(self._fd, *self._unsynced)
+                close_all(self._fd, *self._unsynced)
                 for number in layout.segment_files(self.path):
                     if number > self.number:
                         self.segments.append((number, 0))
@@ -711,32 +656,18 @@ class WalWriter:
                 logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
         self.watchdog.close()
         self.reserves.close()
-        _close(self._fd, *self._unsynced, *(self._pinned or {}).values())
+        close_all(self._fd, *self._unsynced, *(self._pinned or {}).values())
         self._fd, self._unsynced, self._pinned = -1, [], None
-        if remove and self._holds_lock():
+        if remove and self._lock.is_held():
             with suppress(OSError):
                 for file in (*layout.segment_files(self.path).values(), self.path / "extent", self.path / INCOMPLETE):
                     file.unlink(missing_ok=True)
-        self._release()
+        self._lock.release()
 
 
 def _write_all(fd: int, content: bytes) -> None:
     while content:  # after a short write, the next one reports the error
         content = content[os.write(fd, content) :]
-
-
-def _close(*fds: int) -> None:
-    for fd in fds:
-        if fd >= 0:
-            with suppress(OSError):
-                os.close(fd)
-
-
-def _is_same(opened: os.stat_result, path: Path | str) -> bool:
-    try:
-        return os.path.samestat(opened, os.stat(path))
-    except OSError:
-        return False
 
 
 def _reason(error: OSError) -> str:
@@ -745,8 +676,3 @@ def _reason(error: OSError) -> str:
     if error.errno in NO_SPACE:
         return f"the disk is full ({error.strerror})"
     return error.strerror or str(error)
-
-
-def _machine_boot_id() -> str:
-    """Return an id of the machine's current boot. If the system has none, return a value that never matches."""
-    return boot_id() or f"unknown-{time.time_ns()}"

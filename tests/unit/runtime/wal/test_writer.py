@@ -20,7 +20,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.wire import Malformed
 from zkv.errors import UsageError
-from zkv.runtime.wal import compaction, writer
+from zkv.runtime.wal import compaction, directory_lock, writer
 from zkv.runtime.wal.compaction import Compactor
 from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.segments import WalDamaged
@@ -208,7 +208,7 @@ def test_wal_is_intact_after_reboot_only_with_disk_durability(tmp_path: Path, mo
         wal.begin(b"header")
         wal.close()
         with monkeypatch.context() as patch:
-            patch.setattr(writer, "_machine_boot_id", lambda: "later")
+            patch.setattr(directory_lock, "_machine_boot_id", lambda: "later")
             WalWriter(path).close()  # a run that exits during replay
             wal = WalWriter(path)
             assert wal.is_intact == whole
