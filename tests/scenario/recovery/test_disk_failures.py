@@ -7,6 +7,7 @@ import pytest
 from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
 from zkv.core.manager.shards.disk_rejoin import REJOIN_WAIT_MS
+from zkv.core.node.serving.admission import WAITS_FOR_DISK
 from zkv.core.protocol import wire
 
 KEYS = [f"key{number}" for number in range(12)]
@@ -94,7 +95,9 @@ def test_failed_sole_replica_serves_reads_and_acknowledges_no_write() -> None:
     drive = managed.drives["server1"]
     drive.is_failing = True
     assert acknowledged_puts(managed, client, "new") == set()
-    assert list(managed.ask(client, operations.DELETE, KEYS[1:2]).columns()[2]) == [wire.NO_ROOM]
+    assert list(managed.ask(client, operations.PUT, KEYS[1:2], ["new"]).columns()[2]) == [wire.NO_ROOM]
+    failure = managed.ask(client, operations.DELETE, KEYS[1:2]).failures[0]  # a status would pass for a missing key
+    assert (failure.unknown, failure.text.endswith(WAITS_FOR_DISK)) == (False, True)
     assert managed.get(client, KEYS[1:]) == dict.fromkeys(KEYS[1:], "old")
     drive.is_failing = False
     assert managed.until(lambda: not drive.is_marked)

@@ -435,7 +435,7 @@ def test_append_without_room_waits_and_needs_no_rewrite(start, monkeypatch) -> N
     with monkeypatch.context() as patch:
         without_room(node, patch)
         node.write(1)
-        assert (node.step(), node.bench.delete("P", "key1").status) == ("paused", "NO_ROOM")
+        assert (node.step(), node.bench.delete("P", "key1").status) == ("paused", "BUSY")
     eventually(lambda: not node.step(), "it has resumed")
     assert (node.wal.is_incomplete, node.wal.number) == (False, 1)
     assert replayed(stopped(node)) == node.entries()

@@ -35,6 +35,7 @@ WAITS_FOR_DISK: Final = "its disk is full or has failed"
 """The cause that a reply names while a write waits for compaction or for another primary."""
 HANDOVER_MS: Final = 3000.0
 """For how long after its WAL has stopped a primary expects the manager to give its shards to their backups."""
+_DELETES: Final = frozenset((operations.DELETE, operations.DELETE_IF_VERSION))
 
 
 Execute = Callable[[ClientRequest, PendingReply, Sequence[int]], dict[ReplicaGroup, int]]
@@ -288,7 +289,7 @@ class Admission:
         record = session.records.get(request.batch) if session is not None else None
         if record is not None and record.of_shards(set(reply.shards)) is not None:
             self.refuse_attempt(request, reply, wire.MAYBE)
-        elif not self.state.wal.disk.refuses_writes or self._expects_handover(reply):
+        elif not self.state.wal.disk.refuses_writes or _has_deletes(request) or self._expects_handover(reply):
             reply.busy_cause = WAITS_FOR_DISK
             self.refuse_attempt(request, reply, wire.BUSY)
         else:
@@ -309,3 +310,8 @@ class Admission:
         count, reply.is_undecided = len(reply.shards), False
         reply.versions, reply.statuses = [0] * count, bytearray((status,)) * count
         self.state.outbox.send_reply(reply)
+
+
+def _has_deletes(request: ClientRequest) -> bool:
+    """Return whether a request must not get NO_ROOM. Clients take any final status of a delete for a missing key."""
+    return not _DELETES.isdisjoint(request.op if isinstance(request.op, bytes) else (request.op,))
