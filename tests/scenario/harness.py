@@ -569,7 +569,8 @@ class Bench:
 def enable_wal(node):
     """Make a node produce WAL records from now on. The test takes the part of the runtime that appends them."""
     node.state.wal.exists = node.state.wal.is_recording = True
-    node.map.members[node.boot] = node.map.members[node.boot]._replace(disk=True)
+    if node.boot in node.map.members:
+        node.map.members[node.boot] = node.map.members[node.boot]._replace(disk=True)
 
 
 def apply_event(node, event):

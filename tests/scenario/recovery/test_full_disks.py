@@ -57,7 +57,7 @@ def test_rule_70_write_without_room_is_not_acknowledged_and_reads_continue(nodes
     cluster = Cluster(nodes)
     cluster.fill(*cluster.nodes)
     assert cluster.write(KEYS[:6]) == {None}
-    assert cluster.write(KEYS[6:]) == cluster.write(NEW) == {wire.NO_ROOM}
+    assert (cluster.write(KEYS[6:]), cluster.write(NEW)) == ({None}, {wire.NO_ROOM})
     assert cluster.get(cluster.writer, KEYS[6:]) == dict.fromkeys(KEYS[6:], "old")
 
 
@@ -187,3 +187,12 @@ def test_rule_70_forced_drain_keeps_the_last_replica_that_logs():
     volume.free()
     assert cluster.until(lambda: cluster.alive() == {"server1"})
     assert cluster.restart("server1") == NEW | {KEYS[0]: None}
+
+
+def test_rule_70_paused_node_is_not_excused_in_favour_of_a_full_one():
+    cluster = Cluster(2)
+    cluster.fill("server1")
+    cluster.fill("server2", reserve_bytes=500)
+    assert cluster.write(KEYS[:1]) == {None}
+    assert cluster.troubles() == ["paused", "full"]
+    assert cluster.get(cluster.writer, KEYS[1:]) == dict.fromkeys(KEYS[1:], "old")

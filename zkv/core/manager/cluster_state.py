@@ -17,7 +17,7 @@ from zkv.core.manager.effects import StoredState, count_resets
 from zkv.core.manager.event_log import CLIENT_EVENT_EVERY_MS, CLIENT_EVENTS_BURST, EventLog
 from zkv.core.manager.idle_mode import IdleMode
 from zkv.core.manager.membership.departures import Departures
-from zkv.core.manager.membership.disk_reports import DiskRanks
+from zkv.core.manager.membership.disk_reports import HEALTHY
 from zkv.core.manager.membership.memory_reports import MemoryReports
 from zkv.core.manager.membership.roster import LivenessVerdict, Roster
 from zkv.core.manager.membership.user_sync import UserSync
@@ -89,7 +89,7 @@ class ClusterState:
         self.memory = MemoryReports(log)
         self.pressure = MemoryPressure(settings, log, self.memory, stored.factors, stored.events)
         self.outliers = Outliers(log)
-        self.disks = DiskRanks()
+        self.disks = HEALTHY
         self._dumped: set[int] = set()
         """The members that have announced a running dump."""
         self.users = UserSync(stored.users, log, is_new=is_new)

@@ -1,7 +1,7 @@
 """Track the disk problems that nodes report, and decide how the cluster works around them (SAFETY 70).
 
 A primary acknowledges only what its own WAL holds, so the replica with the best disk should be the primary. A node
-whose WAL is paused holds up all its shards. The manager *excuses* it from logging if other nodes log every shard.
+whose WAL is paused holds up all its shards. The manager *excuses* it from logging if nodes with room log every shard.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from math import inf
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from zkv.core.disk_room import FAILED, FULL, NOT_DURABLE, PAUSED, REWRITING
@@ -34,14 +33,17 @@ _IS_FULL, _CANNOT_LOG = 1, 2
 class DiskRanks(NamedTuple):
     """What the disks mean for the placement of shards."""
 
-    ranks: Mapping[int, int] = MappingProxyType({})
+    ranks: Mapping[int, int]
     """A replica with a lower rank is the better primary. Members with healthy disks have rank 0, and are left out."""
-    paused: AbstractSet[int] = frozenset()
+    paused: AbstractSet[int]
     """The members that cannot take part in a new epoch now."""
 
     def any_logs(self, boots: Iterable[int]) -> bool:
         """Return False if some disk has a problem, and none of these members has a working WAL."""
         return any(self.ranks.get(boot) != _CANNOT_LOG for boot in boots)
+
+
+HEALTHY: Final = DiskRanks({}, frozenset())
 
 
 def describe(name: str, trouble: str) -> str:
@@ -83,11 +85,12 @@ class DiskReports:
         else:
             self._settles_ms = min(self._settles_ms, roster.awake_ms + SETTLE_MS)
         if not (troubles or self._short):
-            return DiskRanks()
+            return HEALTHY
         paused = {boot for boot, trouble in troubles.items() if trouble == PAUSED}
         logging = {boot for boot, member in members.items() if member.disk and troubles.get(boot) not in NOT_DURABLE}
-        if paused & logging and may_excuse(map, (logging & fresh) - paused):
-            for boot in sorted(paused):
+        # A replica on a full disk may be the next to pause, and could then not even take over the reads.
+        if (settled := paused & logging & self._short) and may_excuse(map, (logging & fresh) - troubles.keys()):
+            for boot in sorted(settled):
                 roster.set_disk(boot, False)
         ranks = dict.fromkeys(self._short, _IS_FULL) | dict.fromkeys(members.keys() - logging, _CANNOT_LOG)
         return DiskRanks(ranks, paused)

@@ -19,7 +19,7 @@ from collections.abc import Set as AbstractSet
 from math import inf
 from typing import Final, NamedTuple
 
-from zkv.core.manager.membership.disk_reports import DiskRanks
+from zkv.core.manager.membership.disk_reports import HEALTHY, DiskRanks
 from zkv.core.manager.shards.heavy_shards import Handover, Relocation, rearrange_around
 from zkv.core.manager.shards.moves import MoveKind, MoveStep, SpecialMembers, keeping_primary, next_step
 from zkv.core.manager.shards.reconfigure import next_entry
@@ -74,7 +74,7 @@ class ClusterView(NamedTuple):
     """Shards whose primary should not change for balance."""
     dumped: AbstractSet[int] = frozenset()
     """Members that should remain primaries for now, because a dump would otherwise start again (SAFETY 49)."""
-    disks: DiskRanks = DiskRanks()
+    disks: DiskRanks = HEALTHY
 
 
 class Scheduler:
