@@ -112,8 +112,10 @@ class Storage:
 
     @property
     def is_under_pressure(self) -> bool:
-        """Whether memory is so short that tombstones are dropped as soon as they are committed."""
-        return 0 < PRESSURE_THRESHOLD * self.limit_bytes < self.used_bytes + self.wanted_bytes
+        """Whether memory or disk space is so short that tombstones are dropped as soon as they are committed."""
+        return (
+            self._wal.disk.is_short or 0 < PRESSURE_THRESHOLD * self.limit_bytes < self.used_bytes + self.wanted_bytes
+        )
 
     def may_be_written_after(self, shard: int, key: str | bytes, position: int) -> bool:
         """Return False only if a key has certainly not been written since its shard had this position (SAFETY 10)."""
