@@ -7,7 +7,6 @@ WAL. On a small one, that assumption would waste much of the space, so the dump 
 from __future__ import annotations
 
 import errno
-import glob
 import os
 from contextlib import suppress
 from functools import cached_property
@@ -16,6 +15,7 @@ from typing import Any, Final
 
 from zkv.core.disk_room import LEAVE_FREE, MIB
 from zkv.runtime.files.reserve import free_bytes
+from zkv.runtime.system import open_files_named
 
 LARGE_DISK_BYTES: Final = 4096 * MIB
 """From this size on, the space that a dump leaves is at most 2% of the file system."""
@@ -44,10 +44,8 @@ class RoomLeavingFile(FileIO):
 
 def _has_node(device: int) -> bool:
     """Return whether a visible process has opened the lock of a node's data directory on this device."""
-    for process in glob.iglob("/proc/[0-9]*"):
-        for descriptor in glob.iglob(f"{process}/fd/*"):
-            with suppress(OSError):
-                directory, name = os.path.split(os.readlink(descriptor))
-                if name == "lock" and os.stat(f"{process}/root{directory}/extent").st_dev == device:
-                    return True
+    for path in open_files_named("lock"):
+        with suppress(OSError):
+            if path.with_name("extent").stat().st_dev == device:
+                return True
     return False

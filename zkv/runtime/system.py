@@ -279,3 +279,13 @@ def arguments_in(pid: int, directory: Path) -> list[str]:
         if directory.samefile(f"/proc/{pid}/cwd"):
             return (_read_proc(f"{pid}/cmdline") or "").split("\0")
     return []
+
+
+def open_files_named(name: str) -> Iterator[Path]:
+    """Yield a path to each file of this name that a visible process has open. Needs /proc."""
+    for pid in all_pids():
+        with suppress(OSError):
+            for descriptor in os.listdir(f"/proc/{pid}/fd"):
+                with suppress(OSError):
+                    if (path := os.readlink(f"/proc/{pid}/fd/{descriptor}")).endswith(f"/{name}"):
+                        yield Path(f"/proc/{pid}/root{path}")
