@@ -35,6 +35,8 @@ class Room(NamedTuple):
     """How much it may receive in backfills, or None for any amount."""
     delays_deletes: bool = False
     """Whether even deletes wait while compaction is making room."""
+    write_bytes: int | None = None
+    """How much can be written before the disk is full, or None if the disk has no size."""
 
 
 class Thresholds(NamedTuple):
@@ -51,14 +53,14 @@ class Thresholds(NamedTuple):
 
     def room(self, free_bytes: int, reserved_bytes: int) -> Room:
         """Apply the rule. The last two thresholds count what is left of the node's reserve for appends as free."""
-        if free_bytes >= AMPLE_FACTOR * self.writes_bytes:
-            return Room()
         usable_bytes = free_bytes + reserved_bytes
+        is_ample = free_bytes >= AMPLE_FACTOR * self.writes_bytes
         return Room(
             is_short=free_bytes < self.copies_bytes,
             is_full=free_bytes < self.writes_bytes,
-            backfill_bytes=max(0, usable_bytes - self.backfills_bytes),
+            backfill_bytes=None if is_ample else max(0, usable_bytes - self.backfills_bytes),
             delays_deletes=usable_bytes < self.deletes_bytes,
+            write_bytes=max(0, free_bytes - self.writes_bytes),
         )
 
 

@@ -76,7 +76,7 @@ DIRECT_OUTCOMES: Final = "direct-outcomes"
 INLINE_COLLECTIONS: Final = "inline-collections"
 """Primaries store a small hash or set in its header (`zkv.core.protocol.inline`)."""
 DISK_ROOM: Final = "disk-room"
-"""A GRANT may have `backfill_bytes`."""
+"""Nodes execute the operation SPACE, and a GRANT may have `backfill_bytes`."""
 
 SUPPORTED: Final = frozenset(
     (

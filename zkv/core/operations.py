@@ -604,6 +604,8 @@ REPLACE: Final = add(
 """Build a collection aside, and swap it for the key's value when it is complete (`zkv.core.protocol.replacements`)."""
 ROOM: Final = add(50, "room", kind="usage", result="the limits and their use", feature=features.REPLACEMENTS)
 """Read how much room the namespace of the key has at a primary (`zkv.core.protocol.usage`)."""
+SPACE: Final = add(51, "space", kind="usage", result="the room on the disk", feature=features.DISK_ROOM)
+"""Return how many bytes the node can log before its disk is full."""
 PACKED: Final = STEPS | ALL_SERIES | {COLLECTION, EVALUATE, DRAFT, REPLACE}
 """Operations whose values hold further operations."""
 

@@ -115,7 +115,7 @@ class RoomCheck:
     def _read(self, op: int, writes: Sequence[_Write]) -> list[Any]:
         keys = [write.key for write in writes]
         plan = Many(op, keys, lambda call, _: replies_of(call, self._kv.manager), stored=True)
-        if op == operations.SIZE:
+        if op in (operations.SIZE, operations.SPACE):
             plan.operands, plan.shards = [0] * len(keys), [shard_of(key, len(self._map.shards)) for key in keys]
         return [reply.value for reply in self._kv._run(plan)]
 
@@ -164,7 +164,23 @@ class RoomCheck:
                     f"{name_of(copy.key).describe()} was kept, because its replacement is not known to fit into the "
                     f"quota of {quota_bytes:,} bytes: raise the quota or --memory-limit, or delete keys"
                 )
+        if forecast.in_place:
+            self._require_disk_space(write, shard_map)
         return bool(forecast.in_place)
+
+    def _require_disk_space(self, write: _Write, shard_map: ShardMap) -> None:
+        """Raise OutOfMemory unless the primary's disk has room for a write, on all replicas that may share it."""
+        try:
+            (free_bytes,) = self._read(operations.SPACE, [write])
+        except Unsupported:
+            return
+        replicas = shard_map.shards[shard_of(write.key, len(shard_map.shards))].replicas
+        hosts = [shard_map.members[boot].host for boot in replicas]
+        if free_bytes is not None and (needed := write.most_size * hosts.count(hosts[0])) > free_bytes:
+            raise OutOfMemory(
+                f"{name_of(write.key).describe()} was kept, because its replacement may need {needed:,} bytes on the "
+                f"disk of {shard_map.name_of(replicas[0])}, which has room for {free_bytes:,}: free some disk space"
+            )
 
     def _least_present_size(self, write: _Write) -> int:
         """Read a key to find out what its delete frees in a quota. SIZE tells its memory, which can be much more."""

@@ -75,6 +75,7 @@ def test_commands_work_with_the_run_directory_on_a_full_disk(mount, nodes):
         eventually(lambda: health() == "degraded", "the status shows the full disk")
         output_of("client", "delete", "first")
         disk.fill()
+    disk.fill()  # the other program also takes what the stop has freed
     with started():
         eventually(lambda: health() == "degraded", "the status shows the full disk")
         output_of("client", "delete", "second")

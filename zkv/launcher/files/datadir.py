@@ -31,6 +31,7 @@ from zkv.launcher.files.spec_recovery import is_migrated, is_stray, rebuild_spec
 from zkv.launcher.spec import MANAGER, Autoscale, ClusterSpec, NodeTraits
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied, origin_of
+from zkv.runtime.files.reserve import release_kept_space
 from zkv.runtime.wal.node_directory import adopt_copy, has_segments, is_copy
 from zkv.text.render import counted
 
@@ -211,6 +212,7 @@ def open_data_dir(
                 check_data(spec, data_dir, had_cluster=_had_cluster(stored, data_dir))
             members = {} if spec.fresh else _resumed_members(spec, data_dir)
             before_changes()
+            release_kept_space(data_dir / MANAGER)  # the launcher writes its files before the manager starts
             if spec.fresh:
                 delete(data_dir)
             for node in filter(is_copy, node_directories(data_dir)) if spec.restore else ():

@@ -10,11 +10,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final
 
+from zkv.core.disk_room import LEAVE_FREE
 from zkv.runtime.system import allocate
 
 NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
 UNIT_BYTES: Final = 64 * 1024
 """A reserve changes by multiples of this size, which cover whole blocks."""
+UNRESERVED_BYTES: Final = 8 * 1024 * 1024
+"""The free space that reserves should leave as they grow, so that further processes can start on the same disk."""
+KEPT_FILE: Final = "reserve"
+"""The file in which a stopped process keeps its reserves. It has no content of any value."""
 
 
 def free_bytes(file: int | Path) -> int:
@@ -79,6 +84,20 @@ class Reserve:
             file, self._file, self.bytes = self._file, None, 0
             if file is not None:
                 file.close()
+
+
+def keep_space(directory: Path, size: int) -> None:
+    """Hold the space of closed reserves until the next start, if the disk is short of it."""
+    with suppress(OSError):
+        if size and 0 < (free := free_bytes(directory)) < size + LEAVE_FREE.copies_bytes:
+            with open(directory / KEPT_FILE, "wb") as file:
+                allocate(file.fileno(), 0, min(size, free))
+
+
+def release_kept_space(directory: Path) -> None:
+    """Free what `keep_space` has held."""
+    with suppress(OSError):
+        (directory / KEPT_FILE).unlink()
 
 
 def _round_up(size: int) -> int:

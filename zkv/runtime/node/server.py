@@ -246,6 +246,7 @@ class NodeServer:
             frames = partition.filter_incoming(frames)
         # The clock is read after the sockets, so that no frame is newer than the time that the core gets (SAFETY 11).
         if self.maintenance is not None:
+            self.maintenance.expect(sum(len(frame) for _, frame in frames))
             events.append(self.maintenance.report(woke_ms))
             if self.reader is not None and self.reader.has_results:
                 events.append(ValuesRead(self.reader.take_results()))

@@ -15,6 +15,7 @@ append, and waits if there is none (SAFETY 71).
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from math import inf
@@ -26,6 +27,8 @@ from zkv.core.node.wal.port import WalPort
 from zkv.runtime.wal import writer
 from zkv.runtime.wal.segments import WalDamaged
 from zkv.runtime.wal.writer import WalWriter
+
+logger = logging.getLogger("zkv.node")
 
 SIZE_RATIO: Final = 1.4
 """Compaction starts when the WAL exceeds this multiple of the live data, plus half a segment."""
@@ -179,10 +182,7 @@ class Compactor:
             yield
         for bodies in self._read_batches(number, size):
             for entries in entries_in(bodies):
-                while self._lacks_room(entries):
-                    self._waits_since_s = min(self._waits_since_s, time.monotonic())
-                    yield
-                self._waits_since_s = inf
+                yield from self._wait_for_room(entries)
                 node.compact(entries)
                 self._append()
                 yield
@@ -191,6 +191,15 @@ class Compactor:
             node.on_segments_dropped(number + 1)
             wal.retire(number + 1)
         yield
+
+    def _wait_for_room(self, entries: Sequence[EntryRow]) -> Iterator[None]:
+        has_warned = False
+        while self._lacks_room(entries):
+            self._waits_since_s = min(self._waits_since_s, time.monotonic())
+            if not has_warned and (has_warned := time.monotonic() >= self._waits_since_s + STUCK_S):
+                logger.warning("deletes free no space in %s until 20 MiB are free for compaction", self._wal.path)
+            yield
+        self._waits_since_s = inf
 
     def _lacks_room(self, entries: Sequence[EntryRow]) -> bool:
         """Return whether compaction would leave less than a margin for deletes, if all these entries are current."""

@@ -38,7 +38,9 @@ RETRY_MAX_MS: Final = 30_000.0
 """The backoff doubles up to this limit while rewrites start and then fail."""
 POLL_MS: Final = 50.0
 """Interval at which a node that waits for room looks for it."""
-EXCUSE_MS: Final = 2000.0
+LARGE_STEP_BYTES: Final = 256 * 1024
+"""A step with this much input may be, or continue, a write that is larger than the reserve."""
+EXCUSE_MS: Final = 4000.0
 """How long a paused node waits to be excused before its appends also use the reserve for compaction."""
 BACKLOG_BYTES: Final = 256 * MIB
 """A paused WAL fails if more than this waits in memory. The size is checked every `BACKLOG_CHECK_MS`."""
@@ -156,6 +158,11 @@ class Maintenance:
             self._start(now_ms)
         return self._trouble != FAILED
 
+    def expect(self, size: int) -> None:
+        """Measure the free space before a step whose frames have this size, if they could exhaust the reserve."""
+        if size >= LARGE_STEP_BYTES:
+            self._wal.measure()
+
     def report(self, now_ms: float) -> DiskReport:
         """Return the condition of the WAL for the node. Call this before each step."""
         wal, room, self._now_ms = self._wal, self._wal.room, now_ms
@@ -177,6 +184,7 @@ class Maintenance:
             room.is_short,
             room.backfill_bytes,
             room.delays_deletes and self.compactor.is_awaited,
+            room.write_bytes,
         )
         if fields != self._report:  # this runs before every reply, and the fields rarely change
             self._report = DiskReport(*fields)

@@ -6,6 +6,7 @@
     incomplete        exists while the WAL may lack acknowledged writes (SAFETY 35)
     options.json      the options of the last run (`zkv.runtime.wal.node_options`)
     users             the table of users, once it has been changed (`zkv.runtime.node.users_file`)
+    reserve           holds space for the next start, if the node was stopped on a nearly full disk
     00000001.wal …    the segments (`.log` in format 2); only the last one is appended to
     damaged1/ …       segments that a node could not use
 

@@ -16,8 +16,6 @@ from zkv.runtime.files.reserve import Reserve
 APPEND_RESERVE_BYTES: Final = 8 * MIB
 COMPACTION_MARGIN_BYTES: Final = 2 * MIB
 """The reserve for compaction is this much larger than the largest segment, for the headers of new segments."""
-UNRESERVED_BYTES: Final = MIB
-"""The free space that reserves leave, so that further processes can start on the same disk."""
 
 
 class NoRoom(OSError):
@@ -31,14 +29,10 @@ class WalReserves:
         self.appends = Reserve(directory)
         self.compaction = Reserve(directory)
 
-    def refill(self, segment_bytes: int, *, has_deleted: bool) -> None:
-        """Resize the reserves for a WAL whose largest segment has this size.
-
-        `has_deleted` means that the WAL has just deleted segments. Compaction then takes back all that it has spent.
-        """
-        leave_bytes = 0 if has_deleted else UNRESERVED_BYTES
+    def refill(self, segment_bytes: int, leave_bytes: int) -> None:
+        """Resize the reserves for a WAL whose largest segment has this size, as far as `leave_bytes` stay free."""
         self.compaction.resize(segment_bytes + COMPACTION_MARGIN_BYTES, leave_bytes=leave_bytes)
-        self.appends.resize(APPEND_RESERVE_BYTES, leave_bytes=UNRESERVED_BYTES)
+        self.appends.resize(APPEND_RESERVE_BYTES, leave_bytes=leave_bytes)
 
     def size(self, *, both: bool) -> int:
         """Return what is left of the reserve for appends, or of both."""

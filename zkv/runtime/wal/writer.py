@@ -36,7 +36,7 @@ from zkv.core.node.entries import WalLocation
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.files.atomic import sync_path, write_atomically
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
-from zkv.runtime.files.reserve import NO_SPACE, free_bytes
+from zkv.runtime.files.reserve import NO_SPACE, UNRESERVED_BYTES, free_bytes, keep_space, release_kept_space
 from zkv.runtime.system import sync_file
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal import segments as layout
@@ -125,6 +125,8 @@ class WalWriter:
         """Size of the active segment in bytes."""
         self._roll_at = 0
         """The size at which the active segment is finished. It allows for the header, which may be long."""
+        self._overgrown = 0
+        """The last segment that could not be finished for lack of room."""
         self._created_ns = self._existing.created_ns or time.time_ns()
         self._extent = Extent()
         """The extent that this run last wrote to the file `extent`."""
@@ -212,12 +214,12 @@ class WalWriter:
             self.fail(_reason(error))
             return 0
 
-    def measure(self, *, has_deleted: bool = False) -> None:
-        """Refill the reserves, and update `room`."""
+    def measure(self, leave_bytes: int = UNRESERVED_BYTES) -> None:
+        """Refill the reserves from the free space beyond `leave_bytes`, and update `room`."""
         with self._segments_lock:
             largest = max([self._size, *(size for _, size in self.segments)])
         self._unmeasured_bytes = 0
-        self.reserves.refill(largest, has_deleted=has_deleted)
+        self.reserves.refill(largest, leave_bytes)
         self.room = LEAVE_FREE.room(self.free_bytes(), self.reserves.appends.bytes)
 
     def has_room(self, size: int, *, both_reserves: bool) -> bool:
@@ -294,6 +296,8 @@ class WalWriter:
     def begin(self, header: bytes) -> None:
         """Open a new segment that starts with `header`, and start the background sync. Raises ZkvError."""
         self.watchdog.start()
+        leave_bytes = min(UNRESERVED_BYTES, self.free_bytes())
+        release_kept_space(self.path)
         with self.watchdog.event_loop, self._catch_io_errors():
             self._clean_up()
             self._record_options()
@@ -303,7 +307,7 @@ class WalWriter:
         if self.failure is not None:
             self.watchdog.close()
             raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
-        self.measure()
+        self.measure(leave_bytes)
         self._syncer.start()
 
     def _record_options(self) -> None:
@@ -379,8 +383,14 @@ class WalWriter:
     def roll(self, header: bytes) -> None:
         """Start a new segment with this header, unless there is no room for it. An I/O error sets `failure`."""
         self._roll_at = self._size + MEASURE_BYTES  # the next attempt, if this one finds no room
-        with self.watchdog.writes, self._catch_io_errors(), suppress(NoRoom):
-            self._roll(header)
+        with self.watchdog.writes, self._catch_io_errors():
+            try:
+                self._roll(header)
+            except NoRoom:
+                self.measure()
+                if self._overgrown != self.number:
+                    self._overgrown = self.number
+                    logger.warning("cannot start a new segment in %s: the disk has no space or no inodes", self.path)
 
     def _roll(self, header: bytes) -> None:
         file = self._file(self.number + 1)
@@ -520,7 +530,7 @@ class WalWriter:
                 kept_bytes -= size
                 with self._segments_lock:
                     self._retired.remove(segment)
-                self.measure(has_deleted=True)
+                self.measure(leave_bytes=0)  # compaction takes back all that it has spent
 
     def _check_files(self) -> None:
         """Raise OSError if a file of the WAL was deleted, replaced or truncated, or the disk became read-only."""
@@ -655,7 +665,10 @@ class WalWriter:
             if self.failure is not None:
                 logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
         self.watchdog.close()
+        reserved_bytes = self.reserves.size(both=True)
         self.reserves.close()
+        if not remove and self._lock.is_held():
+            keep_space(self.path, reserved_bytes)
         close_all(self._fd, *self._unsynced, *(self._pinned or {}).values())
         self._fd, self._unsynced, self._pinned = -1, [], None
         if remove and self._lock.is_held():

@@ -30,7 +30,7 @@ class DiskHealth:
         """Update `WalBuffer.disk` and the disk declaration in this node's JOIN from the runtime's report."""
         wal, trouble = state.wal, report.trouble
         wal.record_synced(report.synced_appends)
-        wal.backfill_bytes = report.backfill_bytes
+        wal.backfill_bytes, wal.write_bytes = report.backfill_bytes, report.write_bytes
         if trouble == FAILED != wal.disk.trouble:
             state.storage.overflow.forget_locations()
         has_gaps = trouble in NOT_DURABLE

@@ -21,7 +21,7 @@ from zkv.core.manager.state.election import HEAD
 from zkv.core.manager.state.pages import FORMAT, DamagedState, Pages, StatePages
 from zkv.errors import SettingError, UsageError
 from zkv.runtime.files.lock import LocksUnsupported, check_record_locks
-from zkv.runtime.files.reserve import UNIT_BYTES, Reserve
+from zkv.runtime.files.reserve import UNIT_BYTES, Reserve, keep_space, release_kept_space
 from zkv.runtime.manager.stores import format4
 from zkv.runtime.manager.stores.interface import StoreUnavailable
 
@@ -29,7 +29,7 @@ logger = logging.getLogger("zkv.manager")
 
 FILE_NAME: Final = "manager.sqlite"
 RESERVE_BYTES: Final = 4 * MIB
-_LEAVE_BYTES: Final = MIB
+_LEAVE_BYTES: Final = 2 * MIB
 """The free space that the reserve leaves when it grows, for the small files that a starting cluster writes."""
 _NO_SPACE: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE)
 """SQLite reports an exceeded quota as a failed write."""
@@ -53,10 +53,12 @@ class Sqlite:
 
     def __init__(self, directory: str | Path | None) -> None:
         self._path = ":memory:" if directory is None else Path(directory, FILE_NAME)
+        self._has_written = False
         self._reserve = None if directory is None else Reserve(Path(directory))
         try:
             if directory is not None:
                 Path(directory).mkdir(parents=True, exist_ok=True)
+                release_kept_space(Path(directory))
             self._db = sqlite3.connect(self._path, isolation_level=None, timeout=0.0)
         except (OSError, sqlite3.Error) as error:
             why = getattr(error, "strerror", None) or error
@@ -147,6 +149,7 @@ class Sqlite:
             raise StoreUnavailable(f"the manager cannot write its state to {self._path}: {error}") from error
         self._pages |= pages
         self._version += 1
+        self._has_written = True
         self._refill_reserve()
         return self._version
 
@@ -175,6 +178,9 @@ class Sqlite:
             self._reserve.resize(RESERVE_BYTES, leave_bytes=_LEAVE_BYTES)
 
     def close(self) -> None:
-        if self._reserve is not None:
-            self._reserve.close()  # first, because SQLite's last checkpoint may need the space
+        reserve, self._reserve = self._reserve, None
+        if reserve is not None:
+            reserve.close()  # first, because SQLite's last checkpoint may need the space
         self._db.close()
+        if reserve is not None and self._has_written:
+            keep_space(Path(self._path).parent, RESERVE_BYTES)

@@ -1,4 +1,4 @@
-"""Serve USAGE, SIZE and ROOM (`zkv.core.protocol.usage`). A user sees only what it may read (SAFETY 56)."""
+"""Serve USAGE, SIZE, ROOM and SPACE (`zkv.core.protocol.usage`). A user sees only what it may read (SAFETY 56)."""
 
 from __future__ import annotations
 
@@ -51,6 +51,8 @@ class UsageHandler(RequestHandler):
                 reply.set_status(at, wire.NOT_READY if is_primary else wire.MOVED)
             elif request.op == operations.SIZE:
                 values[at] = self._size_of(shard, key)
+            elif request.op == operations.SPACE:
+                values[at] = None if any(request.operands or ()) else state.wal.write_bytes  # a user is not told
             elif request.op == operations.ROOM:
                 values[at] = self._room_for(key, is_confined=any(request.operands or ()))
             else:
