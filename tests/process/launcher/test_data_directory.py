@@ -314,3 +314,46 @@ def test_mistaken_restart_neither_empties_cluster_nor_disables_encryption(tmp_pa
         assert "secret" in json.loads(succeed("launch", "status", "--json", *there))["warnings"]
     finally:
         run("launch", "stop", *there)
+
+
+@pytest.fixture
+def linked(tmp_path: Path) -> Path:
+    """The data directory of a stopped cluster, in which server2 is a link to `tmp_path / "disk"`."""
+    data = tmp_path / "data"
+    data.mkdir()
+    (tmp_path / "disk").mkdir()
+    (data / "server2").symlink_to(tmp_path / "disk")
+    with steady(nodes=2, replicas=2, shards=4, data_dir=data) as cluster, cluster.client() as kv:
+        kv.put("color", "green")
+    return data
+
+
+def prepare(data: Path, **options: Any) -> None:
+    """Do what a start does to `linked`, or to a copy of it, before it starts any process."""
+    settings = {"shards": 4, **NO_FAILOVER}
+    run_dir = str(data.parent / "run")
+    with open_data_dir(
+        ClusterSpec(run_dir=run_dir, nodes=2, replicas=2, data_dir=str(data), settings=settings, **options)
+    ):
+        pass
+
+
+def test_copy_that_links_to_the_data_of_its_original_is_refused(linked: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(linked, tmp_path / "copy", symlinks=True)
+    verified = run("admin", "verify", str(copy), "--json")
+    result = json.loads(verified.stdout)
+    assert (verified.returncode, result["complete"], result["faulty_links"]) == (1, False, [str(copy / "server2")])
+    check_wording(result["faults"][0])
+    assert run("admin", "recover", str(copy)).returncode == 2
+    for restore in (True, False):
+        with raises(LaunchError):
+            prepare(copy, restore=restore)
+
+    whole = shutil.copytree(linked, tmp_path / "whole")
+    (whole / "server2").symlink_to((whole / "server2").rename(tmp_path / "copied-disk"))
+    for good in (linked, whole):
+        succeed("admin", "verify", str(good))
+        prepare(good, restore=good == whole)
+
+    linked.rename(tmp_path / "old")
+    prepare(copy, restore=True)

@@ -43,7 +43,7 @@ def verify(path: Path, json_: bool) -> None:
     result = _check_directory(path) if path.is_dir() else _check_dump(path)
     lines = _describe(result)
     if result["faults"] and result["kind"] != "dump":
-        lines.append(as_typed("To recover the readable data: zkv admin recover ") + shlex.quote(str(path)))
+        lines += _advice(result)
     echo(as_json(result) if json_ else "\n".join(lines))
     if result["faults"]:
         raise click.exceptions.Exit(EXIT_FAULTS)
@@ -75,6 +75,8 @@ def recover(path: Path, json_: bool) -> None:
 
     All readable data is kept.
     """
+    from zkv.launcher.files.datadir import original_of
+    from zkv.launcher.files.links import check_not_shared
     from zkv.runtime.wal import node_directory
     from zkv.runtime.wal.segments import read_format
     from zkv.runtime.wal.verify import node_directories
@@ -82,6 +84,8 @@ def recover(path: Path, json_: bool) -> None:
     if not path.is_dir():
         raise UsageError(f"{path} is not a directory: to restore a dump, use `zkv admin load`")
     directories = node_directories(path)
+    if directories != [path]:
+        check_not_shared(directories[0].parent, original_of(directories[0].parent))
     for directory in directories:  # refuse before anything is changed
         read_format(directory)
         node_directory.check_unused(directory)
@@ -136,6 +140,8 @@ def _is_archive(path: Path) -> bool:
 
 
 def _check_directory(path: Path) -> dict[str, Any]:
+    from zkv.launcher.files.datadir import original_of
+    from zkv.launcher.files.links import COPY_ADVICE, uncopied_links
     from zkv.runtime.wal.verify import check_node, coverage, node_directories
 
     directories = node_directories(path)
@@ -170,12 +176,19 @@ def _check_directory(path: Path) -> dict[str, Any]:
     ]
     result: dict[str, Any] = {"path": str(path), "kind": "node", "nodes": nodes, "keys": nodes[0]["keys"]}
     if directories != [path]:
-        found = coverage(reports, directories[0].parent / "manager")
+        data_dir = directories[0].parent
+        found = coverage(reports, data_dir / "manager")
+        uncopied = uncopied_links(data_dir, original_of(data_dir))
+        links = {
+            link: f"{link} is a link to {link.resolve()}, which was not copied: {COPY_ADVICE}" for link in uncopied
+        }
+        faults += links.values()
         result |= {
             "kind": "cluster",
             "keys": found.keys,
             "shards": found.shards,
-            "complete": bool(found.shards) and not found.missing and not found.incomplete,
+            "complete": bool(found.shards) and not found.missing and not found.incomplete and not uncopied,
+            "faulty_links": list(map(str, links)),
             "incomplete_shards": list(found.incomplete),
             "missing_shards": list(found.missing),
         }
@@ -191,6 +204,13 @@ def _check_directory(path: Path) -> dict[str, Any]:
                 "keys may be missing or have older values, and deleted keys may reappear"
             )
     return result | {"ok": not faults, "faults": faults}
+
+
+def _advice(result: dict[str, Any]) -> list[str]:
+    """Return what to do about the faults of a directory."""
+    if result.get("faulty_links"):
+        return []  # these faults include their remedy
+    return [as_typed("To recover the readable data: zkv admin recover ") + shlex.quote(result["path"])]
 
 
 def _date(cluster_ms: int) -> str:

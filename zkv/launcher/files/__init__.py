@@ -7,6 +7,7 @@ spec_builder    builds the spec of a start from its options and the data directo
 resume          which options the next start inherits
 backup_schedule the same for the options of automatic backups
 data_check      refuses a start that could serve none of the stored data
+links           finds the links that lead from a copy to data that was not copied
 size_check      refuses a start with fewer nodes or more replicas if the data would not fit
 rollback        undoes the changes of a start that has failed
 ineffective     finds options that have no effect together with the others

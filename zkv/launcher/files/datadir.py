@@ -27,6 +27,7 @@ from zkv.errors import LaunchError, SettingError, UsageError
 from zkv.launcher.files.data_check import check_data, node_directories
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content
+from zkv.launcher.files.links import check_not_shared
 from zkv.launcher.files.spec_recovery import is_migrated, is_stray, rebuild_spec_fields, traits_of
 from zkv.launcher.spec import MANAGER, Autoscale, ClusterSpec, NodeTraits
 from zkv.runtime.files.format_version import check_version
@@ -115,6 +116,15 @@ def run_dir_of(data_dir: Path) -> str | None:
     """Return the real path of the run directory whose cluster last used the data, or None if that is unknown."""
     run_dir = _read_spec_file(data_dir).get("run_dir")
     return os.path.realpath(run_dir) if isinstance(run_dir, str) else None
+
+
+def original_of(data_dir: Path) -> Path | None:
+    """Return the path of the directory that this one was copied from, or None if it is not known to be a copy."""
+    try:
+        origin = _read_spec_file(data_dir)["origin"]
+        return Path(origin["path"]) if is_copied(origin, data_dir) else None
+    except (SettingError, KeyError, TypeError):
+        return None
 
 
 def _relocated(file: str, stored: Mapping[str, Any], data_dir: Path) -> str:
@@ -209,6 +219,7 @@ def open_data_dir(
             _check_not_foreign(data_dir)
             stored = _read_spec_file(data_dir)
             if not spec.fresh and spec.remote is None:
+                check_not_shared(data_dir, original_of(data_dir))
                 check_data(spec, data_dir, had_cluster=_had_cluster(stored, data_dir))
             members = {} if spec.fresh else _resumed_members(spec, data_dir)
             before_changes()
@@ -296,6 +307,7 @@ __all__ = [
     "merge_spec_fields",
     "delete",
     "open_data_dir",
+    "original_of",
     "previous_cluster",
     "run_dir_of",
     "spec_files",

@@ -96,6 +96,14 @@ def is_copy(directory: Path) -> bool:
     return _lock_matches(directory, ignored="") is False
 
 
+def has_run_in(directory: Path) -> bool:
+    """Return whether the directory's last node ran on these very files; False if that cannot be read."""
+    try:
+        return bool(_lock_matches(directory))
+    except OSError:
+        return False
+
+
 @contextmanager
 def _locked(directory: Path) -> Iterator[int]:
     """Keep nodes out of the directory, and yield the lock's descriptor. Raises UsageError if a node uses it."""
