@@ -357,3 +357,14 @@ def test_copy_that_links_to_the_data_of_its_original_is_refused(linked: Path, tm
 
     linked.rename(tmp_path / "old")
     prepare(copy, restore=True)
+
+
+def test_fresh_start_deletes_nothing_if_a_link_leads_to_data(linked: Path, tmp_path: Path) -> None:
+    files = set(tmp_path.rglob("*"))
+    with raises(LaunchError):
+        prepare(linked, fresh=True)
+    assert set(tmp_path.rglob("*")) == files
+    shutil.rmtree(tmp_path / "disk")
+    (tmp_path / "disk").mkdir()
+    prepare(linked, fresh=True)
+    assert [node.name for node in linked.glob("server*")] == ["server2"]

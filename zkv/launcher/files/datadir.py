@@ -221,6 +221,8 @@ def open_data_dir(
             if not spec.fresh and spec.remote is None:
                 check_not_shared(data_dir, original_of(data_dir))
                 check_data(spec, data_dir, had_cluster=_had_cluster(stored, data_dir))
+            if spec.fresh:
+                _check_deletable(data_dir)
             members = {} if spec.fresh else _resumed_members(spec, data_dir)
             before_changes()
             release_kept_space(data_dir / MANAGER)  # the launcher writes its files before the manager starts
@@ -263,11 +265,24 @@ def _check_not_foreign(data_dir: Path) -> None:
         raise LaunchError(f"{file} was not written by zkv: choose an empty directory with --data-dir", exit_status=2)
 
 
+def _used_nodes(data_dir: Path) -> list[Path]:
+    return [node for node in node_directories(data_dir) if (node / "format").exists() or has_segments(node)]
+
+
+def _check_deletable(data_dir: Path) -> None:
+    """Raise UsageError if `delete` would meet a symbolic link, whose data may belong to another cluster."""
+    used = {*_used_nodes(data_dir), *(file.parent for file in data_dir.glob("manager/manager.sqlite*"))}
+    if links := [f"{path} is a link to {path.resolve()}" for path in sorted(used) if path.is_symlink()]:
+        raise UsageError(
+            f"--fresh does not delete data through a link, and {', '.join(links)}: remove each link, or choose "
+            "another directory with --data-dir. Nothing was deleted"
+        )
+
+
 def delete(data_dir: Path) -> None:
     """Delete the cluster's data from the directory, and leave all other files."""
-    for node in node_directories(data_dir):
-        if (node / "format").exists() or has_segments(node):
-            shutil.rmtree(node)
+    for node in _used_nodes(data_dir):
+        shutil.rmtree(node)
     for file in data_dir.glob("manager/manager.sqlite*"):
         file.unlink()
     (data_dir / SPEC_FILE).unlink(missing_ok=True)
