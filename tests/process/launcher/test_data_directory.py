@@ -24,6 +24,8 @@ from zkv import Client, LocalCluster, ShardUnavailable, ZkvError
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.factory import create_supervisor
 from zkv.launcher.files.datadir import open_data_dir, previous_cluster
+from zkv.launcher.files.last_start import LastStart, data_dir_to_resume
+from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import ClusterSpec, NodeTraits
 from zkv.runtime.wal.segments import WalDamaged
 from zkv.runtime.wal.writer import WalWriter
@@ -368,3 +370,23 @@ def test_fresh_start_deletes_nothing_if_a_link_leads_to_data(linked: Path, tmp_p
     (tmp_path / "disk").mkdir()
     prepare(linked, fresh=True)
     assert [node.name for node in linked.glob("server*")] == ["server2"]
+
+
+def test_dangling_link_is_named(linked: Path, tmp_path: Path) -> None:
+    (tmp_path / "disk").rename(tmp_path / "unmounted")
+    link = str(linked / "server2")
+    assert json.loads(run("admin", "verify", str(linked), "--json").stdout)["faulty_links"] == [link]
+    with raises(LaunchError):
+        prepare(linked, fresh=True)
+    prepare(linked)  # the other node can still serve
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        manager = f"tcp://127.0.0.1:{unused.getsockname()[1]}"
+        node = run("node", "--name", "server2", "--manager", manager, "--data-dir", link)
+    assert (node.returncode, str(tmp_path / "disk") in node.stderr) == (2, True)
+
+    shutil.rmtree(linked / "server1")
+    assert link in run("admin", "verify", str(linked)).stderr
+    with raises(LaunchError):
+        prepare(linked)
+    with raises(SettingError):
+        data_dir_to_resume(LastStart(str(linked)), RunDir(tmp_path / "run"), restore=False)

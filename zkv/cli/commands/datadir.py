@@ -142,6 +142,7 @@ def _is_archive(path: Path) -> bool:
 def _check_directory(path: Path) -> dict[str, Any]:
     from zkv.launcher.files.datadir import original_of
     from zkv.launcher.files.links import COPY_ADVICE, uncopied_links
+    from zkv.runtime.wal.node_directory import link_problem
     from zkv.runtime.wal.verify import check_node, coverage, node_directories
 
     directories = node_directories(path)
@@ -182,6 +183,7 @@ def _check_directory(path: Path) -> dict[str, Any]:
         links = {
             link: f"{link} is a link to {link.resolve()}, which was not copied: {COPY_ADVICE}" for link in uncopied
         }
+        links |= {data_dir / name: problem for name in found.absent if (problem := link_problem(data_dir / name))}
         faults += links.values()
         result |= {
             "kind": "cluster",

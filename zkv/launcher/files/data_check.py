@@ -36,6 +36,12 @@ def has_node_data(data_dir: Path) -> bool:
     return any(map(node_directory.has_segments, node_directories(data_dir)))
 
 
+def dangling_link(data_dir: Path) -> str:
+    """Return a message about a node's symbolic link whose target is missing, or "" if there is none."""
+    nodes = (node for node in data_dir.glob("server*") if _NODE_NAME.fullmatch(node.name))
+    return node_directory.link_problem(*sorted(nodes))
+
+
 def recovery_advice(data_dir: object) -> str:
     """Return the advice for a data directory that no node can use."""
     return f"run `zkv admin recover {shlex.quote(str(data_dir))}` to recover what is readable"
@@ -54,7 +60,9 @@ def check_data(spec: ClusterSpec, data_dir: Path, *, had_cluster: bool) -> None:
         if not (problem := _problem(node)):
             return
         problems.append(f"{node.name}: {problem}")
-    if copies:
+    if dangling := dangling_link(data_dir):
+        why = dangling
+    elif copies:
         why = (
             f"{data_dir} is a copy of another cluster's data: to start a cluster from it, repeat this command as "
             "`zkv start --restore` (in Python: LocalCluster(restore=True))"

@@ -24,7 +24,7 @@ from zkv.core.backups import BackupSchedule
 from zkv.core.placement.initial import natural_order
 from zkv.core.settings import CHANGEABLE, MIN_MEMORY_BYTES, ClusterSettings
 from zkv.errors import LaunchError, SettingError, UsageError
-from zkv.launcher.files.data_check import check_data, node_directories
+from zkv.launcher.files.data_check import check_data, dangling_link, node_directories
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.links import check_not_shared
@@ -271,6 +271,8 @@ def _used_nodes(data_dir: Path) -> list[Path]:
 
 def _check_deletable(data_dir: Path) -> None:
     """Raise UsageError if `delete` would meet a symbolic link, whose data may belong to another cluster."""
+    if dangling := dangling_link(data_dir):
+        raise UsageError(f"{dangling}. Nothing was deleted")
     used = {*_used_nodes(data_dir), *(file.parent for file in data_dir.glob("manager/manager.sqlite*"))}
     if links := [f"{path} is a link to {path.resolve()}" for path in sorted(used) if path.is_symlink()]:
         raise UsageError(

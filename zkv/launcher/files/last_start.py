@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from zkv.errors import SettingError
-from zkv.launcher.files.data_check import has_node_data
+from zkv.launcher.files.data_check import dangling_link, has_node_data
 from zkv.launcher.files.datadir import previous_cluster, run_dir_of, security_of
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.rundir import RunDir
@@ -90,9 +90,10 @@ def data_dir_to_resume(last: LastStart, run_dir: RunDir, *, restore: bool) -> st
     """
     if not last.data_dir:
         return str(run_dir.data)
-    has_data = False
+    has_data, dangling = False, ""
     with suppress(OSError):
         has_data = has_node_data(Path(last.data_dir))
+        dangling = dangling_link(Path(last.data_dir))
     # A copy of a run directory has the same record as the original, and must not take the original's data.
     is_own = has_data and run_dir_of(Path(last.data_dir)) == os.path.realpath(run_dir.path)
     if restore and has_node_data(run_dir.data):
@@ -106,6 +107,8 @@ def data_dir_to_resume(last: LastStart, run_dir: RunDir, *, restore: bool) -> st
             "that data may now belong to another run directory: to use it here, give "
             f"--data-dir {shlex.quote(last.data_dir)}, or else give another directory"
         )
+    elif dangling:
+        problem = dangling
     else:
         problem = (
             "no data can be read there: mount its disk, or give its new location with --data-dir. To start an empty "

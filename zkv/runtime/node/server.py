@@ -62,6 +62,7 @@ from zkv.runtime.transport.links import Context, Links, Socket
 from zkv.runtime.transport.poller import READABLE
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal.maintenance import POLL_MS, Maintenance
+from zkv.runtime.wal.node_directory import link_problem
 from zkv.runtime.wal.overflow_reader import OverflowReader
 from zkv.runtime.wal.segments import FORMAT
 from zkv.runtime.wal.writer import WalWriter
@@ -115,6 +116,8 @@ class NodeServer:
         self.endpoint = address.endpoint(bound)
         self.wal = None
         if config.data_dir is not None:
+            if dangling := link_problem(Path(config.data_dir)):
+                raise SettingError(dangling)
             read_users(Path(config.data_dir))  # refuse a damaged or newer file before anything is written
             self.wal = WalWriter(
                 config.data_dir, durability=config.durability, options=node_options.encode_options(config)

@@ -73,6 +73,14 @@ def has_segments(directory: Path) -> bool:
     return bool(all_segment_files(directory))
 
 
+def link_problem(*directories: Path) -> str:
+    """Return a message about the first of these paths that is a symbolic link without a target, or ""."""
+    for link in directories:
+        if os.path.islink(link) and not os.path.exists(link):
+            return f"{link} is a link to {link.readlink()}, which cannot be found: mount its disk, or correct the link"
+    return ""
+
+
 def needs_rewrite(directory: Path) -> bool:
     """Return whether the WAL of a running node is missing, unreadable or marked as incomplete."""
     try:

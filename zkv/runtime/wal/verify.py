@@ -17,7 +17,7 @@ from zkv.core.placement.initial import natural_order
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
 from zkv.runtime.node.users_file import read_users
-from zkv.runtime.wal.node_directory import Inspection, ReplayedData, has_segments, inspect, replay
+from zkv.runtime.wal.node_directory import Inspection, ReplayedData, has_segments, inspect, link_problem, replay
 from zkv.runtime.wal.segments import WalDamaged, WalReader, read_format
 
 PAGE_BYTES: Final = 4096
@@ -70,6 +70,8 @@ def node_directories(path: Path) -> list[Path]:
             found := [directory for directory in parent.glob("*/") if _is_readable_node(directory)]
         ):
             return sorted(found, key=lambda directory: natural_order(directory.name))
+    if dangling := link_problem(*sorted([*path.glob("server*"), *path.glob("data/server*")])):
+        raise UsageError(dangling)
     if dumps := sorted(path.glob("*.zkv")):
         raise UsageError(f"{path} holds dumps and no node's data: specify one of the dumps, such as {dumps[-1]}")
     raise UsageError(
