@@ -390,3 +390,8 @@ def test_dangling_link_is_named(linked: Path, tmp_path: Path) -> None:
         prepare(linked)
     with raises(SettingError):
         data_dir_to_resume(LastStart(str(linked)), RunDir(tmp_path / "run"), restore=False)
+
+
+def test_error_for_a_missing_data_directory_mentions_restore(tmp_path: Path) -> None:
+    with pytest.raises(SettingError, match="--restore"):
+        data_dir_to_resume(LastStart(str(tmp_path / "moved")), RunDir(tmp_path / "run"), restore=False)

@@ -111,7 +111,8 @@ def data_dir_to_resume(last: LastStart, run_dir: RunDir, *, restore: bool) -> st
         problem = dangling
     else:
         problem = (
-            "no data can be read there: mount its disk, or give its new location with --data-dir. To start an empty "
-            "cluster, give --data-dir with an empty directory"
+            "no data can be read there: mount its disk, or give its new location with --data-dir, and add "
+            "--restore if it was copied or moved to another file system. To start an empty cluster, give --data-dir "
+            "with an empty directory"
         )
     raise SettingError(f"the last cluster in {run_dir} stored its data in {last.data_dir}, but {problem}")
