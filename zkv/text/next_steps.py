@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from zkv.core.disk_room import LEAVE_FREE, MIB
 from zkv.core.manager.admin.health import shown_health, shown_nodes, stalls_in
 from zkv.core.stalls import SYNC
 from zkv.text.render import as_text, counted
@@ -12,7 +13,10 @@ from zkv.text.stale_copies import ADOPT_COMMAND, absent_disks
 from zkv.text.stalls import stall_steps
 
 _DISK_STEPS: Final = {
-    "full": "free disk space on {names}, or {add_node}",
+    "full": (
+        "delete keys, or files other than zkv's data, until more than {free_mib} MiB are free on the disk of {names}, "
+        "or add a node on another disk"
+    ),
     "paused": "free disk space on {names}",
     "failed": "repair the disk of {names} or free space on it, or move the data away with `zkv admin drain NAME`",
     "rewriting": "wait until the WAL of {names} has been rewritten",
@@ -27,7 +31,7 @@ def next_steps(status: Mapping[str, Any]) -> list[str]:
     """Return at least one line of advice, or none if the cluster is healthy and no node is missing."""
     if status["health"] == "healthy":
         return [f"what to do: {step}" for step in _missing_node_steps(status)]
-    steps = [*stall_steps(status), *_shard_steps(status), *_disk_steps(status), *_memory_steps(status)] or [
+    steps = [*stall_steps(status), *_disk_steps(status), *_shard_steps(status), *_memory_steps(status)] or [
         "look for the cause in `zkv admin events`"
     ]
     return [f"what to do: {step}" for step in steps]
@@ -214,4 +218,4 @@ def _disk_steps(status: Mapping[str, Any]) -> Iterator[str]:
 
     for trouble, step in _DISK_STEPS.items():
         if names := [node["name"] for node in status["nodes"] if node.get("disk_trouble") == trouble]:
-            yield step.format(names=join_names(names), add_node=_add_node(status))
+            yield step.format(names=join_names(names), free_mib=LEAVE_FREE.writes_bytes // MIB)

@@ -32,6 +32,7 @@ STATES = {
     "forming, nodes of several clusters": FORMING | {"recovery": "RECOVERY"},
     "healing, takeover": {"health": "healing", "inactive_shards": 8},
     "healing, backfill": {"health": "healing", "short_shards": 8},
+    "healing, disk full": {"health": "healing", "short_shards": 8} | second_node(disk_trouble="full"),
     "degraded, node dead": DEGRADED | second_node(state="dead"),
     "degraded, node down": DEGRADED | second_node(state="down"),
     "degraded, too few nodes": DEGRADED | {"nodes": TWO[:1]},
