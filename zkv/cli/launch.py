@@ -282,7 +282,12 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     if not_saved := outcome.get("not_saved"):
         reasons = "; ".join(not_saved.values())
         check = f"zkv admin verify {shlex.quote(str(data_dir))}"
-        raise CommandFailure(f"{where} {state}, but data may be lost ({reasons}): check it with `{check}`", 3)
+        raise CommandFailure(
+            f"{where} {state}, but not every node has saved its data ({reasons}): run `{check}`. If every shard has "
+            "a complete replica, nothing is lost, and it is enough to free space on the disk or repair it, and to "
+            f"run `{start}`. Otherwise data may be lost",
+            3,
+        )
     if outcome.get("incomplete"):
         raise CommandFailure(f"{where} {state}, where its nodes may still be running", 3)
     if data_dir is None or (phase == "starting" and not on):

@@ -17,10 +17,12 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from click.testing import CliRunner
 
 from tests.process.support import NO_FAILOVER, WAIT_S, eventually, gone, run, succeed
 from tests.support.wording import check_wording, raises
 from zkv import Client, LocalCluster, ShardUnavailable, ZkvError
+from zkv.cli import launch
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.factory import create_supervisor
 from zkv.launcher.files.datadir import open_data_dir, previous_cluster
@@ -395,3 +397,21 @@ def test_dangling_link_is_named(linked: Path, tmp_path: Path) -> None:
 def test_error_for_a_missing_data_directory_mentions_restore(tmp_path: Path) -> None:
     with pytest.raises(SettingError, match="--restore"):
         data_dir_to_resume(LastStart(str(tmp_path / "moved")), RunDir(tmp_path / "run"), restore=False)
+
+
+def test_verify_advises_recovery_only_without_a_complete_replica(linked: Path) -> None:
+    for name, needs_recovery in ("server1", False), ("server2", True):
+        (linked / name / "incomplete").touch()
+        verified = run("admin", "verify", str(linked))
+        advice = verified.stdout.splitlines()[-1]
+        assert (verified.returncode, " recover " in advice) == (1, needs_recovery)
+        check_wording(advice)
+
+
+def test_stop_says_when_an_unsaved_node_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    outcome = {"not_saved": {"server1": "server1 could not save its data"}}
+    monkeypatch.setattr(launch, "call_launcher", Mock(return_value=outcome))
+    monkeypatch.setattr(RunDir, "read", lambda _: {"data_dir": str(tmp_path / "data")})
+    stopped = CliRunner().invoke(launch.stop, ["--run-dir", str(tmp_path)])
+    assert stopped.exit_code == 3
+    check_wording(stopped.output)

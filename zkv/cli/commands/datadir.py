@@ -212,6 +212,9 @@ def _advice(result: dict[str, Any]) -> list[str]:
     """Return what to do about the faults of a directory."""
     if result.get("faulty_links"):
         return []  # these faults include their remedy
+    has_other_faults = len(result["faults"]) > sum(node["incomplete"] for node in result["nodes"])
+    if result.get("complete") and not has_other_faults:
+        return ["Nothing is lost. If a disk is full, free space on it. Then start the cluster, which repairs itself."]
     return [as_typed("To recover the readable data: zkv admin recover ") + shlex.quote(result["path"])]
 
 
