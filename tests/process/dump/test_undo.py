@@ -238,7 +238,7 @@ def test_undo_names_the_collections_that_were_created_again(zkv, kv, monkeypatch
     monkeypatch.setattr(preview, "REWOUND_LISTED", 2)
     undo = zkv("admin", "load", "file.zkv", "--if-absent", how=run)
     assert undo.returncode == 0
-    for part in "queue 'mail'", "3 jobs", "deque 'line'", "1 item of 1 more collection", "--into":
+    for part in "queue 'mail'", "3 jobs", "deque 'line'", "1 item of 1 more collection", "--into", "earlier load":
         assert part in undo.stdout
     assert load(zkv)["kept_collections"] == []
 

@@ -65,8 +65,12 @@ def _describe_kept(preview: Preview, outcome: str) -> list[str]:
     if others := preview.kept_collections_count - len(lines):
         items = preview.kept_items - sum(each.dumped_length for each in preview.kept_collections)
         lines.append(f"{counted(items, 'item')} of {counted(others, 'more collection')} {outcome}")
-    advice = "--if-absent adds nothing to an existing key: to get these items, load the dump with --into NAME"
-    return lines + [f"{advice}, and copy them from that unused namespace"] * bool(lines)
+    advice = (
+        "--if-absent adds nothing to an existing key. If an earlier load restored these items, or they were never "
+        "deleted, copying them would duplicate them. Only if they are missing, load the dump with --into NAME, and "
+        "copy them from that unused namespace"
+    )
+    return lines + [advice] * bool(lines)
 
 
 def _title(key: Key, kind: int) -> str:
