@@ -46,8 +46,8 @@ POLL_S: Final = 0.2
 """Interval at which a cluster that is starting, or a lock that is held, is checked again."""
 _ADVICE: Final = {
     errno.ENOENT: "create the directory again, or mount its disk",
-    errno.ENOSPC: "make room for one more backup than are kept",
-    errno.EDQUOT: "make room for one more backup than are kept",
+    errno.ENOSPC: "make room for one more backup than you keep",
+    errno.EDQUOT: "make room for one more backup than you keep",
     errno.EACCES: "let the account of the backup process write to it",
 }
 
