@@ -270,11 +270,10 @@ def _used_nodes(data_dir: Path) -> list[Path]:
 
 
 def _check_deletable(data_dir: Path) -> None:
-    """Raise UsageError if `delete` would meet a symbolic link, whose data may belong to another cluster."""
+    """Raise UsageError if `delete` would meet a linked node, whose data may belong to another cluster."""
     if dangling := dangling_link(data_dir):
         raise UsageError(f"{dangling}. Nothing was deleted")
-    used = {*_used_nodes(data_dir), *(file.parent for file in data_dir.glob("manager/manager.sqlite*"))}
-    if links := [f"{path} is a link to {path.resolve()}" for path in sorted(used) if path.is_symlink()]:
+    if links := [f"{path} is a link to {path.resolve()}" for path in _used_nodes(data_dir) if path.is_symlink()]:
         raise UsageError(
             f"--fresh does not delete data through a link, and {', '.join(links)}: remove each link, or choose "
             "another directory with --data-dir. Nothing was deleted"
