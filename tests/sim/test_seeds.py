@@ -30,7 +30,7 @@ PART_SEEDS = {
     "limiters": range(1, 6),
     "transactions": (1, 2, 4, 10, 14, 23, 32, 41, 2612291099),
     "watched": (1, 2),
-    "groups": (1, 14, 17),
+    "groups": (1, 14, 19, 20),
     "gateway": range(8, 14),
     "recipes": range(8, 12),
     "loads": (1, 2, 3),
