@@ -321,7 +321,7 @@ class Primary:
     def retract(self, unlogged: Iterable[tuple[int, int]]) -> None:
         """Undo the commits of the last step's writes, given as (shard, version), because the WAL lacks them.
 
-        Only a sole replica commits before the append. No frame of that step is sent, so nobody knows (SAFETY 34).
+        Only a sole replica commits before the append. No reply of that step is sent (SAFETY 34).
         """
         for shard, version in unlogged:
             if (group := self.group_of_committed(shard, version)) is not None and version > self.bases[shard]:

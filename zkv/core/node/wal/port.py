@@ -304,7 +304,10 @@ class WalPort:
         if not self._is_retracted:
             return frames
         self._is_retracted = False
-        return [frame for frame in frames if frame[0] in (MANAGER, PUBLISH)]
+        # A batch only proposes writes, and its stream would send it again anyway.
+        return [
+            (to, frame) for to, frame in frames if to in (MANAGER, PUBLISH) or frame[wire.KIND_OFFSET] == wire.BATCH
+        ]
 
     # --- compaction ---------------------------------------------------------------------------------------------------
 
