@@ -25,7 +25,7 @@ SEEDS = (*range(1, 18), 19, 21, 46, 47, 91, 98, 110, 1004, 1007, 1012)
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
 PART_SEEDS = {
     "dumps": (1, 4, 9, 11, 15, 16, 19, 24),
-    "disks": (1, 2, 4, 31, 38, 48),
+    "disks": (1, 2, 4, 31, 38, 48, 270102265),
     "standbys": range(1, 7),
     "limiters": range(1, 6),
     "transactions": (1, 2, 4, 10, 14, 23, 32, 41, 2612291099),

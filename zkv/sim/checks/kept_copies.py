@@ -68,9 +68,11 @@ class CopyChecker:
         return _versions(core.state.storage.store.tables[shard])
 
     def check_restart(self, process: NodeProcess, previous: NodeProcess) -> None:
-        """Check that a node whose disk has lost nothing starts with the copies that it had."""
+        """Check that a node whose disk has lost nothing starts with the copies that it had there."""
         had, has = self._copies.get(previous.boot, {}), complete_copies(process.core)
-        if missing := had.keys() - has.keys():
+        # A copy that is set aside while the WAL has failed is kept in memory only.
+        in_memory = {shard for shard, copy in previous.core.state.storage.stale.copies.items() if copy.memory}
+        if missing := had.keys() - has.keys() - in_memory:
             raise Violation("discarded-copy", f"{process.pid} starts without its copies of shards {sorted(missing)}")
 
     def check_node(self, process: NodeProcess) -> None:

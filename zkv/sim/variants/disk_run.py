@@ -27,6 +27,7 @@ from zkv.checkers.linearizability import LOG
 from zkv.checkers.violations import Violation
 from zkv.core.epochs import MAPS_PER_MS_BITS, ORIGIN_MS
 from zkv.core.manager.effects import Persist
+from zkv.core.manager.membership import disk_reports
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.settings import ClusterSettings
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
@@ -44,6 +45,8 @@ SPILL_SHARE: Final = 0.5
 """The fraction of runs in which values are spilled to disk."""
 FILL_SHARE: Final = 0.5
 """The fraction of runs in which disks fill up."""
+SETTLE_MS: Final = 30.0
+"""Replaces `disk_reports.SETTLE_MS`, which would outlast most full disks and most managers of a run."""
 LIMIT_BYTES: Final = 10**6
 CLONE_SHARE: Final = 0.3
 """The fraction of full stops after which a machine is cloned."""
@@ -168,8 +171,13 @@ class DiskPart(Part):
 
     @contextmanager
     def overrides(self) -> Iterator[None]:
-        """Add a disaster, once the run has ended and has restored the limits of the cores."""
-        yield
+        """Shorten the manager's wait for disks. Add a disaster once the run has restored the limits of the cores."""
+        settle_ms = vars(disk_reports)["SETTLE_MS"]
+        vars(disk_reports)["SETTLE_MS"] = SETTLE_MS
+        try:
+            yield
+        finally:
+            vars(disk_reports)["SETTLE_MS"] = settle_ms
         if self.restore_share:
             self.sim.counters.update(DisasterRun(self.sim.seed, self.sim.settings).run().counters)
 
