@@ -59,7 +59,7 @@ async def test_lock_is_taken_over_only_after_the_ttl_of_its_holder(part):
 
 @on_host(RecipePart)
 async def test_cancelled_tasks_release_their_locks(part):
-    await part.attempt_all([Locks(part).cancel] * 10)
+    await part.run_trials([Locks(part).cancel] * 10)
 
 
 @on_host(RecipePart)

@@ -13,8 +13,6 @@ from zkv.core.node.execution import resolver
 from zkv.core.node.replication.primary import Primary
 from zkv.core.settings import ClusterSettings
 from zkv.sim.cluster import SimCluster
-from zkv.sim.composition import compose
-from zkv.sim.faults.overrides import whole_transactions_if_far
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.functions import Actions
 from zkv.sim.transactions.interpreter import Interpreter
@@ -63,23 +61,11 @@ def test_transaction_of_several_shards_commits_when_nodes_are_far_apart():
 
 
 def test_transaction_with_tiny_limits_commits_on_slow_links_if_it_is_sent_whole(monkeypatch):
-    monkeypatch.setattr(portions, "WAVE_KEYS", 1)
     monkeypatch.setattr(portions, "PART_OPS", 1)
     monkeypatch.setattr(commit, "GRACE_MS", 0)
     sim = formed_cluster()
     sim.network.latency_ms = (75.0, 80.0)
-    with whole_transactions_if_far(0.05):
-        assert put_all(sim, some_keys(b"first")) != [None]
-    with whole_transactions_if_far(75.0):
-        assert put_all(sim, some_keys(b"second")) == [None]
-
-
-@pytest.mark.parametrize(("direct_ms", "healed_ms"), [((30.0, 225.0), (30.0, 80.0)), ((0.025, 45.0), (0.025, 45.0))])
-def test_healing_shortens_only_direct_round_trips_that_exceed_the_default_settings(direct_ms, healed_ms):
-    run = compose(1, ["transactions"])
-    run.sim.direct.latency_ms = direct_ms
-    run._stop_faults()
-    assert run.sim.direct.latency_ms == healed_ms
+    assert put_all(sim, some_keys(b"key")) == [None]
 
 
 @pytest.mark.parametrize("step", [3, 5], ids=["before the commit", "before the record is deleted"])

@@ -1,7 +1,8 @@
 """One simulation run: a cluster, a workload, injected faults and the final checks, all determined by one seed.
 
 As in TigerBeetle's VOPR, a run has two phases. In the fault phase, faults are injected and no safety check may fail. In
-the liveness phase, all faults are healed and every key must become readable within a time limit.
+the liveness phase, all faults are healed and all links are fast, because a random network has no simple bound on the
+time of a call. Once the cluster has settled, each call must succeed in one attempt.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
+from math import inf
 from typing import Any, ClassVar, Final, TypeVar
 
 from zkv.checkers.linearizability import COUNTER, EXPIRING, LOG
@@ -19,7 +21,7 @@ from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
 from zkv.sim.bandwidth import ThrottledNetwork
-from zkv.sim.checks.liveness import RECOVERY_MS, STABLE_MS, Liveness
+from zkv.sim.checks.liveness import RECOVERY_MS, Liveness
 from zkv.sim.checks.true_health import SEED_INTERVAL, check_blocked_stream
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults import rare_schedules
@@ -39,6 +41,8 @@ from zkv.sim.workload import READS, WRITES, SimulatedWorkload
 
 FORM_MS: Final = 3000.0
 """Time limit for the manager to create the first shard map."""
+CALM_LATENCY_MS: Final = (0.2, 0.5)
+"""The latency of all links after healing."""
 SINGLE_PAUSE_MS: Final = 15.0
 """The longest mean pause between the calls of a client that makes single calls."""
 WHEN_POLL_MS: Final = 10.0
@@ -112,7 +116,7 @@ class Part:
         return []
 
     def check_healed(self) -> None:
-        """Check the cluster once the surviving shards have all their replicas. Not called if no cluster is left."""
+        """Check the cluster once its map and its time have settled. Not called if no cluster is left."""
 
     def check_settled(self) -> None:
         """Check the cluster after all other checks of liveness, before the run stops a node for good."""
@@ -130,8 +134,6 @@ P = TypeVar("P", bound=Part)
 class SimRun:
     """One simulation run. The seed chooses the settings, the workload and the faults, and `parts` add to them."""
 
-    stable_ms = STABLE_MS
-    checks_silent_failover = True
     expires = True
     """Whether keys may expire during the run."""
     fixed_fault_phase_ms = 0.0
@@ -289,8 +291,7 @@ class SimRun:
         liveness.check([part.check_healed for part in self.parts.values()])
         for part in self.parts.values():
             part.check_settled()
-        if self.checks_silent_failover:
-            liveness.check_silent_failover()
+        liveness.check_silent_failover()
         self._check()
         reader = sim.processes.get("reader")
         if sim.seed % SEED_INTERVAL == SEED_INTERVAL - 1 and isinstance(reader, ClientProcess):
@@ -473,7 +474,7 @@ class SimRun:
     # --- Liveness phase -----------------------------------------------------------------------------------------------
 
     def _stop_faults(self) -> None:
-        """Heal all faults, and wait for the calls in flight to finish."""
+        """Heal all faults, make the network fast, and wait for the calls in flight to finish."""
         sim = self.sim
         for part in reversed(self.parts.values()):
             part.heal()
@@ -481,8 +482,11 @@ class SimRun:
         self.faults.end()
         sim.network.heal()
         sim.network.drop = sim.network.duplicate = sim.direct.fault_rate = 0.0
+        sim.network.latency_ms = sim.direct.latency_ms = CALM_LATENCY_MS
+        if isinstance(sim.network, ThrottledNetwork):
+            sim.network.bytes_per_ms = inf
         sim.set_reconfig_rates(0.0, 0.0, 0.0)
-        sim.broadcast_lag_ms = sim.reply_loss = 0.0
+        sim.broadcast_lag_ms = sim.reply_loss = sim.work_ms = 0.0
         sim.stop_rival()
         end_overload()
         sim.manager.crash_in_effects = False
@@ -548,18 +552,7 @@ class SimRun:
         return [*workload.keys, *workload.counter_keys, *workload.log_keys, *workload.expiring_keys, *of_parts]
 
     def wait_for_manager(self, is_over: Callable[[], bool]) -> bool:
-        """Wait `RECOVERY_MS` for something that the manager must bring about. Return whether `is_over()` became true.
-
-        A restarted manager whose members are all dead first listens for newer maps. Only such a manager gets longer.
-        """
-        sim = self.sim
-
-        def is_listening() -> bool:
-            return sim.manager.core.recovery.listens_for_any_member(sim.manager.core.roster.members)
-
-        if not self.wait(lambda: is_over() or is_listening(), RECOVERY_MS):
-            return False
-        sim.counters["waits for a manager without members"] += not is_over()
+        """Wait for something that the manager must bring about, possibly after it has listened for newer maps."""
         return self.wait(is_over, NO_MEMBERS_WAIT_MS + RECOVERY_MS)
 
     def describe_cluster(self) -> str:

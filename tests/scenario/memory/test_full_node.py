@@ -25,8 +25,8 @@ from zkv.core.node.storage.overflow import SPILL_THRESHOLD
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.shardmap import UP, shard_of
+from zkv.core.transport.retry_policy import BACKOFF_MAX_MS
 from zkv.errors import OutOfMemory, ZkvError
-from zkv.sim.checks.room import room_ms
 from zkv.sim.processes import NodeProcess
 
 LIMIT_BYTES = 1_000_000
@@ -360,10 +360,10 @@ def test_call_that_exceeds_the_limit_gets_room_at_a_steady_rate_over_slow_links(
     cluster.network.latency_ms = (60.0, 62.0)
     entry_bytes = value_bytes + 170
     keys = [f"key{number}" for number in range(3 * limit_bytes // entry_bytes)]
+    # The refusal takes one round trip, the eviction two, and a retry that has just missed its end takes another.
+    round_ms = 4 * 2 * cluster.network.latency_ms[1] + BACKOFF_MAX_MS
     rounds = len(keys) / max(1, RESERVE * limit_bytes // entry_bytes)
-    call = cluster.ask(
-        cluster.client(), operations.PUT, keys, [b"v" * value_bytes] * len(keys), rounds * room_ms(cluster)
-    )
+    call = cluster.ask(cluster.client(), operations.PUT, keys, [b"v" * value_bytes] * len(keys), rounds * round_ms)
     assert (call.failures, set(call.columns()[2])) == ({}, {wire.OK})
 
 

@@ -15,7 +15,6 @@
 - `tombstones`: no replica keeps a tombstone for good, or forgets that a key has been deleted.
 - `true_health`: the status reports a stall while it lasts, and no longer.
 - `liveness`: after healing, every key is served, the shards regain their replicas, and the map settles.
-- `room`: how long a write may wait at a full node.
 - `step_work`: the work of a node's step is bounded.
 - `dump_moment`: a dump shows all shards at one moment.
 - `write_ledger`: dumps are consistent snapshots.

@@ -13,8 +13,6 @@ from zkv.core.namespaces import is_reserved
 from zkv.core.node.replication.backfill import MIN_RATE_DIVISOR
 from zkv.core.node.sizes import size_of
 from zkv.core.shardmap import shard_of
-from zkv.sim.bandwidth import ThrottledNetwork
-from zkv.sim.checks.room import room_ms
 from zkv.sim.checks.tombstones import check_tombstones_dropped
 from zkv.sim.checks.true_health import check_stalls_end
 from zkv.sim.cluster import SimCluster
@@ -22,18 +20,16 @@ from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.scan_watch_clients import Watcher
 from zkv.sim.workload import SimulatedWorkload
 
-MAX_SETTLING_CHANGES: Final = 20
-"""How many map changes for rebalancing are accepted once every shard has all its replicas."""
 HEAL_MS: Final = 60_000.0
-"""Time limit after the last fault for every shard to regain all its replicas. Suspicions have to expire first.
-The time that the data needs at the run's bandwidth is added (`Liveness._wait_for_replicas`).
+"""Time limit after the last fault for shards to regain their replicas, and then to settle. Probations end first.
+The time that the data needs at the rate limit of backfills is added (`Liveness._wait_for_replicas`).
 """
 RECOVERY_MS: Final = 6000.0
 """Time limit after the last fault for the cluster to serve again."""
 WRITE_MS: Final = 3900.0
 """The timeout of a write after healing."""
-STABLE_MS: Final = 2000.0
-"""How long the map is observed to decide whether it has stabilised."""
+STABLE_MS: Final = 1000.0
+"""A map has settled if it does not change for this long. Delayed frames and restarts have arrived by then."""
 WATCH_PROGRESS_MS: Final = 3000.0
 """A lagging watch must make progress within this time. It may need several polls, because the size of a reply is
 limited, and it may first have to notice that a poll is lost.
@@ -47,12 +43,10 @@ class HealedRun(Protocol):
     rng: random.Random
     workload: SimulatedWorkload
     watchers: list[Watcher]
-    stable_ms: float
 
     def all_keys(self) -> list[str]: ...
     def new_value(self, op: int) -> Any: ...
     def wait(self, is_over: Callable[[], bool], most_ms: float) -> bool: ...
-    def wait_for_manager(self, is_over: Callable[[], bool]) -> bool: ...
     def describe_cluster(self) -> str: ...
 
 
@@ -138,16 +132,7 @@ class Liveness:
         return self.run.wait(lambda: bool(ended), 4500.0) and all(operation.outcome == OK for operation in recorded)
 
     def _write_all(self, client: ClientProcess, keys: list[str]) -> None:
-        """Write all `keys`, which must succeed once every shard has all its replicas.
-
-        With a memory limit, each call has only as many keys as a full node makes room for within its timeout.
-        """
-        wait_ms = room_ms(self.sim)
-        count = max(1, int(WRITE_MS / wait_ms) if wait_ms else len(keys))
-        for start in range(0, len(keys), count):
-            self._write_at_once(client, keys[start : start + count])
-
-    def _write_at_once(self, client: ClientProcess, keys: list[str]) -> None:
+        """Write all `keys`, which must succeed once the cluster has settled."""
         now_ms = self.sim.clock.now_ms
         values = [self.run.new_value(operations.PUT) for _ in keys]
         recorded = [
@@ -170,7 +155,7 @@ class Liveness:
         """Check that no primary still has entries that expired long ago (SAFETY 28)."""
         for process in self.sim.nodes.values():
             local = process.core.state
-            horizon_ms = local.clock.at(process.now_ms()) - STABLE_MS / 2
+            horizon_ms = local.clock.at(process.now_ms()) - STABLE_MS
             for shard in process.core.primary.active if process.alive else ():
                 for key, entry in local.storage.store.unpacked(shard).items():
                     is_locked = local.storage.store.locks.is_pinned(shard, key)  # its home may be lost
@@ -212,26 +197,39 @@ class Liveness:
         return None
 
     def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
-        """Check that surviving shards regain their replicas and accept writes, and that the map stabilises."""
+        """Check that surviving shards regain their replicas and settle, and then accept writes."""
         sim = self.sim
         if not self._wait_for_replicas():
             raise Violation("no-convergence", f"shards do not regain their replicas: {self.run.describe_cluster()}")
+        self._wait_until_settled()
         check_tombstones_dropped(sim, self.run.wait)  # before the writes below replace them
         # If too few nodes are left, a shard cannot have the `min_in_sync` replicas that a write needs.
         shards, needed = sim.map.shards, sim.settings.min_in_sync
-        self._write_all(client, [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed])
-        if not self.run.wait_for_manager(lambda: not self._lagging_nodes()):
-            raise Violation(
-                "no-convergence",
-                f"{self._lagging_nodes()} do not follow the manager's map: {self.run.describe_cluster()}",
-            )
-        changes = sim.changes
-        sim.run(sim.clock.now_ms + self.run.stable_ms)
-        if sim.changes > changes + MAX_SETTLING_CHANGES:
-            raise Violation(
-                "no-convergence",
-                f"the map does not stabilise: {sim.changes - changes} changes in {self.run.stable_ms} ms",
-            )
+        if writable := [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed]:
+            self._write_all(client, writable)
+
+    def _wait_until_settled(self) -> None:
+        """Wait until the map has not changed for `STABLE_MS`, and nothing is left that would change it."""
+        sim, changes = self.sim, -1
+        until_ms = sim.clock.now_ms + HEAL_MS
+        while problem := self._unsettled() or ("the map keeps changing" if sim.changes != changes else ""):
+            if sim.clock.now_ms > until_ms:
+                raise Violation("no-convergence", f"{problem}: {self.run.describe_cluster()}")
+            self.run.wait(lambda: not self._unsettled(), until_ms - sim.clock.now_ms)
+            changes = sim.changes
+            sim.run(sim.clock.now_ms + STABLE_MS)
+
+    def _unsettled(self) -> str:
+        """Describe what has yet to happen after healing, or return ""."""
+        sim = self.sim
+        for node in (process for process in sim.nodes.values() if process.alive):
+            if node.core.manager_link.trouble or node.core.map.version != sim.map.version:
+                return f"{node.pid} does not follow the manager's map"
+            if not node.knows_time and node.core.primary.active:
+                return f"{node.pid} does not learn cluster time"
+        if sim.manager.core.roster.is_unstable:
+            return "a node stays suspected or on probation"
+        return "" if self._is_fully_replicated() else "shards keep moving"
 
     def _wait_for_replicas(self) -> bool:
         """Wait until every shard has all its replicas, and return whether that happened in time.
@@ -248,27 +246,18 @@ class Liveness:
         return self.run.wait(self._is_fully_replicated, self._transfer_ms(busy, rate / MIN_RATE_DIVISOR))
 
     def _transfer_ms(self, primaries: Collection[NodeProcess], bytes_per_s: float) -> float:
-        """Return how long `primaries` need to backfill the watch history, at this rate or the network's bandwidth.
+        """Return how long `primaries` need to backfill the watch history at this rate.
 
         The history has a log's whole value for each append, so it can reach megabytes. Other data is negligible.
         """
         sim = self.sim
-        bytes_per_ms = bytes_per_s / 1000
-        if isinstance(sim.network, ThrottledNetwork):
-            bytes_per_ms = min(bytes_per_ms, sim.network.bytes_per_ms)
         total_bytes = 0
         for shard, entry in enumerate(sim.map.shards):
             if entry.replicas and (primary := sim.by_boot[entry.primary]).alive and primary in primaries:
                 exported = primary.core.state.storage.history.export([shard])
                 copies = max(len(entry.learners), sim.settings.replicas - len(entry.replicas))
                 total_bytes += copies * sum(size_of(event.value) for rows, _ in exported for _, event in rows)
-        return total_bytes / bytes_per_ms
-
-    def _lagging_nodes(self) -> list[str]:
-        """Return the live nodes that do not follow the manager's current map."""
-        newest = self.sim.map.version
-        living = (process for process in self.sim.nodes.values() if process.alive)
-        return [node.pid for node in living if node.core.manager_link.trouble or node.core.map.version != newest]
+        return 1000 * total_bytes / bytes_per_s
 
     def _is_fully_replicated(self) -> bool:
         sim = self.sim

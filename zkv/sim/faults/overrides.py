@@ -40,9 +40,7 @@ from zkv.sim import processes
 VERSIONS_LEFT: Final = 100
 """How many versions a new primary has left under `versions_nearly_exhausted`."""
 DEFAULT_SENDER_BYTES: Final = fair_queue.SENDER_BYTES
-DEFAULT_WAVE_KEYS: Final = portions.WAVE_KEYS
-FAR_LATENCY_MS: Final = 20.0
-"""The one-way latency from which a transaction that is sent one key at a time may outlast its deadline."""
+DEFAULT_STEP_DELAY_MS: Final = processes.STEP_DELAY_MS
 
 
 @contextmanager
@@ -105,16 +103,6 @@ def random_limits(rng: random.Random) -> Iterator[None]:
     chosen.append((inline, "MAX_ITEMS", copy.choice((0, 1, 1, 1, 1, 2, 2, inline.MAX_ITEMS))))
     chosen.append((staging, "MAX_EXTRA_ROWS", copy.choice((-1, *[staging.MAX_EXTRA_ROWS] * 7))))
     with overridden(chosen):
-        yield
-
-
-@contextmanager
-def whole_transactions_if_far(latency_ms: float) -> Iterator[None]:
-    """If all links are slow, undo the override that makes a transaction of a few keys count as large.
-
-    Each of its many steps would take two round trips, and `random_limits` also removes the grace time between them.
-    """
-    with overridden([(portions, "WAVE_KEYS", DEFAULT_WAVE_KEYS)] if latency_ms >= FAR_LATENCY_MS else []):
         yield
 
 
@@ -219,21 +207,17 @@ def is_overloaded(seed: int) -> bool:
 
 
 def end_overload() -> None:
-    """Restore the normal size of the nodes' queues."""
+    """Restore the normal size of the nodes' queues, and the normal delay of steps."""
+    vars(processes)["STEP_DELAY_MS"] = DEFAULT_STEP_DELAY_MS
     vars(fair_queue)["SENDER_BYTES"] = DEFAULT_SENDER_BYTES
 
 
 @contextmanager
 def overloaded(seed: int) -> Iterator[None]:
     """In one run out of six, delay the steps of receivers, so that each step handles more frames."""
-    former = processes.STEP_DELAY_MS, fair_queue.SENDER_BYTES
-    if is_overloaded(seed):
-        vars(processes)["STEP_DELAY_MS"] = 0.01, 6.0
-        vars(fair_queue)["SENDER_BYTES"] = 1  # only one frame from each sender can be queued
-    try:
+    chosen = [(processes, "STEP_DELAY_MS", (0.01, 6.0)), (fair_queue, "SENDER_BYTES", 1)]  # one frame for each sender
+    with overridden(chosen if is_overloaded(seed) else []):
         yield
-    finally:
-        vars(processes)["STEP_DELAY_MS"], vars(fair_queue)["SENDER_BYTES"] = former
 
 
 @contextmanager

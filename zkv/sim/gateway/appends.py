@@ -75,10 +75,8 @@ class Appends:
         is_of_queue = any(command.key.startswith("rq:") for command in commands)
         return self._part.hold == "always" or (self._part.hold == "auto" and is_of_queue)
 
-    def _check_time(
-        self, redis: Redis, began_ms: float, reply: Any, *, is_held: bool, single: Command | None = None
-    ) -> None:
-        """Check that a held command has not failed early, and that any other has been answered in time."""
+    def _check_held(self, redis: Redis, began_ms: float, reply: Any, *, is_held: bool) -> None:
+        """Check that a held command has not failed early, and that no command is mistaken for a resent one."""
         part = self._part
         taken_s = part.seconds_since(redis.server, began_ms)
         problem = f"a command that is {'' if is_held else 'not '}held got {reply!r} after {taken_s:.2f} s"
@@ -89,11 +87,6 @@ class Appends:
             # A node may have dropped the result for lack of memory, and waiting would not bring it back.
             if reply == "UNKNOWN" and "the result is lost" not in reply.text and part.has_steady_time:
                 part.require(taken_s > 0.9 * limits.HELD_CALL_S, "unexpected-error", problem)
-        elif part.has_served_since(redis.server, began_ms):
-            overtime_s = limits.DEADLINE_S + part.overtime_s
-            if single is not None:  # APPEND is a transaction, which may have to release a lock
-                overtime_s = part.overtime_s if single.word and single.key in STRINGS else 0.05
-            part.require(taken_s < limits.DEADLINE_S + overtime_s, "stuck-call", problem)
 
     async def pipeline(self, commands: list[Command] | None = None) -> None:
         """Send commands together. They must take effect in their order, or with `orders_by_key` in that of each key."""
@@ -111,10 +104,7 @@ class Appends:
                 self._finish_single(transaction, command, reply)
                 if is_worker or part.hold == "always":
                     part.require(reply != "UNKNOWN", "unexpected-error", f"a worker got {reply!r}")
-                is_held = is_worker or self._is_held([command])
-                if is_held or transaction is transactions[0]:
-                    single = command if len(commands) == 1 else None
-                    self._check_time(redis, transaction.start_ms, reply, is_held=is_held, single=single)
+                self._check_held(redis, transaction.start_ms, reply, is_held=is_worker or self._is_held([command]))
                 if transaction.outcome == OK:  # an imaginary list tells the checker the order
                     order = f"the order of pipeline {name} {command.key if part.orders_by_key else ''}"
                     word = part.unique()
@@ -151,7 +141,7 @@ class Appends:
             *_, reply = await redis.pipeline("MULTI", *map(str, commands), *extra, "EXEC")
             replies = seen + reply[: len(commands)] if isinstance(reply, list) else reply
             self._finish(transaction, watched + commands, replies)
-            self._check_time(redis, transaction.start_ms, reply, is_held=self._is_held(commands))
+            self._check_held(redis, transaction.start_ms, reply, is_held=self._is_held(commands))
             part.require(watched or reply is not None, "wrong-result", "an EXEC without WATCH got nil")
             self._counters["EXECs that a WATCH has stopped"] += reply is None
 

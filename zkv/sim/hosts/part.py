@@ -2,7 +2,7 @@
 
 A program repeats *activities*, which are coroutines. They `require` what must hold under all faults, and `expect` what
 must hold in a healthy cluster. A *trial* is an activity that must also meet its expectations after healing. It gets
-several attempts, because the manager may still be moving shards.
+one attempt. Under faults, only `LIMIT_MS` bounds the time of a call; `tests/sim/test_deadlines.py` checks the timeouts.
 """
 
 from __future__ import annotations
@@ -18,24 +18,20 @@ from typing import Any, ClassVar, Final
 from zkv.checkers import serializability
 from zkv.checkers.serializability import Transaction
 from zkv.checkers.violations import Violation
-from zkv.client.transactions.commit import CLEANUP_S
-from zkv.client.transactions.contender import LATE_CLEANUP_S
 from zkv.client.transactions.group_commit.committer import GroupCommitter
 from zkv.client.transactions.group_commit.groups import CommitGroup
 from zkv.core.settings import ClusterSettings
 from zkv.errors import OutOfMemory, TimedOut, Unavailable
 from zkv.sim.bandwidth import ThrottledNetwork
-from zkv.sim.faults.overrides import whole_transactions_if_far
 from zkv.sim.faults.rare_schedules import has_high_latency
 from zkv.sim.hosts.host import Host, current_host
 from zkv.sim.hosts.substitutes import simulated
 from zkv.sim.mutations.patch import Patch
 from zkv.sim.run import Part
 from zkv.sim.transactions.commit_groups import has_committed_several
-from zkv.sim.variants.transaction_run import ClientPart, end_excess_latency
+from zkv.sim.variants.transaction_run import ClientPart
 
 Activity = Callable[[], Coroutine[Any, Any, object]]
-ATTEMPTS: Final = 5
 PAUSES: Final = 35
 """How many pauses between two activities would fill the fault phase. This bounds the work of a long run."""
 LIMIT_MS: Final = 90_000.0
@@ -82,18 +78,11 @@ class HostPart(Part):
         """Enough for a call in a healthy cluster, but so short that many outages last longer."""
         if has_high_latency(sim.seed) or isinstance(sim.network, ThrottledNetwork):
             self.timeout_s = 3.0
-        self.overtime_s = 2 * min(LATE_CLEANUP_S + self.timeout_s / 4, CLEANUP_S) + 0.1
-        """How long after its timeout a transaction may return. It releases its locks in two steps, and allows each a
-        bound of the round trip, which is less than a quarter of `timeout_s`.
-        """
-        self._latency_ms = sim.network.latency_ms
         self._is_full = bool(sim.settings.memory_limit_bytes) and sim.settings.overflow != "disk"
         run.workload.extra_pause_ms = 250.0
         if self is run.parts_of(HostPart)[0] and not run.parts_of(ClientPart):
             run.fault_phase_ms *= 0.6
             run.faults.mean_ms *= self.rng.choice((1, 2, 4))  # a transaction needs several shards at once
-        run.stable_ms = 100.0
-        run.checks_silent_failover = False
 
     @contextmanager
     def overrides(self) -> Iterator[Patch]:
@@ -231,7 +220,6 @@ class HostPart(Part):
     # --- After healing ------------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        end_excess_latency(self.sim, self._latency_ms)
         for host in self.hosts:
             host.resume()
 
@@ -244,10 +232,8 @@ class HostPart(Part):
         copies = min(sum(sim.by_boot[boot].alive for boot in shard.replicas) for shard in sim.map.shards)
         if copies >= sim.settings.min_in_sync and not self._is_full:
             host, trials = self.trials()
-            direct_ms = sim.direct.latency_ms[1] if sim.direct.is_enabled else 0.0  # `timeout_s` does not allow for it
-            with whole_transactions_if_far(max(self._latency_ms[0], direct_ms)):
-                self._wait_for_tasks()
-                self.complete(host, self.attempt_all(trials))
+            self._wait_for_tasks()
+            self.complete(host, self.run_trials(trials))
             sim.counters[f"{self.noun} that passed their trials"] += 1
             self._check_commit_groups()
         for host in self.hosts:
@@ -274,20 +260,13 @@ class HostPart(Part):
             if task.done():
                 task.result()
 
-    async def attempt_all(self, trials: Sequence[Activity]) -> None:
-        """Run each trial until it succeeds. All its attempts make the same random choices."""
+    async def run_trials(self, trials: Sequence[Activity]) -> None:
+        """Run each trial once, and raise `Violation` if it fails."""
         for trial in trials:
-            choices, problems = self.rng.getstate(), []
-            for _ in range(ATTEMPTS):
-                self.rng.setstate(choices)
-                try:
-                    await trial()
-                    break
-                except FAILURES as error:
-                    problems.append(str(error))
-                    await asyncio.sleep(self.timeout_s)
-            else:
-                raise Violation("unexpected-error", f"each attempt of a trial has failed after healing: {problems}")
+            try:
+                await trial()
+            except FAILURES as error:
+                raise Violation("unexpected-error", f"{trial} has failed after healing: {error!r}") from error
 
     def check(self) -> None:
         serializability.check(self.history)

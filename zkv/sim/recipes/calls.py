@@ -27,8 +27,8 @@ class Calls:
         self._part, self._rng = part, part.rng
 
     @contextmanager
-    def _recorded(self, name: str, overtime_s: float | None = None) -> Iterator[list[Append | Read]]:
-        """Add the call in the block to the history, and check that it ends in time. Yield the list of its steps."""
+    def _recorded(self, name: str) -> Iterator[list[Append | Read]]:
+        """Add the call in the block to the history. Yield the list of its steps."""
         part, host = self._part, current_host()
         transaction = part.begin(f"{name} of {host.pid}")
         try:
@@ -39,15 +39,11 @@ class Calls:
         else:
             part.finish(transaction, OK)
             part.sim.counters[f"calls of {name}"] += 1
-        finally:
-            is_late = part.now_ms - transaction.start_ms > 1000 * (part.timeout_s + (overtime_s or part.overtime_s))
-            if is_late and host.has_run_since(transaction.start_ms):
-                part.require(False, "stuck-call", f"a call has outlasted its timeout: {transaction}")
 
     async def single(self) -> None:
         """Append or read with one operation."""
         key, word, kv = self._rng.choice(KEYS), self._part.unique(), self._part.kv
-        with self._recorded("one operation", overtime_s=0.05) as steps:
+        with self._recorded("one operation") as steps:
             if self._rng.random() < 0.4:
                 steps.append(Append(key, word))
                 await kv.append(key, f" {word}")

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final, cast
 
 from zkv.checkers.violations import Violation
-from zkv.client.contention.key_queues import LAPSE_MS
 from zkv.client.plans import Pause, Procedure
 from zkv.core.client.sending import WINDOW
 from zkv.errors import ZkvError
@@ -55,7 +54,7 @@ class Crowds:
         if not self.is_enabled:
             return
         outcomes: list[ZkvError | None] = []
-        runs, last_end_ms, longest_gap_ms = 0, self._sim.clock.now_ms, 0.0
+        runs = 0
         refused_before = self._sim.counters[REFUSED_MEMBERS]
 
         def function(tx: RecordingTransaction) -> Procedure[None]:
@@ -64,10 +63,7 @@ class Crowds:
             yield from self._actions.count(tx)
 
         def call() -> Procedure[None]:
-            nonlocal last_end_ms, longest_gap_ms
             outcomes.append((yield from self._actions.transact(client, function, TIMEOUT_S)))
-            longest_gap_ms = max(longest_gap_ms, self._sim.clock.now_ms - last_end_ms)
-            last_end_ms = self._sim.clock.now_ms
 
         for _ in range(CALLERS):
             self._run(client, call())
@@ -76,7 +72,7 @@ class Crowds:
         if len(self._actions.committer_of(client).shared.queues):
             raise Violation("no-convergence", "the transactions of a client have ended, and have left turns behind")
         runs -= self._sim.counters[REFUSED_MEMBERS] - refused_before  # each must run once more, alone (SAFETY 68)
-        if runs > MAX_RUNS * CALLERS and longest_gap_ms < LAPSE_MS:  # over slower links, turns lapse
+        if runs > MAX_RUNS * CALLERS:
             raise Violation("unavailable", f"{CALLERS} transactions on one key ran {runs} times: {outcomes}")
         self._sim.counters["crowds checked"] += 1
 

@@ -36,7 +36,6 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.protocol.waits import HOLD_MS
 from zkv.errors import WatchLost, ZkvError
-from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Actions, RecordingTransaction
 from zkv.sim.transactions.interpreter import Interpreter
@@ -44,10 +43,7 @@ from zkv.sim.transactions.namespace import InNamespace
 from zkv.sim.waiting_client import WaitingOwner
 
 PROMPT_MS: Final = 150.0
-PROMPT_TRIPS: Final = 16
-"""A waiter returns within this time, plus so many trips through the network. A new client needs most of them."""
-THROTTLED_BYTES: Final = 30_000
-"""On a network with a limited bandwidth, it may have to wait for this much traffic of all cases."""
+"""A waiter returns within this time after its cause."""
 LOST_POLL_MS: Final = 1.2 * (HOLD_MS + ANSWER_MS)
 """The time in which a client with a slow clock notices that a poll or its reply is lost."""
 OUTAGE_SHARE: Final = 0.25
@@ -355,11 +351,6 @@ class Waiters:
     def _run(self, owner: Owner, procedure: Procedure[None]) -> None:
         Interpreter(owner.process, procedure, lambda: None, lambda *_: None).start()
 
-    def _prompt_ms(self) -> float:
-        network = self._sim.network
-        queued_ms = THROTTLED_BYTES / network.bytes_per_ms if isinstance(network, ThrottledNetwork) else 0.0
-        return PROMPT_MS + PROMPT_TRIPS * network.latency_ms[1] + queued_ms
-
     # --- Waiters and causes -------------------------------------------------------------------------------------------
 
     def _begin(self, case: Case, owners: Sequence[Owner], timeout_s: float = inf) -> None:
@@ -377,7 +368,7 @@ class Waiters:
                     break  # it may have taken its item
                 yield Pause(RETRY_S)
                 continue
-            if ends_ms == inf or ends_ms > case.due_ms + self._prompt_ms():
+            if ends_ms == inf or ends_ms > case.due_ms + PROMPT_MS:
                 raise Violation("stale-read", f"a wait reports that nothing has happened, long after its cause: {case}")
         if not case.is_caused:
             raise Violation("wrong-watch", f"a wait has ended without a cause: {case}")
@@ -392,7 +383,7 @@ class Waiters:
                 self._run(doomed, self._wait(case, doomed, inf))
                 yield Pause(self._rng.uniform(0.0, 0.02))
             is_timed = case.reports_silence and self._rng.random() < (0.6 if self._has_outage else 0.1)
-            self._begin(case, owners, 4 * self._prompt_ms() / 1000 if is_timed else inf)
+            self._begin(case, owners, 4 * PROMPT_MS / 1000 if is_timed else inf)
         case.has_begun = True
 
     def _cause(self, case: Case, writer: Owner) -> Procedure[None]:
@@ -419,7 +410,7 @@ class Waiters:
         for case in self._cases:
             self._run(writer, self._surely(case, self._play(case, writer, owners, doomed)))
         wait(lambda: all(case.has_begun for case in self._cases), CAUSE_MS)
-        sim.run(sim.clock.now_ms + self._rng.choice((0.0, self._prompt_ms())))
+        sim.run(sim.clock.now_ms + self._rng.choice((0.0, PROMPT_MS)))
         calls = doomed.process.core.calls
         wait(lambda: all(call.op not in operations.WRITES for call in calls), CAUSE_MS)  # it must take no item
         doomed.process.kill()
@@ -433,7 +424,7 @@ class Waiters:
             limit_ms = max(case.due_ms, reachable_ms, began_ms + LOST_POLL_MS if case in self._early else -inf)
             if hidden and case.passes_on:
                 limit_ms += case.due_ms - began_ms
-            self._expect(case, limit_ms + self._prompt_ms(), changes)
+            self._expect(case, limit_ms + PROMPT_MS, changes)
         for owner in self._owners:
             owner.process.kill()
 
@@ -448,7 +439,7 @@ class Waiters:
     def _end_outage(self, links: list[tuple[str, str]], owners: Sequence[Owner]) -> float:
         """End an outage once the clients have noticed it. Return when they have asked their nodes again."""
         sim = self._sim
-        sim.run(sim.clock.now_ms + LOST_POLL_MS + self._prompt_ms())
+        sim.run(sim.clock.now_ms + LOST_POLL_MS + PROMPT_MS)
         sim.network.heal(links)
         sim.counters["outages of waiters"] += 1
         # A client that has never reached the manager knows no node, and backs off to a longer interval between HELLOs.

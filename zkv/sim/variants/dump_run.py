@@ -9,8 +9,7 @@ paused too, and an interrupted load may be repeated. The run checks the followin
 - An interrupted dump is recognised as incomplete.
 - A finished load has put all entries of its dump and nothing else, as ordinary writes in the history. These entries
   expire when the dumped ones would have, or later by at most the duration of the put.
-- After all faults are healed, a dump and a load succeed at the run's latency, however high it is, and the loaded
-  entries equal the dumped ones.
+- After all faults are healed, a dump and a load succeed, and the loaded entries equal the dumped ones.
 """
 
 from __future__ import annotations
@@ -49,21 +48,13 @@ from zkv.sim.variants.transaction_run import TransactionPart
 FAULT_PHASE_MS: Final = 3000.0
 LONG_TTLS_MS: Final = (1500, 4000, 8000, 30_000)
 """TTLs that are long enough for entries to be dumped and loaded before they expire."""
-ATTEMPTS: Final = 5
-"""After the last fault, a dump and a load must each succeed within this many attempts."""
-ATTEMPT_MS: Final = 8000.0
-"""Time limit of each attempt."""
-ATTEMPT_ROUND_TRIPS: Final = 50
-"""The time limit instead, where round trips are so long that this is more. A dump gets another one for each page."""
-SCAN_ROUND_TRIPS: Final = 4
-"""For those attempts, nodes keep an idle scan for at least this many round trips, as the real timeout does."""
-SLOW_ROUND_TRIP_MS: Final = 40.0
+COMMAND_MS: Final = 8000.0
+"""Time limit of the dump and of the load after healing."""
 COUNTERS: Final = (
     "dumps",
     "dumps killed",
     "node crashes during a dump or load",
     "dump snapshots restarted",
-    "dumps required on slow links",
     "loads",
     "loads killed",
     "loads repeated",
@@ -238,25 +229,17 @@ class DumpPart(Part):
     def _check_restore(self) -> None:
         """Dump the healed cluster, load the dump, and check that every entry is present."""
         sim = self.sim
-        vars(scan)["IDLE_MS"] = max(scan.IDLE_MS, SCAN_ROUND_TRIPS * self._round_trip_ms)
-        if not any(self._succeeds(self._dump()) for _ in range(ATTEMPTS)):
-            raise Violation(
-                "unavailable", f"dumping a healthy cluster failed {ATTEMPTS} times: {self.run.describe_cluster()}"
-            )
-        sim.counters["dumps required on slow links"] += self._round_trip_ms >= SLOW_ROUND_TRIP_MS
+        self._complete(self._dump(), "dumps")
         assert self._last_dump is not None
         dump = with_key_prefix(sim, self._last_dump, f"{LOADED}0:")
-        if not any(self._succeeds(self._load(dump)) for _ in range(ATTEMPTS)):
-            raise Violation(
-                "unavailable", f"loading into a healthy cluster failed {ATTEMPTS} times: {self.run.describe_cluster()}"
-            )
+        self._complete(self._load(dump), "loads")
         held = dict(sorted(entries_of(dump).items()))  # the order in a dump can depend on PYTHONHASHSEED
         client = ClientProcess(sim, "client-restored", subscribed=True)
         sim.processes[client.pid] = client
         began_ms = sim.clock.now_ms
         reads = [sim.history.begin(client.pid, "get", key, None, began_ms) for key in held]
         client.submit(operations.GET, list(held), None, 3900.0, (reads, None))
-        sim.run(began_ms + 4500.0)
+        self.run.wait(lambda: not (client.calls or client.core.calls), COMMAND_MS)
         for read in reads:
             value, expires_ms = held[read.key]
             if read.outcome != OK or (read.value != value and not (expires_ms and read.value is None)):
@@ -264,29 +247,11 @@ class DumpPart(Part):
                     "wrong-load", f"{read.key} should be {value!r} after a load, but is {read.value!r} ({read.outcome})"
                 )
 
-    @property
-    def _round_trip_ms(self) -> float:
-        """The longest round trip on the healed network."""
-        return 2 * self.sim.network.latency_ms[1]
-
-    def _count_pages(self) -> int:
-        """Return the number of full pages that the stored entries make. In some runs a page has only one entry."""
-        sim = self.sim
-        primaries = (sim.by_boot[shard.replicas[0]].core for shard in sim.map.shards)
-        entries = sum(len(core.state.storage.store.tables[shard]) for shard, core in enumerate(primaries))
-        return entries // scan.PAGE_KEYS
-
-    def _succeeds(self, command: SimulatedCommand) -> bool:
-        """Run the simulation for the time of one attempt, and return whether the command succeeded."""
-        sim = self.sim
-        name = "dumps" if isinstance(command, SimulatedDump) else "loads"
-        before = sim.counters[name]
-        round_trips = ATTEMPT_ROUND_TRIPS + (self._count_pages() if isinstance(command, SimulatedDump) else 0)
-        until_ms = sim.clock.now_ms + max(ATTEMPT_MS, round_trips * self._round_trip_ms)
-        while command.alive and sim.clock.now_ms < until_ms:
-            sim.run(sim.clock.now_ms + 100.0)
-        command.kill()
-        return sim.counters[name] > before
+    def _complete(self, command: SimulatedCommand, counter: str) -> None:
+        """Run the simulation until a command has ended, and raise `Violation` unless it has raised `counter`."""
+        before = self.sim.counters[counter]
+        if not self.run.wait(lambda: not command.alive, COMMAND_MS) or self.sim.counters[counter] == before:
+            raise Violation("unavailable", f"{counter} fail in a healthy cluster: {self.run.describe_cluster()}")
 
     def complete_history(self) -> None:
         sim, ledger = self.sim, self.sim.ledger

@@ -21,7 +21,6 @@ from zkv.core.node.storage.split_dict import SplitDict
 from zkv.core.quotas import EVICTIONS, NO_POLICY, Policy
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
-from zkv.sim.checks.liveness import STABLE_MS
 from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.checks.one_shard import ShardChecker
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
@@ -84,15 +83,12 @@ class QuotaPart(Part):
 
     def prepare(self) -> None:
         rng = self.rng
-        self.run.stable_ms = 100.0
-        self.run.checks_silent_failover = False  # that check involves no write
         self.run.workload.pause_ms *= 4  # this part tests quotas, so fewer other calls suffice
         if self.sim.settings.memory_limit_bytes:
             self.run.workload.counter_keys, self.run.workload.log_keys = [], []  # an eviction would restart them
         self.names = rng.sample(NAMES, rng.choice((1, 2, len(NAMES))))
         """The namespaces whose policies the operator changes."""
         if self._has_large_shards:
-            self.run.stable_ms = STABLE_MS
             self.run.faults.mean_ms *= 3  # the manager spreads shards only while nothing else moves
         self._keys: dict[str, list[str]] = {}
         """By namespace, the keys that the clients use."""

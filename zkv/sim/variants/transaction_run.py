@@ -12,8 +12,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.sim.checks.in_step import FAST_CALL_COUNTERS
 from zkv.sim.checks.one_shard import ShardChecker
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
-from zkv.sim.cluster import SimCluster
-from zkv.sim.faults.overrides import is_overloaded, whole_transactions_if_far
+from zkv.sim.faults.overrides import is_overloaded
 from zkv.sim.processes import op_counter
 from zkv.sim.run import Part
 from zkv.sim.transactions import watched_reads
@@ -29,8 +28,6 @@ FAULT_PHASE_SHARE: Final = 0.5
 """The length of the fault phase, relative to that of the run without transactions."""
 PLAIN_PAUSE_MS: Final = 250.0
 """Mean additional pause between two calls of the standard workload."""
-DEFAULT_ROUND_TRIP_MS: Final = 160.0
-"""The longest round trip for which the manual allows `round_trip_ms` to be 0, as it is in these runs."""
 NAMESPACES: Final = {"{shop}": 15, "{shop}.1": 10, "shop": 5, None: 70}
 """The namespaces of the transactions' clients, and the percentage of runs with each."""
 COUNTERS: Final = (
@@ -80,14 +77,12 @@ class ClientPart(Part, Generic[W]):
     def prepare(self) -> None:
         if self is self.run.parts_of(ClientPart)[0]:
             self._adjust_run()
-        self._latency_ms = self.sim.network.latency_ms
         self.workload = self.workload_class(self.sim, lambda: self.run.in_fault_phase, expires=self.run.expires)
         self.namespace = namespace_of_run(self.run.seed)
 
     def _adjust_run(self) -> None:
         """Leave most of the processor time to transactions, and let enough of them succeed."""
-        self.run.stable_ms, self.run.workload.extra_pause_ms = 100.0, PLAIN_PAUSE_MS
-        self.run.checks_silent_failover = False  # that check involves no transaction
+        self.run.workload.extra_pause_ms = PLAIN_PAUSE_MS
         if self.sim.settings.memory_limit_bytes and self.sim.settings.overflow != "disk":
             self.run.workload.counter_keys, self.run.workload.log_keys = [], []  # an eviction would restart them
         self.run.fault_phase_ms *= FAULT_PHASE_SHARE
@@ -112,12 +107,8 @@ class ClientPart(Part, Generic[W]):
     def start(self) -> None:
         self.workload.start()
 
-    def heal(self) -> None:
-        end_excess_latency(self.sim, self._latency_ms)
-
     def check_healed(self) -> None:
-        with whole_transactions_if_far(self._latency_ms[0]):
-            self.workload.check_healed(self.run.wait)
+        self.workload.check_healed(self.run.wait)
 
     def check(self) -> None:
         self.workload.check_history()
@@ -144,13 +135,3 @@ class WatchedPart(Part):
 def namespace_of_run(seed: int) -> str | None:
     """Return the namespace in which the transactions of a seed run."""
     return random.Random(f"{seed} namespace").choices(list(NAMESPACES), list(NAMESPACES.values()))[0]
-
-
-def end_excess_latency(sim: SimCluster, usual_ms: tuple[float, float]) -> None:
-    """End the latencies that the settings do not allow for, at which nodes abort transactions (SAFETY 47).
-
-    A rare schedule slows all links, and a direct connection may be three times as slow as its link.
-    """
-    sim.network.latency_ms = usual_ms
-    shortest_ms, longest_ms = sim.direct.latency_ms
-    sim.direct.latency_ms = shortest_ms, min(longest_ms, DEFAULT_ROUND_TRIP_MS / 2)
