@@ -6,7 +6,9 @@ import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
+from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
+from zkv.core.shardmap import shard_of
 from zkv.sim.disk import Volume
 
 KEYS = [f"key{number}" for number in range(12)]
@@ -196,3 +198,34 @@ def test_rule_70_paused_node_is_not_excused_in_favour_of_a_full_one():
     assert cluster.write(KEYS[:1]) == {None}
     assert cluster.troubles() == ["paused", "full"]
     assert cluster.get(cluster.writer, KEYS[1:]) == dict.fromkeys(KEYS[1:], "old")
+
+
+@pytest.mark.parametrize("read", [operations.GET, operations.EXISTS, operations.TTL])
+def test_reads_beside_a_refused_write_get_their_own_results(read):
+    cluster = Cluster(1)
+    expected = cluster.ask(cluster.writer, read, [KEYS[2]]).columns()[1][0]
+    cluster.fill("server1")
+    cluster.write(KEYS[:1])
+    call = cluster.ask(cluster.writer, bytes((read, operations.PUT, read)), [KEYS[2]] * 3, [None, "new", None])
+    _, values, statuses, _ = call.columns()
+    assert (call.failures, list(statuses), values[::2]) == ({}, [wire.OK, wire.NO_ROOM, wire.OK], [expected] * 2)
+
+
+def test_rule_70_waiting_watch_does_not_pass_an_unlogged_write():
+    cluster, shards = Cluster(1), [shard_of(KEYS[0], 4)]
+    watcher = cluster.client("watcher")
+
+    def watch(token):
+        call = Call(
+            operations.WATCH, ["other"], None, watcher.now_ms(), watcher.now_ms() + 3000, 0, [token], shards=shards
+        )
+        watcher.core.submit(call)
+        watcher.wake_in(0.0)
+        cluster.advance(50)
+        return call
+
+    [token] = watch(wire.NOW).columns()[0]
+    waiting = watch(token)
+    cluster.fill("server1")
+    cluster.write(KEYS[:1])
+    assert (waiting.failures, list(waiting.columns()[0])) == ({}, [token])

@@ -281,7 +281,9 @@ class Admission:
                 status = wire.MAYBE
             elif session is not None and admission == wire.OK:
                 session.record(request.batch).attempt = reply.attempt
-        self.refuse(reply, status)
+        # A client would take the details of NO_ROOM for the value of a read. It must repeat the reads alone.
+        positions = range(len(reply.shards)) if status == wire.NO_ROOM else ()
+        self.refuse(reply, status, busy=[at for at in positions if request.op_at(at) not in operations.WRITES])
 
     def _refuse_undurable(self, request: ClientRequest, reply: PendingReply) -> None:
         """Refuse a write that cannot be made durable. If an earlier attempt was executed, the outcome is unknown."""
@@ -305,10 +307,12 @@ class Admission:
         entries, members = state.map.shards, state.map.members
         return any(members[boot].disk for shard in set(reply.shards) for boot in entries[shard].replicas[1:])
 
-    def refuse(self, reply: PendingReply, status: int) -> None:
-        """Refuse all operations of a request with one status."""
+    def refuse(self, reply: PendingReply, status: int, busy: Sequence[int] = ()) -> None:
+        """Refuse all operations of a request with one status, except those at the positions that are `busy`."""
         count, reply.is_undecided = len(reply.shards), False
         reply.versions, reply.statuses = [0] * count, bytearray((status,)) * count
+        for position in busy:
+            reply.set_status(position, wire.BUSY)
         self.state.outbox.send_reply(reply)
 
 

@@ -193,6 +193,10 @@ class Dispatcher:
 
         self.subscriptions.end_all(is_ended)
         self.steps.item_waits.end_polls(is_ended)
+        self.end_watches(is_ended)
+
+    def end_watches(self, is_ended: Callable[[Address], bool]) -> None:
+        """Refuse the waiting watches on these routes, so that their clients repeat them with their own tokens."""
         for reply in self._watches.take_polls(is_ended):
             reply.values = None
             self.admission.refuse(reply, wire.NOT_READY)
