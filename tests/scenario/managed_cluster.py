@@ -9,22 +9,18 @@ from typing import Any
 
 from zkv.core import operations
 from zkv.core.client.calls import Call
-from zkv.core.client.client import ClientCore
-from zkv.core.manager.effects import Persist, StoredState, apply_persist
+from zkv.core.manager.effects import StoredState
 from zkv.core.node.invariants import check_node
-from zkv.core.node.node import Node
 from zkv.core.settings import ClusterSettings
-from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
+from zkv.sim.unchecked import UncheckedCluster
 
 
-class ManagedCluster(SimCluster):
+class ManagedCluster(UncheckedCluster):
     """A simulated cluster whose manager may be restarted from an older state.
 
     The simulator's global checks forbid that, so they are disabled. Only the invariants of each node are checked.
     """
-
-    node_class, client_class = Node, ClientCore
 
     def __init__(self, seed: int = 1, **settings: Any) -> None:
         self.looks_at_nodes = True
@@ -32,19 +28,11 @@ class ManagedCluster(SimCluster):
         chosen: dict[str, Any] = {"nodes": 3, "replicas": 2, "shards": 4, "scatter_width": 2} | settings
         super().__init__(seed, ClusterSettings(**chosen), drift=0.0)
 
-    def persist(self, effect: Persist) -> None:
-        self.manager_state = apply_persist(self.manager_state, effect)
-        self.state_history.append(self.manager_state)
-        self.map = self.manager_state.map
-
     @property
     def durable(self) -> StoredState:
         """The state that the manager has persisted."""
         assert self.manager_state is not None
         return self.manager_state
-
-    def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
-        """Skip the simulator's checks of frames."""
 
     def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None:
         """Run the call's callback, if any. Checking the result is left to the test."""

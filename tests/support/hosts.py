@@ -12,6 +12,10 @@ from zkv.sim.run import SimRun
 ONE_NODE = ClusterSettings(nodes=1, replicas=1, shards=2)
 
 
+class CorrectClocks(SimCluster):
+    has_wrong_clocks = False
+
+
 def on_host(part_class, settings=ONE_NODE, **attributes):
     """Decorate a test whose first argument is a part with these attributes, on a healthy cluster."""
 
@@ -21,7 +25,7 @@ def on_host(part_class, settings=ONE_NODE, **attributes):
             run = SimRun(1, {"hosts": part_class})
             part = run.parts["hosts"]
             run.in_fault_phase = False
-            run.sim = part.sim = SimCluster(1, settings)
+            run.sim = part.sim = CorrectClocks(1, settings)
             part.prepare()
             vars(part).update(attributes)
             with part.overrides():

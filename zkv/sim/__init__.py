@@ -9,6 +9,7 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `run`: one simulation run, with its workload, fault phase and final checks, and the interface of its parts.
 - `workload`: the keys and the mix of calls of a run.
 - `cluster`: the simulated cluster, which connects the processes, the network and the checks.
+- `unchecked`: that cluster without the checks.
 - `processes`: nodes, managers and clients, each with an inbox and a drifting clock.
 - `disk`, `wal_driver`: the WAL of a node, its file system, and the code that appends, compacts and repairs it.
 - `network`: virtual time, and a network that loses, delays and duplicates frames.

@@ -46,6 +46,8 @@ EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""
 PROBE_MS: Final = (0.5, 5.0)
 """Range of the time that a port probe takes, and that a client needs to notice a broken connection."""
+LOCK_DRIFT: Final = 0.01
+"""The drift of correct clocks, which is the most that locks allow for."""
 RIVAL_PID: Final = "rival"
 """The name of the *rival*: a second manager that runs on a copy of the state."""
 OUTBOX_FRAMES: Final = 256
@@ -67,6 +69,8 @@ class SimCluster:
     client_class: type[ClientCore] = CheckedClient
     has_drives = False
     """Whether nodes have disks, from which they recover their data after a restart."""
+    has_wrong_clocks = True
+    """Whether wall clocks jump by hours, and the other clocks drift as far apart as `drift_margin` allows."""
 
     def __init__(
         self, seed: int, settings: ClusterSettings, *, drift: float | None = None, forwarded: bool = False
@@ -76,9 +80,10 @@ class SimCluster:
         """Whether nodes are behind a port forwarder, which may refuse connections although the node is alive."""
         self.rng = random.Random(seed)
         self.settings = settings
-        margin = settings.drift_margin if drift is None else drift
+        if drift is None:
+            drift = settings.drift_margin if self.has_wrong_clocks else LOCK_DRIFT
         # The margin bounds the ratio of the fastest clock rate to the slowest (SAFETY 29).
-        self.clock_rates = (1.0, 1.0 + margin)
+        self.clock_rates = (1.0, 1.0 + drift)
         self.cluster = self.rng.randrange(2**32, 2**63)
         self.clock = VirtualClock()
         self.network = Network(self.clock, self.rng, self._deliver)
@@ -141,6 +146,8 @@ class SimCluster:
         """How often the map has changed."""
         self.map = ShardMap.empty()
         """The newest durable map. `manager_state` may have been replaced by an older copy."""
+        self._unseen_resets: set[tuple[int, int]] = set()
+        """(shard, first epoch) of the resets that no node has installed. A restored manager may still forget them."""
         self._removed: set[tuple[str, int]] = set()
         """(key, version) of the expiries and evictions that are in the history."""
         self.manager = self.start_manager()
@@ -328,6 +335,7 @@ class SimCluster:
 
     def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Check a frame that a node sends, before it is delivered."""
+        self._record_resets(process.core.map)
         self.step_checker.check_frame(process, address, frame)
 
     def from_client(self, process: ClientProcess, address: int | bytes, frame: bytes) -> None:
@@ -456,6 +464,7 @@ class SimCluster:
         else:
             process.step()
         if isinstance(process, NodeProcess):
+            self._record_resets(process.core.map)
             applied_now = self._record_applied(process)
             check_node(process.core)
             self.step_checker.check_node(process, applied_now)
@@ -523,7 +532,7 @@ class SimCluster:
                 raise Violation("invalid-map", f"shard {shard} changed without a higher epoch, from {was} to {now}")
             if now.created_epoch > was.created_epoch:
                 self._shard_was_reset(shard, was, now)
-            elif now.replicas != was.replicas:
+            elif now.replicas != was.replicas and (shard, now.created_epoch) not in self._unseen_resets:
                 self.commit_checker.check_new_replicas(shard, set(now.replicas).difference(was.replicas))
         self.changes += new.version > old.version
         self.map = new
@@ -533,13 +542,20 @@ class SimCluster:
         alive = [self.by_boot[boot].pid for boot in was.replicas if self.by_boot[boot].alive]
         if alive:
             raise Violation("false-death", f"shard {shard} was reset although it has live replicas: {', '.join(alive)}")
-        base = now.created_epoch << wire.COUNTER_BITS
-        self.commit_checker.reset(shard, base)
-        if self.ledger is not None:
-            self.ledger.reset(shard, base, self.clock.now_ms)
-        for key in list(self.history.operations):
-            if shard_of(key, self.settings.shards) == shard:
-                self.history.reset(key, base, self.clock.now_ms)
+        self._unseen_resets.add((shard, now.created_epoch))
+
+    def _record_resets(self, installed: ShardMap) -> None:
+        """Void the earlier writes of the shards whose reset a node is the first to install (SAFETY 33)."""
+        for shard, epoch in sorted(self._unseen_resets) if installed.shards else ():
+            if installed.shards[shard].created_epoch >= epoch:
+                self._unseen_resets.remove((shard, epoch))
+                base = epoch << wire.COUNTER_BITS
+                self.commit_checker.reset(shard, base)
+                if self.ledger is not None:
+                    self.ledger.reset(shard, base, self.clock.now_ms)
+                for key in list(self.history.operations):
+                    if shard_of(key, self.settings.shards) == shard:
+                        self.history.reset(key, base, self.clock.now_ms)
 
     def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None:
         """Check a finished call, record it in the history, and run its callback.

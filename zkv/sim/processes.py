@@ -40,7 +40,7 @@ MANAGER_PID: Final = "manager"
 WALL_MS: Final = 1_797_500_000_000
 """The wall clock at the start of a run, in milliseconds since 1970."""
 LONG_TTL_MS: Final = 4 * 10**9
-"""A TTL that outlasts a run. After a full stop, cluster time follows the wall clock, which may be days ahead."""
+"""A TTL that outlasts a run. After a full stop, cluster time may follow a wall clock that is days ahead."""
 MAX_EPOCHS: Final = 1000
 """An upper bound of the number of epochs in a run."""
 STEP_DELAY_MS: Final = (0.01, 0.4)
@@ -316,6 +316,8 @@ class ManagerEnvironment(Environment, Protocol):
     manager: ManagerProcess
     nodes: dict[str, NodeProcess]
     misled: str
+    has_drives: bool
+    has_wrong_clocks: bool
 
     def persist(self, effect: Persist) -> None: ...
     def broadcast(self, frame: bytes) -> None: ...
@@ -336,9 +338,10 @@ class ManagerProcess(SimulatedProcess):
             sim.settings, boot, "heartbeats", f"maps#{boot}", stored, sim.cluster, self.now_ms(), founding=not sim.nodes
         )
         self.apply_reconfig_rates()
-        self.wall_ms = int(sim.clock.now_ms) + WALL_MS + sim.rng.choice((0, 0, -(10**7), 10**7))
+        self.wall_ms = int(sim.clock.now_ms) + WALL_MS + sim.rng.choice((0, 0, -(10**7), 10**7)) * sim.has_wrong_clocks
         """The wall clock at the start. It may have jumped, which must not affect expiries."""
-        if stored is None or stored.map.version < sim.map.version:
+        is_stale = stored is None or stored.map.version < sim.map.version
+        if is_stale and (sim.has_wrong_clocks or not sim.has_drives):  # disks remember their epochs
             # New clusters and shards get higher versions than earlier ones, unless the clock was set back or epochs
             # change more than once a minute (`zkv.core.epochs`). They do here, so set the clock forward.
             newest = max((shard.epoch for shard in sim.map.shards), default=0) + MAX_EPOCHS

@@ -41,6 +41,7 @@ from zkv.sim.workload import READS, WRITES, SimulatedWorkload
 
 FORM_MS: Final = 3000.0
 """Time limit for the manager to create the first shard map."""
+WRONG_CLOCKS_SHARE: Final = 0.4
 CALM_LATENCY_MS: Final = (0.2, 0.5)
 """The latency of all links after healing."""
 SINGLE_PAUSE_MS: Final = 15.0
@@ -218,7 +219,8 @@ class SimRun:
             settings = part.settings(settings)
             if part.cluster_class not in (*bases, SimCluster):
                 bases.append(part.cluster_class)
-        cluster_class: type[SimCluster] = type("ComposedCluster", (*bases, SimCluster), {})
+        clocks = {"has_wrong_clocks": random.Random(f"{self.seed} clocks").random() < WRONG_CLOCKS_SHARE}
+        cluster_class: type[SimCluster] = type("ComposedCluster", (*bases, SimCluster), clocks)
         return cluster_class(self.seed, settings, forwarded=self.seed % 6 == 0)
 
     def _overload(self) -> None:
@@ -287,11 +289,8 @@ class SimRun:
         self._check_calls_finished()
         for part in self.parts.values():
             part.check_recovery()
-        liveness = Liveness(self)
-        liveness.check([part.check_healed for part in self.parts.values()])
-        for part in self.parts.values():
-            part.check_settled()
-        liveness.check_silent_failover()
+        if not sim.counters["diverged maps"]:  # otherwise the operator has stopped the cluster
+            self._check_liveness()
         self._check()
         reader = sim.processes.get("reader")
         if sim.seed % SEED_INTERVAL == SEED_INTERVAL - 1 and isinstance(reader, ClientProcess):
@@ -499,6 +498,13 @@ class SimRun:
         self.wait(lambda: not self._busy_clients(), RECOVERY_MS + max([0.0, *left_ms]))
         # Earlier pauses and partitions are over by now. Also heal those that started after the first `heal`.
         sim.network.heal()
+
+    def _check_liveness(self) -> None:
+        liveness = Liveness(self)
+        liveness.check([part.check_healed for part in self.parts.values()])
+        for part in self.parts.values():
+            part.check_settled()
+        liveness.check_silent_failover()
 
     def wait(self, is_over: Callable[[], bool], most_ms: float) -> bool:
         """Run the simulation until `is_over()`, for at most `most_ms`. Return whether it became true."""

@@ -7,12 +7,14 @@ comparison detects.
 
 from __future__ import annotations
 
+from collections import Counter
 from math import inf
 from typing import Final, Protocol
 
 from zkv.checkers.linearizability import CLOCK_SKEW_MS
 from zkv.checkers.violations import Violation
 from zkv.core.client.links import CLOCK_DRIFT
+from zkv.core.clock_accuracy import FAST_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Ack, Filled, ReadReturn, WritesPart, read
@@ -29,6 +31,7 @@ from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess, Simula
 GRANT_KINDS: Final = frozenset((wire.GRANT, wire.READ_GRANT))
 MAX_BEHIND_MS: Final = 500.0
 """How far a process may be behind when it first has cluster time, besides `round_trip_ms` and drift (SAFETY 28)."""
+INACCURATE_STARTS: Final = "nodes that started more than 0.1 s behind"
 MAX_AHEAD_MS: Final = 10
 """How far a new manager may be ahead of its members, besides the drift since it has first heard from one."""
 
@@ -38,6 +41,7 @@ class CheckedCluster(Protocol):
 
     settings: ClusterSettings
     clock: VirtualClock
+    counters: Counter[str]
     map: ShardMap
     processes: dict[str, SimulatedProcess]
     nodes: dict[str, NodeProcess]
@@ -132,6 +136,7 @@ class StepChecker:
         for manager in self._sim.processes.values():
             if isinstance(manager, ManagerProcess) and manager.core.boot == process.core.manager_link.manager_boot:
                 true_ms = manager.core.clock.at(manager.now_ms())
+                self._sim.counters[INACCURATE_STARTS] += true_ms - cluster_ms > FAST_MS
                 if true_ms and abs(true_ms - cluster_ms) > most_ms:
                     raise Violation("clock-skew", f"{process.pid} starts {true_ms - cluster_ms} ms behind its manager")
 

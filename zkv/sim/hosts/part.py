@@ -148,8 +148,8 @@ class HostPart(Part):
 
     @property
     def has_steady_time(self) -> bool:
-        """Whether cluster time has never followed the wall clocks, which differ by hours in the simulator."""
-        return not self.sim.counters["crashes of all nodes"]
+        """Whether cluster time has never followed a wall clock that is wrong by hours."""
+        return not (self.sim.has_wrong_clocks and self.sim.counters["crashes of all nodes"])
 
     def unique(self) -> str:
         """Return a new word. All words have the same length."""

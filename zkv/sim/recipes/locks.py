@@ -10,6 +10,7 @@ from functools import partial
 from zkv import AsyncLock
 from zkv.errors import LockLost, TimedOut
 from zkv.runtime.clock import now_s
+from zkv.sim.checks.after_step import INACCURATE_STARTS
 from zkv.sim.hosts.host import Host, current_host
 from zkv.sim.hosts.part import FAILURES, MAX_TIMEOUT_S, Disturbed, expect
 from zkv.sim.recipes.programs import Programs
@@ -26,13 +27,18 @@ class Locks:
         self._idle: dict[Host, list[AsyncLock]] = defaultdict(list)
         """Lock objects to be used again, with what they remember of their failed attempts."""
 
+    @property
+    def _has_accurate_clocks(self) -> bool:
+        """Whether the "Assumptions about clocks" of docs/reference/structures.md hold. Tokens do not need them."""
+        return not (self._part.sim.has_wrong_clocks or self._counters[INACCURATE_STARTS])
+
     def _require(self, condition: object, problem: str) -> None:
         self._part.require(condition, "wrong-lock", problem)
 
     def _check_exclusion(self) -> None:
         for lock, host in self._holders.items():
             newest = max(self._tokens[lock.name])
-            if lock.token != newest and self._part.has_steady_time:
+            if lock.token != newest and self._has_accurate_clocks:
                 is_held = host.evaluate(partial(getattr, lock, "held"))
                 self._require(not is_held, f"{host.pid} holds the token {lock.token}, but {newest} exists")
 
@@ -86,7 +92,7 @@ class Locks:
             await self._release(lock)
         except LockLost:
             self._counters["locks lost"] += 1
-            self._require(now_s() >= valid_until_s or not part.has_steady_time, f"{lock} was lost within its ttl_s")
+            self._require(now_s() >= valid_until_s or not self._has_accurate_clocks, f"{lock} was lost early")
             self._require(lock.token is None, f"{lock} has a token after its loss")
         finally:
             if lock.token is None and rng.random() < 0.7:

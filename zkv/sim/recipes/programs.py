@@ -27,7 +27,7 @@ class Programs(HostPart):
 
     def new_host(self) -> Host:
         host = super().new_host()
-        host.rate = self.sim.clock_rates[1]  # locks assume that no clock is faster than that of their holder
+        host.rate = self.sim.clock_rates[0]  # locks assume one rate for all clients, and the slowest is the hardest
         self._clients[host] = self.new_client()
         return host
 

@@ -10,8 +10,7 @@ restored manager runs alone for long enough to start a timeline of its own befor
 In half of the runs, another program also fills and frees the disks (`zkv.sim.faults.full_disks`). Once they are free,
 every node must log again without help, and every shard must accept writes.
 
-No key expires in these runs. After a full stop, cluster time advances by the wall clock, and the simulated wall
-clocks differ far more than real ones do.
+After a full stop, cluster time advances by the wall clock. Keys therefore expire only in the runs with correct clocks.
 """
 
 from __future__ import annotations
@@ -30,6 +29,7 @@ from zkv.core.manager.effects import Persist
 from zkv.core.manager.membership import disk_reports
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.settings import ClusterSettings
+from zkv.sim.checks.diverged_sides import check_both_sides
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.backups import Backups
@@ -37,6 +37,7 @@ from zkv.sim.faults.full_disks import FullDisks
 from zkv.sim.processes import WALL_MS, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 from zkv.sim.run import Part, mixes_freely
 from zkv.sim.variants.disaster_run import DisasterRun
+from zkv.sim.variants.operated_cluster import STATE_LOSSES
 from zkv.sim.wal_driver import MAX_LOST_APPENDS
 from zkv.sim.workload import APPEND, EXPIRE
 
@@ -67,6 +68,7 @@ COUNTERS: Final = (
     "crashes of all nodes",
     "nodes restarted with data",
     "power failures",
+    "entries expired",
     "nodes started from a copied disk",
     "nodes restored from a backup",
     "managers restored from an abandoned timeline",
@@ -163,7 +165,8 @@ class DiskPart(Part):
         self.run.workload.counter_keys = []
         self.run.workload.log_keys = [f"{LOG}{number}" for number in range(2)]
         self.run.workload.kinds += [APPEND] * 2
-        self.run.expires, self.run.kinds[EXPIRE] = False, self.run.read
+        if self.sim.has_wrong_clocks:
+            self.run.expires, self.run.kinds[EXPIRE] = False, self.run.read
         self.run.declarable_boots = self.backups.erased  # the restart of any other node proves its death
         if self.sim.settings.overflow == "disk":
             self.run.workload.padding = PADDING  # smaller values are not spilled
@@ -294,13 +297,14 @@ class DiskPart(Part):
             self._start(name)
 
     def check_recovery(self) -> None:
-        if not self.run.wait(lambda: not self._lost_shards(), REJOIN_MS):
-            raise Violation(
-                "unavailable",
-                f"all nodes restarted with their data, but shards {self._lost_shards()} are lost: "
-                f"{self.run.describe_cluster()}",
-            )
         sim = self.sim
+        if not self.run.wait(self._have_rejoined, REJOIN_MS):
+            # Managers that were restored from different states may each have led some nodes (SAFETY 30).
+            named = sim.manager.core.status().get("diverged")
+            if named and sum(sim.counters[loss] for loss in STATE_LOSSES) > 1:
+                check_both_sides(sim, named)
+                return
+            raise Violation("unavailable", f"nodes with their data do not rejoin: {self.run.describe_cluster()}")
         if not self.run.wait(lambda: not self._troubles(), REJOIN_MS):
             raise Violation("no-convergence", f"nodes do not log although their disks are free: {self._troubles()}")
         # The earlier boot of a restored node is not proven dead, so the manager awaits it for a while (SAFETY 28).
@@ -317,8 +321,9 @@ class DiskPart(Part):
         nodes = (node for node in self.sim.nodes.values() if node.alive)
         return {node.pid: trouble for node in nodes if (trouble := node.core.state.wal.disk.trouble)}
 
-    def _lost_shards(self) -> list[int]:
-        """Return the shards that have no live replica."""
-        sim = self.sim
-        alive = {boot for boot, process in sim.by_boot.items() if process.alive}
-        return [number for number, shard in enumerate(sim.map.shards) if alive.isdisjoint(shard.replicas)]
+    def _have_rejoined(self) -> bool:
+        """Return whether every shard has a live replica, and every live node has the newest map."""
+        newest = self.sim.map
+        versions = {boot: node.core.map.version for boot, node in self.sim.by_boot.items() if node.alive}
+        is_lost = any(versions.keys().isdisjoint(shard.replicas) for shard in newest.shards)
+        return not is_lost and set(versions.values()) == {newest.version}

@@ -1,0 +1,116 @@
+"""The checks accept rare histories that the manual permits, and still reject the faults that resemble them."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from tests.support.hosts import on_host
+from zkv.checkers.violations import Violation
+from zkv.core import operations
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import shard_of
+from zkv.errors import TimedOut
+from zkv.sim.cluster import LOCK_DRIFT, SimCluster
+from zkv.sim.composition import compose
+from zkv.sim.disk import SimDisk
+from zkv.sim.processes import MANAGER_PID, ClientProcess
+from zkv.sim.recipes.part import RecipePart
+from zkv.sim.variants.disk_run import DiskCluster
+
+
+def until(sim, condition):
+    limit_ms = sim.clock.now_ms + 30_000
+    while not condition():
+        assert sim.clock.next(limit_ms)
+
+
+def call(sim, op, value=None):
+    """Read or write one key with a new client, record that in the history, and return the value."""
+    client = ClientProcess(sim, f"client{len(sim.processes)}", subscribed=True)
+    sim.processes[client.pid] = client
+    operation = sim.history.begin(client.pid, operations.TABLE[op].effect, "key", value, sim.clock.now_ms)
+    client.submit(op, ["key"], value and [value], 10_000.0, ([operation], client.kill))
+    until(sim, lambda: not client.alive)
+    assert operation.outcome == "ok"
+    return operation.value
+
+
+@pytest.mark.parametrize(("is_forgotten", "value"), [(True, "old"), (False, None)])
+def test_reset_empties_a_shard_only_if_a_node_hears_of_it(is_forgotten, value):
+    sim = SimCluster(1, ClusterSettings(nodes=3, replicas=2, shards=1, on_loss="reset", loss_grace_s=0.0))
+    call(sim, operations.PUT, "old")
+    before, (primary, backup) = sim.manager_state, (sim.by_boot[boot] for boot in sim.map.shards[0].replicas)
+    for node in sim.nodes.values():
+        sim.network.partition((MANAGER_PID, node.pid), hold=False)
+    sim.manager.core.backup_to_drop = backup.boot
+    until(sim, lambda: len(sim.map.shards[0].replicas) == 1)
+    sim.crash_node(primary.name)
+    until(sim, lambda: sim.counters["shards reset"])
+    sim.crash_manager()
+    sim.restart_manager_on(before if is_forgotten else sim.manager_state)
+    sim.network.heal()
+    assert call(sim, operations.GET) == value
+    sim.history.check()
+
+
+@pytest.fixture
+def diverged():
+    """Return the part of a run whose node has installed the map of one restored manager, and now meets another."""
+    run = compose(1, ["disks"])
+    part = run.parts["disks"]
+    run.sim = part.sim = sim = DiskCluster(1, ClusterSettings(nodes=2, replicas=1, shards=2))
+    call(sim, operations.PUT, "old")
+    base, name = sim.manager_state, sim.by_boot[sim.map.shards[shard_of("key", 2)].primary].name
+    sim.crash_manager()
+    sim.on_new_timeline, unpublished = sim.crash_manager, []
+    for _ in range(2):
+        for restarted in sim.nodes:
+            sim.crash_node(restarted)
+            sim.start_node(restarted)
+        sim.restart_manager_on(base)
+        until(sim, lambda: not sim.manager.alive)
+        unpublished.append(sim.manager_state)
+    for node in sim.nodes.values():
+        if node.name != name:
+            sim.network.partition((MANAGER_PID, node.pid), hold=False)
+    sim.restart_manager_on(unpublished[0])
+    until(sim, lambda: sim.nodes[name].core.map.version == unpublished[0].map.version)
+    sim.crash_manager()
+    sim.network.heal()
+    sim.on_new_timeline = None
+    sim.restart_manager_on(unpublished[1])
+    return part
+
+
+def test_operator_recovers_the_data_of_diverged_maps(diverged):
+    diverged.check_recovery()
+    assert diverged.sim.counters["diverged maps"]
+
+
+def test_diverged_maps_are_a_violation_if_neither_side_has_the_data(diverged):
+    diverged.sim.drives = {name: SimDisk() for name in diverged.sim.nodes}
+    with pytest.raises(Violation, match="neither side"):
+        diverged.check_recovery()
+
+
+def test_diverged_maps_are_a_violation_without_restores(diverged):
+    diverged.sim.counters.clear()
+    with pytest.raises(Violation, match="do not rejoin"):
+        diverged.check_recovery()
+
+
+@pytest.mark.parametrize(("drift", "is_early"), [(LOCK_DRIFT, False), (0.1, True)])
+@on_host(RecipePart)
+async def test_lock_ends_early_only_if_cluster_time_drifts_more_than_the_manual_allows(part, drift, is_early):
+    for process in (part.sim.manager, *part.sim.nodes.values()):
+        process.offset_ms, process.born_ms, process.rate = process.now_ms(), part.now_ms, 1 + drift
+    first = part.kv.lock("report", 20)
+    first_token, second_token = await first.acquire(), None
+    await asyncio.sleep(17)
+    while second_token is None:
+        await asyncio.sleep(0.02)
+        with suppress(TimedOut):
+            second_token = await part.kv.lock("report").acquire(0)
+    assert first.held == is_early
+    assert second_token > first_token
