@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import select
 import subprocess
@@ -70,10 +71,18 @@ def with_growing_timeout(attempt: Callable[[float], Any], what: str) -> Any:
     raise AssertionError(f"never happened: {what}")
 
 
+def pidfd_open(pid: int) -> int:
+    """Do what `os.pidfd_open` does, which is missing from Pythons that are built for old systems, such as conda's."""
+    number_of_call = 434
+    if (pidfd := ctypes.CDLL(None, use_errno=True).syscall(number_of_call, pid, 0)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return pidfd
+
+
 def gone(pid: int, timeout_s: float = WAIT_S) -> bool:
     """Wait for any process, child or not, to exit, and return whether it did in time. A zombie has exited."""
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = pidfd_open(pid)
     except ProcessLookupError:
         return True
     try:

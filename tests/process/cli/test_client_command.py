@@ -31,10 +31,7 @@ from tests.process.support import (
 from tests.support.wording import check_wording
 from zkv import Client, LocalCluster
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="needs Linux's pidfd and /proc"),
-]
+pytestmark = [pytest.mark.process, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's pidfd and /proc")]
 
 LOCK_KEY = "zkv:lock:job"
 

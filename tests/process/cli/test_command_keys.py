@@ -1,7 +1,6 @@
 """The commands against a cluster: unusual keys and values, names of the cluster, and namespaces."""
 
 import json
-import os
 import subprocess
 import sys
 
@@ -13,10 +12,7 @@ from zkv import Client
 from zkv.cli.common.options import describe_key_count
 
 # ruff: noqa: F811
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="needs Linux's pidfd and /proc"),
-]
+pytestmark = [pytest.mark.process, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's pidfd and /proc")]
 
 ODD_KEYS = [f"tmp:x{separator}account" for separator in ("\n", "\r", "\x85", "\u2028", " ", "\0", "\\n", "'")]
 

@@ -35,10 +35,7 @@ from zkv.errors import LaunchError, ShardUnavailable, UsageError
 from zkv.launcher.spec import Autoscale
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="needs Linux's pidfd and /proc"),
-]
+pytestmark = [pytest.mark.process, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's pidfd and /proc")]
 
 Make = Callable[..., LocalCluster]
 KEYS: dict[str | bytes, Any] = {f"key{number}": f"value{number}" for number in range(300)}

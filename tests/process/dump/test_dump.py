@@ -10,6 +10,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 import termios
 import threading
 from collections.abc import Callable, Iterator
@@ -46,7 +47,7 @@ from zkv.values import TYPED
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="looks for processes as Linux shows them"),
+    pytest.mark.skipif(sys.platform != "linux", reason="looks for processes as Linux shows them"),
 ]
 
 SHARDS = 4

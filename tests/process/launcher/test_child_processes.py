@@ -19,7 +19,7 @@ from zkv.runtime.system import signal_process, start_time_of
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="looks for processes as Linux shows them"),
+    pytest.mark.skipif(sys.platform != "linux", reason="looks for processes as Linux shows them"),
 ]
 
 SLEEP = "import time; time.sleep(1000)"
@@ -52,7 +52,7 @@ def test_child_exit_is_detected_with_and_without_pidfd(
 ) -> None:
     """Without pidfds, SIGCHLD reports the exit."""
     if not pidfd:
-        monkeypatch.delattr(os, "pidfd_open")
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
     child = run_until_exit(loop, "import sys; sys.exit(7)", tmp_path / "log", pidfd=pidfd)
     assert (child.up, child.exit_status) == (False, 7)
     assert "7" in child.describe_exit()

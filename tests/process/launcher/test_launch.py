@@ -39,7 +39,7 @@ from zkv.runtime.system import start_time_of
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="looks for processes as Linux shows them"),
+    pytest.mark.skipif(sys.platform != "linux", reason="looks for processes as Linux shows them"),
 ]
 
 ANY_CLUSTER = ("--shards", "64", "--port", "0", *as_flags(NO_FAILOVER))

@@ -21,7 +21,7 @@ from zkv.errors import LaunchError, NotRunning, SettingError
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="looks for processes as Linux shows them"),
+    pytest.mark.skipif(sys.platform != "linux", reason="looks for processes as Linux shows them"),
 ]
 
 Make = Callable[..., LocalCluster]

@@ -15,7 +15,7 @@ from tests.process.support import environment
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="looks for processes as Linux shows them"),
+    pytest.mark.skipif(sys.platform != "linux", reason="looks for processes as Linux shows them"),
 ]
 
 HELPERS = """
