@@ -7,18 +7,21 @@ import pytest
 from tests.sim.test_transactions import put_all
 from zkv.checkers.violations import Violation
 from zkv.core import operations
+from zkv.core.keys import internal_key
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.memory.quota import Quota
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import packed
+from zkv.core.protocol.steps import Op, TransactionStep
 from zkv.core.quotas import NO_POLICY, Policy
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.quotas.cluster import REFUSED, QuotaCluster
+from zkv.sim.quotas.excess_trial import MOVES, ExcessTrial
 from zkv.sim.quotas.keeping_trial import KeepingTrial
-from zkv.sim.quotas.move_trial import MOVES, MoveTrial
-from zkv.sim.quotas.step_checks import EVICTED, INTEGER_SPARE_BYTES, SUMS_CHECKED
+from zkv.sim.quotas.step_checks import EVICTED, INTEGER_SPARE_BYTES
 from zkv.sim.quotas.trial import QuotaTrial
 from zkv.sim.transactions.namespace import clients_in
 from zkv.sim.variants.disk_run import DiskCluster
@@ -48,10 +51,13 @@ class Cluster(QuotaCluster, DiskCluster):
         self.set_policy(name, policy)
         self.until(lambda: not self.unconfirmed)
 
+    def keys(self, name, total, shard=None):
+        keys = (f"{prefix_of(name)}key{number}" for number in count())
+        return list(islice((key for key in keys if shard in (None, shard_of(key, self.settings.shards))), total))
+
     def put(self, name, total, shard=None):
         """Put new keys of about 500 bytes in one call, and return the call when it has ended."""
-        keys = (f"{prefix_of(name)}key{number}" for number in count())
-        keys = list(islice((key for key in keys if shard in (None, shard_of(key, 2))), total))
+        keys = self.keys(name, total, shard)
         call = self.client.submit(operations.PUT, keys, [b"x" * 300] * total, 1000.0, ([], None))
         self.until(lambda: call.done)
         return call
@@ -68,9 +74,6 @@ class Cluster(QuotaCluster, DiskCluster):
         keys = [f"{prefix_of(name)}{number:03}" for number in range(50)]
         self.write(operations.PUT, keys, value)  # within one request, integers count at their greatest length
         return self.write(operations.PUT, keys, value)
-
-    def sizes(self, name):
-        return QuotaTrial(self, self.wait, name).sizes()
 
 
 @pytest.mark.parametrize(
@@ -94,12 +97,25 @@ def test_rule_60_only_accepted_writes_evict(name, eviction):
 
 
 @pytest.mark.parametrize("name", ["shop", "{shop}"])
-def test_rule_60_moves_exceed_a_quota_by_at_most_a_quarter(name):
+def test_rule_60_only_moves_exceed_a_quota_and_by_at_most_a_quarter(name):
     sim = Cluster()
-    trial = MoveTrial(sim, sim.wait, name)
-    trial.check_moves()
+    trial = ExcessTrial(sim, sim.wait, name)
+    trial.check_excess()
     assert sim.counters[MOVES] > 1
     assert trial.sizes().keys() <= sim.history.operations.keys(), "a dump would read keys that nobody has written"
+
+
+def test_rule_60_write_gets_the_room_of_a_delete_that_the_manager_has_not_announced():
+    sim, value = Cluster(replicas=1), bytes(QUOTA * 2 // 3)
+    sim.change("shop", Policy(QUOTA, "none"))
+    old, new = sim.keys("shop", 1, shard=0), sim.keys("shop", 1, shard=1)
+    assert sim.write(operations.PUT, old, value) == old
+    sim.wait(bool, 1500.0)
+    until_ms = sim.clock.now_ms + 100.0
+    sim.interceptor = lambda kind, *_: kind == wire.ALLOWANCES and sim.clock.now_ms < until_ms
+    delete = sim.client.submit(operations.DELETE, old, None, 1000.0, ([], None))
+    sim.until(lambda: delete.done)
+    assert sim.write(operations.PUT, new, value) == new
 
 
 def test_rule_60_value_counts_alike_in_memory_and_on_disk():
@@ -158,7 +174,6 @@ def test_rule_60_room_goes_to_another_primary_only_once_the_first_has_given_it_u
     sim.wait(bool, 1500.0)
     deaf = sim.by_boot[sim.map.shards[1].primary]
     sim.interceptor = lambda kind, _, receiver, message: kind == wire.ALLOWANCES and receiver is deaf
-    assert sim.counters[SUMS_CHECKED]
     assert sim.put("shop", 9, shard=0).failures
     sim.interceptor = None
     assert not sim.put("shop", 9, shard=0).failures
@@ -175,6 +190,29 @@ def test_rule_60_prepared_transaction_keeps_its_room():
     admitted = sim.client.submit(operations.PUT, [prefix_of("shop")], [b"x" * 4000], 500.0, ([], None))
     sim.until(lambda: admitted.done)
     assert not sim.sizes("shop")
+
+
+def test_rule_60_new_primary_commits_a_prepared_transaction_beyond_its_allowance():
+    """The room of the transaction was reserved only at the former primary, so other writes may take it too."""
+    sim = Cluster(nodes=3, shards=3)
+    sim.change("shop", Policy(QUOTA, "none"))
+    former, heir = sim.map.shards[0].replicas
+    home = next(number for number, shard in enumerate(sim.map.shards) if shard.primary not in (former, heir))
+    record, intent = internal_key(home, b"inherited"), internal_key(0, b"inherited")
+    (key,) = sim.keys("shop", 1, shard=0)
+    put = Op(operations.PUT, key, bytes(QUOTA // 2))
+    assert sim.write(operations.PREPARE, [record], packed(TransactionStep([], [], [], home, [0])))
+    assert sim.write(operations.PREPARE, [intent], packed(TransactionStep([], [], [put], home)))
+    sim.crash_node(sim.by_boot[former].name)
+    sim.until(lambda: 0 in sim.by_boot[heir].core.primary.active)
+    assert not sim.put("shop", 9, shard=home).failures
+    version = sim.by_boot[sim.map.shards[home].primary].core.state.storage.store.version(home, record)
+    commit = sim.client.submit(operations.COMMIT, [record], None, 1000.0, ([], None), operands=[version])
+    sim.until(lambda: commit.done)
+    sim.wait(bool, 1500.0)
+    sizes = sim.sizes("shop")
+    assert sum(sizes.values()) - sizes[key] <= QUOTA < sum(sizes.values())
+    assert not sim.write(operations.PUT, [f"{prefix_of('shop')}new{number}" for number in range(12)], b"x")
 
 
 def test_rule_60_transaction_counts_once_from_its_prepare_on():

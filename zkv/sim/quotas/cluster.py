@@ -12,7 +12,7 @@ from zkv.core.namespaces import owner_of
 from zkv.core.protocol import wire
 from zkv.core.quotas import NO_POLICY, Policy
 from zkv.sim.processes import ManagerProcess, NodeProcess, SimulatedProcess
-from zkv.sim.quotas.step_checks import QuotaChecker
+from zkv.sim.quotas.step_checks import QuotaChecker, sizes_in
 from zkv.sim.variants.operated_cluster import OperatedCluster
 
 CONFIRMED: Final = "policies confirmed"
@@ -61,6 +61,15 @@ class QuotaCluster(OperatedCluster):
 
         self._requested[name] = policy
         self.command("namespace-set", {"name": name, **policy._asdict()}, on_confirmed)
+
+    def sizes(self, name: str) -> dict[str, int]:
+        """Return the size of each key that a namespace has at the primaries."""
+        found = (sizes_in(self.by_boot[shard.primary], number, name) for number, shard in enumerate(self.map.shards))
+        return dict(sorted((str(key), size) for sizes in found for key, size in sizes.items()))
+
+    def stored_bytes(self, name: str) -> int:
+        """Return the size of a namespace at the primaries."""
+        return sum(self.sizes(name).values())
 
     def start_node(self, name: str) -> NodeProcess:
         """Start a node. It is no longer a witness of a change that a restore or a power failure took from its WAL."""

@@ -15,10 +15,10 @@ from zkv.core.protocol.collections import CAUSE_BYTES
 from zkv.core.protocol.messages import packed
 from zkv.core.protocol.steps import Op, TransactionStep
 from zkv.core.shardmap import shard_of
-from zkv.sim.quotas.trial import CALL_MS, QuotaTrial
+from zkv.sim.quotas.trial import QuotaTrial
 
 LATE_MS: Final = 100.0
-"""Besides some round trips, the time in which ticks and other primaries would evict for a call."""
+"""The time in which ticks and other primaries would evict for a call."""
 QUEUE_QUOTA_BYTES: Final = 5000
 """The least quota that holds a queue and a key."""
 
@@ -97,13 +97,8 @@ class KeepingTrial(QuotaTrial):
         if self._call(operations.PUT, [key], int(share * self._quota_bytes)) != [wire.OK]:
             raise Violation("wrong-refusal", f"a write was refused, although {self._describe(self.sizes())}")
 
-    def _send(self, op: int, key: Any, value: bytes | None = None) -> Any:
-        """Execute an operation that the history does not record, and return its result."""
-        call = self._client.submit(op, [key], None if value is None else [value], CALL_MS, ([], None))
-        return self._completed(call).columns()[1][0]
-
     def _pause(self) -> None:
-        self._sim.run(self._sim.clock.now_ms + LATE_MS + 4 * self._sim.network.latency_ms[1])
+        self._sim.run(self._sim.clock.now_ms + LATE_MS)
 
     @contextmanager
     def _keeping(self, cause: str) -> Iterator[None]:

@@ -6,14 +6,13 @@ Without faults and without a memory limit, the result of each write is determine
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import count, islice
-from typing import Final
+from itertools import islice
+from typing import Any, Final
 
 from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.namespaces import is_one_shard, prefix_of
-from zkv.core.node.storage.ledger import recount
 from zkv.core.protocol import wire
 from zkv.core.quotas import NO_POLICY, Policy
 from zkv.core.shardmap import shard_of
@@ -36,6 +35,20 @@ CLEARLY_UNDER: Final = 0.8
 Wait = Callable[[Callable[[], bool], float], bool]
 
 
+def confirm_policy(sim: QuotaCluster, wait: Wait, name: str, policy: Policy) -> None:
+    """Set a policy in a healthy cluster after the operator's earlier commands, and wait until it is confirmed."""
+    wait(lambda: not sim.unconfirmed, SETTLE_MS)
+    sim.set_policy(name, policy)
+    if not wait(lambda: not sim.unconfirmed, SETTLE_MS):
+        raise Violation("no-convergence", f"{policy} of {name} is not confirmed in a healthy cluster")
+
+
+def check_cache_shrinks(sim: QuotaCluster, wait: Wait, name: str, quota_bytes: int) -> None:
+    """Check that a namespace which may evict all its keys comes to fit into its quota."""
+    if not wait(lambda: sim.stored_bytes(name) <= quota_bytes, SETTLE_MS):
+        raise Violation("quota-exceeded", f"{name} does not shrink to {quota_bytes} bytes, but has {sim.sizes(name)}")
+
+
 class QuotaTrial:
     """The trial of one namespace, which has a quota."""
 
@@ -44,7 +57,8 @@ class QuotaTrial:
         self._sim, self._wait, self._name = sim, wait, name
         self._client = ClientProcess(sim, f"client-q{len(sim.processes)}", subscribed=True)
         sim.processes[self._client.pid] = self._client
-        self._numbers = count(10**6)
+        self._numbers = (10**6 + number for number in sim.serials["quota trials"])
+        self._map_version = sim.map.version
 
     @property
     def _policy(self) -> Policy:
@@ -74,7 +88,7 @@ class QuotaTrial:
             self._call(operations.DELETE, keys)
 
     def _let_primaries_report(self) -> None:
-        self._sim.run(self._sim.clock.now_ms + REPORT_MS + 4 * self._sim.network.latency_ms[1])
+        self._sim.run(self._sim.clock.now_ms + REPORT_MS)
 
     def fill(self, *, is_uneven: bool) -> None:
         """Write more than twice the quota, one key at a time."""
@@ -89,8 +103,13 @@ class QuotaTrial:
                 raise Violation("wrong-refusal", f"a write was refused, although {self._describe(before)}")
             if has_room and (lost := sorted(before.keys() - after.keys())):
                 raise Violation("wrong-eviction", f"{lost} were evicted, although {self._describe(before)}")
-            if sum(after.values()) > quota_bytes:
+            if self._is_exceeded():
                 raise Violation("quota-exceeded", f"a write was admitted, so that {self._describe(after)}")
+
+    def _is_exceeded(self, reserved_bytes: int = 0) -> bool:
+        """Return whether the namespace exceeds its quota. SAFETY 60 permits that if a shard has moved meanwhile."""
+        size = self._sim.stored_bytes(self._name) + reserved_bytes
+        return size > self._quota_bytes and self._sim.map.version == self._map_version
 
     def check_status(self) -> None:
         """Check that the manager's status comes to show the keys and bytes of a recount."""
@@ -107,8 +126,7 @@ class QuotaTrial:
         length = self._quota_bytes // VALUES_PER_QUOTA
         self._set_policy(self._policy._replace(quota_bytes=self._quota_bytes // 2))
         if self._evicts:
-            if not self._wait(lambda: sum(self.sizes().values()) <= self._quota_bytes, SETTLE_MS):
-                raise Violation("quota-exceeded", f"a cache does not shrink: {self._describe(self.sizes())}")
+            check_cache_shrinks(self._sim, self._wait, self._name, self._quota_bytes)
             return
         self._let_primaries_report()
         keys = list(self.sizes())
@@ -128,10 +146,7 @@ class QuotaTrial:
 
     def sizes(self) -> dict[str, int]:
         """Return the size of each key that the namespace has at the primaries."""
-        sim = self._sim
-        stores = (sim.by_boot[shard.primary].core.state.storage.store for shard in sim.map.shards)
-        found = (recount(store, shard).get(self._name, {}) for shard, store in enumerate(stores))
-        return dict(sorted((str(key), size) for sizes in found for key, size in sizes.items() if size))
+        return self._sim.sizes(self._name)
 
     def _describe(self, sizes: dict[str, int]) -> str:
         nodes = [node for node in self._sim.nodes.values() if node.alive]
@@ -145,19 +160,24 @@ class QuotaTrial:
         yield from islice(keys, total - in_one_shard)
 
     def _set_policy(self, policy: Policy) -> None:
-        self._sim.set_policy(self._name, policy)
-        if not self._wait(lambda: not self._sim.unconfirmed, SETTLE_MS):
-            raise Violation("no-convergence", f"{policy} of {self._name} is not confirmed in a healthy cluster")
+        confirm_policy(self._sim, self._wait, self._name, policy)
 
     def _call(self, op: int, keys: Sequence[str], length: int = 0) -> list[int]:
         """Read or delete keys, or put values of this length. Return the statuses."""
+        return list(self._completed(self._submit(op, keys, length, CALL_MS)).columns()[2])
+
+    def _submit(self, op: int, keys: Sequence[str], length: int, timeout_ms: float) -> Call:
         sim, kind = self._sim, operations.TABLE[op].effect
         values = [f"q{next(self._numbers)}".ljust(length, ".") if length else None for _ in keys]
         pairs = zip(keys, values, strict=True)
         recorded = [sim.history.begin(self._client.pid, kind, key, value, sim.clock.now_ms) for key, value in pairs]
         ttls = [LONG_TTL_MS] * len(keys) if length else None  # lets the policy `ttl` evict the keys
-        call = self._client.submit(op, list(keys), values if length else None, CALL_MS, (recorded, None), ttls=ttls)
-        return list(self._completed(call).columns()[2])
+        return self._client.submit(op, list(keys), values if length else None, timeout_ms, (recorded, None), ttls=ttls)
+
+    def _send(self, op: int, key: Any, value: bytes | None = None) -> Any:
+        """Execute an operation that the history does not record, and return its result."""
+        call = self._client.submit(op, [key], None if value is None else [value], CALL_MS, ([], None))
+        return self._completed(call).columns()[1][0]
 
     def _completed(self, call: Call) -> Call:
         sim = self._sim

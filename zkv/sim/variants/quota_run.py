@@ -26,11 +26,11 @@ from zkv.sim.checks.one_shard import ShardChecker
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.faults.overrides import large_shards
 from zkv.sim.processes import LONG_TTL_MS, ClientProcess
-from zkv.sim.quotas import needs, step_checks
+from zkv.sim.quotas import step_checks
 from zkv.sim.quotas.cluster import SPREAD, QuotaCluster
+from zkv.sim.quotas.excess_trial import MOVES, SHARED, ExcessTrial
 from zkv.sim.quotas.keeping_trial import KeepingTrial
-from zkv.sim.quotas.move_trial import MoveTrial
-from zkv.sim.quotas.trial import TRIALS
+from zkv.sim.quotas.trial import TRIALS, check_cache_shrinks, confirm_policy
 from zkv.sim.run import Part, SimRun
 from zkv.sim.variants.transaction_run import ClientPart
 
@@ -51,14 +51,13 @@ LARGE_SHARE: Final = 0.3
 """The fraction of runs in which some shards count as large and busy."""
 LARGE_NAMES: Final = 3
 LARGE_RUN_SHARDS: Final = 12
-MOVES_FROM_SEED: Final = 1000
-"""Lower seeds, which the tests pin, have no trial of moves."""
 SPLIT: Final = "split tables"
 COUNTERS: Final = (
     *RULE_COUNTERS[60],
     step_checks.EVICTED_BY_FULL_NODE,
-    step_checks.SUMS_CHECKED,
-    needs.NEEDS_CHECKED,
+    step_checks.GROWTH_CHECKED,
+    SHARED,
+    MOVES,
     TRIALS,
     SPREAD,
     SPLIT,
@@ -97,6 +96,7 @@ class QuotaPart(Part):
         self.sim.node_observers.append(ShardChecker(self.sim.counters).check_writes)
         if tenants := [part for part in self.run.parts_of(ClientPart) if part.workload.has_namespace]:
             namespace = rng.choice(TRANSACTION_NAMES)
+            self.sim.quota_checker.with_moves.add(namespace)
             for part in tenants:
                 part.namespace = namespace
             self.names = [namespace, namespace, self.names[0]]
@@ -189,13 +189,20 @@ class QuotaPart(Part):
                 check_namespace_counts(node, sim.counters)
         replicas = [sum(sim.by_boot[boot].alive for boot in shard.replicas) for shard in sim.map.shards]
         has_limit = sim.settings.memory_limit_bytes and sim.settings.overflow != "disk"
-        names = [name for name in sim.manager.core.state.policies.table.quotas if name in self._keys]
-        if names and min(replicas) >= sim.settings.min_in_sync and not has_limit:
-            trial = KeepingTrial(sim, self.run.wait, name := self.rng.choice(names))
-            trial.fails_job = not any(part.workload.has_namespace for part in self.run.parts_of(ClientPart))
-            trial.run(is_uneven=self.rng.random() < 0.5)
-            if self.run.seed >= MOVES_FROM_SEED:
-                MoveTrial(sim, self.run.wait, name).check_moves()
+        if min(replicas) < sim.settings.min_in_sync or has_limit:
+            return
+        table, wait = sim.manager.core.state.policies.table, self.run.wait
+        names = [name for name in table.quotas if name in self._keys]
+        for name in names:
+            if (table.policies[name].eviction or sim.settings.eviction) == "lru":
+                check_cache_shrinks(sim, wait, name, table.quotas[name])
+        name = self.rng.choice(names or self.names[-1:])
+        if not names:
+            confirm_policy(sim, wait, name, Policy(self.rng.choice(QUOTAS_BYTES), self.rng.choice(EVICTIONS)))
+        trial = KeepingTrial(sim, wait, name)
+        trial.fails_job = not any(part.workload.has_namespace for part in self.run.parts_of(ClientPart))
+        trial.run(is_uneven=self.rng.random() < 0.5)
+        ExcessTrial(sim, wait, name).check_excess()
 
     def _awaited(self) -> list[str]:
         """Return the unconfirmed commands, and the nodes that lack the manager's table or have not counted yet."""
