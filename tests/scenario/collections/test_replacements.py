@@ -97,6 +97,12 @@ def test_load_finishes_after_a_fault_at_any_instalment(fault, number):
     assert len(call(bench, "hash.page", b"", False, client="r")[0]) == length_of(runner, HASH) == NEW
 
 
+def test_small_collections_that_share_a_request_keep_their_own_ttls():
+    copies = [copy_of(b"lasting", HASH, 1, 1), copy_of(b"expiring", HASH, 1, 1, expires_ms=5000)]
+    replacer = Replacer("m", lambda: 2000, WriteTally(), lambda _: None, if_absent=False, timeout_s=5)
+    assert next(replacer.write(copies)).ttls == [0, 3000]
+
+
 def test_full_node_refuses_the_copy_and_frees_its_members():
     runner = with_old(HASH, memory_limit_bytes=10_000)
     members = all_members(runner.bench)
