@@ -387,10 +387,11 @@ _DEFAULT_EXTRAS: Final = Shard(0, 0, ())[3:]
 
 
 def _encode_members(members: Iterable[Member]) -> list[list[Any]]:
-    return [
-        list(member if member.host else member[: _DISK_MEMBER_FIELDS if member.disk else _MEMORY_MEMBER_FIELDS])
-        for member in members
-    ]
+    rows = []
+    for member in members:
+        fields = _DISK_MEMBER_FIELDS if member.disk or member.former_boots else _MEMORY_MEMBER_FIELDS
+        rows.append(list(member if member.host else member[:fields]))
+    return rows
 
 
 def _decode_members(rows: Any) -> list[Member]:

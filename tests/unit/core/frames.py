@@ -34,7 +34,7 @@ MEMBERS = st.builds(
     st.integers(0, 2**63 - 1),
     st.booleans(),
     st.lists(BOOTS, max_size=2).map(tuple),
-).map(lambda member: member if member.disk else member._replace(former_boots=()))
+)
 SHARDS = st.builds(
     Shard,
     EPOCHS,

@@ -139,3 +139,8 @@ def test_shards_of_agrees_with_shard_of(keys: list[str | bytes], shards: int) ->
     assert all(0 <= shard < shards for shard in shards_of(keys, shards))
     texts = [key for key in keys if isinstance(key, str)]
     assert shards_of(texts, shards) == shards_of([text.encode() for text in texts], shards)
+
+
+def test_member_whose_disk_has_failed_keeps_its_former_boots_on_the_wire():
+    members = {2: Member(2, "server1", "tcp://server1:1", "", 1.0, 0, disk=False, former_boots=(1,))}
+    assert ShardMap.from_wire(ShardMap(7, 1, members, ()).to_wire()).members == members
