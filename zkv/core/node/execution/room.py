@@ -115,7 +115,6 @@ def admit_aside(memory: MemoryLimit, staging: Staging, rows: Sequence[Row], key:
 
 def admit_put_back(memory: MemoryLimit, staging: Staging, spared: Sequence[Key]) -> None:
     """Like `admit_writes`, for popped items that return. Other writes may have taken their room, so they get more."""
-    memory.state.counters["writes that put items back"] += 1
     used, storage = used_by(staging, spared, None), memory.state.storage
     for quota, growth in staging.quota_growths(staging.rows).items():
         if not quota.may_put_back(growth):

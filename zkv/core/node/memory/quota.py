@@ -162,7 +162,6 @@ class Quota:
         """
         if growth <= 0 or self.has_room(unapplied + growth, holder):
             return wire.OK
-        self.state.counters["writes beyond an allowance"] += 1
         if unapplied > 0 and self.evictor.policy != "none" and growth <= self.quota_bytes:
             return wire.BUSY  # the next attempt may evict what the earlier writes have stored
         plan = self.plan(unapplied + growth, kept, holder)
@@ -249,10 +248,7 @@ class Quota:
         if self.evictor.evictable_bytes(lacking, is_for_quota=True) >= lacking:
             return False
         total_share = (self.total_bytes + self.reservations.reserved_by_others(holder) + growth) / self.quota_bytes
-        if lacking > WORKER_SHARE * self.quota_bytes or not NEARLY_FULL < total_share <= 1 + WORKER_SHARE:
-            return False
-        self.state.counters["writes of workers beyond an allowance"] += 1
-        return True
+        return lacking <= WORKER_SHARE * self.quota_bytes and NEARLY_FULL < total_share <= 1 + WORKER_SHARE
 
     def may_put_back(self, growth: int) -> bool:
         """Return whether popped items may return although other writes have taken their room."""
@@ -328,7 +324,6 @@ class Quota:
             if plan is not Plan.WAIT:
                 self._ask(need)
             if plan in EVICTING:
-                self.state.counters["bytes of the writes for which a quota has evicted"] += need
                 self._evict(lacking, EVICTED_AT_ONCE, spared)
             if plan in (Plan.ASK, Plan.EVICT_ANYWHERE) and self._has_waited():
                 self._raise_allowance(need, holder)
@@ -351,8 +346,6 @@ class Quota:
                 self._evict(lacking, EVICTED_AT_ONCE, written)
             self._spared, self._wanted_until_ms = written, self.state.now_ms + WANTED_MS
             self.state.timer.request()
-        if growth > 0 and self._lacking_bytes(growth, holder) > 0:
-            self.state.counters["transactions applied before their evictions"] += 1
 
     def evicts_in_ticks_for(self, growth: int) -> bool:
         """Have the next ticks evict for a write, if that is all it lacks. Return whether the write should wait."""

@@ -146,7 +146,6 @@ class Tallies:
 
     def _guess(self) -> Others:
         self.is_exact = False
-        self._state.counters["tallies replaced by the manager's figure"] += 1
         size = self.backup_bytes()
         if len(self._backups) < self._other_shards:
             size = max(size, self._state.quotas.allowances[self.name].others_bytes)
