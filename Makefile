@@ -10,12 +10,14 @@ VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
 CONSTRAINTS := constraints.txt
-INSTALL_FLAGS ?=
+# Few of the installed modules are used, and Python compiles those when they are first imported.
+INSTALL_FLAGS ?= --no-compile
 PIP_INSTALL := -m pip install -qq --disable-pip-version-check $(INSTALL_FLAGS)
 INSTALL := $(PY) $(PIP_INSTALL) --constraint $(CONSTRAINTS)
 PYTHON ?=
 PYTEST ?=
 TESTS := tests
+PACKAGES ?=
 LOWEST_VENV := .venv-lowest
 LOWEST := --no-print-directory VENV=$(LOWEST_VENV) CONSTRAINTS=.ci/constraints-lowest.txt
 LOWEST_TESTS = $(sort $(shell grep -o '"tests/[^"]*"' .ci/lowest-tests.toml | tr -d '"'))
@@ -25,6 +27,9 @@ FULL ?=
 TENTH ?= $(shell case $$(git rev-parse --is-shallow-repository 2> /dev/null) in \
     (false) number=$$(git rev-list --count HEAD);; (true) number=0x$$(git rev-parse --short=8 HEAD);; (*) number=0;; \
     esac; echo $$((number % 10)))
+# CI prefers the tests of what has changed since BASE. CI_SECONDS is the sum of their durations in .ci/costs.csv.
+BASE ?= HEAD~30
+CI_SECONDS ?= 3600
 SEEDS ?=
 MUTATIONS ?=
 MINUTES ?= 10
@@ -33,12 +38,13 @@ JOBS ?= 2
 # Tests with real processes spend much of their time waiting, so pytest gets more processes than there are cores.
 WORKERS ?= $(shell echo $$(($(JOBS) * 3 / 2)))
 ONLY ?=
+RUN_TESTS = $(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(WORKERS) --dist loadfile $(PYTEST)
 TORCH ?= torch==2.13.0
 PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-extended test-slow test-disks test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
+.PHONY: help demo test test-packages test-ci test-extended test-slow test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -46,11 +52,15 @@ help: ## Show the targets
 demo: $(VENV)/.runtime ## Start 5 nodes, write, kill a primary under load, read everything back
 	@$(PY) -m zkv.demo
 
-# mypy uses one core, so it runs beside the tests. Its report is printed after theirs.
-test: ruff ## Run ruff, mypy and the default tests (four minutes on two cores; FULL=1 runs all tests)
-	@$(PY) -m mypy > $(VENV)/mypy.log 2>&1 & mypy=$$!; status=0; \
-	ZKVTEST_TIERS=default $(MAKE) --no-print-directory pytest || status=1; \
-	wait $$mypy || status=1; cat $(VENV)/mypy.log; exit $$status
+test: ruff $(if $(FULL),lint) ## Run ruff and the tests that guard every change (FULL=1 runs mypy and all tests)
+	@ZKVTEST_TIERS=default $(RUN_TESTS) $(TESTS)
+
+test-packages: lint ## Run ruff, mypy and all tests of some packages, before a commit (PACKAGES="dump gateway")
+	@ZKVTEST_TIERS="default extended slow" $(RUN_TESTS) --packages="$(PACKAGES)" $(TESTS)
+
+test-ci: $(STAMP) ## Run the extended and slow tests that CI runs for this commit (half an hour)
+	@echo "to repeat these tests: make $@ TENTH=$(TENTH) BASE=$(BASE)"
+	@ZKVTEST_TIERS="extended slow" $(RUN_TESTS) --tenth $(TENTH) --ci-seconds $(CI_SECONDS) --base="$(BASE)" $(TESTS)
 
 test-extended: ## Run the longer tests that `make test` leaves out (about 50 minutes)
 	@ZKVTEST_TIERS=extended $(MAKE) --no-print-directory pytest
@@ -58,10 +68,7 @@ test-extended: ## Run the longer tests that `make test` leaves out (about 50 min
 test-slow: ## Run all slow tests (about an hour)
 	@ZKVTEST_TIERS=slow $(MAKE) --no-print-directory pytest
 
-test-disks: ## Run the tests with full file systems that CI runs for every commit (needs root; two minutes)
-	@ZKVTEST_TIERS=slow PYTEST_ADDOPTS="-m every_commit" $(MAKE) --no-print-directory pytest TESTS=tests/process/disks
-
-test-tenth: ## Run the tenth of the extended and slow tests that CI runs for this commit (TENTH=0 to 9 chooses another)
+test-tenth: ## Run this commit's tenth of the extended and slow tests (TENTH=0 to 9 chooses another)
 	@echo "running tenth $(TENTH) of the tests; to repeat: make $@ TENTH=$(TENTH)"
 	@ZKVTEST_TIERS="extended slow" $(MAKE) --no-print-directory pytest PYTEST_TENTH="--tenth $(TENTH)"
 
@@ -72,7 +79,7 @@ costs: ## Run all tests, or the files in TESTS, on an idle machine, and record t
 	@ZKVTEST_TIERS="default extended slow" $(MAKE) --no-print-directory pytest PYTEST=--record-costs
 
 pytest: $(STAMP) ## Run the default and extended tests, or those in TESTS
-	@$(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(WORKERS) --dist loadfile $(PYTEST_TENTH) $(PYTEST) $(TESTS)
+	@$(RUN_TESTS) $(PYTEST_TENTH) $(TESTS)
 
 test-lowest: $(LOWEST_VENV)/.extras ## Run the tests that can depend on a version, with the lowest that setup.cfg allows
 	@$(MAKE) $(LOWEST) pytest TESTS="$(filter-out $(ADAPTER_TESTS),$(LOWEST_TESTS))"
@@ -129,15 +136,15 @@ figures: $(STAMP) ## Draw results/figures/ from results/ and run the notebooks (
 report: figures ## Write docs/REPORT.md from docs/report/ and results/
 	@$(PY) experiments/report.py
 
-format: $(STAMP) ## Bring all code into its one form
+format: $(VENV)/.test ## Bring all code into its one form
 	@$(PY) -m ruff check --quiet --fix .
 	@$(PY) -m ruff format --quiet .
 
-ruff: $(STAMP)
+ruff: $(VENV)/.test
 	@$(PY) -m ruff format --quiet --check . || { echo "not in its one form: make format" >&2; exit 1; }
 	@$(PY) -m ruff check .
 
-lint: ruff ## Run ruff and mypy
+lint: ruff $(STAMP) ## Run ruff and mypy
 	@$(PY) -m mypy
 
 settings: reference
@@ -190,10 +197,15 @@ $(VENV)/.runtime: $(REQUIREMENTS) | $(VENV)/.created
 	@$(INSTALL) --editable .
 	@touch $@
 
-$(STAMP): $(REQUIREMENTS) | $(VENV)/.created
-	@echo "installing zkv and its tools into $(VENV)"
-	@$(INSTALL) --editable '.[dev]'
+$(VENV)/.test: $(REQUIREMENTS) | $(VENV)/.created
+	@echo "installing zkv and what its default tests need into $(VENV)"
+	@$(INSTALL) --editable '.[test]'
 	@touch $(VENV)/.runtime $@
+
+$(STAMP): $(REQUIREMENTS) | $(VENV)/.created
+	@echo "installing mypy and the libraries of all tests into $(VENV)"
+	@$(INSTALL) --editable '.[dev]'
+	@touch $(VENV)/.runtime $(VENV)/.test $@
 
 $(LOWEST_VENV)/.extras: setup.cfg pyproject.toml .ci/constraints-lowest.txt .ci/constraints-lowest-extras.txt
 	@$(MAKE) $(LOWEST) $(LOWEST_VENV)/.installed

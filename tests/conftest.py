@@ -18,6 +18,8 @@ separate_stderr()
 for variable in [name for name in os.environ if name.startswith("ZKV_")]:
     del os.environ[variable]
 
+_IS_DEFAULT_TIER = os.environ.get("ZKVTEST_TIERS") == "default" and not os.environ.get("ZKVTEST_FULL")
+
 # pytest allows this line only in the top conftest.py. pytester runs the tests of our own plugin.
 pytest_plugins = [
     "pytester",
@@ -53,8 +55,12 @@ def pytest_configure(config):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
-    """With ZKVTEST_CI set, fail a test that would skip because a program such as etcd is not installed."""
+    """With ZKVTEST_CI set, fail a test that would skip because a program such as etcd is not installed.
+
+    A default test must not lack a library either, because CI does not repeat it with all libraries.
+    """
     report = yield
-    if os.environ.get("ZKVTEST_CI") and report.skipped and "(apt install " in str(report.longrepr):
+    reason = str(report.longrepr) if report.skipped and os.environ.get("ZKVTEST_CI") else ""
+    if "(apt install " in reason or ("could not import" in reason and _IS_DEFAULT_TIER):
         report.outcome, report.longrepr = "failed", f"CI must not skip this test: {report.longrepr[-1]}"
     return report

@@ -29,7 +29,7 @@ LAYOUTS = {
 }
 IN_EVERY_CI_RUN = (releases.LAST, "two copies")
 CASES = [
-    pytest.param(*case, marks=() if case == IN_EVERY_CI_RUN else pytest.mark.slow)
+    pytest.param(*case, marks=pytest.mark.every_commit if case == IN_EVERY_CI_RUN else pytest.mark.slow)
     for case in itertools.product(releases.UPGRADABLE, LAYOUTS)
 ]
 

@@ -10,7 +10,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
-NOT_INSTALLED = {"dev", "docs", "experiments", "torch"}
+NOT_INSTALLED = {"dev", "docs", "experiments", "test", "torch"}
 """Extras for work on zkv itself, and torch, which takes gigabytes."""
 SETUP = ConfigParser()
 SETUP.read(ROOT / "setup.cfg")

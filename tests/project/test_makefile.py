@@ -43,12 +43,19 @@ def make(tmp_path):
 def test_demo_installs_no_extra_and_test_adds_its_tools(make):
     assert make("demo") == [".venv", "."]
     assert make("demo") == []
-    assert make("test") == [".[dev]"]
+    assert make("test") == [".[test]"]
     assert make("test") == make("demo") == []
 
 
+@pytest.mark.parametrize("arguments", ["test FULL=1", "test-packages", "test-ci", "test-extended", "lint"])
+def test_other_tiers_install_their_libraries(make, arguments):
+    make("test")
+    assert make(*arguments.split()) == [".[dev]"]
+    assert make("test") == []
+
+
 def test_demo_after_test_installs_nothing(make):
-    assert make("test") == [".venv", ".[dev]"]
+    assert make("test") == [".venv", ".[test]"]
     assert make("demo") == []
 
 
@@ -57,7 +64,7 @@ def test_changed_requirements_are_installed_into_the_same_environment(make, tmp_
     for stamp in (tmp_path / ".venv").glob(".*"):
         os.utime(stamp, (50, 50))
     assert make("demo") == ["."]
-    assert make("test") == [".[dev]"]
+    assert make("test") == [".[test]"]
 
 
 def test_failed_installation_is_repeated(make, tmp_path):
@@ -68,11 +75,20 @@ def test_failed_installation_is_repeated(make, tmp_path):
     assert make("demo") == ["."]
 
 
-@pytest.mark.parametrize("tool", ["ruff", "mypy", "pytest"])
-def test_make_test_fails_and_shows_the_report_if_a_tool_fails(make, tmp_path, capfd, tool):
+@pytest.mark.parametrize(
+    ("target", "tool"),
+    [
+        ("test", "ruff"),
+        ("test", "pytest"),
+        ("test-packages", "mypy"),
+        ("test-packages", "pytest"),
+        ("test-ci", "pytest"),
+    ],
+)
+def test_target_fails_and_shows_the_report_if_a_tool_fails(make, tmp_path, capfd, target, tool):
     (tmp_path / f"{tool}-fails").touch()
     with pytest.raises(subprocess.CalledProcessError):
-        make("test")
+        make(target)
     assert f"{tool} found an error" in capfd.readouterr().out
 
 

@@ -33,9 +33,9 @@ PART_SEEDS = {
     "groups": (1, 14, 19, 20),
     "gateway": range(8, 14),
     "recipes": range(8, 12),
-    "loads": (1, 2, 3),
+    "loads": (4, 9),
     "users": (120, 121, 128, 129),
-    "quotas": (1, 2, 4, 17, 91),
+    "quotas": (2, 9, 14),
 }
 """The seeds of each part cover its required counters. `--dumps --cover 5` finds such a set."""
 CACHED_SEEDS = (1, 8)

@@ -1,109 +1,55 @@
-"""A pytest plugin that derives the tiers of the tests, their order and their tenths from the table of `costs`.
+"""A pytest plugin that selects tests by their tier, their package or their tenth, and starts the longest files first.
 
-- The *default* tier has `ESSENTIAL`, the cheapest tests that fit into `DEFAULT_SECONDS`, and files without a row.
+- The *default* tier has what tests/tiers.toml lists, and the scenarios that detect the mutations of the safety rules.
 - The *slow* tier has the tests that are marked `slow`.
 - The *extended* tier has the rest.
-
-`--tenth N` keeps one of ten parts. The extended and slow tests of each part take about the same time.
 """
 
-import math
 import os
-import zlib
 from collections import Counter
 
 import pytest
 
-from tests.support.costs import file_of, function_of, read_costs, write_costs
+from tests.support.costs import file_of, function_of, read_costs
+from tests.support.schedule import TENTHS, Schedule, rows_beyond, store_tenths
+from tests.support.tier_table import TierTable, is_mutant
 
 TIERS = ("default", "extended", "slow")
-TENTHS = range(10)
-DEFAULT_SECONDS = 400
-"""The sum of the durations in the default tier. `make test` divides it among three workers."""
-PIECE_SECONDS = 60
-"""A file that takes longer is spread over several tenths."""
-ESSENTIAL = (
-    "tests/compat/test_interface.py",
-    "tests/docs/test_references.py",
-    "tests/process/gateway/test_failover.py",
-    "tests/project/test_layering.py",
-    "tests/sim/test_call_costs.py",
-)
-"""Tests that run for every commit, whatever they cost."""
-
-
-class Schedule:
-    """The tier and the tenths of the tests, given the rows of the table."""
-
-    def __init__(self, costs):
-        self._tier_of_row = _choose_tiers(cost for cost in costs if not cost.is_slow)
-        self.seconds = Counter()
-        """By file and tier."""
-        tests, stored = Counter(), {}
-        for cost in costs:
-            group = cost.file, self.tier_of(cost.name, cost.is_slow)
-            self.seconds[group] += cost.seconds
-            tests[group] += cost.tests
-            if cost.tenths:
-                stored[group] = list(map(int, cost.tenths))
-        self._tenths = _deal(self.seconds, tests, stored)
-
-    def with_tenths(self, cost):
-        tenths = self._tenths.get((cost.file, self.tier_of(cost.name, cost.is_slow)), ())
-        return cost._replace(tenths="".join(map(str, tenths)))
-
-    def tier_of(self, test, is_slow):
-        if is_slow:
-            return "slow"
-        return self._tier_of_row.get(function_of(test)) or self._tier_of_row.get(file_of(test), "default")
-
-    def tenths_of(self, file, tier):
-        """Return the tenths that take turns with the file's tests of this tier, or none if it cannot have any."""
-        if (file, tier) in self.seconds or tier in ("slow", self.tier_of(file, is_slow=False)):
-            return self._tenths.get((file, tier)) or [zlib.crc32(file.encode()) % len(TENTHS)]
-        return []
-
-
-def _choose_tiers(costs):
-    tiers, total = {}, 0.0
-    for cost in sorted(costs, key=lambda cost: (not cost.name.startswith(ESSENTIAL), cost.seconds / (cost.tests or 1))):
-        total += cost.seconds
-        tiers[cost.name] = "default" if total <= DEFAULT_SECONDS or cost.name.startswith(ESSENTIAL) else "extended"
-    return tiers
-
-
-def _deal(seconds, tests, stored):
-    """Return the tenths of each pair of a file and a tier. Those without stored ones go to the shortest tenths."""
-    totals, tenths = [0.0] * len(TENTHS), {}
-    for file, tier in sorted(seconds, key=lambda group: (group not in stored, -seconds[group])):
-        if tier != "default":
-            duration = seconds[file, tier]
-            pieces = min(math.ceil(duration / PIECE_SECONDS), tests[file, tier], len(TENTHS)) or 1
-            own = tenths[file, tier] = stored.get((file, tier)) or sorted(TENTHS, key=totals.__getitem__)[:pieces]
-            for tenth in own:
-                totals[tenth] += duration / len(own)
-    return tenths
-
-
-def store_tenths(root):
-    costs = read_costs(root)
-    write_costs(root, map(Schedule(costs).with_tenths, costs))
 
 
 class Selection:
-    """Keeps the tests of some tiers, and of one tenth unless that is None."""
+    """Keeps the tests that the environment and the options ask for."""
 
-    def __init__(self, schedule, tiers, tenth):
-        self._schedule = schedule
-        self._tiers = tiers
-        self._tenths = set(TENTHS) if tenth is None else {tenth}
+    def __init__(self, config):
+        costs, options = read_costs(config.rootpath), config.option
+        self._outliers = {cost.name for cost in costs if cost.name != cost.file}
+        self._table = table = TierTable(config.rootpath, self._outliers)
+        self._tiers, self._tenth = selected_tiers(), options.tenth
+        self._packages = (
+            None if options.packages is None else table.tests_of(options.packages.replace(",", " ").split())
+        )
+        self._seconds = Counter()
+        """What each file takes in the selected tiers."""
+        for cost in costs:
+            self._seconds[cost.file] += cost.seconds * (table.tier_of(cost.name, cost.is_slow) in self._tiers)
+        others = [cost for cost in costs if table.tier_of(cost.name, cost.is_slow) != "default"]
+        self.schedule = Schedule(others)
+        self._beyond_ci = None
+        """In a CI run, the rows of the extended tier for which it has no time."""
+        if options.ci_seconds is not None:
+            optional = [cost for cost in others if not cost.is_slow and cost.name not in table.in_every_ci_run]
+            self._beyond_ci = rows_beyond(options.ci_seconds, optional, table.affected_since(options.base).__contains__)
 
     def pytest_ignore_collect(self, collection_path, config):
-        """Do not import a file that has no selected test, because every worker would."""
-        if not collection_path.match("test_*.py") or not collection_path.is_relative_to(config.rootpath):
+        """Do not import a file or a folder without a selected test, because its libraries may not be installed."""
+        if not collection_path.is_relative_to(config.rootpath / "tests"):
             return None
-        file = collection_path.relative_to(config.rootpath).as_posix()
-        return all(self._tenths.isdisjoint(self._schedule.tenths_of(file, tier)) for tier in self._tiers) or None
+        paths = collection_path.rglob("test_*.py") if collection_path.is_dir() else [collection_path]
+        return not any(self._may_have_tests(path.relative_to(config.rootpath).as_posix()) for path in paths) or None
+
+    def _may_have_tests(self, file):
+        is_of_packages = self._packages is None or file in self._packages
+        return is_of_packages and (self._tiers != ["default"] or self._table.has_default_tests(file))
 
     @pytest.hookimpl(wrapper=True)
     def pytest_collection_modifyitems(self, config, items):
@@ -111,25 +57,31 @@ class Selection:
         yield
         config.hook.pytest_deselected(items=[item for item in items if item not in selected])
         # The longest files start first, so that no core idles while the last one finishes.
-        items[:] = sorted(filter(selected.__contains__, items), key=self._seconds_of_file, reverse=True)
+        items[:] = sorted(filter(selected.__contains__, items), key=lambda item: -self._seconds[file_of(item.nodeid)])
 
     def pytest_sessionfinish(self, session):
-        if len(self._tenths) == 1 and session.config.args != ["tests"]:
+        if self._tenth is not None and session.config.args != ["tests"]:
             is_empty = session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED  # a few files miss some tenths
             session.exitstatus = pytest.ExitCode.OK if is_empty else session.exitstatus
 
     def _select(self, items):
         turns = Counter()
         for item in sorted(items, key=lambda item: item.nodeid):
-            file = file_of(item.nodeid)
-            tier = self._schedule.tier_of(item.nodeid, bool(item.get_closest_marker("slow")))
-            tenths = self._schedule.tenths_of(file, tier)
+            file, is_slow = file_of(item.nodeid), bool(item.get_closest_marker("slow"))
+            tier, tenths = self._table.tier_of(item.nodeid, is_slow), self.schedule.tenths_of(file, is_slow)
             turns[file, tier] += 1
-            if tier in self._tiers and tenths[turns[file, tier] % len(tenths)] in self._tenths:
+            is_in_tenth = self._tenth in (None, tenths[turns[file, tier] % len(tenths)])
+            if tier in self._tiers and (is_in_tenth or self._is_added_for_ci(item, is_slow)):
                 yield item
 
-    def _seconds_of_file(self, item):
-        return sum(self._schedule.seconds[file_of(item.nodeid), tier] for tier in self._tiers)
+    def _is_added_for_ci(self, item, is_slow):
+        if self._beyond_ci is None:
+            return False
+        test = item.nodeid
+        if test in self._table.in_every_ci_run or is_mutant(test) or item.get_closest_marker("every_commit"):
+            return True
+        row = function_of(test) if function_of(test) in self._outliers else file_of(test)
+        return not is_slow and row not in self._beyond_ci
 
 
 def selected_tiers():
@@ -141,15 +93,19 @@ def selected_tiers():
 
 
 def pytest_addoption(parser):
+    parser.addoption("--packages", help="keep only the tests of these packages of zkv, such as 'dump gateway'")
     parser.addoption("--tenth", type=int, choices=TENTHS, help="keep only this tenth of the tests")
+    parser.addoption(
+        "--ci-seconds", type=int, help="add to the tenth what CI always runs, and extended tests of this recorded cost"
+    )
+    parser.addoption("--base", default="HEAD", help="with --ci-seconds, prefer the tests of changes since this commit")
 
 
 def pytest_configure(config):
     config.option.loadscopereorder = False  # xdist would start with the files that have the most tests
-    schedule = Schedule(read_costs(config.rootpath))
-    config.pluginmanager.register(Selection(schedule, selected_tiers(), config.getoption("--tenth")))
+    config.pluginmanager.register(Selection(config))
 
 
 def pytest_unconfigure(config):
     if config.getoption("--record-costs") and not hasattr(config, "workerinput"):
-        store_tenths(config.rootpath)
+        store_tenths(config.rootpath, Selection(config).schedule)

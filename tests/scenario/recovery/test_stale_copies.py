@@ -82,6 +82,16 @@ def test_nodes_that_report_copies_still_announce_their_tables():
     assert cluster.until(lambda: cluster.manager.core.state.policies.is_decided)
 
 
+@pytest.mark.parametrize("is_newest_boot_higher", [False, True])
+def test_rule_67_newest_copy_is_adopted_with_either_order_of_boot_ids(is_newest_boot_higher):
+    cluster = after_last_disk_is_lost()
+    while (cluster.nodes["server2"].boot > cluster.nodes["server1"].boot) != is_newest_boot_higher:
+        cluster.stop_nodes()
+        cluster.start_nodes("server1", "server2")
+        cluster.advance(3000)
+    assert cluster.adopt() == NEW
+
+
 def test_operator_can_choose_an_older_copy():
     cluster = after_last_disk_is_lost()
     assert "no running node named" in cluster.command("adopt", name="server3")

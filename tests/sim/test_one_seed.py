@@ -1,0 +1,18 @@
+"""One seed of each part finds no violation. test_seeds.py runs enough seeds to cover every rare situation."""
+
+import pytest
+
+from zkv.sim.composition import BULK, PARTS
+from zkv.sim.seeds import run_seed
+
+SEEDS = {"standbys": 8, "disks": 8, "dumps": 9, "cached": 9}
+"""The seeds that cover much more of their parts than seed 1 does."""
+
+
+@pytest.mark.filterwarnings("ignore:a cancelled pop could not put")  # the part decides whether a fault explains it
+@pytest.mark.parametrize(
+    "parts", [[], *([part] for part in (*PARTS, BULK))], ids=lambda parts: "".join(parts) or "plain"
+)
+def test_seed_passes(parts):
+    outcome = run_seed(SEEDS.get("".join(parts), 1), parts=parts)
+    assert not outcome.failure, f"replay: python -m zkv.sim{outcome.options} --seed {outcome.seed}"
