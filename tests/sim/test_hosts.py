@@ -8,12 +8,16 @@ import sys
 import pytest
 
 from tests.support.hosts import on_host
+from zkv.core.settings import ClusterSettings
+from zkv.errors import TimedOut
+from zkv.sim.disk import Volume
 from zkv.sim.gateway import dialogues
 from zkv.sim.gateway.part import GatewayPart
-from zkv.sim.gateway.redis import Redis
+from zkv.sim.gateway.redis import CLOSED, Redis
 from zkv.sim.recipes.locks import Locks
 from zkv.sim.recipes.mirrors import Mirrors
 from zkv.sim.recipes.part import RecipePart
+from zkv.sim.variants.disk_run import DiskCluster
 
 REPLAY = """
 import sys
@@ -67,3 +71,38 @@ async def test_mirror_follows_puts_and_deletes(part):
     mirrors = Mirrors(part)
     for _ in range(30):
         await mirrors.follow()
+
+
+@on_host(RecipePart, ClusterSettings(nodes=1, replicas=1, shards=2, history_bytes=2000))
+async def test_mirror_that_loses_its_watch_drops_deleted_keys(part):
+    await Mirrors(part).fall_behind()
+
+
+@on_host(GatewayPart)
+async def test_gateway_that_stops_does_not_acknowledge_an_unsubscribe_without_earlier_messages(part):
+    subscriber, publisher = map(Redis, part.targets)
+    await subscriber("subscribe news")
+    part.block(subscriber.server, "replies", 0.1)
+    await publisher("publish news hello")
+    subscriber.send("unsubscribe")
+    await asyncio.sleep(0.02)
+    part.stops[subscriber.server].set()
+    assert await subscriber.read() in (CLOSED, ["message", "news", "hello"])
+
+
+@pytest.mark.parametrize("beside", ["a put", "a collection"])
+@pytest.mark.parametrize("call", ["get", "exists", "ttl", "delete"])
+@on_host(RecipePart, cluster_class=DiskCluster)
+async def test_pipeline_on_a_full_disk_returns_no_refusal_as_a_result(part, call, beside):
+    await part.kv.put("key", "value")
+    volume = part.sim.volumes["server1"] = Volume(10**7, part.sim.drives, ["server1"], 0)
+    await part.kv.put("other", 1)
+    volume.fill()
+    with pytest.raises(TimedOut):
+        await part.kv.delete("other")
+    part.sim.clock.after(100.0, volume.free)
+    async with part.kv.pipeline(return_exceptions=True) as pipeline:
+        getattr(pipeline, call)("key")
+        pipeline.put("new", 1) if beside == "a put" else pipeline.deque("jobs").append(1)
+    result = pipeline.results[0]
+    assert (result.existed if call == "delete" else result) == {"get": "value", "ttl": float("inf")}.get(call, True)

@@ -16,7 +16,7 @@ class CorrectClocks(SimCluster):
     has_wrong_clocks = False
 
 
-def on_host(part_class, settings=ONE_NODE, **attributes):
+def on_host(part_class, settings=ONE_NODE, cluster_class=CorrectClocks, **attributes):
     """Decorate a test whose first argument is a part with these attributes, on a healthy cluster."""
 
     def decorate(test):
@@ -25,7 +25,7 @@ def on_host(part_class, settings=ONE_NODE, **attributes):
             run = SimRun(1, {"hosts": part_class})
             part = run.parts["hosts"]
             run.in_fault_phase = False
-            run.sim = part.sim = CorrectClocks(1, settings)
+            run.sim = part.sim = cluster_class(1, settings)
             part.prepare()
             vars(part).update(attributes)
             with part.overrides():

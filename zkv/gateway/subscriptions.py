@@ -28,6 +28,7 @@ from zkv.core.shares import Shares
 from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
+from zkv.gateway.holds import Dropped
 from zkv.gateway.patterns import Pattern
 from zkv.gateway.resp.replies import CommandError, Push
 from zkv.gateway.subscriber_counts import SubscriberCounts
@@ -193,7 +194,8 @@ class Subscriptions:
         """Remove some subscriptions, or without `names` all of one kind. Raises ZkvError, and removes none then."""
         if session in self._subscribers:
             async with self._caught_up(session):
-                pass
+                if session not in self._subscribers:
+                    raise Dropped  # its connection is ending, and an acknowledgement would hide missed messages
         subscriber = self._subscribers.get(session)
         chosen: Sequence[bytes | None] = names or list(subscriber.names[kind] if subscriber else ()) or [None]
         if subscriber is None:

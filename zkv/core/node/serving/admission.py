@@ -281,18 +281,17 @@ class Admission:
                 status = wire.MAYBE
             elif session is not None and admission == wire.OK:
                 session.record(request.batch).attempt = reply.attempt
-        # A client would take the details of NO_ROOM for the value of a read. It must repeat the reads alone.
         positions = range(len(reply.shards)) if status == wire.NO_ROOM else ()
-        self.refuse(reply, status, busy=[at for at in positions if request.op_at(at) not in operations.WRITES])
+        self.refuse(reply, status, busy=[at for at in positions if not _may_lack_room(request, at)])
 
     def _refuse_undurable(self, request: ClientRequest, reply: PendingReply) -> None:
         """Refuse a write that cannot be made durable. If an earlier attempt was executed, the outcome is unknown."""
+        reply.busy_cause = WAITS_FOR_DISK
         session = self.state.storage.sessions.find(request.client)
         record = session.records.get(request.batch) if session is not None else None
         if record is not None and record.of_shards(set(reply.shards)) is not None:
             self.refuse_attempt(request, reply, wire.MAYBE)
         elif not self.state.wal.disk.refuses_writes or _has_deletes(request) or self._expects_handover(reply):
-            reply.busy_cause = WAITS_FOR_DISK
             self.refuse_attempt(request, reply, wire.BUSY)
         else:
             details = limit_details(wire.NO_ROOM, self.memory)
@@ -314,6 +313,17 @@ class Admission:
         for position in busy:
             reply.set_status(position, wire.BUSY)
         self.state.outbox.send_reply(reply)
+
+
+def _may_lack_room(request: ClientRequest, position: int) -> bool:
+    """Return whether an operation may get NO_ROOM, whose details a client would take for the value of a read.
+
+    The status of a series counts for its first operation.
+    """
+    op = request.op_at(position)
+    if op == operations.SERIES and request.values is not None and request.values[position]:
+        op = request.values[position][0].op
+    return op in operations.WRITES and op not in _DELETES
 
 
 def _has_deletes(request: ClientRequest) -> bool:
