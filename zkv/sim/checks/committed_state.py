@@ -331,16 +331,13 @@ class CommitChecker:
                 f"but its history lacks {min(lacking):#x}",
             )
 
-    def missing_commit(self, core: Node, shard: int) -> str:
-        """Describe a committed write of a shard that a node lacks, or return ""."""
-        for key, version in self._newest[shard].items():
-            if self._lacks(core, shard, key, version):
-                return f"committed version {version:#x} of {key!r}"
-        return ""
-
     def _check_has_all(self, process: NodeProcess, shard: int, what: str) -> None:
-        if missing := self.missing_commit(process.core, shard):
-            raise Violation("missing-commit", f"{process.pid} {what} shard {shard}, but lacks {missing}")
+        for key, version in self._newest[shard].items():
+            if self._lacks(process.core, shard, key, version):
+                raise Violation(
+                    "missing-commit",
+                    f"{process.pid} {what} shard {shard}, but lacks committed version {version:#x} of {key!r}",
+                )
 
     def check_activation(self, process: NodeProcess, shard: int) -> None:
         """Check after a takeover that the new primary and its backups have all committed writes (SAFETY 16, 17)."""
