@@ -308,3 +308,10 @@ async def test_job_that_is_added_beside_a_removal_is_kept(part, text):
     async with outage(part):
         await abandon(first, *text.split(","))
     assert await second("srem q job") == 1
+
+
+@on_host(GatewayPart, hold="always", orders_by_key=True, held_call_s=2.0)
+async def test_held_read_is_not_repeated_after_the_write_behind_it(part):
+    (client,) = await connect(part, 1)
+    part.block(client.server, "replies", 2.5, drops=True)
+    assert await client.pipeline("get a", "set a new") == ["TRYAGAIN", CLOSED]

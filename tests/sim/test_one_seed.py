@@ -5,8 +5,8 @@ import pytest
 from zkv.sim.composition import BULK, PARTS
 from zkv.sim.seeds import run_seed
 
-SEEDS = {"standbys": 8, "disks": 8, "dumps": 9, "cached": 9}
-"""The seeds that cover much more of their parts than seed 1 does."""
+SEEDS = {"standbys": 8, "disks": 9, "recipes": 9, "dumps": 9, "cached": 9}
+"""The seeds that cover much more of their parts than seed 1 does. Seed 9 has correct clocks, and 1 has not."""
 
 
 @pytest.mark.filterwarnings("ignore:a cancelled pop could not put")  # the part decides whether a fault explains it

@@ -77,6 +77,8 @@ class TierTable:
             return self.tests_of(self.packages)
         patterns = []
         for path in diff.stdout.splitlines():
-            folder = PurePosixPath(path.removeprefix("zkv/")).parts[0]
-            patterns += [path.removeprefix("tests/")] if folder == "tests" else self.packages.get(folder, ())
+            folder = PurePosixPath(path.removeprefix("zkv/")).parts[0].removesuffix(".py")
+            patterns += self.packages.get(folder, ())
+            if folder == "tests":
+                patterns.append(re.sub(r"^tests/|/(conftest|support)\.py$", "", path))
         return Patterns(sorted(set(patterns)))

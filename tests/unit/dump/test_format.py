@@ -44,6 +44,7 @@ from zkv.dump.format import (
     Reader,
     checksum_of,
 )
+from zkv.dump.load_batches import Batches
 from zkv.dump.loading import count, verify
 from zkv.dump.selection import Selection
 from zkv.errors import UsageError
@@ -501,3 +502,16 @@ def test_atomic_file_follows_symlink_and_refuses_unusable_path(tmp_path: Path) -
             pass
     with raises(UsageError), AtomicFile(tmp_path / "missing" / "file"):
         pass
+
+
+def test_locks_in_later_batches_replace_no_lock():
+    sink = io.BytesIO()
+    writer = DumpWriter(sink)
+    writer.head(SMALL_HEAD)
+    for shard in range(2):
+        writer.entries(entries(shard, 1, [f"zkv:lock:{shard}"]))
+        writer.end(shard, 1, 1)
+    writer.foot()
+    data = sink.getvalue()
+    batches = Batches(io.BytesIO(data), verify(io.BytesIO(data)), Selection(with_locks=True), max_keys=1)
+    assert [batch.if_absent for batch in batches] == [True, True]
