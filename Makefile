@@ -38,7 +38,7 @@ JOBS ?= 2
 # Tests with real processes spend much of their time waiting, so pytest gets more processes than there are cores.
 WORKERS ?= $(shell echo $$(($(JOBS) * 3 / 2)))
 ONLY ?=
-RUN_TESTS = $(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(WORKERS) --dist loadfile $(PYTEST)
+RUN_TESTS = $(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(WORKERS) --dist loadfile --tb=short $(PYTEST)
 TORCH ?= torch==2.13.0
 PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
@@ -55,8 +55,9 @@ demo: $(VENV)/.runtime ## Start 5 nodes, write, kill a primary under load, read 
 test: ruff $(if $(FULL),lint) ## Run ruff and the tests that guard every change (FULL=1 runs mypy and all tests)
 	@ZKVTEST_TIERS=default $(RUN_TESTS) $(TESTS)
 
-test-packages: lint ## Run ruff, mypy and all tests of some packages, before a commit (PACKAGES="dump gateway")
+test-packages: ruff $(STAMP) ## Run ruff, all tests of some packages, and mypy, before a commit (PACKAGES="dump gateway")
 	@ZKVTEST_TIERS="default extended slow" $(RUN_TESTS) --packages="$(PACKAGES)" $(TESTS)
+	@$(PY) -m mypy
 
 test-ci: $(STAMP) ## Run the extended and slow tests that CI runs for this commit (half an hour)
 	@echo "to repeat these tests: make $@ TENTH=$(TENTH) BASE=$(BASE)"
@@ -83,7 +84,7 @@ pytest: $(STAMP) ## Run the default and extended tests, or those in TESTS
 
 test-lowest: $(LOWEST_VENV)/.extras ## Run the tests that can depend on a version, with the lowest that setup.cfg allows
 	@$(MAKE) $(LOWEST) pytest TESTS="$(filter-out $(ADAPTER_TESTS),$(LOWEST_TESTS))"
-	@PYTHONPATH=$(CURDIR)/$(LOWEST_VENV)/extras $(MAKE) $(LOWEST) pytest TESTS="$(filter $(ADAPTER_TESTS),$(LOWEST_TESTS))"
+	@PYTHONPATH="$(CURDIR)/$(LOWEST_VENV)/extras" $(MAKE) $(LOWEST) pytest TESTS="$(filter $(ADAPTER_TESTS),$(LOWEST_TESTS))"
 
 traces: $(STAMP) ## Run the four traces: print each command and what came back, and keep it in results/ for the report
 	@trap 'rm -f results/traces.partial' EXIT; \
@@ -142,7 +143,7 @@ format: $(VENV)/.test ## Bring all code into its one form
 
 ruff: $(VENV)/.test
 	@$(PY) -m ruff format --quiet --check . || { echo "not in its one form: make format" >&2; exit 1; }
-	@$(PY) -m ruff check .
+	@$(PY) -m ruff check --quiet .
 
 lint: ruff $(STAMP) ## Run ruff and mypy
 	@$(PY) -m mypy

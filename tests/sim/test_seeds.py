@@ -20,18 +20,18 @@ from zkv.sim.composition import PARTS
 from zkv.sim.required_counters import REQUIRED_COUNTERS, missing_counters
 from zkv.sim.seeds import run_seed, run_seeds
 
-SEEDS = (*range(1, 18), 19, 21, 46, 47, 91, 98, 110, 1004, 1007, 1012)
+SEEDS = (*range(1, 18), 19, 21, 46, 47, 91, 98, 110, 1004, 1007, 1012, 1013)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
 PART_SEEDS = {
-    "dumps": (1, 4, 9, 11, 15, 16, 19, 24),
-    "disks": (1, 2, 4, 31, 38, 48, 270102265),
-    "standbys": range(1, 7),
+    "dumps": (1, 4, 9, 11, 15, 16, 19, 24, 1002, 1003),
+    "disks": (1, 2, 4, 31, 38, 48, 1002, 270102265),
+    "standbys": (*range(1, 7), 1011),
     "limiters": range(1, 6),
     "transactions": (1, 2, 4, 10, 14, 23, 32, 41, 2612291099),
     "watched": (1, 2),
-    "groups": (1, 14, 19, 20),
-    "gateway": range(8, 14),
+    "groups": (1, 14, 19, 20, 1002, 1004),
+    "gateway": (*range(8, 14), 1002),
     "recipes": range(8, 12),
     "loads": (4, 9),
     "users": (120, 121, 128, 129),

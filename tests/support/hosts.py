@@ -27,6 +27,7 @@ def on_host(part_class, settings=ONE_NODE, cluster_class=CorrectClocks, **attrib
             run.in_fault_phase = False
             run.sim = part.sim = cluster_class(1, settings)
             part.prepare()
+            assert attributes.keys() <= vars(part).keys(), f"{part_class.__name__} lacks one of {list(attributes)}"
             vars(part).update(attributes)
             with part.overrides():
                 assert run.wait(lambda: run.sim.map.version, 3000)
@@ -43,7 +44,7 @@ def on_host(part_class, settings=ONE_NODE, cluster_class=CorrectClocks, **attrib
 
 @asynccontextmanager
 async def outage(part):
-    """Pause the node during the block, and for longer than a timeout after it."""
+    """Pause server1, which by default is the only node, during the block, and for longer than a timeout after it."""
     part.sim.nodes["server1"].pause()
     yield
     await asyncio.sleep(1.2 * part.timeout_s)

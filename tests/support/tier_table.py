@@ -61,7 +61,7 @@ class TierTable:
 
     def tests_of(self, packages):
         """Return the tests of packages, which may be written as `dump`, `zkv/dump/` or `zkv.dump`."""
-        names = [re.sub(r"^zkv[./]|/$", "", package) for package in packages]
+        names = [re.sub(r"^zkv[./]|/$|\.py$", "", package) for package in packages]
         if not names or not self.packages.keys() >= set(names):
             raise pytest.UsageError(f"expected some of the packages {' '.join(self.packages)}, but got {packages}")
         return Patterns(pattern for name in names for pattern in self.packages[name])

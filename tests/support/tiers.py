@@ -101,6 +101,11 @@ def pytest_addoption(parser):
     parser.addoption("--base", default="HEAD", help="with --ci-seconds, prefer the tests of changes since this commit")
 
 
+def pytest_report_header():
+    hint = " (`make pytest TESTS=FILE` adds a file's extended tests)" if selected_tiers() == ["default"] else ""
+    return f"tiers: {', '.join(selected_tiers())}{hint}"
+
+
 def pytest_configure(config):
     config.option.loadscopereorder = False  # xdist would start with the files that have the most tests
     config.pluginmanager.register(Selection(config))

@@ -8,6 +8,7 @@ import fcntl
 import os
 import re
 import socket
+import tempfile
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -18,7 +19,9 @@ GOLDEN = Path(__file__).parents[1] / "golden"
 UPDATE = "ZKVTEST_UPDATE_GOLDEN"
 """The variable that `--update-golden` sets, so that xdist's workers see it too."""
 
+_TEMPORARY = tempfile.gettempdir(), tempfile.gettempdir().replace(f"{Path.home()}/", "~/")
 _VARYING = (
+    (rf"(?:{'|'.join(map(re.escape, _TEMPORARY))})(?=/)", "/tmp"),
     (r"(?:/private)?/(?:tmp|var/folders)/[^\s'\"`,:;)]*[^\s'\"`,:;).]", "<path>"),
     (re.escape(str(Path(__file__).parents[2])) + r"(?=/)", "<repository>"),
     (rf"(?<![\w-]){re.escape(socket.gethostname())}(?![\w-])", "<host>"),

@@ -107,7 +107,7 @@ def test_slurm_uses_the_cluster_of_its_job_and_outlives_salloc(script, loop, tmp
     grant = 'SLURM_JOB_ID=77 SLURM_CLUSTER_NAME=${SLURM_CLUSTERS#*,} exec "$@" < /dev/null'
     script("salloc", f'while [ "$1" != sh ]; do shift; done; {grant}')
     script("squeue", f'test "$1" = --clusters=b && echo 77 {state}')
-    script("scancel", f'echo "$@" > {tmp_path}/cancelled')
+    script("scancel", f'echo "$@" > "{tmp_path}/cancelled"')
     backend, lost, answered = Slurm(Remote("slurm")), Mock(), []
     post = loop.post
     monkeypatch.setattr(loop, "post", lambda callback: post(lambda: answered.append(callback())))

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import errno
 import select
+import shlex
+import shutil
 import socket
 import subprocess
 import sys
@@ -59,6 +61,10 @@ def test_rule_32_refusal_by_firewall_is_no_proof() -> None:
         assert not probes._proves_exit(errno.ECONNREFUSED, server.getsockname()[1])
 
 
+needs_unshare = pytest.mark.skipif(not shutil.which("unshare"), reason="no unshare (apt install util-linux)")
+
+
+@needs_unshare
 def test_stack_id_is_stable_and_differs_between_namespaces() -> None:
     code = "from zkv.runtime.transport.addresses import stack_id; print(stack_id())"
     assert stack_id() == stack_id() > 0
@@ -68,10 +74,11 @@ def test_stack_id_is_stable_and_differs_between_namespaces() -> None:
     assert int(done.stdout) not in (0, stack_id())
 
 
+@needs_unshare
 def test_remote_address_is_not_local_despite_nonlocal_bind() -> None:
     """With `net.ipv4.ip_nonlocal_bind`, which is common with keepalived or HAProxy, any address can be bound."""
     code = 'from zkv.runtime.transport.addresses import is_local; print(is_local("203.0.113.7"), is_local("127.0.0.1"))'
-    shell = f"echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind && exec {sys.executable} -c '{code}'"
+    shell = f"echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind && exec {shlex.quote(sys.executable)} -c '{code}'"
     done = subprocess.run(["unshare", "-rn", "sh", "-c", shell], capture_output=True, text=True, check=False)
     if done.returncode:
         pytest.skip(f"no network namespace here: {done.stderr}")
