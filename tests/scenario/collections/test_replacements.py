@@ -199,3 +199,11 @@ def test_key_is_not_deleted_on_a_node_whose_disk_is_full():
 def test_malformed_instalment_is_rejected(calls):
     with pytest.raises(wire.UNPARSABLE):
         read_instalment(wire.pack(Instalment(0, 0, calls, True, False)))
+
+
+def test_if_absent_also_holds_in_the_attempt_after_a_takeover():
+    bench = (runner := Runner(cluster())).bench
+    actions = {1: lambda: take_over(bench), 3: lambda: call(bench, "hash.update", [(b"f", 1)], client="r")}
+    numbers = count()
+    runner.before = lambda _: actions.get(next(numbers), lambda: None)()
+    assert (load(runner, HASH, if_absent=True), length_of(runner, HASH)) == ((0, 0, 1), 1)

@@ -312,3 +312,15 @@ def test_corrupted_suffix_record_is_refused_or_expanded_without_other_errors():
             for part in unpack_records(bytes(body)):
                 if isinstance(part, SuffixesPart):
                     expand(part, {(SHARD, S): (base, LONG, 0)})
+
+
+def test_entry_adopted_in_a_takeover_is_replayed_from_an_older_segment():
+    bench = Bench(s="PBC", t="CBP")
+    log = Log(bench, "B")
+    bench.drop("P", "B", "BATCH")
+    ask = bench.put("P", S, "adopted")
+    bench.fail_over("P", s="CB", t="CB")
+    bench.advance(50)
+    assert bench.again(ask, "C").status == "OK"
+    log.write()
+    assert log.restart().state.storage.store.unpacked(SHARD) == {S: bench.held_by("C", S)}

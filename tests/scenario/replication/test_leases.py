@@ -386,3 +386,18 @@ def test_rule_29_margin_covers_maximum_clock_drift(slow: str, fast: str) -> None
         bench.get("B", S)
     bench.advance(100)
     assert bench.get("B", S).value == "one"
+
+
+def test_rule_15_ack_of_an_earlier_epoch_does_not_end_the_wait() -> None:
+    bench = Bench(s="PBC", t="PBC")
+    fenced = bench.hold("P", "B", "FENCED")
+    for replicas in ("BC", "BC+P", "PBC"):
+        bench.change(s=replicas)
+        bench.advance(2 * WAIT_MS)
+    bench.cut("P")
+    bench.change(s="BC")
+    assert fenced.held
+    assert bench.serves("P", "s")
+    bench.release(fenced, most=1)
+    bench.advance(50)
+    assert bench.active("s") == "P"

@@ -197,3 +197,15 @@ def test_rule_15_successor_waits_for_read_leases_of_former_primary(rates: dict[s
         read = bench.get_any("B", S)
         assert not overwritten or read.status == "MOVED"
     assert overwritten
+
+
+def test_rule_13_read_lease_is_not_prolonged_by_another_group_of_the_primary() -> None:
+    bench = bench_with_readers(s="PBC", t="PB")
+    for pid in "PB":
+        bench.drop("C", pid)
+        bench.drop(pid, "C")
+    bench.decide(s="C")
+    bench.tell("C")
+    bench.advance(WAIT_MS + 10)
+    assert bench.put("C", S, "new").status == "OK"
+    assert bench.get_any("B", S).status == "MOVED"

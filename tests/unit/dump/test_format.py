@@ -515,3 +515,15 @@ def test_locks_in_later_batches_replace_no_lock():
     data = sink.getvalue()
     batches = Batches(io.BytesIO(data), verify(io.BytesIO(data)), Selection(with_locks=True), max_keys=1)
     assert [batch.if_absent for batch in batches] == [True, True]
+
+
+def test_ephemeral_key_is_not_loaded_into_another_namespace():
+    sink = io.BytesIO()
+    writer = DumpWriter(sink)
+    writer.head(SMALL_HEAD._replace(shards=1))
+    writer.entries(entries(0, 1, ["worker", "session"])._replace(expiries=wire.pack_u64([2**42] * 2)))
+    writer.end(0, 1, 2, ephemeral=["worker"])
+    writer.foot()
+    data = sink.getvalue()
+    batches = Batches(io.BytesIO(data), verify(io.BytesIO(data)), Selection(namespace="", into="copy"))
+    assert [batch.keys for batch in batches] == [[stored_key("copy", "session")]]

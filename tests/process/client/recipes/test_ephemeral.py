@@ -54,3 +54,10 @@ def test_async_key_is_renewed_by_a_task(cluster, kv):
             return await client.exists(("web", 1))
 
     assert asyncio.run(main()) is False
+
+
+def test_renewal_leaves_a_foreign_value_alone(kv):
+    with kv.ephemeral("web", "mine", ttl_s=600) as held:
+        kv.put("web", "foreign")
+        kv._run(held._renew_steps())
+    assert (kv.get("web"), kv.ttl("web")) == ("foreign", math.inf)

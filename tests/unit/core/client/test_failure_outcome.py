@@ -234,3 +234,16 @@ def test_rule_27_request_carries_ack_level() -> None:
         harness.core.submit(Call(operations.PUT, [S], ["v"], 0.0, 5000.0, level))
         harness.step()
         assert harness.request().ack == level
+
+
+def test_rule_25_write_stays_in_doubt_while_another_of_its_batch_is_in_flight() -> None:
+    harness = ClientHarness(s=(A, B), t=(A, C))
+    call = harness.put(S, T, timeout_ms=300)
+    harness.reply(harness.request(), [0, 0], [wire.MAYBE] * 2)
+    harness.send_map(map_of((B,), (C,), 2, a=DEAD))
+    while not call.done:
+        for request in harness.requests():
+            if request.to == B:
+                harness.reply(request, [0], [wire.NOT_READY], map_version=2)
+        harness.wait(5)
+    assert [call.failures[position].unknown for position in range(2)] == [True, True]
