@@ -1,0 +1,209 @@
+"""Loads that fail in part, meet expiry times or replace keys in place, and loads of streams (SAFETY 51, 54, 62)."""
+
+import io
+from concurrent.futures import Executor, Future
+from types import SimpleNamespace
+
+import pytest
+
+from tests.scenario.collection_calls import C, call, fill
+from tests.scenario.harness import T2, S, T
+from tests.scenario.recovery.test_dumping import Dumper
+from tests.scenario.transaction_calls import cluster, values
+from zkv.client.plans import Many, One
+from zkv.client.streams.copies import pages_of, read_stream
+from zkv.core.node.storage.wal_buffer import DiskStatus
+from zkv.core.operations import DELETE, REPLACE
+from zkv.core.protocol.collections import HASH
+from zkv.core.protocol.streams import ZERO_ID
+from zkv.dump import dumped_streams, loading, rebuilding, replacing
+from zkv.dump.load_batches import LoadBatch
+from zkv.dump.tally import WriteTally
+from zkv.errors import OutOfMemory, TimedOut, Unavailable
+from zkv.sim.variants.load_run import copy_of
+
+HOUR_MS = 3_600_000
+TIMEOUT_S = 0.3
+
+
+class InlineExecutor(Executor):
+    """Runs each function at once, because a `Bench` is not thread-safe."""
+
+    def submit(self, function, *arguments):
+        future = Future()
+        future.set_result(function(*arguments))
+        return future
+
+
+class Loader(Dumper):
+    """Runs the production load."""
+
+    def _run(self, plan):
+        if isinstance(plan, One | Many):
+            plan.timeout_s = plan.timeout_s or TIMEOUT_S
+        return super()._run(plan)
+
+    def write(self, batches=(), copies=(), *, now_ms=int, **options):
+        self.tally = WriteTally()
+        return loading.write_batches(
+            self, batches, now_ms, if_absent=False, show=lambda _: None, tally=self.tally, collections=copies, **options
+        )
+
+    def restore(self):
+        """Delete C, and load the last dump."""
+        assert self.bench.delete("P", C, client="r").status == "OK"
+        loading.load(self, io.BytesIO(self.data), loading.verify(io.BytesIO(self.data)), lambda: self.bench.cluster_ms)
+
+    def call(self, *arguments):
+        return call(self.bench, *arguments, client="r")
+
+    def fill_disk(self, pid):
+        self.bench.node(pid).state.wal.disk = DiskStatus(is_full=True)
+
+
+@pytest.fixture
+def loader(monkeypatch):
+    monkeypatch.setattr(loading, "ThreadPoolExecutor", lambda *_, **__: InlineExecutor())
+    monkeypatch.setattr(rebuilding, "CALL_ITEMS", 3)
+    return Loader(cluster())
+
+
+def batch_of(*keys):
+    return LoadBatch(list(keys), ["new"] * len(keys), [0] * len(keys))
+
+
+def hash_of(length, key=C, expires_ms=0):
+    return copy_of(key, HASH, 1, length, expires_ms)
+
+
+# --- failures ---------------------------------------------------------------------------------------------------------
+
+
+def test_refusal_of_part_of_a_batch_fails_the_load_and_says_that_keys_were_written(loader):
+    loader.fill_disk("Q")
+    with pytest.raises(OutOfMemory) as caught:
+        loader.write([batch_of(S, T)])
+    assert (values(loader.bench), loader.tally.counts, caught.value.outcome_unknown) == (
+        ["new", "old"],
+        (1, 0, 0),
+        True,
+    )
+
+
+def test_later_batches_and_collections_are_not_written_after_a_refusal(loader):
+    loader.fill_disk("Q")
+    with pytest.raises(OutOfMemory) as caught:
+        loader.write([*[batch_of(T)] * loading.CONCURRENT_CALLS, batch_of(S)], [hash_of(1)])
+    assert (values(loader.bench), loader.call("hash.length"), caught.value.outcome_unknown) == (["old"] * 2, 0, False)
+
+
+def test_put_without_a_reply_counts_as_unknown(loader):
+    loader.bench.drop("Q", "c", "REPLY")
+    with pytest.raises(TimedOut):
+        loader.write([batch_of(S, T)])
+    assert loader.tally.counts == (1, 1, 0)
+
+
+def test_swap_without_a_reply_counts_as_unknown(loader):
+    loader.bench.drop("Q", "c", "REPLY")
+    with pytest.raises(TimedOut):
+        loader.write(copies=[hash_of(1), hash_of(1, T2)])
+    assert loader.tally.counts == (1, 1, 0)
+
+
+def test_list_of_ephemeral_keys_fails_if_a_primary_does_not_reply(loader):
+    loader.bench.drop("Q", "c", "REPLY")
+    with pytest.raises(TimedOut):
+        loading.ephemeral_keys(loader)
+
+
+def test_load_fails_if_every_attempt_at_a_collection_is_lost(loader, monkeypatch):
+    monkeypatch.setattr(replacing, "ATTEMPTS", 1)
+    fill(loader.bench, 2, client="r")
+    loader.at(REPLACE, 2, lambda: loader.bench.change(s="BP"))
+    with pytest.raises(Unavailable):
+        loader.write(copies=[hash_of(9)])
+    assert (loader.call("hash.length"), loader.tally.counts) == (2, (0, 0, 0))
+
+
+# --- expiry -----------------------------------------------------------------------------------------------------------
+
+
+def test_collection_that_expires_during_its_load_does_not_become_permanent(loader):
+    loader.write(copies=[hash_of(9, expires_ms=100)], now_ms=lambda: 100 if REPLACE in loader.sent else 0)
+    loader.bench.advance(50)
+    assert loader.call("hash.length") == 0
+
+
+def test_expired_collection_does_not_replace_a_live_key(loader):
+    loaded = loader.write(copies=[hash_of(1, S, expires_ms=100), hash_of(1)], now_ms=lambda: 100)
+    assert (loaded.expired, values(loader.bench), loader.call("hash.length")) == (1, ["old", "old"], 1)
+
+
+# --- in place ---------------------------------------------------------------------------------------------------------
+
+
+def in_place(chosen, confirmed, warn=lambda _: None):
+    return loading.InPlace(SimpleNamespace(in_place=chosen, confirm_in_place=lambda copy: copy.key in confirmed), warn)
+
+
+def test_only_a_key_that_is_chosen_and_confirmed_is_deleted_first(loader):
+    warned = []
+    copies = [hash_of(1, key) for key in (S, T, C)]
+    loaded = loader.write(copies=copies, in_place=in_place([S, T], [T, C], warned.append))
+    assert (loaded.keys, warned, loader.sent.count(DELETE)) == (3, [T], 1)
+
+
+@pytest.mark.parametrize(("namespace", "deletes"), [(None, 1), ("shop", 0)], ids=["node", "quota"])
+def test_key_is_deleted_to_free_memory_but_not_if_a_quota_refuses_the_copy(loader, namespace, deletes):
+    def refuse(op):
+        if op == REPLACE:
+            raise OutOfMemory("full", limit_bytes=1000, namespace=namespace)
+
+    loader.before = refuse
+    with pytest.raises(OutOfMemory) as caught:
+        loader.write(copies=[hash_of(1, S)], in_place=in_place([S], [S]))
+    assert (loader.sent.count(DELETE), caught.value.outcome_unknown) == (deletes, bool(deletes))
+
+
+# --- streams ----------------------------------------------------------------------------------------------------------
+
+
+def add_entries(loader, *groups, max_age_ms=0):
+    for name in groups:
+        loader.call("group.create", name, None, -1, True)
+    return loader.call("stream.add", [(b"", number) for number in range(6)], None, max_age_ms)
+
+
+def check_round_trip(loader):
+    """Check that a dump and a load restore the entries, the bounds and the groups of the stream."""
+    loader.dump()
+    before = list(pages_of(read_stream(), loader.call))
+    loader.restore()
+    assert list(pages_of(read_stream(), loader.call)) == before
+
+
+def test_stream_keeps_its_bounds_its_retention_and_the_losses_of_its_group(loader):
+    ids = add_entries(loader, b"g", max_age_ms=HOUR_MS)
+    loader.call("stream.trim", 4, ZERO_ID)
+    loader.call("stream.delete", ids[-1:])
+    loader.call("stream.keep", True)
+    check_round_trip(loader)
+
+
+def test_groups_keep_consumers_and_pending_entries_that_need_several_calls(loader, monkeypatch):
+    monkeypatch.setattr(dumped_streams, "CLAIMS_AT_ONCE", 2)
+    add_entries(loader, b"g", b"h")
+    for consumer in (b"a", b"b", b"c"):
+        loader.call("consumer.read", b"g", consumer, 1, False)
+    loader.call("consumer.create", b"h", [b"x", b"y", b"z"])
+    check_round_trip(loader)
+
+
+def test_failed_entries_keep_their_causes_delays_and_attempts(loader):
+    add_entries(loader, b"g")
+    for attempts, cause in ((1, b"dead"), (None, b"delayed")):
+        claims = [row[:2] for row in loader.call("group.take", b"g", 1, HOUR_MS, attempts)]
+        loader.call("group.release", b"g", claims, 5000, False, cause)
+    loader.bench.advance(100)
+    check_round_trip(loader)
