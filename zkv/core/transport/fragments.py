@@ -239,7 +239,7 @@ class Fragments:
         return ALWAYS_WHOLE_BYTES if kind in CLIENT_KINDS else FRAGMENT_BYTES
 
     def _abandon_stalled(self, to: Address, now_ms: float) -> None:
-        """Remove the stalled transfers to `to`. A route loses its whole outbox, and is blocked as a slow reader."""
+        """Remove the stalled transfers to `to`. A route loses its whole outbox, and may be blocked as a slow reader."""
         outbox = self._outboxes[to]
         stalled = [transfer for transfer in outbox.transfers.values() if transfer.is_stalled(now_ms)]
         if stalled and isinstance(to, bytes):

@@ -5,8 +5,8 @@ their size. The bytes of large replies are therefore counted for each connection
 next large reply is fragmented regardless of its size. A peer that acknowledges a fragment has read everything before
 it, because a connection preserves order.
 
-If no acknowledgement arrives in time, the connection is *blocked*: for a while, no large reply is produced for it or
-sent to it. After that, a few fragments test it again, because a peer that was suspended may have lost the earlier ones.
+If two replies in a row get no acknowledgement in time, the connection is *blocked*: for a while, its requests are
+refused. After that, a few fragments test it again, because a peer that was suspended may have lost the earlier ones.
 """
 
 from __future__ import annotations
@@ -22,13 +22,19 @@ BLOCK_MS: Final = 10_000.0
 class _Reader:
     """The state of one connection that receives large replies."""
 
-    __slots__ = ("block_ms", "blocked_until_ms", "bytes")
+    __slots__ = ("block_ms", "blocked_until_ms", "bytes", "has_stalled")
 
     def __init__(self) -> None:
         self.bytes = 0
         """Bytes of large replies sent since it last acknowledged a fragment."""
         self.block_ms = BLOCK_MS
         self.blocked_until_ms = float("-inf")
+        self.has_stalled = False
+
+    def block(self, now_ms: float) -> None:
+        if now_ms >= self.blocked_until_ms:
+            self.blocked_until_ms = now_ms + self.block_ms
+            self.block_ms *= 2
 
 
 class SlowReaders:
@@ -47,7 +53,7 @@ class SlowReaders:
         reader.bytes += size
         self._total_bytes += size
         if reader.bytes >= 2 * self._limit_bytes():
-            self.on_stalled(route, now_ms)
+            reader.block(now_ms)
         if len(self._readers) > UNREAD_PEERS:
             self.on_ack(next(iter(self._readers)))  # forget the least recently used connection
 
@@ -61,11 +67,11 @@ class SlowReaders:
         return reader is None or (reader.bytes < self._limit_bytes() and reader.block_ms == BLOCK_MS)
 
     def on_stalled(self, route: bytes, now_ms: float) -> None:
-        """Block a connection that did not acknowledge a fragment in time."""
+        """Record a fragment that was not acknowledged in time. The first may only have been lost, and is forgiven."""
         reader = self._readers.setdefault(route, _Reader())
-        if now_ms >= reader.blocked_until_ms:
-            reader.blocked_until_ms = now_ms + reader.block_ms
-            reader.block_ms *= 2
+        if reader.has_stalled:
+            reader.block(now_ms)
+        reader.has_stalled = True
 
     def is_blocked(self, route: bytes, now_ms: float) -> bool:
         """Return whether large replies to the connection are suspended."""

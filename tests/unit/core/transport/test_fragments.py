@@ -305,6 +305,15 @@ def test_peer_that_does_not_read_gets_no_more_large_replies() -> None:
     ]
 
 
+def test_peer_is_blocked_only_when_a_second_reply_in_a_row_is_not_acknowledged() -> None:
+    node, blocked = Fragments(), []
+    for now_ms in (0.0, 7000.0):
+        assert node.outgoing([(b"r", frame_of(3, wire.REPLY))], now_ms)
+        node.outgoing([], now_ms + 6000.0)
+        blocked.append(node.is_backlogged(b"r", now_ms + 6000.0))
+    assert blocked == [False, True]
+
+
 def test_total_unread_bytes_are_limited_over_many_peers() -> None:
     """Without a shared limit, a few dozen connections that do not read would cost a node hundreds of megabytes."""
     node, reply, now_ms = Fragments(), frame_of(0.2, wire.REPLY), 0.0
