@@ -8,6 +8,7 @@ import pytest
 from tests.process.client.front_ends import script_call
 from tests.process.support import STEADY
 from zkv import AsyncClient, Client, LocalCluster, TimedOut, TooLarge, UsageError, WrongType
+from zkv.client.namespaces import stored_key
 
 pytestmark = pytest.mark.process
 CLUSTER_NODES = 1
@@ -159,3 +160,10 @@ def test_incr_as_integer_counts_from_text_in_every_kind_of_call(kv, setup_client
 
 def test_incr_as_integer_in_a_transaction_sees_its_writes(setup_client):
     assert setup_client.transact(lambda tx: (tx.put("a", "41"), tx.incr("a", as_integer=True))) == (None, 42)
+
+
+def test_update_of_a_hot_key_sets_the_given_ttl(setup_client):
+    setup_client.put("hot", None)  # the client learns that the cluster has transactions
+    setup_client._shared_state().hot_keys.add([stored_key(setup_client.namespace, "hot")])
+    assert setup_client.update("hot", str, ttl_s=60) == "None"
+    assert 0 < setup_client.ttl("hot") <= 60

@@ -185,3 +185,22 @@ async def test_wait_sees_unrelated_keys_come_and_go_in_any_order(part, keys):
     assert not waiting.done()
     await part.kv.put(keys[0], 1)
     await waiting
+
+
+@on_cluster(history_bytes=1000)
+async def test_wait_for_keys_that_falls_behind_the_history_checks_them_again(part):
+    async def wait():
+        await part.kv.wait(KEY, timeout_s=5)
+
+    host = part.new_host()
+    task = host.start(wait())
+    await asyncio.sleep(0.05)
+    host.pause()
+    await asyncio.sleep(1.2)  # the node has no poll left with which it could reply
+    await part.kv.put(KEY, 1)
+    await churn(part.kv)
+    await asyncio.sleep(0.5)
+    host.resume()
+    while not task.done():
+        await asyncio.sleep(0.1)
+    task.result()

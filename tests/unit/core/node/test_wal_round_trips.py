@@ -31,7 +31,7 @@ class LoggedNode:
         self.boot += 1
         node = Node("a", self.boot, "tcp://a:1", disk=True)
         node.wal.recover(self.appends, 0.0, newest=(self.segment, self.header), **options)
-        self.wal, self.storage = node.wal, node.state.storage
+        self.wal, self.storage, self.manager_link = node.wal, node.state.storage, node.manager_link
         self.wal.allow_suffixes()
         self.roll()
 
@@ -268,3 +268,10 @@ def test_empty_copy_does_not_release_the_segments_of_another(node):
     node.set_aside(0)
     node.set_aside(1)
     assert range(2) in node.wal.held_segments()
+
+
+def test_incomplete_wal_offers_its_positions_before_the_zeros_that_mark_it(node):
+    node.put("key", "logged")
+    node.start(whole=False, is_incomplete=True)
+    join = node.manager_link.join_template
+    assert (join.shards, join.positions) == ([0, 1, 0, 1], [1, 0, 0, 0])  # the manager ranks by the first of each
