@@ -9,8 +9,9 @@ from tests.support.hosts import on_host
 from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import shard_of
+from zkv.core.shardmap import Shard, shard_of
 from zkv.errors import TimedOut
+from zkv.sim.checks.lease_safety import LeaseChecker
 from zkv.sim.cluster import LOCK_DRIFT, SimCluster
 from zkv.sim.composition import compose
 from zkv.sim.disk import SimDisk
@@ -52,6 +53,13 @@ def test_reset_empties_a_shard_only_if_a_node_hears_of_it(is_forgotten, value):
     sim.network.heal()
     assert call(sim, operations.GET) == value
     sim.history.check()
+
+
+def test_abandoned_timeline_does_not_postpone_the_end_of_an_epoch():
+    checker = LeaseChecker({}, 200, 1.0)
+    for epoch, version in [(1, 10), (1001, 900), (2, 20), (3, 21)]:
+        checker.record_epoch(0, Shard(epoch, version, (1,)))
+    assert checker._ending_version(0, 2) == 21
 
 
 @pytest.fixture
