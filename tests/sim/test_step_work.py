@@ -34,6 +34,7 @@ def test_same_seed_has_the_same_work(monkeypatch):
             run.wait_until_empty()
         return work
 
+    work_of_steps()  # the first run in a process also fills caches, whose lines count
     first = work_of_steps()
     assert max(first) > 50
     assert work_of_steps() == first
