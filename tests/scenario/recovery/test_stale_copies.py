@@ -92,6 +92,17 @@ def test_rule_67_newest_copy_is_adopted_with_either_order_of_boot_ids(is_newest_
     assert cluster.adopt() == NEW
 
 
+def test_rule_67_late_command_does_not_adopt_older_copies_than_were_confirmed():
+    cluster = after_last_disk_is_lost()
+    confirmed = cluster.status()["stale_copies"]
+    assert {copy["node"] for copy in confirmed} == {"server2"}
+    cluster.stop_in_turn("server2")
+    assert "changed since they were listed" in cluster.command("adopt", confirmed=confirmed)
+    cluster.start_nodes("server2")
+    cluster.advance(3000)
+    assert cluster.adopt(confirmed=cluster.status()["stale_copies"]) == NEW
+
+
 def test_operator_can_choose_an_older_copy():
     cluster = after_last_disk_is_lost()
     assert "no running node named" in cluster.command("adopt", name="server3")

@@ -99,10 +99,10 @@ def adopt_shards(
                 f"cannot ask for confirmation: pass --yes to adopt these copies in the cluster at {manager}"
             )
         confirm_or_exit(f"Adopt these copies in the cluster at {manager}?", yes=yes)
-        if link.adopt(numbers, node, dry_run=True) != copies:
+        if link.adopt(numbers, node, dry_run=True) != copies:  # a manager of zkv 0.5 does not check this
             raise UsageError("the copies have changed since they were listed: run the command again")
         with reporting_change(len(numbers), "shard", "adopted", json_):
-            link.adopt(numbers, node)
+            link.adopt(numbers, node, confirmed=copies)
     text = f"{counted(len(numbers), 'shard')} adopted: {spans(numbers)}"
     print_result(as_json({"adopted": numbers, "copies": copies}) if json_ else text)
 

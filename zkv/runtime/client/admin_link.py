@@ -362,13 +362,26 @@ class AdminLink:
         ]
         return numbers
 
-    def adopt(self, shards: Sequence[int] | None, name: str | None, *, dry_run: bool = False) -> list[dict[str, Any]]:
+    def adopt(
+        self,
+        shards: Sequence[int] | None,
+        name: str | None,
+        *,
+        dry_run: bool = False,
+        confirmed: list[dict[str, Any]] | None = None,
+    ) -> list[dict[str, Any]]:
         """Continue lost shards from their newest copies, or from those on the node `name`, and describe these copies.
 
-        None selects all lost shards that have a copy. Raises the same errors as `ask`.
+        None selects all lost shards that have a copy. If `confirmed` is the result of a dry run, the manager refuses to
+        adopt any other copies. Raises the same errors as `ask`.
         """
         last = self.events(limit=0)[1]
-        args = {"shards": None if shards is None else list(shards), "name": name, "dry_run": dry_run}
+        args = {
+            "shards": None if shards is None else list(shards),
+            "name": name,
+            "dry_run": dry_run,
+            "confirmed": confirmed,
+        }
 
         def recover() -> None:
             if any(event["kind"] == "adopted" for event in self.events(last)[0]):

@@ -188,7 +188,7 @@ class DisasterRun:
             if sim.clock.now_ms > end_ms:
                 raise Violation("unavailable", f"the cluster does not recover from a disaster: {status}")
             if status.get("stale_copies"):
-                sim.send_admin("adopt")
+                sim.send_admin("adopt", confirmed=status["stale_copies"])
             elif status["lost_shards"]:
                 sim.send_admin("reset")
             if self._wait(ADVICE_MS, self._loader if interrupts else bool):

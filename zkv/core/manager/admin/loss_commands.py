@@ -51,7 +51,11 @@ def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _adopt(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Continue lost shards from their newest copies, or from those on the node `name`. `dry_run` only lists them."""
+    """Continue lost shards from their newest copies, or from those on the node `name`. `dry_run` only lists them.
+
+    `confirmed` is the list that the operator has agreed to. Without it, a command that arrives after the node with the
+    newest copies has crashed would adopt older ones.
+    """
     requested, name, roster = _lost_shards(state, args, "adopt"), args.get("name"), state.roster
     if waiting := state.recovery.describe_wait(roster.members):
         raise CommandRefused(f"cannot adopt shards yet: {waiting}")
@@ -64,11 +68,14 @@ def _adopt(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     if lacking and (args.get("shards") is not None or not chosen):
         who = "no running node" if name is None else f"no running node named {str(name)[:100]!r}"
         raise CommandRefused(f"cannot adopt shard {lacking[0]}: {who} has a copy of it")
+    copies = _describe(state, chosen.values())
+    if args.get("confirmed") not in (None, copies):
+        raise CommandRefused("the copies have changed since they were listed: run the command again")
     replaced = _require_dead(state, chosen, "adopt")
     if not args.get("dry_run"):
         _mark_dead(state, replaced)
         state.stale_offers.requested.update(chosen)
-    return {"copies": _describe(state, chosen.values())}
+    return {"copies": copies}
 
 
 def stale_copies(state: ClusterState) -> list[dict[str, Any]]:
