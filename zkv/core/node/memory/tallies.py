@@ -128,7 +128,6 @@ class Tallies:
                 self._others = Others(*map(sum, zip(*(answer[2:] for answer in answers), strict=True)))
                 self._answered, self._ended_ms = self._pull, self._state.now_ms
                 self._took_ms = self._ended_ms - self._began_ms
-                self._state.counters["tallies of a namespace"] += 1
 
     def _is_recent(self) -> bool:
         state = self._state
