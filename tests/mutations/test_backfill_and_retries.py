@@ -3,27 +3,6 @@
 from tests.scenario.harness import Bench, S
 from zkv.core import operations
 from zkv.core.client import routing
-from zkv.core.node.entries import is_large
-
-
-def test_backfill_replaces_retained_value_with_newer_one_of_same_length():
-    """L retains a large value as after WAL recovery. P overwrites it, and L is backfilled and takes over."""
-    old, new = "a" * 40_000, "b" * 40_000
-    assert is_large(old)
-    bench = Bench(s="PB", t="BP", others="L")
-    bench.put("P", S, old)
-    bench.node("L").state.storage.reusable.keep(0, [bench.held_by("P", S)])
-    assert bench.put("P", S, new).status == "OK"
-    bench.decide(s="PB+L")
-    batches = bench.hold("P", "B", "BATCH")  # delays the activation until the offer has arrived
-    bench.tell("P", "B", "L")
-    assert "L -> P OFFER" in bench.trace
-    bench.heal(batches)
-    bench.advance(200)
-    assert bench.filled == {"s": {"L"}}
-    bench.change(s="LPB")
-    bench.advance(50)
-    assert bench.get("L", S).value == new
 
 
 def test_learner_is_not_reported_while_its_chunks_are_lost():

@@ -77,11 +77,14 @@ INLINE_COLLECTIONS: Final = "inline-collections"
 """Primaries store a small hash or set in its header (`zkv.core.protocol.inline`)."""
 DISK_ROOM: Final = "disk-room"
 """Nodes execute the operation SPACE, and a GRANT may have `backfill_bytes`."""
+CATCH_UP: Final = "catch-up"
+"""A backfill sends only what the learner lacks (`zkv.core.node.replication.catch_up`)."""
 
 SUPPORTED: Final = frozenset(
     (
         APPEND_SUFFIX,
         CACHED_READS,
+        CATCH_UP,
         COLLECTIONS,
         DIRECT_OUTCOMES,
         DISK_ROOM,

@@ -168,6 +168,7 @@ def test_rule_67_copy_survives_the_death_of_the_source_of_its_backfill(kind):
     cluster = kind(shards=1, **SLOW_BACKFILL)
     cluster.write(LARGE)
     cluster.isolate("server1")
+    cluster.write({key: value.upper() for key, value in LARGE.items()})
     cluster.network.heal()
     assert cluster.until(lambda: 0 < cluster.storage("server1").store.count_keys() < len(LARGE))
     cluster.stop_in_turn("server2")
@@ -179,7 +180,7 @@ def test_learner_that_restarts_before_it_sees_its_promotion_has_the_new_copy(has
     if has_old_primary:  # zkv 0.3 marks the end of only one shard
         mark = Backfills._empty_chunks
         monkeypatch.setattr(Backfills, "_empty_chunks", lambda self, shards: mark(self, shards[:1]))
-        monkeypatch.setattr(features, "SUPPORTED", features.SUPPORTED - {features.GATEWAY_CALLS})
+        monkeypatch.setattr(features, "SUPPORTED", features.SUPPORTED - {features.GATEWAY_CALLS, features.CATCH_UP})
     cluster = Cluster(**SLOW_BACKFILL)
     cluster.stop_in_turn("server1")
     cluster.write(LARGE)
@@ -206,6 +207,7 @@ def test_rule_67_copy_survives_a_power_failure_that_erases_the_start_of_its_back
     cluster.write(LARGE)
     synced = len(cluster.drives["server1"])
     cluster.isolate("server1")
+    cluster.write({key: value.upper() for key, value in LARGE.items()})
     cluster.network.heal()
     assert cluster.until(lambda: 0 < cluster.storage("server1").store.count_keys() < len(LARGE))
     cluster.stop_in_turn("server2", "server1")
@@ -239,7 +241,7 @@ def test_rule_67_copy_survives_compaction_and_a_crash_during_its_load():
         cluster.advance(100)
     assert drive.retired
     cluster.send_admin("adopt")
-    while not cluster.storage("server2").store.count_keys():
+    while not cluster.storage("server2").count_keys():
         cluster.advance(0.01)
     assert cluster.storage("server2").stale.loading
     cluster.stop_in_turn("server2")

@@ -346,6 +346,7 @@ def bench_with_much(**settings: Any) -> Bench:
 @pytest.fixture
 def usual_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backfill, "CHUNK_ENTRIES", 512)
+    monkeypatch.setattr(backfill, "CHUNK_BYTES", 64 * 1024)
     monkeypatch.setattr(backfill, "WINDOW_CHUNKS", 4)
 
 
@@ -386,35 +387,33 @@ def test_chunks_in_flight_are_limited_by_window() -> None:
 
 
 @pytest.mark.usefixtures("usual_chunks")
-@pytest.mark.parametrize("late", [False, True])
-def test_backfill_slows_under_client_load_when_acks_are_late(late: bool) -> None:
-    bench = bench_with_much(fill_bytes_per_s=8_000_000)
-    acks = bench.hold("L", "P", "ACK") if late else None
-    while not bench.node("P").state.client_load.is_busy:
-        bench.put("P", S, "v")
-    bench.change(s="PB+L")
-    for _ in range(60):
-        bench.put("P", S, "v")  # keep the primary busy with client requests
-        bench.advance(10)
-        if acks is not None:
-            bench.release(acks)
-    sent = bench.node("P").state.stats.fill_bytes
-    # In 0.6 s, 1/32 of the bandwidth amounts to 150 kB. A busy node sends chunks of 16 kB.
-    assert sent < 180_000 if late else sent > 180_000
+def test_busy_primary_rests_between_smaller_chunks() -> None:
+    def chunks_and_ms(requests: int) -> tuple[int, int]:
+        bench, waited_ms = bench_with_much(), 0
+        bench.node("P").state.storage.store.apply_chunk(0, [*map(str, range(3000))], *([n] * 3000 for n in (1, 1, 0)))
+        bench.node("P").state.client_load.requests = requests
+        bench.change(s="PB+L")
+        while bench.node("P").state.stats.fill_keys < 3300 and waited_ms < 1000:
+            bench.advance(1)
+            waited_ms += 1
+        return bench.node("P").state.counters["chunks sent"], waited_ms
+
+    (quiet_chunks, quiet_ms), (busy_chunks, busy_ms) = chunks_and_ms(0), chunks_and_ms(5000)
+    assert 3 * quiet_chunks < busy_chunks
+    assert 3 * quiet_ms < busy_ms < 1000
 
 
 @pytest.mark.usefixtures("usual_chunks")
-def test_busy_primary_sends_a_long_history_in_small_chunks_at_the_minimum_rate() -> None:
-    """Ten calls a second keep a node busy. The history has 300 kB, and 1/32 of the rate limit is 30 kB a second."""
+def test_few_calls_do_not_lower_the_rate_of_a_backfill() -> None:
+    """The history has 300 kB, which takes a third of a second at the rate limit."""
     bench = Bench(s="PB", t="BP", others="L", fill_bytes_per_s=960_000)
     for _ in range(300):
         bench.put("P", S, "x" * 1000)
     bench.change(s="PB+L")
-    for _ in range(105):
+    for _ in range(6):
         bench.get("P", S)
         bench.advance(100)
     assert bench.filled == {"s": {"L"}}
-    assert bench.node("P").state.counters["chunks sent"] >= 300_000 * backfill.BUSY_CHUNK_DIVISOR / backfill.CHUNK_BYTES
 
 
 def test_value_larger_than_chunk_is_backfilled() -> None:

@@ -9,7 +9,7 @@ KEYS = [f"k{number}" for number in range(200) if shard_of(f"k{number}", 2) == 0]
 
 def start_backfill(monkeypatch):
     """Return a cluster whose backfill has listed the keys, and the fault that stops it. Only the last key stays."""
-    for name, value in (("CHUNK_ENTRIES", 2), ("WINDOW_CHUNKS", 1), ("EXAMINED_KEYS", 5)):
+    for name, value in (("CHUNK_ENTRIES", 2), ("WINDOW_CHUNKS", 1)):
         monkeypatch.setattr(backfill, name, value)
     bench = Bench(s="PB", t="PB", others="L")
     bench.put("P", KEYS, ["v"] * len(KEYS), ttls=[100] * (len(KEYS) - 1) + [0])

@@ -262,8 +262,10 @@ def test_rule_65_node_that_was_no_replica_waits_although_it_has_had_no_notice():
 def test_rule_65_learner_joins_only_after_it_has_answered_a_notice():
     bench = wait_until_quiet(cluster(s="P", t="QC", others="L"))
     acks, notices = bench.hold("L", "P", "ACK"), bench.drop("P", "L", "CACHE_LEASE")
+    leases = bench.hold("P", "L", "LEASE")  # so that the grant confirms the whole backfill
     bench.change(s="P+L")
     bench.advance(5)
+    bench.heal(leases)
     read(bench, S)
     assert served(bench, S)
     bench.heal(acks)

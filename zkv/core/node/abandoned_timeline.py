@@ -26,6 +26,7 @@ from zkv.core.protocol.messages import (
     HistoryPart,
     Part,
     SessionsPart,
+    UnwantedPart,
     packed_parts,
     read_parts,
 )
@@ -113,7 +114,7 @@ class BatchRewriter:
 
 def _restricted(part: Part, shards: Container[int]) -> Part | None:
     """Return what `part` says about `shards`, or None if it concerns only others."""
-    if isinstance(part, BackfillPart):
+    if isinstance(part, BackfillPart | UnwantedPart):
         return part if part.shard in shards else None
     if isinstance(part, AdoptPart):
         return AdoptPart([missing for missing in part.missing if missing.shard in shards])

@@ -29,8 +29,9 @@ def check_node(node: Node) -> None:
             assert wire.epoch_of(store.positions[shard]) <= entry.epoch, f"shard {shard}: position is in a future epoch"
         elif shard in node.wal.recovered.shards:
             assert node.wal.recovered.is_assigned(entry), f"recovered shard {shard} belongs to no former boot"
-        else:
+        elif shard not in state.storage.kept:
             assert not store.count_in(shard), f"shard {shard} has data on a node that is not a replica"
+    assert not any(node.boot in shards[shard].replicas for shard in state.storage.kept), "a replica has kept entries"
     stale = state.storage.stale
     assert stale.loading == {shard for shard in stale.copies if node.boot in shards[shard].replicas}
     assert primary.active.isdisjoint(stale.copies), "a shard is served beside its stale copy"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from zkv.core import features
 from zkv.core.node import abandoned_timeline
 from zkv.core.node.copy_keeper import CopyKeeper
 from zkv.core.node.manager_link import ManagerLink
@@ -20,6 +21,7 @@ from zkv.core.node.state import NodeState
 from zkv.core.node.storage.wal_records import MapChanged, MapInstalled
 from zkv.core.node.waits.watch import Watches
 from zkv.core.node.wal.recovery import RecoveredShards
+from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import Delta, Shard, ShardMap, is_large
 
@@ -142,11 +144,6 @@ class MapInstaller:
                 state.storage.history.begin(
                     shard, state.storage.incarnation_floor(shard)
                 )  # history before the reset is unknown
-            reusable, limit_bytes = state.storage.reusable, state.storage.limit_bytes
-            if shard not in self.recovered.shards and (
-                offer := reusable.on_shard_changed(shard, after, boot, state.now_ms, limit_bytes)
-            ):
-                state.outbox.send(after.primary, offer)
             was_primary = before is not None and before.primary == boot and not before.withheld
             if after.primary == boot and not after.withheld:
                 follows = before is not None and after.epoch == before.epoch + 1
@@ -172,13 +169,26 @@ class MapInstaller:
             state.counters["demotions"] += 1
             self.primary.demote(demoted)
         self.backfills.abandon(suspended | demoted)
-        if cleared:
-            state.storage.clear_shards(cleared)
+        self._release(old, cleared | (state.storage.kept.keys() & changed))
         for shard in changed:
             if boot not in new.shards[shard].replicas:
                 state.peers.grants.on_left(shard)
         for shard, stays in begun:
             self.takeovers.begin(shard, new.shards[shard], stays=stays)
+
+    def _release(self, old: ShardMap, shards: set[int]) -> None:
+        """End this node's copies of shards. Their entries stay if they may shorten a backfill (SAFETY 20)."""
+        if kept := {shard for shard in shards if old.shards and self._may_keep_entries(shard, old.shards[shard])}:
+            self.state.storage.keep_entries(kept)
+        if cleared := shards - kept:
+            self.state.storage.clear_shards(cleared)
+
+    def _may_keep_entries(self, shard: int, before: Shard) -> bool:
+        state, after = self.state, self.state.map.shards[shard]
+        # A map of another timeline may use an epoch again, and new writes could not be told from kept entries.
+        is_later = after.epoch > max(before.epoch, wire.epoch_of(state.storage.store.positions[shard]))
+        is_wanted = features.CATCH_UP in state.used_features and self.boot not in after.replicas
+        return is_wanted and is_later and state.storage.can_keep_entries(shard)
 
     def _join(self, shard: int, before: Shard | None, after: Shard) -> None:
         """Record that this node has become an in-sync replica of a shard (SAFETY 15, 65)."""

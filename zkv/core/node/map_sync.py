@@ -26,7 +26,7 @@ STASH_LIMIT: Final = 1024
 STASH_BYTES: Final = 64 * 1024 * 1024
 STASH_MS: Final = 1000.0
 """How long a frame waits for a newer map. By then its sender has retried or given up."""
-STASHED_KINDS: Final = frozenset((wire.REQUEST, wire.BATCH, wire.TAIL_PULL, wire.TAILS, wire.FENCE, wire.OFFER))
+STASHED_KINDS: Final = frozenset((wire.REQUEST, wire.BATCH, wire.TAIL_PULL, wire.TAILS, wire.FENCE, wire.DIGEST_PULL))
 """Frames whose handling depends on epochs. They wait until this node has the map they were sent under (SAFETY 4)."""
 
 

@@ -25,9 +25,9 @@ CLIENT_TO_MANAGER: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.ACCUSE, wi
 CLIENT_TO_NODE: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.REQUEST, wire.FRAGMENT, wire.FRAGMENT_ACK))
 PEER_REQUESTS: Final = frozenset(
     (wire.BATCH, wire.LEASE, wire.TAIL_PULL, wire.FENCE, wire.READ_LEASE, wire.READ_RECALL, wire.OFFER, wire.RESOLVE)
-) | {wire.CACHE_LEASE, wire.TALLY_PULL}
+) | {wire.CACHE_LEASE, wire.TALLY_PULL, wire.DIGEST_PULL}
 PEER_REPLIES: Final = frozenset(
-    (wire.ACK, wire.GRANT, wire.TAILS, wire.FENCED, wire.READ_GRANT, wire.READ_RETURN, wire.TALLY)
+    (wire.ACK, wire.GRANT, wire.TAILS, wire.FENCED, wire.READ_GRANT, wire.READ_RETURN, wire.TALLY, wire.DIGESTS)
 )
 PEER_KINDS: Final = PEER_REQUESTS | PEER_REPLIES
 

@@ -122,6 +122,8 @@ ALLOWANCES: Final = 56
 CACHE_LEASE: Final = 57
 TALLY_PULL: Final = 58
 TALLY: Final = 59
+DIGEST_PULL: Final = 60
+DIGESTS: Final = 61
 
 KIND_NAMES: Final = {
     value: name
@@ -155,6 +157,8 @@ LONG: Final = frozenset(
         FENCED,
         READ_GRANT,
         OFFER,
+        DIGEST_PULL,
+        DIGESTS,
         LEADER,
         USERS,
         POLICIES,

@@ -16,6 +16,7 @@ from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Router
 from zkv.core.client.sending import Sender
+from zkv.core.node.entries import version_of
 from zkv.core.node.events import Event
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.frames.from_peers import PeerFrames
@@ -107,7 +108,10 @@ class CheckedInstaller(MapInstaller):
                 self._check_empty(shard)
 
     def _check_empty(self, shard: int) -> None:
-        """Check that a backfill or a reset starts with no entries, tails or session records (SAFETY 20, 33)."""
+        """Check that a backfill or a reset starts with nothing but kept entries of earlier epochs (SAFETY 20, 33).
+
+        The whole copy is compared with that of the primary at the activation after the node has joined the set.
+        """
         storage = self.state.storage
         records = [
             record
@@ -115,7 +119,9 @@ class CheckedInstaller(MapInstaller):
             for record in storage.sessions.find(client).records.values()  # type: ignore[union-attr]
         ]
         left = storage.tails.collect((shard,), lambda _: 0)[shard]
-        if storage.store.tables[shard] or left or any(record.of_shards((shard,)) for record in records):
+        first = self.state.map.shards[shard].epoch << wire.COUNTER_BITS if shard in storage.kept else 0
+        has_entries = any(version_of(entry) >= first for entry in storage.store.tables[shard].values())
+        if has_entries or left or any(record.of_shards((shard,)) for record in records):
             raise Violation(
                 "leftover-state", f"{self.node.name} kept old state of shard {shard}, which must start empty"
             )

@@ -10,13 +10,12 @@ from zkv.checkers.linearizability import OK
 from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.namespaces import is_reserved
-from zkv.core.node.replication.backfill import MIN_RATE_DIVISOR
 from zkv.core.node.sizes import size_of
 from zkv.core.shardmap import shard_of
 from zkv.sim.checks.tombstones import check_tombstones_dropped
 from zkv.sim.checks.true_health import check_stalls_end
 from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import ClientProcess, NodeProcess
+from zkv.sim.processes import ClientProcess
 from zkv.sim.scan_watch_clients import Watcher
 from zkv.sim.workload import SimulatedWorkload
 
@@ -232,32 +231,22 @@ class Liveness:
         return "" if self._is_fully_replicated() else "shards keep moving"
 
     def _wait_for_replicas(self) -> bool:
-        """Wait until every shard has all its replicas, and return whether that happened in time.
+        """Wait until every shard has all its replicas, and return whether that happened in time."""
+        return self.run.wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms())
 
-        Followers and watchers keep calling after the last fault. A primary that they keep busy promises only a fraction
-        of the rate limit, so its backfills get the time that they need at that rate.
-        """
-        sim = self.sim
-        rate = sim.settings.fill_bytes_per_s
-        if self.run.wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms(sim.nodes.values(), rate)):
-            return True
-        busy = [node for node in sim.nodes.values() if node.core.state.client_load.recent_requests]
-        sim.counters["waits for backfills of busy nodes"] += 1
-        return self.run.wait(self._is_fully_replicated, self._transfer_ms(busy, rate / MIN_RATE_DIVISOR))
-
-    def _transfer_ms(self, primaries: Collection[NodeProcess], bytes_per_s: float) -> float:
-        """Return how long `primaries` need to backfill the watch history at this rate.
+    def _transfer_ms(self) -> float:
+        """Return how long the primaries need to backfill the watch history at their rate limit.
 
         The history has a log's whole value for each append, so it can reach megabytes. Other data is negligible.
         """
         sim = self.sim
         total_bytes = 0
         for shard, entry in enumerate(sim.map.shards):
-            if entry.replicas and (primary := sim.by_boot[entry.primary]).alive and primary in primaries:
+            if entry.replicas and (primary := sim.by_boot[entry.primary]).alive:
                 exported = primary.core.state.storage.history.export([shard])
                 copies = max(len(entry.learners), sim.settings.replicas - len(entry.replicas))
                 total_bytes += copies * sum(size_of(event.value) for rows, _ in exported for _, event in rows)
-        return 1000 * total_bytes / bytes_per_s
+        return 1000 * total_bytes / sim.settings.fill_bytes_per_s
 
     def _is_fully_replicated(self) -> bool:
         sim = self.sim

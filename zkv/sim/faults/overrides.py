@@ -23,7 +23,7 @@ from zkv.core.node.execution import collection_executor, drafts, parts, resolver
 from zkv.core.node.measurements import outlier_survey
 from zkv.core.node.memory import expiration, garbage, memory_limit, tombstone_gc
 from zkv.core.node.peers import cache_notices, streams
-from zkv.core.node.replication import backfill, primary, read_leases
+from zkv.core.node.replication import backfill, catch_up, primary, read_leases
 from zkv.core.node.requests import fair_queue
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES
 from zkv.core.node.serving import cache_grants, scan
@@ -102,6 +102,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
     chosen.append((recent_keys, "MAX_KEYS", copy.choice((20, recent_keys.MAX_KEYS))))
     chosen.append((inline, "MAX_ITEMS", copy.choice((0, 1, 1, 1, 1, 2, 2, inline.MAX_ITEMS))))
     chosen.append((staging, "MAX_EXTRA_ROWS", copy.choice((-1, *[staging.MAX_EXTRA_ROWS] * 7))))
+    chosen.append((catch_up, "OFFERED_ENTRIES", copy.choice((8, catch_up.OFFERED_ENTRIES))))
     with overridden(chosen):
         yield
 

@@ -48,6 +48,7 @@ from zkv.core.node.peers.leases import LeaseGrants, Leases
 from zkv.core.node.peers.streams import InStream, OutStream
 from zkv.core.node.replication.backfill import Backfill, Backfills
 from zkv.core.node.replication.backup import Backup
+from zkv.core.node.replication.catch_up import CatchUp
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
@@ -58,7 +59,6 @@ from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.deduplication import Deduplicator
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.scan import ShardScan
-from zkv.core.node.storage import backfill_reuse
 from zkv.core.node.storage.sessions import Session, Sessions
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.store import Store
@@ -972,8 +972,9 @@ def loads_write_abandoned_snapshots(patch: Patch) -> None:
 
 @disk_mutation
 def rule_20_outdated_recovered_values_reused(patch: Patch) -> None:
-    """A backfill reuses a recovered value in place of any other value of the same length."""
-    patch.set(backfill_reuse, "digest", lambda version, value: len(value))
+    """A returning node keeps the entries that its primary does not have."""
+    original = patch.set(CatchUp, "on_unwanted", None)
+    patch.set(CatchUp, "on_unwanted", lambda self, part: original(self, part._replace(indices=())))
 
 
 @disk_mutation

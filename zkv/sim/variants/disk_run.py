@@ -76,7 +76,8 @@ COUNTERS: Final = (
     *RULE_COUNTERS[67],
     "segments dropped",
     "values read from disks",
-    "chunks that reused recovered values",
+    "offers compared",
+    "kept entries removed",
     "appends sent whole for overflow",
     *RULE_COUNTERS[41],
 )

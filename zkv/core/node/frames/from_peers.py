@@ -18,11 +18,12 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import (
     Ack,
+    DigestPull,
+    Digests,
     Fence,
     Fenced,
     Grant,
     Lease,
-    Offer,
     ReadGrant,
     ReadLease,
     ReadRecall,
@@ -65,6 +66,8 @@ class PeerFrames:
             wire.READ_GRANT: self._on_read_grant,
             wire.READ_RECALL: self._on_read_recall,
             wire.READ_RETURN: self._on_read_return,
+            wire.DIGEST_PULL: self._on_digest_pull,
+            wire.DIGESTS: self._on_digests,
             wire.OFFER: self._on_offer,
             wire.RESOLVE: self._on_resolve,
             wire.TALLY_PULL: self._on_tally_pull,
@@ -114,7 +117,13 @@ class PeerFrames:
         self.read_leases.on_return(header.sender, *read(ReadReturn, frame))
 
     def _on_offer(self, source: Address, header: wire.Header, frame: bytes) -> None:
-        self.backfills.on_offer(header.sender, read(Offer, frame))
+        """Ignore the offer of a learner of an earlier release."""
+
+    def _on_digest_pull(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        self.backup.catch_up.on_pull(source, header.sender, read(DigestPull, frame))
+
+    def _on_digests(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        self.backfills.on_digests(header.sender, read(Digests, frame))
 
     def _on_resolve(self, source: Address, header: wire.Header, frame: bytes) -> None:
         self.resolver.on_frame(read(Resolve, frame), header, is_from_manager=source == MANAGER)

@@ -36,7 +36,7 @@ class NodeStats:
     def load(self, context: NodeContext, storage: Storage) -> Load:
         """Return the load that this node reports in its heartbeat."""
         return self.process._replace(
-            keys=storage.store.count_keys(),
+            keys=storage.count_keys(),
             bytes=storage.used_bytes,
             operations=self.operations,
             fill_keys=self.fill_keys,

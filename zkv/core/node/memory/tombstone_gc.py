@@ -179,6 +179,8 @@ class TombstoneCollector:
     def _may_drop(self, shard: int, version: int, *, by_client: bool) -> bool:
         """Return whether no replica of `shard` needs this node to keep the tombstone with this version."""
         entry, boot = self.state.map.shards[shard], self.state.boot
+        if shard in self.state.storage.kept and wire.epoch_of(version) < entry.epoch:
+            return True  # it may never commit, and the backfill would remove it anyway
         # During a backfill, keep the tombstones of client deletes, or the learner might keep older entries. The others
         # can go, because chunks, deletes and drops reach the learner in order in one stream.
         if by_client and entry.learners:

@@ -9,4 +9,5 @@
 - `read_leases`: the leases that allow a backup to serve reads.
 - `takeover`: how a primary activates a shard after its epoch has changed.
 - `backfill`: copies a shard to a learner.
+- `catch_up`, `difference`: the learner's and the primary's side of leaving out the entries that a learner still has.
 """

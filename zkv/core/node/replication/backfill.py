@@ -7,19 +7,19 @@ receive. The backfill uses the same stream, so it is ordered with the writes. It
 1. *Sessions*: the primary sends its client sessions, including watermarks, and then the shard's watch history, so that
    watches can continue at the new replica.
 2. *Chunks*: the primary sends the entries, including tombstones, as they are when each chunk is built. A key that is
-   written between two chunks arrives through the subscription, and the learner keeps the newer version.
+   written between two chunks arrives through the subscription, and the learner keeps the newer version. Entries that a
+   returning node still has are left out (`catch_up`).
 3. *Join*: the learner has acknowledged every chunk and grants leases. Its acknowledgements are now required for
    commits, so the commit point cannot outrun a slightly slower learner and the backfill finishes even under load.
 4. *Report*: the learner has acknowledged everything up to the commit point. The primary reports this until the manager
    replies, and never retracts the report. The manager makes the learner an in-sync replica in the next epoch.
 
-Any change of the shard's epoch aborts the backfill, and the next one starts from an empty copy.
+Any change of the shard's epoch aborts the backfill, and the next one starts from the beginning.
 
 Backfills are throttled. Only a few chunks per learner may be in flight, and the total rate is limited to
-`fill_bytes_per_s`. While clients keep the node busy, backfills use only spare capacity, as in LEDBAT (RFC 6817): chunks
-are smaller, each late acknowledgement lowers the rate toward a minimum, and each timely one raises it. The shards of
-one learner are sent sequentially, and different learners are served concurrently. A learner whose disk is
-filling up limits in each grant what it is sent, and the backfill waits while that limit is 0.
+`fill_bytes_per_s`. While clients keep the node busy, backfills follow `pacing` like all background work. The shards of
+one learner are sent sequentially, and different learners take turns. A learner whose disk is filling up limits in each
+grant what it is sent, and the backfill waits while that limit is 0.
 """
 
 from __future__ import annotations
@@ -27,15 +27,18 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from collections.abc import Set as AbstractSet
-from itertools import islice
+from itertools import count, islice, repeat
+from math import inf
 from typing import Any, Final
 
-from zkv.core.node.entries import columns_of, size_of_stored, spilled_length
+from zkv.core import features
+from zkv.core.node.entries import ABSENT, columns_of
+from zkv.core.node.pacing import Pace
+from zkv.core.node.replication.difference import Difference, Offers, count_within
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.sizes import size_of
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.backfill_reuse import replace_with_digests
 from zkv.core.node.storage.contents import TableView
 from zkv.core.node.storage.copies import TableCopy
 from zkv.core.node.storage.watch_history import Event
@@ -43,35 +46,28 @@ from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import (
     BackfillPart,
     BatchRecord,
+    Digests,
     Filled,
     HistoryPart,
-    Offer,
     Session,
     SessionsPart,
+    UnwantedPart,
     packed_parts,
 )
 
-CHUNK_BYTES: Final = 64 * 1024
-"""Target size of the keys and values in a chunk. A single entry may exceed it."""
-CHUNK_ENTRIES: Final = 512
+CHUNK_BYTES: Final = 256 * 1024
+"""The most memory that the keys and values of a chunk take. A single entry may exceed it."""
+CHUNK_ENTRIES: Final = 1024
 """Maximum number of entries in a chunk, or of session results examined for one batch."""
-EXAMINED_KEYS: Final = 4096
-"""Maximum number of keys examined for a chunk. All of them may have been deleted since the shard's keys were listed."""
-BUSY_CHUNK_DIVISOR: Final = 4
-"""Chunks are this many times smaller while the node is busy, because clients wait while a chunk is built or applied."""
+SLICE_COST: Final = 2560
+"""The work in a full slice (see `pacing`). Sending an entry costs 1. Chunks shrink in proportion to the slices."""
+BATCH_COST: Final = 32
+BYTES_PER_COST: Final = 512
+"""Each batch adds `BATCH_COST`, and 1 for this many bytes."""
 WINDOW_CHUNKS: Final = 4
 """Unacknowledged chunks allowed per learner, in addition to those needed to cover the round-trip time."""
 ENTRY_BYTES: Final = 16
 """Overhead of an entry on the wire, in addition to its key and value."""
-MIN_RATE_DIVISOR: Final = 32
-"""Backfills always get at least `fill_bytes_per_s / MIN_RATE_DIVISOR`, so that they finish on a busy node."""
-DELAY_MS: Final = 4.0
-"""A chunk is late if its acknowledgement takes longer than one round trip plus this delay."""
-BACK_OFF: Final = 0.8
-SPEED_UP: Final = 1.03
-"""The rate is multiplied by `BACK_OFF` for each late chunk and by `SPEED_UP` for each other chunk. It converges to the
-rate at which about one chunk in eight is late.
-"""
 BURST_MS: Final = 20.0
 """Unused bandwidth accumulates for at most this long."""
 REPORT_LIMIT: Final = 8192
@@ -86,6 +82,7 @@ class Backfill:
     __slots__ = (
         "all_sent",
         "copy",
+        "difference",
         "group",
         "history_batches",
         "in_flight",
@@ -93,6 +90,8 @@ class Backfill:
         "keys",
         "last_seq",
         "learner",
+        "next_keys",
+        "offers",
         "pending_keys",
         "remaining_keys",
         "reported",
@@ -103,8 +102,9 @@ class Backfill:
         "shards",
     )
 
-    def __init__(self, group: ReplicaGroup, learner: int) -> None:
+    def __init__(self, group: ReplicaGroup, learner: int, offers: Offers) -> None:
         self.group = group
+        self.offers = offers
         self.learner = learner
         self.sent: set[int] = set()
         """The shards that have been sent or are part of the current round."""
@@ -119,6 +119,10 @@ class Backfill:
         self.keys: Iterator[Any] = iter(())
         self.copy: TableCopy | None = None
         """The copy from which `keys` reads, which is not possible before it is complete."""
+        self.difference: Difference | None = None
+        """The comparison of that shard with the learner's offer, until all unwanted entries have been named."""
+        self.next_keys: list[Any] = []
+        """Keys that were taken from `keys`, but did not fit into the last chunk."""
         self.pending_keys: list[Any] = []
         """The keys of the next chunk, while some of their values are being read from disk."""
         self.remaining_keys = 0
@@ -127,8 +131,8 @@ class Backfill:
         """Whether the batch that ends this round was sent. It makes the learner sync its WAL (SAFETY 34)."""
         self.all_sent = False
         """Whether the last attempt to build a chunk found nothing left to send."""
-        self.in_flight: deque[tuple[int, float]] = deque()
-        """(sequence number, send time) of each unacknowledged chunk."""
+        self.in_flight: deque[int] = deque()
+        """The sequence numbers of the unacknowledged chunks."""
         self.last_seq = 0
         """The newest batch that the learner must have: the last chunk, or the batch with the shards' activation."""
         self.joined = False
@@ -142,6 +146,8 @@ class Backfill:
         self.shards = deque(shard for shard in self.shards if shard not in shards)
         if self.shard in shards:
             self.shard, self.copy, self.keys, self.pending_keys = -1, None, iter(()), []
+            self.difference, self.next_keys = None, []
+        self.offers.forget(shards)
         self.sealed = False  # the final chunk may have been refused along with these shards
 
 
@@ -154,23 +160,22 @@ class Backfills:
         self.running: dict[tuple[ReplicaGroup, int], Backfill] = {}
         self._budget_bytes = 0.0
         self._refilled_ms = 0.0
-        self._has_skipped = False
-        """Whether this tick found no keys for a chunk, because they were deleted or are still being copied. No
-        acknowledgement will then cause the next tick.
-        """
-        self._busy_rate_fraction = 1 / MIN_RATE_DIVISOR
-        """The fraction of `fill_bytes_per_s` to use while clients keep the node busy."""
+        self._pace = Pace(state, state.client_load)
+        self._slice_cost = 0
+        """The work since the last rest."""
+        self._slices = 0
+        self._due_ms = inf
+        """When to continue with a backfill that this tick has left waiting for something other than a frame."""
+        self._tokens = count(1)
         self._unreported: dict[int, dict[int, int]] = defaultdict(dict)
         """Learner -> shard -> epoch, for the reports that the manager has not acknowledged."""
         self._reported_ms = float("-inf")
-        self._offers: dict[int, dict[int, set[int]]] = {}
-        """Shard -> learner -> digests of the values that it has offered in the current epoch (see `backfill_reuse`)."""
 
-    def on_offer(self, learner: int, offer: Offer) -> None:
-        """Record the values that a learner already has, so that they need not be sent."""
-        entry = self.state.map.shards[offer.shard]
-        if entry.epoch == offer.epoch and entry.primary == self.state.boot and learner in entry.learners:
-            self._offers.setdefault(offer.shard, {})[learner] = set(offer.digests)
+    def on_digests(self, learner: int, reply: Digests) -> None:
+        """Record which entries a learner already has."""
+        for backfill in self.running.values():
+            if backfill.learner == learner:
+                backfill.offers.record(reply)
 
     # --- scheduling ---------------------------------------------------------------------------------------------------
 
@@ -189,18 +194,29 @@ class Backfills:
         self.state.timer.request()  # any acknowledgement may make room for the next chunk
         self._sync_with_groups()
         self._refill_budget()
-        self._has_skipped = False
-        learners: dict[int, list[Backfill]] = defaultdict(list)
-        for backfill in self.running.values():
-            learners[backfill.learner].append(backfill)
-        for backfills in learners.values():
-            self._send_chunks(backfills)
+        self._due_ms = inf if self._pace.is_due else self._pace.due_ms
+        if self._pace.is_due:
+            self._run_slice()
         for backfill in self.running.values():
             self._promote(backfill)
         self.state.stats.fill_left_keys = sum(backfill.remaining_keys for backfill in self.running.values())
         if self._budget_bytes > 0:
-            return self.state.now_ms if self._has_skipped else float("inf")
+            return self._due_ms
         return self.state.now_ms + 1.0 - self._budget_bytes / self._rate()
+
+    def _run_slice(self) -> None:
+        """Send chunks until the windows are full or the slice is over. Each slice begins with another learner."""
+        learners: dict[int, list[Backfill]] = defaultdict(list)
+        for backfill in self.running.values():
+            learners[backfill.learner].append(backfill)
+        turns = deque(learners.values())
+        turns.rotate(self._slices)
+        for backfills in turns:
+            self._send_chunks(backfills)
+        if not self._has_time:
+            self._slices, self._slice_cost = self._slices + 1, 0
+            self._pace.begin()
+            self._due_ms = self._pace.due_ms
 
     def _sync_with_groups(self) -> None:
         """Start a backfill for each learner of a new group, and drop the backfills of dissolved groups."""
@@ -210,7 +226,7 @@ class Backfills:
         for group in groups:
             for learner in group.learners:
                 if (group, learner) not in self.running:
-                    self.running[group, learner] = Backfill(group, learner)
+                    self.running[group, learner] = Backfill(group, learner, Offers(self.state, learner, self._tokens))
                     self.state.counters["backfills started"] += 1
 
     def _refill_budget(self) -> None:
@@ -222,32 +238,30 @@ class Backfills:
         self._budget_bytes = min(self._budget_bytes + earned, rate * BURST_MS)
 
     def _rate(self) -> float:
-        """Return the current rate limit in bytes per millisecond."""
-        return self.state.settings.fill_bytes_per_s / 1000 * (self._busy_rate_fraction if self._is_busy else 1.0)
+        """Return the rate limit in bytes per millisecond."""
+        return self.state.settings.fill_bytes_per_s / 1000
 
     @property
-    def _is_busy(self) -> bool:
-        return self.state.client_load.is_busy
+    def _has_time(self) -> bool:
+        return self._slice_cost < self.state.client_load.slice_of(SLICE_COST)
 
     @property
-    def _chunk_divisor(self) -> int:
-        return BUSY_CHUNK_DIVISOR if self._is_busy else 1
+    def _chunk_entries(self) -> int:
+        return self.state.client_load.slice_of(CHUNK_ENTRIES)
 
-    def _adapt_rate(self, delay_ms: float) -> None:
-        """Adjust the rate used under load, given that a chunk was acknowledged with a queueing delay of `delay_ms`."""
-        if delay_ms > DELAY_MS:
-            self._busy_rate_fraction = max(1 / MIN_RATE_DIVISOR, self._busy_rate_fraction * BACK_OFF)
-        else:
-            self._busy_rate_fraction = min(1.0, self._busy_rate_fraction * SPEED_UP)
+    @property
+    def _chunk_bytes(self) -> int:
+        """The size of a chunk. A low rate limit suggests a slow link, on which writes would wait behind large ones."""
+        return self.state.client_load.slice_of(min(CHUNK_BYTES, self.state.settings.fill_bytes_per_s // 4))
 
     def _send_chunks(self, backfills: Iterable[Backfill]) -> None:
         """Send as many chunks as the window and the budget allow. All `backfills` must have the same learner."""
-        now_ms, rtt_ms = self.state.now_ms, 0.0
+        rtt_ms = 0.0
         for backfill in backfills:
             stream = self.state.peers.stream_to(backfill.learner)
             rtt_ms = stream.round_trip.estimate_ms
-            while backfill.in_flight and backfill.in_flight[0][0] <= stream.acked:
-                self._adapt_rate(now_ms - backfill.in_flight.popleft()[1] - rtt_ms)
+            while backfill.in_flight and backfill.in_flight[0] <= stream.acked:
+                backfill.in_flight.popleft()
         in_flight = sum(len(backfill.in_flight) for backfill in backfills)
         window = WINDOW_CHUNKS + int(self._rate() * rtt_ms / CHUNK_BYTES)
         for backfill in backfills:
@@ -261,7 +275,8 @@ class Backfills:
                 and (packed := self._next_chunk(backfill))
             ):
                 backfill.last_seq = self.state.peers.send_batch(backfill.learner, packed, commits=False)
-                backfill.in_flight.append((backfill.last_seq, now_ms))
+                backfill.in_flight.append(backfill.last_seq)
+                self._slice_cost += BATCH_COST + len(packed) // BYTES_PER_COST
                 in_flight += 1
                 self._budget_bytes -= len(packed)
                 self.state.peers.backfilled_bytes[backfill.learner] += len(packed)
@@ -272,20 +287,21 @@ class Backfills:
 
     def _next_chunk(self, backfill: Backfill) -> bytes | None:
         """Return the next batch of a backfill, empty bytes if it is not ready yet, or None if all have been sent."""
-        while True:
+        while self._has_time:
             if sessions := self._next_sessions_batch(backfill):
                 return sessions
-            if past := next(backfill.history_batches, None):
-                return past
-            if backfill.shard in backfill.group.shards:
-                if (chunk := self._next_entries_batch(backfill)) is not None:
-                    return chunk
-                if self._offers:  # a learner keeps the values that it has offered until their shard ends
-                    ended, backfill.shard = backfill.shard, -1
-                    return self._empty_chunks([ended])
-            if not self._next_shard(backfill):
+            if (past := next(backfill.history_batches, None)) is not None:
+                if past:
+                    return past
+            elif backfill.shard in backfill.group.shards and (chunk := self._next_of_shard(backfill)) is not None:
+                return chunk
+            elif backfill.shards:
+                if not self._begin_shard(backfill):
+                    break
+            elif not self._begin_round(backfill):
                 backfill.remaining_keys, backfill.all_sent = 0, True
                 return None if backfill.sealed else self._seal(backfill)
+        return b""
 
     def _seal(self, backfill: Backfill) -> bytes:
         """Return the batch that ends a round, in which a chunk without entries marks each copy as complete."""
@@ -296,39 +312,68 @@ class Backfills:
         entries = self.state.map.shards
         return packed_parts([BackfillPart(shard, entries[shard].epoch, (), (), (), ()) for shard in shards])
 
-    def _next_shard(self, backfill: Backfill) -> bool:
-        """Move to the next shard of the round, or start a round with new shards. Return False if there are none."""
-        if not backfill.shards:
-            fresh = sorted(backfill.group.shards - backfill.sent)
-            if not fresh:
-                return False
-            # The subscription starts at the activation batch, which is already sent: a tick flushes before backfills.
-            backfill.last_seq = self.state.peers.stream_to(backfill.learner).last_seq
-            backfill.all_sent = backfill.sealed = False
-            backfill.sent.update(fresh)
-            backfill.shards.extend(fresh)
-            backfill.session_rows = self._iter_sessions(backfill)
-            # Use the current epochs, so that the learner refuses the history of a shard that changes before it is sent.
-            backfill.history_batches = self._iter_history(
-                fresh, [self.state.map.shards[shard].epoch for shard in fresh]
-            )
-            backfill.shard = -1
-            backfill.remaining_keys = sum(self.state.storage.store.counts_in(fresh))
-            return True
-        backfill.shard = backfill.shards.popleft()
-        backfill.copy = self.state.storage.store.copier.copy_keys(backfill.shard)
-        backfill.keys = backfill.copy.take_keys()
+    def _begin_round(self, backfill: Backfill) -> bool:
+        """Start a round with the shards that have not been sent. Return False if there are none."""
+        fresh = sorted(backfill.group.shards - backfill.sent)
+        if not fresh:
+            return False
+        # The subscription starts at the activation batch, which is already sent: a tick flushes before backfills.
+        backfill.last_seq = self.state.peers.stream_to(backfill.learner).last_seq
+        backfill.all_sent = backfill.sealed = False
+        backfill.sent.update(fresh)
+        backfill.shards.extend(fresh)
+        backfill.session_rows = self._iter_sessions(backfill)
+        # Use the current epochs, so that the learner refuses the history of a shard that changes before it is sent.
+        backfill.history_batches = self._iter_history(fresh, [self.state.map.shards[shard].epoch for shard in fresh])
+        backfill.shard = -1
+        backfill.remaining_keys = sum(self.state.storage.store.counts_in(fresh))
         return True
+
+    def _begin_shard(self, backfill: Backfill) -> bool:
+        """Move to the next shard of the round. Return False if the learner's offer for it has not arrived yet."""
+        storage = self.state.storage
+        offer = backfill.offers.take(backfill.shards) if features.CATCH_UP in self.state.used_features else ()
+        if offer is None:
+            self._due_ms = min(self._due_ms, backfill.offers.due_ms)
+            return False
+        backfill.shard = backfill.shards.popleft()
+        backfill.copy = storage.store.copier.copy_keys(backfill.shard)
+        backfill.keys, backfill.next_keys = backfill.copy.take_keys(), []
+        backfill.difference = Difference(storage, backfill.shard, backfill.keys, offer) if offer else None
+        return True
+
+    def _next_of_shard(self, backfill: Backfill) -> bytes | None:
+        """Return the next batch of the current shard, empty bytes if it is not ready yet, or None at the end."""
+        assert backfill.copy is not None
+        if not backfill.copy.is_complete:
+            self._due_ms = self.state.now_ms
+            return b""
+        if (difference := backfill.difference) is None:
+            return self._next_entries_batch(backfill)
+        for cost in difference.work:
+            self._slice_cost += cost
+            if not self._has_time:
+                return b""
+        indices = difference.unwanted[-self._chunk_entries :]
+        del difference.unwanted[-self._chunk_entries :]
+        self._slice_cost += len(indices)
+        if is_last := not difference.unwanted:
+            backfill.difference, backfill.keys = None, iter(difference.lacking)
+            backfill.remaining_keys -= backfill.copy.count - len(difference.lacking)
+            self.state.counters["offers compared"] += 1
+        epoch = self.state.map.shards[backfill.shard].epoch
+        return packed_parts([UnwantedPart(backfill.shard, epoch, indices, is_last)])
 
     def _next_sessions_batch(self, backfill: Backfill) -> bytes | None:
         """Return the next batch of sessions, or None. The watermark and records of each row are read together."""
         rows = []
-        examined, part = 0, self._chunk_divisor
+        examined, most = 0, self._chunk_entries
         for row, cost in backfill.session_rows:
             rows.append(row)
             examined += cost
-            if examined * part >= CHUNK_ENTRIES:
+            if examined >= most:
                 break
+        self._slice_cost += examined
         if not rows:
             return None
         shards = sorted(backfill.group.shards)
@@ -360,7 +405,10 @@ class Backfills:
             yield Session(client, session.watermark, records), examined
 
     def _iter_history(self, shards: list[int], epochs: list[int]) -> Iterator[bytes]:
-        """Yield batches with the watch history of `shards` from before the learner subscribed under `epochs`."""
+        """Yield batches with the watch history of `shards` from before the learner subscribed under `epochs`.
+
+        Empty bytes stand for a part of the history that has no events of these shards.
+        """
         history = self.state.storage.history
         head = shards, epochs, list(map(history.floor, shards))
         upto = self.state.storage.store.committed
@@ -370,17 +418,14 @@ class Backfills:
             rows += [(shard, event) for shard, event in some if event.version <= upto[shard]]
             examined += cost
             size += sum(size_of(event.key) + size_of(event.value) + ENTRY_BYTES for _, event in some)
-            if examined * self._chunk_divisor >= CHUNK_ENTRIES or size * self._chunk_divisor >= CHUNK_BYTES:
-                if rows:
-                    yield _history_part(head, rows)
+            if examined >= self._chunk_entries or size >= self._chunk_bytes:
+                self._slice_cost += examined
+                yield _history_part(head, rows) if rows else b""
                 rows, examined, size = [], 0, 0
         yield _history_part(head, rows)
 
     def _next_entries_batch(self, backfill: Backfill) -> bytes | None:
         """Return the next chunk of the current shard, empty bytes if it is not ready yet, or None at the end."""
-        if backfill.copy is not None and not backfill.copy.is_complete:
-            self._has_skipped = True
-            return b""
         table = self.state.storage.store.view(backfill.shard)
         chosen = backfill.pending_keys or self._choose_keys(backfill, table)
         found = {key: entry for key in chosen if (entry := table.get(key)) is not None}
@@ -390,31 +435,23 @@ class Backfills:
             return b""
         backfill.pending_keys, keys = [], list(found)
         if not keys:  # the chosen keys are gone, but others may follow
-            self._has_skipped |= bool(chosen)
+            self._due_ms = self.state.now_ms if chosen else self._due_ms
             return b"" if chosen else None
         self.state.stats.fill_keys += len(keys)
         epoch = self.state.map.shards[backfill.shard].epoch
         versions, values, expiries = columns_of(entries)
-        if offered := self._offers.get(backfill.shard, {}).get(backfill.learner):
-            values = replace_with_digests(versions, values, offered)
         return packed_parts([BackfillPart(backfill.shard, epoch, keys, versions, values, expiries)])
 
     def _choose_keys(self, backfill: Backfill, table: TableView) -> list[Any]:
         """Return as many of the shard's remaining keys as fit into a chunk. The list is empty only at the end."""
-        keys: list[Any] = []
-        gone: list[Any] = []
-        size, part = 0, self._chunk_divisor
-        for key in islice(backfill.keys, EXAMINED_KEYS):
-            backfill.remaining_keys -= 1
-            entry = table.get(key)
-            if entry is None:
-                gone = [key]
-                continue
-            keys.append(key)
-            size += size_of(key) + size_of_stored(entry) + spilled_length(entry)
-            if size * part >= CHUNK_BYTES or len(keys) * part >= CHUNK_ENTRIES:
-                break
-        return keys or gone
+        keys = backfill.next_keys or list(islice(backfill.keys, self._chunk_entries))
+        number, _ = count_within(
+            self.state.storage, keys, list(map(table.get, keys, repeat(ABSENT))), self._chunk_bytes
+        )
+        backfill.next_keys = keys[number:]
+        backfill.remaining_keys -= number
+        self._slice_cost += number
+        return keys[:number]
 
     # --- promotion to replica -----------------------------------------------------------------------------------------
 
@@ -502,8 +539,6 @@ class Backfills:
         full (SAFETY 20).
         """
         gone = set(shards)
-        for shard in gone:
-            self._offers.pop(shard, None)
         for backfill in self.running.values():
             backfill.remove_shards(gone)
         for learner, reports in list(self._unreported.items()):

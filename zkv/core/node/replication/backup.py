@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from zkv.core.columns import rows_where
 from zkv.core.node.entries import StoredEntry
 from zkv.core.node.peers.streams import InStream
+from zkv.core.node.replication.catch_up import CatchUp
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.store import FEW_ROWS
 from zkv.core.node.storage.suffixes import Name, expand, stored_bases
@@ -40,6 +41,7 @@ from zkv.core.protocol.messages import (
     Tail,
     TailPull,
     Tails,
+    UnwantedPart,
     WritesPart,
     pack_plain_ack,
     read_parts,
@@ -71,6 +73,7 @@ class Backup:
 
     def __init__(self, state: NodeState) -> None:
         self.state = state
+        self.catch_up = CatchUp(state)
         self._acks_due: dict[int, Address] = {}
         """Sender -> route, for the acknowledgements to send at the end of this step."""
         self._sent_tails: dict[int, _SentTail] = {}
@@ -142,6 +145,8 @@ class Backup:
                     self._drop_tombstones(header, part)
                 case BackfillPart():
                     self._apply_chunk(stream, header.sender, seq, part)
+                case UnwantedPart():
+                    self._apply_unwanted(stream, header.sender, seq, part)
                 case HistoryPart():
                     self._apply_history(stream, header.sender, seq, part)
                 case SessionsPart():
@@ -270,7 +275,7 @@ class Backup:
     def _apply_activation(self, sender: int, part: ActivePart) -> None:
         """Record the commit positions of shards whose takeover has finished (SAFETY 17).
 
-        For a learner this starts the subscription: its copy is empty, and later batches continue from this position.
+        For a learner this starts the subscription: later batches continue from this position.
         """
         store, shard_map = self.state.storage.store, self.state.map
         for shard, epoch, position in zip(*part, strict=True):
@@ -301,16 +306,19 @@ class Backup:
         """Apply a backfill chunk (SAFETY 21)."""
         shard, state = part.shard, self.state
         if self._is_current_primary(sender, shard, part.epoch):
-            whole = state.storage.reusable.resolve_digests(part)
-            state.counters["chunks that reused recovered values"] += whole is not part
-            state.storage.apply_chunk(whole)
+            self.catch_up.before_chunk(shard)
+            state.storage.apply_chunk(part)
             if not part.keys:
                 state.peers.seal_backfill(stream)
-            for offer in state.storage.reusable.on_chunk(part, state.map.shards[shard], state.storage.limit_bytes):
-                state.outbox.send(sender, offer)
             state.counters["chunks received"] += 1
         else:
             self._refuse(stream, shard, seq)
+
+    def _apply_unwanted(self, stream: InStream, sender: int, seq: int, part: UnwantedPart) -> None:
+        if self._is_current_primary(sender, part.shard, part.epoch):
+            self.catch_up.on_unwanted(part)
+        else:
+            self._refuse(stream, part.shard, seq)
 
     def _apply_history(self, stream: InStream, sender: int, seq: int, part: HistoryPart) -> None:
         """Import the watch history of shards from before their backfill started."""

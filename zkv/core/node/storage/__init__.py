@@ -41,5 +41,5 @@ What a write leaves behind:
 - `wal_buffer`: the records of the current step, and how many appends have been synced.
 - `unlogged`: the keys whose entries a failed WAL lacks.
 - `debts`: makes writers wait for cleanup that has fallen behind.
-- `backfill_reuse`: the large values that a restarted learner already has, and that a backfill can therefore skip.
+- `kept_entries`: the entries that a returning node still has, and that a backfill can therefore skip.
 """

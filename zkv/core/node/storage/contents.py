@@ -218,6 +218,11 @@ class StoreContents:
         """Return the number of entries, including tombstones but not those that describe a whole shard."""
         return sum(map(len, self.tables)) - len(self.locks.marks) - len(self.locks.with_ended_streams)
 
+    def count_keys_in(self, shard: int) -> int:
+        """Return the part of `count_keys` that is in one shard."""
+        own = (shard in self.locks.marks) + (shard in self.locks.with_ended_streams)
+        return self.count_in(shard) - own - self.collections.members.count_in(shard)
+
     def count_keys(self) -> int:
         """Return `count` without the members of collections, so that a collection counts once."""
         return self.count() - self.collections.members.count()

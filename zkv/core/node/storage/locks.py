@@ -238,8 +238,10 @@ class Locks:
                 self._indexes[shard].remove(former)
         if key == mark_key(shard):
             self.marks[shard] = version
+            if value is None:  # only a backfill removes this entry or the next
+                del self.marks[shard]
         elif key == ended_streams_key(shard):
-            self.with_ended_streams.add(shard)
+            (self.with_ended_streams.discard if value is None else self.with_ended_streams.add)(shard)
         elif type(value) is bytes:  # anything else is a delete, or comes from a faulty peer
             self.size += len(value)
             lock = self.by_shard.setdefault(shard, {})[key] = OpenTransaction(version, value)

@@ -160,7 +160,7 @@ class Overflow:
                     continue
                 packed = wire.pack(value)
                 at = _find(packed, body, at)
-                location = WalLocation(segment, begin + at, len(packed), _checksum(packed))
+                location = WalLocation(segment, begin + at, len(packed), checksum(packed))
                 at += len(packed)
                 stub = spilled_entry(version, expires_ms_of(entry), location)
                 if isinstance(entry, tuple):
@@ -364,7 +364,7 @@ class Overflow:
 
 def with_content(entry: StoredEntry, location: WalLocation, content: bytes | None) -> StoredEntry | None:
     """Return a spilled entry with the value that was read from `location`, or None if that is not intact."""
-    if content is None or _checksum(content) != location.check:
+    if content is None or checksum(content) != location.check:
         return None
     return version_of(entry), wire.unpack(content), expires_ms_of(entry)
 
@@ -394,5 +394,6 @@ def _find(packed: bytes, body: bytes, begin: int) -> int:
     return at
 
 
-def _checksum(packed: bytes) -> int:
+def checksum(packed: bytes) -> int:
+    """Return `WalLocation.check` of a packed value."""
     return xxhash.xxh3_64_intdigest(packed) & 0xFFFFFFFF

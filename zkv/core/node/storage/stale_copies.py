@@ -1,6 +1,6 @@
 """Record the copies that a node keeps of shards of which it is no longer an in-sync replica (SAFETY 67).
 
-Such a *stale copy* is not in the store, so it cannot be served, and a backfill starts empty beside it. With a WAL, the
+Such a *stale copy* is not in the store, so it cannot be served, and a backfill does not change it. With a WAL, the
 copy is the range of segments that a restart would have replayed at the moment at which it was set aside. It takes no
 memory, and the runtime does not delete those segments. Without a working WAL, the copy is the table's former entries.
 

@@ -18,8 +18,8 @@ from zkv.core.columns import has_none, is_all_none
 from zkv.core.keys import INTERNAL_PREFIXES, any_special
 from zkv.core.node.context import NodeContext
 from zkv.core.node.entries import StoredEntry, is_tombstone, version_of
-from zkv.core.node.storage.backfill_reuse import ReusableValues
 from zkv.core.node.storage.debts import Debts
+from zkv.core.node.storage.kept_entries import KeptEntries
 from zkv.core.node.storage.overflow import Overflow
 from zkv.core.node.storage.sessions import SessionPart, Sessions
 from zkv.core.node.storage.stale_copies import MemoryCopy, StaleCopies, StaleCopy
@@ -29,7 +29,7 @@ from zkv.core.node.storage.tails import ADOPTED, Tails, parts_of
 from zkv.core.node.storage.tombstones import PRESSURE_MS, PRESSURE_THRESHOLD, Tombstones
 from zkv.core.node.storage.unlogged import UnloggedKeys
 from zkv.core.node.storage.wal_buffer import WalBuffer
-from zkv.core.node.storage.wal_records import Entries, Positions, ShardsCleared
+from zkv.core.node.storage.wal_records import Entries, EntriesRemoved, Positions, ShardsCleared, ShardsKept
 from zkv.core.node.storage.watch_history import SYSTEM, History
 from zkv.core.node.tick_timer import TickTimer
 from zkv.core.protocol import wire
@@ -71,7 +71,8 @@ class Storage:
         self.stale = StaleCopies()
         self._to_fill: dict[int, MemoryCopy] = {}
         """Shard -> the stale copy that receives its entries when it is cleared."""
-        self.reusable = ReusableValues()
+        self.kept: dict[int, KeptEntries] = {}
+        """The shards whose tables may have entries that their primaries lack."""
         self.tombstones = Tombstones(settings.tombstone_ms)
         self.debts = Debts(timer)
         self.history = History(settings.history_bytes)
@@ -163,7 +164,7 @@ class Storage:
                 part.results,
             )
         self.history.add(part, size)
-        if store.bytes > self.tick_above_bytes:
+        if store.bytes > self.tick_above_bytes or (self.kept and 0 < self.limit_bytes < store.bytes):
             self._timer.request()
 
     def apply_appends(self, part: WritesPart, short: SuffixesPart) -> None:
@@ -278,11 +279,54 @@ class Storage:
         self._wal.add(ShardsCleared(sorted(shards)))
         for shard in shards:
             self.store.clear(shard, partial(self._on_freed, shard, self._to_fill.pop(shard, None)))
+            self._end_keeping(shard)
+        self.chains.forget(shards)
+        self._forget_past(shards)
+
+    def can_keep_entries(self, shard: int) -> bool:
+        """Return whether a shard has entries, and a stale copy in the WAL that does not depend on them."""
+        copy = self.stale.copies.get(shard)
+        return copy is not None and copy.memory is None and self.store.count_in(shard) > 0
+
+    def keep_entries(self, shards: AbstractSet[int]) -> None:
+        """Do what `clear_shards` does, but leave the entries in the tables for a backfill to correct (SAFETY 20)."""
+        self._wal.add(ShardsKept(ordered := sorted(shards)))
+        for shard in ordered:
+            self._end_keeping(shard)
+            self.kept[shard] = KeptEntries(self.store, shard)
+            self.store.positions[shard] = self.store.committed[shard] = 0
+            self.store.collections.unfinished.drop_shard(shard)
+        self._forget_past(shards)
+
+    def remove_kept(self, record: EntriesRemoved) -> None:
+        """Remove kept entries. They leave no tombstones, because the primary may send older versions of their keys."""
+        self._wal.add(record)
+        shard, keys, is_last = record
+        if keys:
+            shards, versions = [shard] * len(keys), [1] * len(keys)
+            self.store.replace(shards, keys, versions, [None] * len(keys), None)
+            self.store.drop_tombstones(shards, versions, keys)
+            self.overflow.forget_cleared(shard, keys)
+            self.chains.forget_keys(shard, keys)
+        if is_last:
+            self.store.locks.finished.clear(shard)  # the deleted intents may have been outdated or uncommitted
+            self._end_keeping(shard)
+
+    def _end_keeping(self, shard: int) -> None:
+        if (kept := self.kept.pop(shard, None)) is not None:
+            self.store.chores.free(kept.offered, kept.offered.pop)
+
+    def count_keys(self) -> int:
+        """Return `Store.count_keys` without the shards that have kept entries."""
+        return self.store.count_keys() - sum(map(self.store.count_keys_in, self.kept))
+
+    def _forget_past(self, shards: AbstractSet[int]) -> None:
+        """Forget everything about the former copies of shards, except for their entries."""
+        for shard in shards:
             self.stale.sealed.pop(shard, None)
             self.history.begin(shard, self.incarnation_floor(shard))
         self._timer.request()  # chores free the entries
         self.sessions.forget(shards)
-        self.chains.forget(shards)
         self.tails.forget(shards)
         self.tombstones.forget(shards)
 
@@ -302,8 +346,6 @@ class Storage:
         self.store.chores.advance()
         if self.overflow.is_behind:
             self.overflow.spill()
-        if not self.store.cleared:  # a cleared shard shares its values with `reusable`, so they would count twice
-            self.reusable.tick(self._context.now_ms, (self.limit_bytes or inf) - self.used_bytes)
         return self._context.now_ms if self.store.chores or self.overflow.is_behind else inf
 
     def advance_position(self, shard: int, position: int) -> None:

@@ -11,7 +11,7 @@ Only an append to a value of at least 1,024 bytes or characters is shortened.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Any, Final
 
 from zkv.core.node.entries import ABSENT, StoredEntry, unpack_entry, version_of
@@ -111,6 +111,11 @@ class Chains:
     def forget(self, shards: Container[int]) -> None:
         """Forget the broken chains of shards that were cleared."""
         self._broken = {name: version for name, version in self._broken.items() if name[0] not in shards}
+
+    def forget_keys(self, shard: int, keys: Iterable[str | bytes]) -> None:
+        """Forget the broken chains of keys that were removed."""
+        for key in keys if self._broken else ():
+            self._broken.pop((shard, key), None)
 
     def forget_if_replaced(self, shard: int, key: str | bytes) -> None:
         """Forget the broken chain of a key that has a later entry. Call this before dropping the key's tombstone."""

@@ -17,8 +17,17 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
-from zkv.core.protocol.codegen import Items, Number, Numbers, U16s, U64s, as_array
-from zkv.core.protocol.messages import CODECS, PARTS, AdoptPart, BackfillPart, Part, SuffixesPart, WritesPart
+from zkv.core.protocol.codegen import Flag, Items, Number, Numbers, U16s, U64s, as_array
+from zkv.core.protocol.messages import (
+    CODECS,
+    PARTS,
+    AdoptPart,
+    BackfillPart,
+    Part,
+    SuffixesPart,
+    UnwantedPart,
+    WritesPart,
+)
 from zkv.core.protocol.wire import Malformed
 
 RESTORED: Final = "restored"
@@ -64,6 +73,21 @@ class ShardsCleared(NamedTuple):
     shards: U64s
 
 
+class ShardsKept(NamedTuple):
+    """Like `ShardsCleared`, except that the entries have stayed (`kept_entries`). It needs the feature `catch-up`."""
+
+    shards: U64s
+
+
+class EntriesRemoved(NamedTuple):
+    """These kept entries were removed without leaving tombstones."""
+
+    shard: Number
+    keys: Items
+    is_last: Flag
+    """Whether the primary has confirmed all the others, which are ordinary entries from here on."""
+
+
 class CopiesDiscarded(NamedTuple):
     """The copy of each shard that the corresponding earlier boot held was discarded, because part of it was lost."""
 
@@ -94,7 +118,18 @@ EntryRow = tuple[int, Any, int, Any]
 AT_ONCE: Final = 512
 AT_ONCE_BYTES: Final = 256 * 1024
 """Limits on the entries that compaction, rewriting and replay process at once."""
-WalRecord = Part | NodeStarted | MapInstalled | ShardsCleared | Positions | CopiesDiscarded | Entries | MapChanged
+WalRecord = (
+    Part
+    | NodeStarted
+    | MapInstalled
+    | ShardsCleared
+    | Positions
+    | CopiesDiscarded
+    | Entries
+    | MapChanged
+    | ShardsKept
+    | EntriesRemoved
+)
 RECORD_TYPES: Final = (
     *PARTS,
     NodeStarted,
@@ -105,6 +140,9 @@ RECORD_TYPES: Final = (
     Entries,
     MapChanged,
     SuffixesPart,
+    ShardsKept,
+    EntriesRemoved,
+    UnwantedPart,
 )
 """The record types by their number, which is the first field of a packed record. The list starts with `PARTS`."""
 _NUMBER_OF: Final = {kind: number for number, kind in enumerate(RECORD_TYPES)}

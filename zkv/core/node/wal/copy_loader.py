@@ -15,7 +15,7 @@ from typing import Any
 from zkv.core.node.entries import columns_of
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.stale_copies import StaleCopy, copies_in
-from zkv.core.node.storage.wal_records import Entries, NodeStarted, ShardsCleared, WalRecord
+from zkv.core.node.storage.wal_records import Entries, EntriesRemoved, NodeStarted, ShardsCleared, WalRecord
 from zkv.core.node.wal.recovery import ReadValue, WalAppend, expand_logged, read_appends
 from zkv.core.protocol.messages import AdoptPart, BackfillPart, SessionsPart, SuffixesPart, WritesPart
 from zkv.core.protocol.wire import Malformed
@@ -89,6 +89,8 @@ def _rows(state: NodeState, record: WalRecord, shards: Container[int], read: Rea
             return zip(record.shards, record.versions, record.keys, record.values, expiries, strict=False)
         case BackfillPart():
             return zip(repeat(record.shard), record.versions, record.keys, record.values, record.expiries)
+        case EntriesRemoved():
+            return ((record.shard, 1, key, None, 0) for key in record.keys)
         case AdoptPart():
             return (
                 (shard, row.version, row.key, row.value, row.expires_ms)

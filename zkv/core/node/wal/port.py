@@ -169,7 +169,7 @@ class WalPort:
 
     def recovered_entries(self) -> int:
         """Return the number of entries that `recover` has loaded, including tombstones."""
-        return self.state.storage.store.count_keys()
+        return self.state.storage.count_keys()
 
     def recovered_load(self) -> Load:
         """Return the sizes of the recovered data, as a heartbeat would report them."""

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Any, Final, NamedTuple
 
+from zkv.core import features
 from zkv.core.node.entries import MAX_PACKED_BYTES, WalLocation, location_of
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
@@ -26,14 +27,17 @@ from zkv.core.node.storage.wal_records import (
     RESTORED,
     CopiesDiscarded,
     Entries,
+    EntriesRemoved,
     MapChanged,
     MapInstalled,
     Positions,
     ShardsCleared,
+    ShardsKept,
     WalRecord,
     unpack_merged,
     unpack_records,
 )
+from zkv.core.node.wal.replayed_tombstones import drop_tombstones_of
 from zkv.core.protocol.messages import (
     AdoptPart,
     BackfillPart,
@@ -171,14 +175,21 @@ class RecoveredShards:
         self.inherited = {
             number for number, entry in self.shards.items() if own.isdisjoint((*entry.replicas, *entry.learners))
         }
-        state.storage.clear_shards(set(range(len(shards))) - self.shards.keys())
+        self._release(state, set(range(len(shards))) - self.shards.keys())
         state.storage.tails.forget(self.shards.keys())  # drop the entries that earlier takeovers adopted
         for shard in self.shards:
             state.storage.store.committed[shard] = 0  # the next activation sets this again (SAFETY 17)
             floor = max(state.storage.store.positions[shard], state.storage.incarnation_floor(shard))
             state.storage.history.begin(shard, floor)
-            state.storage.reusable.keep(shard, state.storage.store.view(shard).values())
         state.storage.history.restored.update(self.shards if self.is_restored else self.inherited)
+
+    def _release(self, state: NodeState, unassigned: set[int]) -> None:
+        """Clear the shards that no former boot holds, except for the entries that may shorten their backfills."""
+        storage, may_keep = state.storage, features.CATCH_UP in state.used_features and not self.is_incomplete
+        kept = {shard for shard in unassigned if may_keep and storage.can_keep_entries(shard)}
+        storage.kept.clear()
+        storage.keep_entries(kept)
+        storage.clear_shards(unassigned - kept)
 
     def _discard_partial_backfills(self, state: NodeState) -> None:
         """Discard the unfinished backfills that an adopted directory would offer in the name of a replica."""
@@ -322,6 +333,12 @@ def replay(state: NodeState, record: WalRecord, read: ReadValue, *, is_old: bool
             state.storage.import_sessions(record, set(record.shards))
         case ShardsCleared():
             state.storage.clear_shards(set(record.shards))
+        case ShardsKept():
+            state.storage.keep_entries(set(record.shards))
+        case EntriesRemoved():
+            state.storage.remove_kept(record)
+            if record.is_last:
+                drop_tombstones_of(state.storage, record.shard)
         case MapInstalled():
             state.map = ShardMap.from_wire(record.map)
         case MapChanged():

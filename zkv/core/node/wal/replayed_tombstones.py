@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
+from zkv.core.node.entries import is_tombstone, version_of
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.tombstones import take_oldest
 
@@ -37,6 +38,17 @@ def drop_replayed_tombstones(storage: Storage) -> None:
     excess_bytes = sum(store.tombstone_bytes.values()) - KEPT_BYTES
     while tombstones.deleted and (excess_bytes > 0 or storage.is_under_pressure):
         excess_bytes -= _drop(storage, *take_oldest(tombstones.deleted, DROPPED_TOGETHER))
+
+
+def drop_tombstones_of(storage: Storage, shard: int) -> None:
+    """Drop all tombstones of a shard whose kept entries have been compared (SAFETY 20).
+
+    The node may have dropped the tombstone of an uncommitted delete before it made its offer, so that no record removes
+    it. That tombstone would hide the older entry in a later chunk.
+    """
+    if shard in storage.store.tombstone_bytes:
+        found = {key: version_of(entry) for key, entry in storage.store.view(shard).items() if is_tombstone(entry)}
+        _drop(storage, [shard] * len(found), list(found.values()), list(found))
 
 
 def _drop(storage: Storage, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> int:

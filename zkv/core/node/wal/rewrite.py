@@ -27,6 +27,7 @@ from zkv.core.node.storage.wal_records import (
     NodeStarted,
     Positions,
     ShardsCleared,
+    ShardsKept,
     WalRecord,
 )
 from zkv.core.node.wal.recovery import RecoveredShards
@@ -43,11 +44,13 @@ def header_records(state: NodeState, recovered: RecoveredShards) -> list[WalReco
     records: list[WalRecord] = [NodeStarted(state.boot, shard_map.cluster, settings, sorted(recovered.former_boots))]
     if shard_map.version:
         records.append(MapInstalled(shard_map.to_wire()))
-        sealed = state.storage.stale.sealed
+        sealed, kept = state.storage.stale.sealed, state.storage.kept
         held = [shard for shard, position in state.storage.store.positions.items() if position or shard in sealed]
         if recovered.discarded:
             records.append(CopiesDiscarded(*zip(*sorted(recovered.discarded), strict=True)))
-        records.append(ShardsCleared(sorted(set(range(len(shard_map.shards))).difference(held))))
+        records.append(ShardsCleared(sorted(set(range(len(shard_map.shards))).difference(held, kept))))
+        if kept:
+            records.append(ShardsKept(sorted(kept)))
         records.append(Positions(held, [state.storage.store.positions[shard] for shard in held]))
         records.append(SessionsPart(range(len(shard_map.shards)), [0] * len(shard_map.shards), session_rows(state)))
     return records

@@ -151,6 +151,16 @@ class BackfillPart(NamedTuple):
     expiries: U64s
 
 
+class UnwantedPart(NamedTuple):
+    """Kept entries that the learner must remove. All such parts precede the shard's chunks. It needs `catch-up`."""
+
+    shard: Number
+    epoch: Number
+    indices: U64s
+    """The positions of their digests among those that the learner has sent for the shard."""
+    is_last: Flag
+
+
 class BatchRecord(NamedTuple):
     """The recorded outcome of a client's batch, for deduplicating retries."""
 
@@ -222,14 +232,15 @@ Part = (
     | ActivePart
     | DropPart
     | BackfillPart
+    | UnwantedPart
     | SessionsPart
     | HistoryPart
     | NoOpResultsPart
 )
 PARTS: Final = (WritesPart, AdoptPart, ActivePart, DropPart, BackfillPart, SessionsPart, HistoryPart, NoOpResultsPart)
 """The part types of the first release, indexed by their number."""
-PART_TYPES: Final[dict[int, type[Part]]] = {**dict(enumerate(PARTS)), 15: SuffixesPart}
-"""The number that precedes a part on the wire and in the WAL -> its type. Other WAL records use 8 to 14."""
+PART_TYPES: Final[dict[int, type[Part]]] = {**dict(enumerate(PARTS)), 15: SuffixesPart, 18: UnwantedPart}
+"""The number that precedes a part on the wire and in the WAL -> its type. Other WAL records use the rest."""
 _EVENT_COLUMNS: Final = ("event_shards", "versions", "kinds", "keys", "values", "expiries")
 _NUMBER_OF: Final = {part: number for number, part in PART_TYPES.items()}
 CODECS.factories.update(dict.fromkeys(PART_TYPES.values(), as_array))

@@ -10,6 +10,7 @@ from zkv.core.keys import TRANSACTION_ID_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import (
     FieldCodec,
+    Flag,
     Number,
     Numbers,
     Real,
@@ -130,15 +131,43 @@ class ReadReturn(_Token):
 
 @body_of(wire.OFFER)
 class Offer(NamedTuple):
-    """Digests of the values that a learner kept from before a restart, which the backfill under `epoch` can reuse.
-
-    A digest is the XXH3-64 of a value's MessagePack, with its version as the seed. The primary may send `[digest]` in
-    place of the value.
-    """
+    """The large values that a learner of a release before 0.6 still has. A primary ignores it, and sends them."""
 
     shard: Number
     epoch: Number
     digests: U64s
+
+
+@body_of(wire.DIGEST_PULL)
+class DigestPull(NamedTuple):
+    """Asks a learner for the digests of the entries that it has kept of these shards. It needs `catch-up`."""
+
+    token: Number
+    start: Number
+    """The number of digests of the first shard that the primary already has."""
+    shards: U64s
+    epochs: U64s
+
+
+class DigestPage(NamedTuple):
+    """Consecutive digests of one shard.
+
+    A digest is the XXH3-64 of the MessagePack of `[key, entry]`, or 0 for a missing or deleted key. If the value packs
+    into 256 bytes, `entry` is bytes: the version (u64), the expiry (u64) and the packed value. Otherwise it is an array
+    of the version, the expiry, the length of the packed value, and the lower 32 bits of its XXH3-64.
+    """
+
+    shard: Number
+    digests: U64s
+    is_last: Flag
+
+
+@body_of(wire.DIGESTS)
+class Digests(NamedTuple):
+    """The answer to a DIGEST_PULL, for as many of its shards as fit. Only the last page may leave its shard open."""
+
+    token: Number
+    pages: Annotated[Sequence[DigestPage], array_of(DigestPage)]
 
 
 # The verbs of RESOLVE

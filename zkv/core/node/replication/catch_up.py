@@ -1,0 +1,140 @@
+"""The learner's side of a backfill that sends only what a returning node has missed (SAFETY 20).
+
+Before the primary sends a shard, it asks the learner for an *offer*: the digests of its kept entries
+(`storage.kept_entries`). The primary compares them with its own entries (`difference`). It first names the offered
+entries that it does not have, which the learner removes, and then sends the entries that were not offered. The primary
+alone thus determines the new copy, so uncommitted writes and restored disks need no special case.
+
+Invariant: the learner removes an offered entry only if the primary names it, or sends the whole shard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import Any, Final
+
+from zkv.core.node.entries import ABSENT, version_of
+from zkv.core.node.pacing import Pace
+from zkv.core.node.replication.difference import DIGESTED_BYTES, count_within
+from zkv.core.node.state import NodeState
+from zkv.core.node.storage.kept_entries import digests_of
+from zkv.core.node.storage.wal_records import EntriesRemoved
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.messages import DigestPage, DigestPull, Digests, UnwantedPart
+
+OFFERED_ENTRIES: Final = 4096
+"""The most digests in one reply, which is a full slice (see `pacing`)."""
+SHED_ENTRIES: Final = 1024
+"""The most entries that one step removes to make room."""
+CROWDED: Final = 0.8
+"""Above this fraction of its memory limit, a node that serves shards gives up kept entries that no backfill uses."""
+
+
+class CatchUp:
+    """Offers the kept entries of one node, and removes those that are not wanted."""
+
+    def __init__(self, state: NodeState) -> None:
+        self.state = state
+        self._pace = Pace(state, state.client_load)
+        self._pulls: dict[int, tuple[Address, int, DigestPull]] = {}
+        """The first shard of each unanswered request -> its route, its sender and the request."""
+
+    def on_pull(self, route: Address, sender: int, pull: DigestPull) -> None:
+        """Queue a primary's request for digests."""
+        if pull.shards and self._is_current(sender, pull.shards[0], pull.epochs[0]):
+            self._pulls[pull.shards[0]] = route, sender, pull
+
+    def on_unwanted(self, part: UnwantedPart) -> None:
+        """Remove the offered entries that the shard's current primary has named."""
+        if (kept := self.state.storage.kept.get(part.shard)) is not None:
+            self._remove(part.shard, list(map(kept.offered.__getitem__, part.indices)), is_last=part.is_last)
+
+    def before_chunk(self, shard: int) -> None:
+        """Remove all kept entries if the primary sends a shard without having compared them.
+
+        This takes one long step. It occurs only if that primary has missed the announcement of the feature `catch-up`.
+        """
+        if shard in self.state.storage.kept:
+            self._remove(shard, list(self.state.storage.store.view(shard)), is_last=True)
+
+    def tick(self) -> float:
+        """Answer requests, and give up the entries that are in the way. Return the time of the next tick."""
+        if not self._pulls and not self.state.storage.kept:
+            return inf
+        has_shed = self._shed()
+        for shard, (route, sender, pull) in list(self._pulls.items()) if self._pace.is_due else ():
+            pages = self._pages(sender, pull)
+            if pages or not self._is_current(sender, shard, pull.epochs[0]):
+                del self._pulls[shard]
+            if pages:
+                self.state.outbox.send(route, Digests(pull.token, pages))
+            if any(page.digests for page in pages):
+                self._pace.begin()
+                break
+        return self.state.now_ms if has_shed else self._pace.due_ms if self._pulls else inf
+
+    def _is_current(self, sender: int, shard: int, epoch: int) -> bool:
+        shards = self.state.map.shards
+        if shard >= len(shards):
+            return False
+        return (shards[shard].epoch, shards[shard].primary) == (epoch, sender) and self._is_learner(shard)
+
+    def _is_learner(self, shard: int) -> bool:
+        return self.state.boot in self.state.map.shards[shard].learners
+
+    def _pages(self, sender: int, pull: DigestPull) -> list[DigestPage]:
+        """Return as many of the requested digests as fit into a slice."""
+        storage, load = self.state.storage, self.state.client_load
+        room, room_bytes, start = load.slice_of(OFFERED_ENTRIES), load.slice_of(DIGESTED_BYTES), pull.start
+        pages: list[DigestPage] = []
+        for shard, epoch in zip(pull.shards, pull.epochs, strict=True):
+            if not self._is_current(sender, shard, epoch):
+                break
+            if (kept := storage.kept.get(shard)) is None:
+                pages.append(DigestPage(shard, (), is_last=True))
+            elif (more := kept.take(min(room, max(0, start + room - len(kept.offered))))) is None:
+                break
+            else:
+                kept.offered += more
+                keys = kept.offered[start : start + room]
+                entries = storage.store.entries_in(shard, keys)
+                count, size = count_within(storage, keys, entries, room_bytes)
+                is_last = kept.is_exhausted and start + count >= len(kept.offered)
+                pages.append(DigestPage(shard, digests_of(storage.store, keys[:count], entries[:count]), is_last))
+                room, room_bytes = room - count, room_bytes - size
+                if not is_last or min(room, room_bytes) <= 0:
+                    break
+            start = 0
+        return pages
+
+    def _remove(self, shard: int, keys: Sequence[Any], *, is_last: bool) -> None:
+        """Remove the kept entries of these keys. Any that the stream has written since then stay."""
+        storage, first = self.state.storage, self.state.map.shards[shard].epoch << wire.COUNTER_BITS
+        rows = zip(keys, storage.store.entries_in(shard, keys), strict=True)
+        old = [key for key, entry in rows if entry is not ABSENT and version_of(entry) < first]
+        storage.remove_kept(EntriesRemoved(shard, old, is_last))
+        self.state.counters["kept entries removed"] += len(old)
+
+    def _shed(self) -> bool:
+        """Give up some entries that have outlasted their stale copies or whose memory is needed, if there are any.
+
+        The new writes of a shard arrive before its kept entries are compared, so both together can exceed the limit.
+        """
+        state, storage = self.state, self.state.storage
+        if unused := {shard for shard in storage.kept.keys() - storage.stale.copies if not self._is_learner(shard)}:
+            storage.clear_shards(unused)
+        needed_bytes = storage.used_bytes - storage.overflow.spillable_bytes + storage.wanted_bytes
+        if not 0 < CROWDED * storage.limit_bytes < needed_bytes or storage.store.cleared:
+            return False
+        idle = next((shard for shard in storage.kept if not self._is_learner(shard)), None)
+        if idle is not None and (state.peers.primaries or any(state.boot == each.primary for each in state.map.shards)):
+            storage.clear_shards({idle})
+            return True
+        for shard, kept in reversed(storage.kept.items()) if needed_bytes > storage.limit_bytes else ():
+            if not kept.is_exhausted:
+                if (keys := kept.take(SHED_ENTRIES)) is not None:
+                    self._remove(shard, keys, is_last=len(keys) < SHED_ENTRIES and not kept.offered)
+                return True
+        return False
