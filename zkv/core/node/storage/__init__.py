@@ -19,6 +19,7 @@ Indexes, which are derived from the tables:
 
 - `ordered_index`: the tuple keys of each shard, in order.
 - `registry`: the members of all collections, the size of each collection, and which generations are garbage.
+- `member_ranges`: the keys with which one row deletes many members.
 - `anchor_index`: the work queues, and the streams that have consumer groups, in order.
 - `ledger`: the keys of each namespace, and the exact size of the namespaces that have a policy.
 - `key_counts`: the number of keys of each namespace.

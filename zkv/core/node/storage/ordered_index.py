@@ -89,6 +89,10 @@ class OrderedIndex:
             growth += 1 if exists else -1
         return growth
 
+    def remove_all(self, shard: int, keys: Iterable[bytes]) -> None:
+        """Remove existing keys, which are in ascending order."""
+        _remove_all(self._by_shard[shard], list(keys))
+
     def clear(self, shard: int, chores: Chores) -> int:
         """Remove the keys of a shard, and return their number. A chore frees their memory."""
         keys = self._by_shard.pop(shard, None)

@@ -172,7 +172,7 @@ class Overflow:
         self.spill(count)
 
     def forget_cleared(self, shard: int, keys: Iterable[str | bytes]) -> None:
-        """Forget the values that these keys had before their shard was cleared."""
+        """Forget the values that these keys had before their shard was cleared, or their range was deleted."""
         for key in keys if self._spillable else ():
             self._forget_if_stale(shard, key)
 

@@ -223,6 +223,13 @@ class Registry:
             self._ledger.measure(shard, name)
         return overhead
 
+    def remove_members(self, shard: int, keys: Sequence[bytes], freed_bytes: int) -> int:
+        """Do what `update_members` does for removed members of one generation, which are in ascending order."""
+        self.members.remove_all(shard, keys[1:])  # only the first can be the anchor
+        index_bytes = KEY_BYTES * (len(keys) - 1)
+        grown_bytes = self.update_members(shard, anchor_of(keys[0]), -freed_bytes - index_bytes, [(keys[0], False)])
+        return grown_bytes - index_bytes
+
     def _resize(self, shard: int, anchor: bytes, grown_bytes: int) -> None:
         """Record that the members of a generation use `grown_bytes` more."""
         if not grown_bytes:

@@ -20,6 +20,7 @@ from zkv.core.node.context import NodeContext
 from zkv.core.node.entries import StoredEntry, is_tombstone, version_of
 from zkv.core.node.storage.debts import Debts
 from zkv.core.node.storage.kept_entries import KeptEntries
+from zkv.core.node.storage.member_ranges import bounds_of, find_ranges
 from zkv.core.node.storage.overflow import Overflow
 from zkv.core.node.storage.sessions import SessionPart, Sessions
 from zkv.core.node.storage.stale_copies import MemoryCopy, StaleCopies, StaleCopy
@@ -135,7 +136,8 @@ class Storage:
         self._wal.add(part)
         self.history.prepare_append(store.positions)
         is_garbage = part.client == SYSTEM and part.watermark == wire.GARBAGE
-        if is_garbage and store.try_erase(part.shards, part.keys, part.versions):
+        if is_garbage and (self._erase_ranges(part) or store.try_erase(part.shards, part.keys)):
+            store.positions.update(zip(part.shards, part.versions, strict=True))
             self.history.add(part, sum(map(len, part.keys)))
             return
         members = store.collections.created
@@ -167,6 +169,18 @@ class Storage:
         if store.bytes > self.tick_above_bytes or (self.kept and 0 < self.limit_bytes < store.bytes):
             self._timer.request()
 
+    def _erase_ranges(self, writes: WritesPart | Entries) -> bool:
+        """Remove the members of the ranges that some writes delete. Return whether they delete any (SAFETY 51)."""
+        if not (rows := find_ranges(writes.keys)):
+            return False
+        shards, versions, keys = _pick(rows, writes.shards, writes.versions, writes.keys)
+        self.store.drop_tombstones(shards, versions, keys)
+        for shard, key in zip(shards, keys, strict=True):
+            members = self.store.erase_range(shard, *bounds_of(key))
+            self.overflow.forget_cleared(shard, members)
+            self.unlogged.forget(shard, members)
+        return True
+
     def apply_appends(self, part: WritesPart, short: SuffixesPart) -> None:
         """Do what `apply` does, but log `short`, the short form of `part`, if the WAL allows it (SAFETY 41)."""
         self.apply(part)
@@ -193,6 +207,7 @@ class Storage:
         """Load entries from the WAL into the store."""
         self.store.replace(record.shards, record.keys, record.versions, record.values, record.expiries)
         if None in record.values:
+            self._erase_ranges(record)
             self._track_deletes(record.shards, record.versions, record.keys, record.values)
 
     def _track_deletes(
@@ -241,6 +256,7 @@ class Storage:
         self._remember_adopted(parts, fresh)
         self.tails.keep(ADOPTED, 0, parts)
         for part in parts:
+            self._erase_ranges(part)
             self.history.add(part, 0)
 
     def apply_chunk(self, part: BackfillPart) -> None:
@@ -272,6 +288,7 @@ class Storage:
         self._wal.add(record)
         self.store.replace(record.shards, record.keys, record.versions, record.values, record.expiries)
         if has_none(record.values):
+            self._erase_ranges(record)
             self.store.drop_tombstones(record.shards, record.versions, record.keys)
 
     def clear_shards(self, shards: AbstractSet[int]) -> None:

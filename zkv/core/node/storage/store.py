@@ -46,7 +46,7 @@ from zkv.core.node.storage.chores import CHANGE_COST, Chore, pop_portion
 from zkv.core.node.storage.contents import StoreContents
 from zkv.core.node.storage.old_jobs import is_old_job, may_have_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES
-from zkv.core.node.storage.tables import base_of, new_table, rotate
+from zkv.core.node.storage.tables import base_of, new_table, pop_all, rotate
 from zkv.core.protocol.messages import Row
 
 FREED_BYTES_PER_COST: Final = 2048
@@ -223,32 +223,38 @@ class Store(StoreContents):
             self.ledger.measure_all(shards, keys)
         return True
 
-    def try_erase(self, shards: Sequence[int], keys: Sequence[Any], versions: Sequence[int]) -> bool:
-        """Apply deletes of garbage without leaving tombstones (SAFETY 51), and advance the positions.
+    def try_erase(self, shards: Sequence[int], keys: Sequence[Any]) -> bool:
+        """Remove garbage without leaving tombstones (SAFETY 51).
 
         Do nothing and return False unless the keys are distinct members that all exist. A learner may lack some.
         """
-        tables, former = self._look_up(shards, keys)
-        if has_tombstone(former) or not are_members(keys) or len(set(keys)) < len(keys):
+        if has_tombstone(self.entries(shards, keys)) or not are_members(keys) or len(set(keys)) < len(keys):
             return False
-        for table, key in zip(tables, keys, strict=True):
-            del table[key]
-        registry, end = self.collections, 0
-        for anchor, members in by_generation(keys):
-            changes = list(zip(members, repeat(False)))
-            first, end = end, end + len(changes)
-            shard, entries = shards[first], former[first:end]
-            self.positions[shard] = versions[end - 1]
-            if shard in registry.spilled:
-                spilled_bytes = sum(map(spilled_length, entries))
-                self.spilled_bytes -= spilled_bytes
-                registry.record_spill(shard, anchor, -spilled_bytes)
-            if (size := size_of_all_packed(entries)) is None:
-                size = size_of_all_stored(entries)
-                registry.record_surplus(shard, anchor, -sum(map(surplus_of, entries)))
-            size += _KEY_OVERHEAD_BYTES * len(entries) + sum(map(len, keys[first:end]))
-            self.bytes += registry.update_members(shard, anchor, -size, changes) - size
+        end = 0
+        for _, members in by_generation(keys):
+            first, end = end, end + len(list(members))
+            self._erase(shards[first], sorted(keys[first:end]))
         return True
+
+    def erase_range(self, shard: int, low: bytes, high: bytes) -> list[bytes]:
+        """Remove and return the members of one generation from `low` up to but excluding `high` (SAFETY 51)."""
+        if keys := self.collections.members.select(shard, low, high, self.count_in(shard)):
+            self._erase(shard, keys)
+        return keys
+
+    def _erase(self, shard: int, keys: Sequence[bytes]) -> None:
+        """Remove existing members of one generation, which are in ascending order."""
+        entries = pop_all(self.tables[shard], keys)
+        registry, anchor = self.collections, anchor_of(keys[0])
+        if shard in registry.spilled:
+            spilled_bytes = sum(map(spilled_length, entries))
+            self.spilled_bytes -= spilled_bytes
+            registry.record_spill(shard, anchor, -spilled_bytes)
+        if (size := size_of_all_packed(entries)) is None:
+            size = size_of_all_stored(entries)
+            registry.record_surplus(shard, anchor, -sum(map(surplus_of, entries)))
+        size += _KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
+        self.bytes += registry.remove_members(shard, keys, size) - size
 
     def _count_tombstones(self, shards: Sequence[int], keys: Sequence[Any], sign: int) -> int:
         """Add the tombstones of keys to `tombstone_bytes` (`sign` 1) or subtract them (-1). Return their size."""

@@ -7,13 +7,13 @@ can be iterated in portions while keys are added or removed. While a large table
 
 from __future__ import annotations
 
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterator, MutableMapping, Sequence
 from itertools import chain, filterfalse, islice
 from typing import Any
 
 from zkv.core.node.entries import StoredEntry
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, pop_portion
-from zkv.core.node.storage.split_dict import LargeDict, move_to_back, new_dict
+from zkv.core.node.storage.split_dict import LargeDict, SplitDict, move_to_back, new_dict
 
 Key = str | bytes
 Changes = dict[Key, StoredEntry | None]
@@ -34,6 +34,13 @@ def base_of(table: Table) -> BaseTable:
 def rotate(table: LargeDict[Any] | LayeredTable, count: int) -> list[Key]:
     """Return the next keys of a table, so that repeated calls visit all. A large table may give more than `count`."""
     return move_to_back(table, count) if isinstance(table, dict) else table.rotate(count)
+
+
+def pop_all(table: Table, keys: Sequence[Key]) -> list[StoredEntry]:
+    """Remove keys, which must exist, and return their entries."""
+    if isinstance(table, SplitDict):
+        return list(map(dict.pop, table.parts_of(keys), keys))
+    return list(map(table.pop, keys))
 
 
 class LayeredTable(MutableMapping[Key, StoredEntry]):

@@ -34,10 +34,15 @@ class UnloggedKeys:
             for shard in record.shards if isinstance(record, ShardsCleared) else ():
                 self._keys.pop(shard, None)
             for shard, key, _, value in written_rows(record):
-                if value is None:
+                if value is None or not self._store.version(shard, key):  # a range may have deleted it since
                     self._keys[shard].pop(key, None)
                 else:
                     self._keys[shard][key] = None
+
+    def forget(self, shard: int, keys: Iterable[Any]) -> None:
+        """Forget keys that were deleted by a record which does not name them."""
+        for key in keys if shard in self._keys else ():
+            self._keys[shard].pop(key, None)
 
     def take(self, shard: int, key: Any) -> LoggedRow | None:
         """Return the entry of a key if the WAL lacks it, and forget the key. The caller must log the entry."""
