@@ -79,6 +79,8 @@ DISK_ROOM: Final = "disk-room"
 """Nodes execute the operation SPACE, and a GRANT may have `backfill_bytes`."""
 CATCH_UP: Final = "catch-up"
 """A backfill sends only what the learner lacks (`zkv.core.node.replication.catch_up`)."""
+MEMBER_RANGES: Final = "member-ranges"
+"""Primaries delete garbage by ranges (`zkv.core.node.storage.member_ranges`)."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -100,6 +102,7 @@ SUPPORTED: Final = frozenset(
         INCR_OPTIONS,
         INLINE_COLLECTIONS,
         INTEGER_INCR,
+        MEMBER_RANGES,
         NAMED_JOBS,
         NAMESPACE_DUMPS,
         ONE_SHARD,

@@ -3,11 +3,12 @@
 import pytest
 
 from tests.scenario.collection_calls import C, all_members, call, fill, members, op
-from tests.scenario.replication.test_appending import Log
+from tests.scenario.replication.test_appending import Log, turn_on_overflow
 from tests.scenario.transaction_calls import Steps, cluster, live_nodes
 from zkv.core import features
 from zkv.core.keys import is_member, pack_tuple
 from zkv.core.node.memory import garbage
+from zkv.core.node.node import Node
 from zkv.sim.transactions.derived_state import check_derived_state
 
 FIELDS = 1024
@@ -25,6 +26,7 @@ REMOVALS = {
 @pytest.fixture(autouse=True)
 def small_slices(monkeypatch):
     monkeypatch.setattr(garbage, "AT_ONCE", FIELDS // 4)
+    monkeypatch.setattr(garbage, "RANGE_GAIN", 1)
 
 
 @pytest.mark.parametrize("removal", REMOVALS)
@@ -159,3 +161,67 @@ def test_rule_51_restarted_node_finds_the_remaining_garbage():
     restarted = log.restart()
     assert sorted(members(restarted)) == sorted(members(bench.node("B")))
     assert restarted.state.storage.store.collections.garbage == {0: {min(members(restarted)): None}}
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_members_are_named_one_by_one_only_beside_earlier_releases(is_upgraded):
+    bench = cluster()
+    if not is_upgraded:
+        bench.node("P").state.used_features -= {features.MEMBER_RANGES}
+    fill(bench, FIELDS)
+    log = Log(bench, "B")
+    bench.delete("P", C)
+    bench.advance(COLLECTED_MS)
+    assert not all_members(bench)
+    assert (log.write() < FIELDS) == is_upgraded
+    check_derived_state(bench.processes["B"])
+
+
+def test_rule_51_replay_needs_no_more_memory_than_the_node_did():
+    bench = cluster()
+    log = Log(bench, "B")
+    for _ in range(3):
+        fill(bench, FIELDS)
+        full_bytes = bench.node("B").state.storage.store.bytes
+        log.write()
+        bench.delete("P", C)
+        bench.advance(100)
+        log.write()
+    restarted, sizes = Node("R", 2**40, "tcp://r:1", disk=True), []
+
+    def appends():
+        for segment, body in log.bodies.items():
+            yield segment, 0, body
+            sizes.append(restarted.state.storage.store.bytes)
+
+    restarted.wal.recover(appends(), 0.0, newest=max(log.bodies.items()))
+    assert max(sizes) <= full_bytes
+    assert not members(restarted)
+
+
+def test_rule_51_takeover_brings_ranges_to_a_backup_that_has_missed_them():
+    bench = cluster(s="PBD")
+    fill(bench, FIELDS)
+    bench.advance(100)
+    bench.hold("P", "D", "BATCH")
+    bench.delete("P", C)
+    bench.advance(30)
+    assert len(members(bench.node("B"))) < len(members(bench.node("D")))
+    bench.fail_over("P", s="BD")
+    bench.advance(COLLECTED_MS)
+    assert not all_members(bench)
+    check_derived_state(bench.processes["D"])
+
+
+def test_range_frees_spilled_and_spillable_values():
+    bench = cluster()
+    log, storage = Log(bench, "B"), bench.node("B").state.storage
+    turn_on_overflow(bench.node("B"), 100_000)
+    call(bench, "hash.update", [(b"%d" % number, bytes(2000)) for number in range(100)])
+    log.write()
+    assert storage.store.spilled_bytes
+    assert storage.overflow.spillable_bytes
+    bench.delete("P", C)
+    bench.advance(COLLECTED_MS)
+    assert storage.store.spilled_bytes == storage.overflow.spillable_bytes == storage.overflow.overhead_bytes == 0
+    check_derived_state(bench.processes["B"])

@@ -35,6 +35,7 @@ def small_slices(monkeypatch):
         (tombstones, "BATCH_TOMBSTONES"),
     ):
         monkeypatch.setattr(module, name, SLICE)
+    monkeypatch.setattr(garbage, "RANGE_GAIN", 1)
     monkeypatch.setattr(tombstone_gc, "CHECKED_PER_STEP", 3 * SLICE)
     monkeypatch.setattr(tombstone_gc, "REMOVED_AT_BACKUP_MS", tombstone_gc.REMOVED_MS)
     monkeypatch.setattr(inline, "MAX_ITEMS", SLICE)

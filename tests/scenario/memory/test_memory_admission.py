@@ -9,7 +9,7 @@ from tests.scenario.transaction_calls import Steps, cluster, live_nodes, put
 from zkv.client.recipes import caching, lock_record
 from zkv.client.recipes.queues import old_format
 from zkv.core import namespaces, operations
-from zkv.core.node.memory import protected
+from zkv.core.node.memory import garbage, protected
 from zkv.core.node.memory.memory_limit import RESERVE, WAITS_FOR_ROOM, WRITE_THRESHOLD
 from zkv.core.node.storage import chores
 from zkv.core.protocol.steps import Op
@@ -107,7 +107,8 @@ def test_intent_waits_instead_of_conflicting_while_only_tombstones_use_the_reser
     assert patiently(bench, lambda: steps.prepare("s", put(S))).status == "OK"
 
 
-def test_write_waits_for_the_members_of_a_deleted_collection():
+def test_write_waits_for_the_members_of_a_deleted_collection(monkeypatch):
+    monkeypatch.setattr(garbage, "RANGE_GAIN", 1)  # so that the hash takes several slices
     bench = limited(limit=10 * LIMIT)
     call(bench, "hash.update", [(b"%d" % number, b"x" * 200) for number in range(4000)])
     assert bench.put("P", S, b"x" * 1_000_000).status == "NO_ROOM"

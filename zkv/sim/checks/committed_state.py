@@ -23,6 +23,7 @@ from zkv.checkers.violations import Violation
 from zkv.core.keys import is_internal, is_member
 from zkv.core.node.entries import ABSENT, is_tombstone, unpack_entry, version_of
 from zkv.core.node.node import Node
+from zkv.core.node.storage.member_ranges import bounds_of, find_ranges
 from zkv.core.node.storage.tails import ADOPTED
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
@@ -34,7 +35,7 @@ from zkv.sim.processes import NodeProcess
 class AppliedWrite(NamedTuple):
     """The outcome of the write with a given version."""
 
-    key: str
+    key: Any
     value: Any
     """None for a delete."""
     expires_ms: int
@@ -43,6 +44,15 @@ class AppliedWrite(NamedTuple):
     place: int
     """The index of the write in its client's batch."""
     result: Any
+
+    def deletes(self, key: Any) -> bool:
+        """Return whether this write deletes a key, by its name or as a member of a range (SAFETY 51)."""
+        if self.value is not None:
+            return False
+        if is_member(key) and find_ranges([self.key]):
+            low, high = bounds_of(self.key)
+            return bool(low <= key < high)
+        return bool(self.key == key)
 
 
 class CommitChecker:
@@ -68,7 +78,7 @@ class CommitChecker:
         self._reset_base = [0] * shards
         """Versions below this one were voided by a reset."""
         self._committed: list[set[int]] = [set() for _ in range(shards)]
-        self._newest: list[dict[str, int]] = [{} for _ in range(shards)]
+        self._newest: list[dict[Any, int]] = [{} for _ in range(shards)]
         """Key -> its newest committed version."""
         self.committed_as: list[dict[tuple[int, int, int], int]] = [{} for _ in range(shards)]
         """Identity of a write -> the version under which it was committed."""
@@ -181,6 +191,10 @@ class CommitChecker:
         write = self.writes[shard][version]
         self._committed[shard].add(version)
         self._newest[shard][write.key] = max(version, self._newest[shard].get(write.key, 0))
+        if find_ranges([write.key]):
+            low, high = bounds_of(write.key)
+            members = [key for key in self._newest[shard] if type(key) is bytes and low <= key < high]
+            self._newest[shard].update(dict.fromkeys(members, version))
         if write.client != SYSTEM:
             if write[3:6] in self._reported_failed:
                 raise Violation(
@@ -248,8 +262,7 @@ class CommitChecker:
         # If the key was deleted, perhaps in the same step, its tombstone may have been dropped.
         writes = self.writes[shard]
         return writes[version].value is not None and not any(
-            later_version > version and writes[later_version].key == key and writes[later_version].value is None
-            for later_version in writes
+            later_version > version and writes[later_version].deletes(key) for later_version in writes
         )
 
     def check_new_replicas(self, shard: int, boots: Iterable[int]) -> None:
@@ -364,7 +377,7 @@ class CommitChecker:
     def _is_collected(self, shard: int, key: object, base: int) -> bool:
         """Return whether the new primary has already deleted a member as garbage, which leaves no tombstone."""
         later = (write for version, write in self.writes[shard].items() if version > base)
-        return any(write.key == key and write.value is None and write.client == SYSTEM for write in later)
+        return any(write.deletes(key) and write.client == SYSTEM for write in later)
 
     def _check_identical(self, node: NodeProcess, other: NodeProcess, shard: int, base: int) -> None:
         """Check that two replicas of a newly activated shard have the same entries and session records.

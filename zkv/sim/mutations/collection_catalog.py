@@ -19,6 +19,8 @@ from zkv.core.node.storage import registry
 from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.registry import Registry
 from zkv.core.node.storage.sessions import Sessions
+from zkv.core.node.storage.storage import Storage
+from zkv.core.node.storage.wal_records import Entries
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.sim.mutations.catalog import transaction_mutation
 from zkv.sim.mutations.patch import Patch
@@ -115,6 +117,13 @@ def rule_51_generation_repeats(patch: Patch) -> None:
 def rule_51_anchor_deleted_first(patch: Patch) -> None:
     """The collector deletes the anchor before the other members."""
     patch.edit(GarbageCollector, "_last_members", "reverse=True", "reverse=False")
+
+
+@transaction_mutation
+def rule_51_range_not_replayed(patch: Patch) -> None:
+    """Replay takes the delete of a range for that of an ordinary key."""
+    erase = Storage._erase_ranges
+    patch.set(Storage, "_erase_ranges", lambda self, writes: not isinstance(writes, Entries) and erase(self, writes))
 
 
 @transaction_mutation

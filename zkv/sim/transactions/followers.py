@@ -127,6 +127,7 @@ class StreamFollowers:
     def _is_removed(self, stream: _Stream, entry: _Entry) -> bool:
         versions = self._deletes[entry.member] | self._deletes[stream.key]
         shard = self._actions.shard_of(stream.key)
+        versions |= {at for at, write in self._sim.commit_checker.writes[shard].items() if write.deletes(entry.member)}
         return any(at > entry.version and self._sim.commit_checker.is_committed(shard, at) for at in versions)
 
     @property

@@ -2,7 +2,8 @@
 
 Deleting, expiring, evicting or overwriting a collection changes only its header, which takes constant time. The primary
 deletes the members afterwards, a slice in each step, and the anchor last, so that a new primary can continue.
-These deletes leave no tombstones, because no read waits for their versions.
+It replicates and logs only the bounds of each generation's part of a slice (see `member_ranges`). These deletes leave
+no tombstones, because no read waits for their versions.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from zkv.core.node.collections.collection import leading_page
 from zkv.core.node.collections.slices import SliceTimer, accepts_writes
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
+from zkv.core.node.storage.member_ranges import range_key
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import PAGE_BYTES
@@ -29,6 +31,8 @@ from zkv.core.protocol.streams import STATE
 AT_ONCE: Final = 1024
 GENERATIONS_AT_ONCE: Final = 64
 """The most members and generations in a full slice."""
+RANGE_GAIN: Final = 4
+"""A slice of ranges has this many times as many members, because it needs less time for each."""
 UNCOMMITTED_SLICES: Final = 2
 """While so many slices are uncommitted, the primary deletes only what it owes to writers (see `debts`). Backups need as
 long for a slice as the primary, and the writes of clients would wait behind all slices that a slower one has queued.
@@ -61,16 +65,31 @@ class GarbageCollector:
             self._debt.pay(deleted, is_behind=bool(deleted or not size) and self._has_garbage())
         return self._slices.pace.due_ms if self._has_garbage() else inf
 
-    def _run_slice(self, limit: int) -> int:
-        """Delete up to `limit` members, and return their number."""
-        shards, keys, streams = self._next_slice(limit)
+    def _run_slice(self, size: int) -> int:
+        """Run a slice of this size, and return the number of members that it has deleted."""
+        limit = size * RANGE_GAIN if self._uses_ranges else size
+        shards: list[int] = []
+        keys: list[bytes] = []
+        streams: dict[int, list[bytes]] = {}
+        count = 0
+        for shard, anchor, members in self._next_slice(limit, ceil(GENERATIONS_AT_ONCE * size / AT_ONCE)):
+            count += len(members)
+            keys += [range_key(shard, *sorted((members[0], members[-1])))] if self._uses_ranges else members
+            shards += [shard] * (len(keys) - len(shards))
+            if anchor + STATE in members:
+                streams.setdefault(shard, []).append(anchor)
         if keys:
-            self.state.counters["members collected"] += len(keys)
+            self.state.counters["members collected"] += count
             self._record_ended_streams(streams)
             # A backup that ignores the mark must drop its tombstones unasked, as every release with this feature does.
             mark = wire.GARBAGE if features.STREAM_FLOORS in self.state.used_features else 0
             self._commits.append(self._write(shards, keys, [None] * len(keys), mark))
-        return len(keys)
+        return count
+
+    @property
+    def _uses_ranges(self) -> bool:
+        """Whether all nodes know range keys, and the mark by which they recognise a write of such keys."""
+        return {features.MEMBER_RANGES, features.STREAM_FLOORS} <= self.state.used_features
 
     def _is_ahead_of_backups(self) -> bool:
         return any(
@@ -80,25 +99,19 @@ class GarbageCollector:
     def _has_garbage(self) -> bool:
         return not self.primary.active.isdisjoint(self.state.storage.store.collections.garbage)
 
-    def _next_slice(self, limit: int) -> tuple[list[int], list[bytes], dict[int, list[bytes]]]:
-        """Return the shards and keys of the members to delete now, and by shard the anchors of the streams that end."""
-        shards: list[int] = []
-        keys: list[bytes] = []
-        streams: dict[int, list[bytes]] = {}
-        size = 0
+    def _next_slice(self, limit: int, generations: int) -> Iterator[tuple[int, bytes, list[bytes]]]:
+        """Yield the shard and the anchor of some generations, each with the members to delete now."""
+        count = size = 0
         own = filter(self.primary.active.__contains__, self.state.storage.store.collections.garbage)
         unused = ((shard, anchor) for shard in filter(self._may_write, own) for anchor in self._unused(shard))
-        for shard, anchor in islice(unused, ceil(GENERATIONS_AT_ONCE * limit / AT_ONCE)):
-            members = self._last_members(shard, anchor, limit - len(keys))
+        for shard, anchor in islice(unused, generations):
+            members = self._last_members(shard, anchor, limit - count)
             if (size := size + sum(map(len, members))) > PAGE_BYTES:  # members can be long
-                members = [] if keys else leading_page(members)
-            shards += [shard] * len(members)
-            keys += members
-            if anchor + STATE in members:
-                streams.setdefault(shard, []).append(anchor)
-            if len(keys) >= limit or size > PAGE_BYTES:
+                members = [] if count else leading_page(members)
+            if members:
+                yield shard, anchor, members
+            if (count := count + len(members)) >= limit or size > PAGE_BYTES:
                 break
-        return shards, keys, streams
 
     def _unused(self, shard: int) -> Iterator[bytes]:
         """Return the anchors of a shard's garbage, except for the generations that may yet get their header."""
