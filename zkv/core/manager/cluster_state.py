@@ -336,6 +336,7 @@ class ClusterState:
             separated=roster.separated_pairs(),
             heavy=self.pressure.pinned.keys() | self.outliers.large,
             relocation=self.pressure.relocation or self.outliers.move,
+            load=roster.load,
             busy=self.outliers.busy,
             dumped=self._dumped - roster.excluded,
             disks=self.disks,

@@ -2,6 +2,7 @@
 
 - `reconfigure`: the changes that must follow at once when members fail or return.
 - `scheduler`: the target placement, and the throttling of moves towards it.
+- `move_budget`: how many bytes may be moving to a node.
 - `moves`: the next change of one shard towards its target.
 - `primary_reports`: the activations and finished backfills that primaries have reported.
 - `placement_source`: the operator's placement file, if one is in use.

@@ -6,9 +6,9 @@ computed from the eligible nodes, or from the placement file, and from where the
 recomputed only when those nodes or the file change, or when a large or busy shard is to move, so the map stops changing
 when nothing else does.
 
-All missing copies are created at once, because the next failure may occur at any moment. Moves that only improve the
-balance are throttled. In a large cluster the target is computed one slice per tick, because nodes treat a manager that
-blocks for long as failed.
+Missing copies are created first and whatever their size, because the next failure may occur at any moment. Moves that
+only improve the balance are limited by their bytes (see `move_budget`). In a large cluster the target is computed one
+slice per tick, because nodes treat a manager that blocks for long as failed.
 """
 
 from __future__ import annotations
@@ -21,17 +21,22 @@ from typing import Final, NamedTuple
 
 from zkv.core.manager.membership.disk_reports import HEALTHY, DiskRanks
 from zkv.core.manager.shards.heavy_shards import Handover, Relocation, rearrange_around
+from zkv.core.manager.shards.move_budget import MoveBudget
 from zkv.core.manager.shards.moves import MoveKind, MoveStep, SpecialMembers, keeping_primary, next_step
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.placement.initial import Candidate, natural_order
 from zkv.core.placement.layout import Layout
 from zkv.core.placement.rearrange import Arrangement, ImbalanceBound
+from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap, is_large
 
-MIN_CONCURRENT_MOVES: Final = 8
-CONCURRENT_MOVES_DIVISOR: Final = 16
-"""One in this many shards may move for balance at a time, but never fewer than `MIN_CONCURRENT_MOVES`."""
+CHANGES_PER_MAP: Final = 256
+"""The most shards that change in one map, apart from those that must not wait. Nodes serve nothing while they install a
+map and take over its shards, and that takes tens of microseconds for each changed shard.
+"""
+CHANGES_DIVISOR: Final = 16
+"""In a cluster with many shards, one in this many may change in one map."""
 REBALANCE_TICKS: Final = 3
 """Shards that have all their copies change at most once in this many ticks. Each change of the map delays the requests
 in flight by a few milliseconds; this limit keeps that below one call in a hundred.
@@ -70,6 +75,7 @@ class ClusterView(NamedTuple):
     heavy: AbstractSet[int]
     """Shards that should not move for balance."""
     relocation: Relocation | Handover | None
+    load: Mapping[int, Load]
     busy: AbstractSet[int] = frozenset()
     """Shards whose primary should not change for balance."""
     dumped: AbstractSet[int] = frozenset()
@@ -182,16 +188,14 @@ class Scheduler:
         self._ticks += 1
         may_rebalance = self._ticks % REBALANCE_TICKS == 0
         up = {boot for boot, member in view.members.items() if member.state == UP}
-        limit = max(MIN_CONCURRENT_MOVES, len(map.shards) // CONCURRENT_MOVES_DIVISOR)
+        limit = max(CHANGES_PER_MAP, len(map.shards) // CHANGES_DIVISOR)
         shards, active = map.shards, view.active
-        in_progress = sum(
-            1
-            for n in self._pending
-            if (shards[n].learners or active[n] != shards[n].epoch)
-            and not shards[n].withheld
-            and up.issuperset(shards[n].replicas)  # a move that is stuck on a failed node does not count
-        )
-        for number in sorted(self._pending):
+        budget = MoveBudget(map, view.load, view.heavy, self._settings.fill_bytes_per_s)
+        for number in sorted(self._pending) if may_rebalance else ():
+            # A move that is stuck on a failed node does not count.
+            if shards[number].learners and up.issuperset(shards[number].replicas):
+                budget.charge(number, shards[number].learners)
+        for number in sorted(self._pending, key=lambda n: (len(shards[n].replicas) >= self.wanted(n), n)):
             shard, target = shards[number], self.target[number]
             if shard.withheld or not self.wanted(number):
                 if (entry := self._toggle_withheld(number, view)) is not None:
@@ -209,6 +213,9 @@ class Scheduler:
                 continue
             backfilled = view.backfilled.get(number, frozenset())
             urgent = _leave_bad_disk(shard, target, view.disks.ranks)
+            is_endangered = not is_complete and len(shard.replicas) < max(2, self._settings.min_in_sync)
+            if len(changes.shards) >= limit and not (urgent or is_endangered):
+                continue
             step = urgent or next_step(shard, target, self.wanted(number), backfilled, view.special)
             if step is None:
                 if not shard.learners and view.special.on_probation.isdisjoint(shard.replicas):
@@ -220,10 +227,10 @@ class Scheduler:
                 continue
             if view.disks.any_logs(shard.replicas) and not view.disks.any_logs(step.replicas):
                 continue  # the replica that leaves would clear the last WAL of the shard (SAFETY 70)
-            if step.kind in (MoveKind.MOVE, MoveKind.HANDOVER) and not urgent:
-                if in_progress >= limit:
-                    continue
-                in_progress += 1
+            if step.kind == MoveKind.MOVE and not budget.allows(number, step.learners):
+                continue
+            if step.kind in (MoveKind.MOVE, MoveKind.REPAIR):
+                budget.charge(number, step.learners)
             changes.kinds[step.kind] += 1
             if is_complete:
                 changes.graceful.add(number)

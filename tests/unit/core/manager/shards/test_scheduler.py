@@ -9,7 +9,11 @@ import pytest
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from zkv.core.epochs import COUNTER_RENEW_AT
 from zkv.core.manager.effects import Persist, apply_persist
+from zkv.core.manager.shards import scheduler
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Load
+
+MIB = 2**20
 
 
 def spread(harness: ManagerHarness) -> Counter[str]:
@@ -97,6 +101,7 @@ def test_without_a_spare_node_the_cluster_is_degraded_until_one_joins() -> None:
 
 def test_new_node_gets_its_share_without_reducing_any_shards_copies() -> None:
     harness = ManagerHarness("ABC", shards=30, working=True)
+    harness.load = dict.fromkeys("ABCD", Load(bytes=30 * 1024 * MIB))
     versions = harness.manager.map.version
     harness.join("D")
     for _ in range(400):
@@ -171,6 +176,7 @@ def test_drain_waits_when_a_receiving_node_dies() -> None:
 
 def test_backfill_in_progress_is_not_restarted_by_another_join() -> None:
     harness = ManagerHarness("ABC", shards=16, working=True)
+    harness.load = dict.fromkeys("ABCDE", Load(bytes=16 * 1024 * MIB))  # D starts with less than its final share
     harness.backfilling = False
     harness.join("D")
     harness.run(200)
@@ -391,3 +397,54 @@ def test_removed_member_cannot_rejoin_with_its_old_boot_id() -> None:
     body = {"name": "D", "endpoint": "tcp://D:1", "bound": True}
     assert harness.request(wire.JOIN, "D", {**body, "member": True})[0][0] == wire.REFUSED
     assert boot_of("D") not in harness.manager.map.members
+
+
+def changes_per_map(harness: ManagerHarness) -> list[int]:
+    """Run the cluster for five seconds, and return how many shards each map has changed."""
+    counts = []
+    for _ in range(100):
+        before = harness.manager.map.version
+        harness.run(50)
+        counts += Counter(shard.changed for shard in harness.manager.map.shards if shard.changed > before).values()
+    return counts
+
+
+def test_small_shards_are_drained_in_a_few_maps_of_bounded_size() -> None:
+    harness = ManagerHarness("ABCD", shards=1024, working=True)
+    harness.admin("drain", name="A")
+    assert changes_per_map(harness) == [256] * 6
+    assert boot_of("A") not in harness.manager.map.members
+
+
+@pytest.mark.parametrize(("names", "first_map"), [("ABC", 8), ("AB", 32)], ids=["two copies left", "one copy left"])
+def test_repairs_are_spread_over_maps_unless_one_copy_is_left(names, first_map, monkeypatch) -> None:
+    monkeypatch.setattr(scheduler, "CHANGES_PER_MAP", 8)
+    harness = ManagerHarness(names, shards=32, replicas=len(names), working=True)
+    harness.load = dict.fromkeys(names, Load(bytes=2**40))
+    harness.report_dead("A")
+    harness.run_until_stable()
+    harness.backfilling = False
+    harness.join("D")
+    assert changes_per_map(harness) == [first_map] * (32 // first_map)
+
+
+@pytest.mark.parametrize(
+    ("load", "moving"),
+    [
+        (Load(bytes=64 * MIB), 48),
+        (Load(bytes=64 * 8 * MIB), 16),
+        (Load(away_bytes=64 * 8 * MIB), 16),
+        (Load(bytes=64 * MIB, limit_bytes=16 * 12 * MIB), 12),
+        (Load(bytes=64 * 1024 * MIB), 8),
+    ],
+    ids=["small", "large", "spilled", "memory limit", "huge"],
+)
+def test_moves_to_a_node_are_limited_by_their_bytes(load: Load, moving: int) -> None:
+    harness = ManagerHarness("ABC", shards=64, working=True, fill_bytes_per_s=64 * MIB)
+    harness.load, harness.backfilling = dict.fromkeys("ABCD", load), False
+    harness.run(300)
+    harness.join("D")
+    assert sum(changes_per_map(harness)) == moving
+    harness.backfilling = True
+    harness.run_until_stable()
+    assert spread(harness)["D"] == 48
