@@ -92,11 +92,11 @@ class Follower:
 
         If earlier deltas are missing, request the map from the manager. Raises `Malformed`.
         """
+        if header.map_version <= known.version and header.cluster == known.cluster:
+            # The map is not newer, so skip parsing it and keep the backoff. On a slow link it was queued behind
+            # other stale maps; an immediate new request would keep that queue full and delay every map by seconds.
+            return None
         if header.kind == wire.MAP:
-            if header.map_version <= known.version and header.cluster == known.cluster:
-                # The map is not newer, so skip parsing it and keep the backoff. On a slow link it was queued behind
-                # other stale maps; an immediate new request would keep that queue full and delay every map by seconds.
-                return None
             self.pulls.on_reply(source)
             new = ShardMap.from_wire(wire.decode_body(frame))
             new.check()

@@ -45,6 +45,13 @@ def test_inconsistent_map_or_delta_is_malformed() -> None:
     assert update.map.shards[0].epoch == 2
 
 
+@pytest.mark.parametrize("kind", [wire.MAP, wire.MAP_DELTA])
+def test_known_map_is_not_parsed_again(kind: int) -> None:
+    frame = wire.encode(kind, 1, 7, 0, 5, "no map")
+    follower = Follower(lambda source: None, 20.0)
+    assert follower.read_update(MANAGER, wire.decode_header(frame), frame, ShardMap(1, 5, {}, ()), 0.0) is None
+
+
 def test_reply_resets_pull_backoff() -> None:
     pulls = PullBackoff(20.0)
     last_ms = pull_times(pulls, "manager", 0, 1000)[-1]
