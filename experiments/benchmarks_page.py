@@ -17,7 +17,7 @@ from textwrap import fill
 from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).parents[1]))  # import from this repository, not from an installed zkv
-from experiments.shared.percentiles import publishable
+from experiments.shared.percentiles import RunTooShort, publishable
 from experiments.shared.record import ROOT, recorded
 
 TEMPLATE: Final = Path(__file__).with_suffix(".txt")
@@ -34,6 +34,8 @@ USED: Final = (
     "workers",
     "contention",
     "failover",
+    "planned_changes",
+    "maintenance",
     "memory",
     "items",
     "many_keys",
@@ -99,6 +101,14 @@ BULK_STEPS: Final = {
     "zset-dump": "dump the sorted set",
     "zset-free": "free the sorted set",
 }
+MAINTENANCE_STEPS: Final = {
+    "rejoin": "rejoin after 1,000 missed writes",
+    "replace": "replace a killed node",
+    "calls": "the other client alone",
+    "dump": "dump beside the other client",
+    "flush": "flush beside the other client",
+    "free": "free the sorted set",
+}
 LONGEST_REQUESTS: Final = 5
 
 Line = dict[str, Any]
@@ -111,7 +121,7 @@ def number(value: float) -> str:
 
 
 def ratio(value: float) -> str:
-    """Format a ratio like a measurement, but with two significant digits however small it is."""
+    """Format a ratio or a short time like a measurement, but with two significant digits however small it is."""
     return number(value) if value >= 0.1 else f"{value:#.2g}"
 
 
@@ -298,6 +308,41 @@ def failover() -> str:
     return table(["fault", "trials", "median, ms", "longest, ms", "writes acknowledged", "writes lost"], rows)
 
 
+def planned_changes() -> str:
+    head = ["change", "duration, s", "longest call, ms", "failed calls", "maps", "copied keys"]
+    blocks = []
+    for line in recorded("planned_changes"):
+        callers = "one thread" if line["callers"] == 1 else f"{line['callers']} threads"
+        rows = [
+            [
+                name,
+                number(row["wall_s"]),
+                number(row["longest_ms"]),
+                *(f"{row[n]:,}" for n in ("failed", "maps", "copied")),
+            ]
+            for name, row in line["steps"].items()
+        ]
+        blocks += [f"With {line['keys']:,} keys, and {line['per_s']} calls a second from {callers}:", table(head, rows)]
+    return "\n\n".join(blocks)
+
+
+def maintenance() -> str:
+    def cells(ours: Line, theirs: Line) -> list[str]:
+        try:
+            p99_ms = number(publishable(ours.get("p99_ms", 0), ours.get("run_s", 0), "the other client's latency"))
+        except RunTooShort:
+            p99_ms = "–"
+        times_s = ours["wall_s"], ours["cpu_s"], theirs["cpu_s"]
+        return [*map(ratio, times_s), ratio(ours["cpu_s"] / theirs["cpu_s"]), p99_ms]
+
+    (line,) = recorded("maintenance")
+    head = ["step", "duration, s", "CPU time, s", "Redis's CPU time, s", "CPU time / Redis", "client's p99, ms"]
+    steps = line["steps"]
+    rows = ([name, *cells(steps[step]["zkv"], steps[step]["Redis"])] for step, name in MAINTENANCE_STEPS.items())
+    sizes = "With {keys:,} keys in {shards:,} shards, or a sorted set of {members:,} members:".format(**line)
+    return f"{sizes}\n\n{table(head, rows)}"
+
+
 def memory() -> str:
     sizes = {
         f"key with a value of {int(size):,} bytes": [side[size]["rss_per_key"] for side in line["medians"].values()]
@@ -440,6 +485,8 @@ def page() -> str:
         contention,
         overload,
         failover,
+        planned_changes,
+        maintenance,
         memory,
         many_keys,
         collections,

@@ -10,6 +10,8 @@ from zkv.runtime.client.admin_link import AdminLink
 LOOK_S: Final = 0.1
 """Interval of polling the manager. It is not shorter because the manager shares the machine with what is measured."""
 HEALTHY_S: Final = 120.0
+REPORT_S: Final = 1.2
+"""The manager has the present counters and sizes of the nodes after this time."""
 
 
 def wait_healthy(link: AdminLink, *, after_map: int = 0, timeout_s: float = HEALTHY_S) -> None:
@@ -37,7 +39,9 @@ class Meter:
     def read(self) -> dict[str, Any]:
         """Get the cluster's status, and keep the counters of each node."""
         status = self._link.status()
-        self._sent.update({node["boot"]: (node["fill_keys"], node["fill_bytes"]) for node in status["nodes"]})
+        for node in status["nodes"]:  # a manager that has just started reports zeros
+            reported = node["fill_keys"], node["fill_bytes"]
+            self._sent[node["boot"]] = max(reported, self._sent.get(node["boot"], reported))
         return status
 
     def total(self) -> tuple[int, int]:

@@ -52,8 +52,18 @@ def test_section_on_many_keys_shows_each_part_and_guards_its_percentiles(monkeyp
         benchmarks_page.many_keys()
 
 
+@pytest.mark.parametrize(("run_s", "shown"), [(10, "4.0"), (9.9, "–")])
+def test_section_on_maintenance_omits_the_percentiles_of_short_runs(run_s, shown, monkeypatch) -> None:
+    sides = {"zkv": {"wall_s": 2, "cpu_s": 3, "p99_ms": 4, "run_s": run_s}, "Redis": {"cpu_s": 0.5}}
+    line = {"keys": 3, "shards": 2, "members": 1, "steps": dict.fromkeys(benchmarks_page.MAINTENANCE_STEPS, sides)}
+    monkeypatch.setattr(benchmarks_page, "recorded", lambda name: [line])
+    assert benchmarks_page.maintenance().endswith(f"|2.0|3.0|0.50|6.0|{shown}|")
+
+
 def test_only_the_sections_with_the_guard_have_percentiles() -> None:
-    others = benchmarks_page.page().replace(benchmarks_page.backup_delay(), "").replace(benchmarks_page.many_keys(), "")
+    others = benchmarks_page.page()
+    for guarded in (benchmarks_page.backup_delay, benchmarks_page.many_keys, benchmarks_page.maintenance):
+        others = others.replace(guarded(), "")
     assert not re.findall(r"\bp\d\d|\dth percentile", others)
 
 

@@ -38,6 +38,8 @@ class Call(NamedTuple):
     took_ms: float
     """The time from when the call was due, so that a slow call also counts against those that it delays."""
     error: str
+    own_ms: float
+    """The time from when the call began."""
 
 
 QUIET: Final = Load(2, 1, is_quiet=True)
@@ -81,22 +83,23 @@ def _serve(end: Connection, address: str, load: Load) -> None:
 def _call_steadily(kv: Any, load: Load, caller: int, log: list[Call], stop: Event) -> None:
     """Alternate between a put and a get of the key that was written longest ago."""
     keys = [key_of(KEYS * caller + number) for number in range(KEYS)]
+    put = kv.put if isinstance(kv, Client) else kv.set
     acknowledged: dict[str, bytes] = {}
     due_s = time.monotonic() + caller / load.per_s
     for number in count():
         if stop.wait(due_s - time.monotonic()):
             return
-        key, error = keys[number // 2 % KEYS], ""
+        key, error, began_s = keys[number // 2 % KEYS], "", time.monotonic()
         try:
             if load.is_quiet:
                 kv.mget(keys)
             elif number % 2:
-                kv.put(key, value := value_of(number, 100))
+                put(key, value := value_of(number, 100))
                 acknowledged[key] = value
-            elif kv.get(key, b"") < acknowledged.get(key, b""):  # later values are greater
+            elif (kv.get(key) or b"") < acknowledged.get(key, b""):  # later values are greater
                 error = WRONG
         except ZkvError as failure:
             error = type(failure).__name__
         now_s = time.monotonic()
-        log.append(Call(due_s, 1000 * (now_s - due_s), error))
+        log.append(Call(due_s, 1000 * (now_s - due_s), error, 1000 * (now_s - began_s)))
         due_s = now_s if now_s > due_s + MAX_LATE_S else due_s + load.callers / load.per_s
