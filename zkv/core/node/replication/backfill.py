@@ -25,13 +25,14 @@ grant what it is sent, and the backfill waits while that limit is 0.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import count, islice, repeat
 from math import inf
 from typing import Any, Final
 
 from zkv.core import features
+from zkv.core.columns import rows_where
 from zkv.core.node.entries import ABSENT, columns_of
 from zkv.core.node.pacing import Pace
 from zkv.core.node.replication.difference import Difference, Offers, count_within
@@ -420,7 +421,8 @@ class Backfills:
             size += sum(size_of(event.key) + size_of(event.value) + ENTRY_BYTES for _, event in some)
             if examined >= self._chunk_entries or size >= self._chunk_bytes:
                 self._slice_cost += examined
-                yield _history_part(head, rows) if rows else b""
+                are_named = list(map({shard for shard, _ in rows}.__contains__, shards))  # the last batch names all
+                yield _history_part(rows_where(are_named, *head), rows) if rows else b""
                 rows, examined, size = [], 0, 0
         yield _history_part(head, rows)
 
@@ -548,12 +550,15 @@ class Backfills:
                 del self._unreported[learner]
 
 
-def _history_part(head: tuple[list[int], list[int], list[int]], rows: list[tuple[int, Event]]) -> bytes:
+def _history_part(head: Sequence[Sequence[int]], rows: list[tuple[int, Event]]) -> bytes:
+    shards, epochs, floors = head
     events = [event for _, event in rows]
     return packed_parts(
         [
             HistoryPart(
-                *head,
+                shards,
+                epochs,
+                floors,
                 [shard for shard, _ in rows],
                 [event.version for event in events],
                 bytes(event.kind for event in events),
