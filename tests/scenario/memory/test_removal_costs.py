@@ -53,7 +53,7 @@ def test_slices_of_expiry_are_small_only_beside_a_busy_client(is_busy):
     primary.remove = lambda rows, kind, remove=primary.remove: (sizes.append(len(rows)), remove(rows, kind))
     for _ in range(300):
         bench.advance(2)
-        if is_busy:
+        for _ in range(6 * is_busy):
             bench.get("P", S)
     assert sum(sizes) == len(KEYS)
     assert max(sizes) == expiration.RECLAIMED_AT_ONCE // (pacing.MAX_DIVISOR if is_busy else 1)

@@ -177,7 +177,7 @@ def test_request_with_client_id_zero_is_refused() -> None:
 
 def make_busy(bench, client="y"):
     """Send enough requests for the smallest slices, and return the interval between two slices."""
-    for _ in range(pacing.MAX_DIVISOR * pacing.QUIET_REQUESTS):
+    for _ in range(pacing.FULL_LOAD_REQUESTS):
         bench.get("P", KEYS[0], client=client)
     return bench.node("P").state.client_load.interval_ms(1.0)
 

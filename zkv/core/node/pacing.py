@@ -1,8 +1,9 @@
-"""Give background work the time that clients leave free. Scans, dumps, flushes and all cleanup follow this one rule.
+"""Give background work the time that clients leave free. Scans, backfills and all cleanup follow this one rule.
 
 Such work is done in *slices*, and a request that arrives during a slice waits for its end. While requests are rare,
 slices have their full size and follow each other at once. The more requests arrive, the smaller a slice becomes, and
-the smaller is the share of the time that slices get.
+the longer is the rest after it. The rest grows in proportion to the requests. Slices shrink only with their square
+root, which balances the fixed cost of each slice against the time that all requests together wait.
 
 After a slice, the node rests in proportion to the duration of the whole step. It therefore rests longer if the step has
 also served requests, or has waited for a processor. A rest is bounded, so background work finishes under any load.
@@ -10,7 +11,7 @@ also served requests, or has waited for a processor. A rest is bounded, so backg
 
 from __future__ import annotations
 
-from math import ceil, inf
+from math import ceil, inf, sqrt
 from typing import Final
 
 from zkv.core.node.context import NodeContext
@@ -21,13 +22,15 @@ WINDOW_MS: Final = 500.0
 a client that waits for other nodes would seem to have stopped.
 """
 QUIET_REQUESTS: Final = 4
-"""So many requests in a window slow nothing down. Twice as many halve the slices and their share, and so on."""
+"""So many requests in a window slow nothing down. Four times as many halve the slices, and so on."""
 MAX_DIVISOR: Final = 8
 """The smallest slice is this many times smaller than a full one."""
+FULL_LOAD_REQUESTS: Final = QUIET_REQUESTS * MAX_DIVISOR**2
+"""So many requests in a window give the smallest slices and the longest rests."""
 FULL_SLICE_MS: Final = 8.0
 """Each kind of work chooses the size of its full slice so that it takes roughly this long."""
 MIN_SHARE: Final = 0.25
-"""The part of the time that all kinds of work together get beside frequent requests."""
+"""The part of the time that all kinds of work together get under full load."""
 MAX_REST_MS: Final = 20.0
 WRITE_WEIGHT: Final = 3
 """The rest after a slice that writes is this many times as long, because the backups repeat its work."""
@@ -81,7 +84,7 @@ class ClientLoad:
 
     @property
     def _divisor(self) -> float:
-        return min(max(1, self.recent_requests / QUIET_REQUESTS), MAX_DIVISOR)
+        return min(max(1, sqrt(self.recent_requests / QUIET_REQUESTS)), MAX_DIVISOR)
 
     @property
     def slice_ms(self) -> float:
@@ -94,7 +97,8 @@ class ClientLoad:
 
     def interval_ms(self, took_ms: float, *, kinds: int = 1, writes: bool = False) -> float:
         """Return the time from the start of a slice that took `took_ms` to that of the next."""
-        rest_ms = min(kinds * took_ms * (min(self._divisor, 1 / MIN_SHARE) - 1), MAX_REST_MS)
+        load = min(self.recent_requests / FULL_LOAD_REQUESTS, 1) if self.is_busy else 0
+        rest_ms = min(kinds * took_ms * load * (1 / MIN_SHARE - 1), MAX_REST_MS)
         return took_ms + rest_ms * (WRITE_WEIGHT if writes else 1) if rest_ms else 0.0
 
 

@@ -24,7 +24,7 @@ def interval_after(context, load, took_ms, writes=False):
 
 @pytest.mark.parametrize(
     ("requests_per_s", "size", "interval_ms"),
-    [(0, 2048, 0), (8, 2048, 0), (16, 1024, 8), (64, 256, 16), (9999, 256, 16)],
+    [(0, 2048, 0), (8, 2048, 0), (32, 1024, 4.75), (128, 512, 7), (512, 256, 16), (9999, 256, 16)],
 )
 def test_more_requests_give_smaller_slices_and_longer_rests(requests_per_s, size, interval_ms):
     context, load = load_of(requests_per_s)
@@ -35,17 +35,17 @@ def test_more_requests_give_smaller_slices_and_longer_rests(requests_per_s, size
     ("took_ms", "writes", "rest_ms"), [(2, False, 6), (2, True, 18), (500, False, 20), (500, True, 60)]
 )
 def test_rest_follows_the_duration_of_the_step_up_to_a_limit(took_ms, writes, rest_ms):
-    assert interval_after(*load_of(100), took_ms, writes) == took_ms + rest_ms
+    assert interval_after(*load_of(1000), took_ms, writes) == took_ms + rest_ms
 
 
 def test_kinds_of_work_share_the_time():
-    context, load = load_of(100)
+    context, load = load_of(1000)
     assert [interval_after(context, load, 1) for _ in range(3)] == [4, 7, 10]
 
 
 def test_resting_upkeep_wakes_the_node():
     (timer := TickTimer()).schedule(1000)
-    pace = UpkeepPace(*load_of(100), timer)
+    pace = UpkeepPace(*load_of(1000), timer)
     pace.end(pace.allowed_ms(2))
     timer.schedule(1000)
     assert (pace.allowed_ms(2), timer.due_ms) == (0, 10)
