@@ -25,7 +25,7 @@ from zkv.client.pipelines import AsyncPipeline
 from zkv.client.plans import Procedure
 from zkv.client.polling.interests import Item, wait_in_task
 from zkv.client.results import Key, StoredKey
-from zkv.client.scan import Scan, ShardPage
+from zkv.client.scan import Flush, Scan, ShardPage
 from zkv.client.streams.copies import GroupPart, read_stream, writing_calls
 from zkv.client.streams.copies import Item as CopiedItem
 from zkv.client.transactions.arguments import BoundFunction

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Generator, Iterable, Sequence
-from itertools import chain, repeat, zip_longest
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from itertools import chain, compress, repeat, zip_longest
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.collections.elements import checked_count
@@ -23,13 +23,13 @@ from zkv.client.plans import ClientIdentity, FetchMap, Many, Step, operation
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.translate import call_error, listed_values
 from zkv.core import operations
-from zkv.core.client.calls import Call
+from zkv.core.client.calls import UNSUPPORTED, Call
 from zkv.core.durations import Duration
 from zkv.core.keys import PARTITION_TYPES, TUPLE_PREFIX, is_tuple
 from zkv.core.namespaces import MARKER, MARKER_BYTES, hidden_from, is_one_shard
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.stand_ins import with_headers
-from zkv.core.shardmap import ShardMap, scan_hash_of, shard_of
+from zkv.core.shardmap import ShardMap, scan_hash_of, shard_of, shards_of
 from zkv.errors import ProtocolError, Unavailable, UsageError
 from zkv.values import Encoding
 
@@ -41,7 +41,7 @@ SHARDS_AT_ONCE: Final = 16
 
 A node examines a bounded number of keys per request, so with more shards most pages would be empty.
 """
-BUSY_NODE_KEYS: Final = 400
+BUSY_NODE_KEYS: Final = 1024
 """A node that has more keys to list, but lists no more than this at a time, is probably yielding to other requests."""
 SCAN_ID_BITS: Final = 40
 CURSOR_BITS: Final = 52
@@ -62,6 +62,7 @@ on a busy node, whereas a Redis client gives up its SCAN after five.
 ALL_PREFIXES: Final[tuple[StoredKey, ...]] = ("", b"", MARKER, MARKER_BYTES, TUPLE_PREFIX)
 """The stored prefixes that together select every key exactly once."""
 
+T = TypeVar("T")
 Position = dict[int, int]
 """Shard -> cursor, which is the key hash at which the next page starts."""
 
@@ -171,8 +172,11 @@ class ScanOperations:
         delete all keys in the client's namespace, or all keys without a namespace if the client has none.
 
         Keys are deleted in batches of up to a few thousand, and `timeout_s` applies to each request. After each
-        batch, `progress` is called with the number of keys deleted so far. Keys that are written meanwhile may remain.
-        After an error, only some keys may have been deleted; call `flush` again to continue.
+        batch, `progress` is called with the number of keys deleted so far. After an error, only some keys may have
+        been deleted; call `flush` again to continue.
+
+        The flush begins by noting the position of each shard, and deletes no key that is written after that. A
+        collection that changes before the flush reaches it is kept with all its elements.
 
         Locks, queues and cached results are stored in keys that begin with `zkv:`. An empty prefix deletes these too,
         which frees any lock that is held.
@@ -182,7 +186,7 @@ class ScanOperations:
         2
         (2, ['tool:saw'])
         """
-        return self._flush_steps(checked_prefix(prefix), progress, timeout_s)
+        return Flush(checked_prefix(prefix), timeout_s).run(self, progress)
 
     @operation
     def _count_all(self) -> Generator[Step, Any, int]:
@@ -195,9 +199,11 @@ class ScanOperations:
     @operation
     def _flush_all(self) -> Generator[Step, Any, int]:
         """Delete the keys of all types in all namespaces of the cluster. For administrative tools."""
-        deleted = 0
-        for prefix in ALL_PREFIXES:
-            deleted += yield from self._flush_steps(prefix, None, None, stored=True)
+        deleted, flushes = 0, [Flush(prefix, stored=True) for prefix in ALL_PREFIXES]
+        for flush in flushes:
+            yield from flush.begin(self)
+        for flush in flushes:
+            deleted += yield from flush.run(self)
         return deleted
 
     def _count_steps(
@@ -213,23 +219,6 @@ class ScanOperations:
         while not scan.done:
             total += sum(page.total or len(page.keys) for page in (yield from scan.steps(self)))
         return total
-
-    def _flush_steps(
-        self,
-        prefix: StoredKey,
-        progress: Callable[[int], Any] | None,
-        timeout_s: Duration | None,
-        *,
-        stored: bool = False,
-    ) -> Generator[Step, Any, int]:
-        deleted = 0
-        scan = Scan(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
-        while not scan.done:
-            for keys in _batches_to_delete((yield from scan.steps(self)), is_last=scan.done):
-                deleted += yield Many(operations.DELETE, keys, self._count_deleted, timeout_s=timeout_s, stored=stored)
-                if progress is not None:
-                    progress(deleted)
-        return deleted
 
     @operation
     def _scan_page(
@@ -253,11 +242,6 @@ class ScanOperations:
         rows = zip(page.user_keys, values, page.versions, repeat(page.server, len(values)), strict=True)
         return list(map(wire.new_tuple, repeat(Entry), rows))
 
-    def _count_deleted(self, call: Call, _: ShardMap) -> int:
-        if call.failures:
-            raise call_error(call, self.manager)
-        return sum(status == wire.OK for status in call.columns()[2])
-
 
 class Scan:
     """The progress of one scan over all shards."""
@@ -269,6 +253,8 @@ class Scan:
         self.stored = stored
         """True if `prefix` is already in stored form, so that the client must not add its namespace."""
         self.mode = mode
+        self._order = 0
+        """`wire.ANY_ORDER` if a key may be returned twice, until a node has lost its part of the scan."""
         prefixes: Sequence[StoredKey] = PARTITION_TYPES if prefix == TUPLE_PREFIX and not stored else (prefix,)
         self.prefix, self._later = prefixes[0], list(prefixes[1:])
         """The tuple keys of one namespace have two prefixes, which are scanned one after the other."""
@@ -302,7 +288,7 @@ class Scan:
                 self.unscanned = (shard,)
             return (yield from self._multi_shard_steps(manager, shard_map))
         position = dict(list(self.position.items())[:SHARDS_AT_ONCE])
-        plan = page_plan(manager, self.mode, self.prefix, position, self.scan_id, self.timeout_s)
+        plan = page_plan(manager, self.mode | self._order, self.prefix, position, self.scan_id, self.timeout_s)
         plan.stored = self.stored
         pages: dict[int, ShardPage] = yield plan
         for shard, page in pages.items():
@@ -310,6 +296,9 @@ class Scan:
                 del self.position[shard]
             else:
                 self.position[shard] = page.next
+        if any(page.next == 0 != position[shard] for shard, page in pages.items()):
+            # A node has lost the scan. In the order of the hashes, further losses cannot keep it from finishing.
+            self._order, self.position = 0, dict.fromkeys(self.position, 0)
         return list(pages.values())
 
     def _multi_shard_steps(self, manager: str, shard_map: ShardMap) -> Generator[Step, Any, list[ShardPage]]:
@@ -331,17 +320,94 @@ class Scan:
         return list(pages)
 
 
-def _batches_to_delete(pages: Sequence[ShardPage], *, is_last: bool) -> list[list[StoredKey]]:
-    """Return the keys of these pages as one batch, or as one batch for each node if the nodes are busy.
+class Flush(Scan):
+    """The progress of deleting the keys with a prefix, or only those of them that `selects` accepts.
 
-    If all busy nodes deleted at once, a write of another client could wait for a batch of each at its backups.
+    Invariant: a key is deleted only at a version that does not exceed the position which its shard had in `begin`.
+    A caller with several prefixes must begin all their flushes before it runs the first.
     """
-    by_node: dict[str, list[StoredKey]] = {}
-    for page in pages:
-        by_node.setdefault(page.server, []).extend(page.keys)
-    batches = list(filter(None, by_node.values()))
-    are_busy = not is_last and all(len(keys) <= BUSY_NODE_KEYS for keys in batches)
-    return batches if are_busy or not batches else [list(chain.from_iterable(batches))]
+
+    def __init__(
+        self,
+        prefix: StoredKey,
+        timeout_s: Duration | None = None,
+        *,
+        stored: bool = False,
+        selects: Callable[[StoredKey], bool] | None = None,
+    ) -> None:
+        super().__init__(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
+        self._order, self._selects = wire.ANY_ORDER, selects
+        self._shards = 0
+        self._limits: dict[int, int] = {}
+        """Shard -> the highest version to delete. It stays empty if the cluster does not report positions."""
+
+    def begin(self, client: ClientIdentity) -> Generator[Step, Any, None]:
+        """Note the position of each shard. In a cluster with nodes before zkv 0.6, all listed keys will be deleted."""
+
+        def finish(call: Call, _: ShardMap) -> Sequence[int]:
+            if any(failure.kind != UNSUPPORTED for failure in call.failures.values()):
+                raise call_error(call, client.manager)
+            return () if call.failures else call.columns()[0]
+
+        shard_map: ShardMap = yield FetchMap(self.timeout_s)
+        self._cluster, self._shards = shard_map.cluster, len(shard_map.shards)
+        for prefix in (self.prefix, *self._later):
+            only = only_shard(None if self.stored else client.namespace, prefix, self._shards)
+            shards = list(range(self._shards)) if only is None else [only]
+            plan = Many(operations.POSITION, [prefix] * len(shards), finish, operands=[0] * len(shards), shards=shards)
+            plan.timeout_s, plan.stored = self.timeout_s, self.stored
+            self._limits.update(zip(shards, (yield plan), strict=False))
+        if self._limits:
+            self.mode |= wire.WITH_VERSIONS
+
+    def run(self, client: ClientIdentity, progress: Callable[[int], Any] | None = None) -> Generator[Step, Any, int]:
+        """Begin if necessary, delete the keys, and return their number."""
+
+        def count(call: Call, _: ShardMap) -> int:
+            if call.failures:
+                raise call_error(call, client.manager)
+            return sum(status == wire.OK for status in call.columns()[2])
+
+        if not self._shards:
+            yield from self.begin(client)
+        deleted = 0
+        while not self.done:
+            for batch in (yield from self.next_batches(client)):
+                deleted += yield delete_plan(batch, count, self.timeout_s)
+                if progress is not None:
+                    progress(deleted)
+        return deleted
+
+    def next_batches(self, client: ClientIdentity) -> Generator[Step, Any, list[dict[StoredKey, int]]]:
+        """Return the next keys for `delete_plan` as one batch, or as one batch for each node if the nodes are busy.
+
+        If all busy nodes deleted at once, a write of another client could wait for a batch of each at its backups.
+        """
+        by_node: dict[str, dict[StoredKey, int]] = {}
+        for page in (yield from self.steps(client)):
+            if page.keys and (found := self._to_delete(page, None if self.stored else client.namespace)):
+                by_node.setdefault(page.server, {}).update(found)
+        batches = list(by_node.values())
+        are_busy = not self.done and all(len(batch) <= BUSY_NODE_KEYS for batch in batches)
+        return batches if are_busy or not batches else [dict(chain.from_iterable(map(dict.items, batches)))]
+
+    def _to_delete(self, page: ShardPage, namespace: str | None) -> dict[StoredKey, int]:
+        keys = [stored_key(namespace, key) for key in page.keys] if namespace else page.keys
+        rows = zip(keys, page.versions or repeat(0), shards_of(keys, self._shards), strict=False)
+        chosen = compress(rows, map(self._selects, page.keys)) if self._selects else rows
+        return {key: version for key, version, shard in chosen if self._is_old(shard, version)}
+
+    def _is_old(self, shard: int, version: int) -> bool:
+        return not self._limits or version <= self._limits[shard]
+
+
+def delete_plan(
+    versions: dict[StoredKey, int], finish: Callable[[Call, ShardMap], T], timeout_s: Duration | None = None
+) -> Many[T]:
+    """Return a plan that deletes each stored key if it still has its version. If all are 0, they are not compared."""
+    operands = list(versions.values()) if any(versions.values()) else None
+    op = operations.DELETE_IF_VERSION if operands else operations.DELETE
+    return Many(op, list(versions), finish, operands=operands, timeout_s=timeout_s, stored=True)
 
 
 def _keys_page_steps(

@@ -69,6 +69,10 @@ CACHED_READS: Final = "cached-reads"
 """Nodes execute CACHED_GET and CACHED_EXISTS, and a new primary waits for the leases that its predecessor gave."""
 REPLACEMENTS: Final = "replacements"
 """Nodes execute the operations REPLACE and ROOM."""
+FLUSH_POSITIONS: Final = "flush-positions"
+"""Nodes execute the operation POSITION, and honour `wire.WITH_VERSIONS` in a scan."""
+TABLE_ORDER: Final = "table-order"
+"""Nodes honour `wire.ANY_ORDER` in a scan."""
 STREAM_FLOORS: Final = "stream-floors"
 """Primaries remember the ids of ended streams by namespace (`zkv.core.node.collections.stream_ends`)."""
 DIRECT_OUTCOMES: Final = "direct-outcomes"
@@ -91,6 +95,7 @@ SUPPORTED: Final = frozenset(
         DIRECT_OUTCOMES,
         DISK_ROOM,
         DRAFTS,
+        FLUSH_POSITIONS,
         FULL_COLLECTIONS,
         GATEWAY_CALLS,
         GROUPS,
@@ -114,6 +119,7 @@ SUPPORTED: Final = frozenset(
         SHARED_WAITS,
         STREAMS,
         STREAM_FLOORS,
+        TABLE_ORDER,
         TRANSACTIONS,
         USERS,
         WAL_3,

@@ -240,6 +240,7 @@ Kind = Literal[
     "range",
     "scan",
     "multi-shard scan",
+    "position",
     "dump control",
     "watch",
     "wait",
@@ -249,7 +250,16 @@ Kind = Literal[
     "queue list",
     "usage",
 ]
-_SHARD_READ_KINDS: Final = ("scan", "multi-shard scan", "dump control", "watch", "poll", "queue list", "usage")
+_SHARD_READ_KINDS: Final = (
+    "scan",
+    "multi-shard scan",
+    "position",
+    "dump control",
+    "watch",
+    "poll",
+    "queue list",
+    "usage",
+)
 
 
 class Operation(NamedTuple):
@@ -606,6 +616,8 @@ ROOM: Final = add(50, "room", kind="usage", result="the limits and their use", f
 """Read how much room the namespace of the key has at a primary (`zkv.core.protocol.usage`)."""
 SPACE: Final = add(51, "space", kind="usage", result="the room on the disk", feature=features.DISK_ROOM)
 """Return how many bytes the node can log before its disk is full."""
+POSITION: Final = add(52, "position", kind="position", feature=features.FLUSH_POSITIONS)
+"""Return a version of a shard that no earlier write under a prefix exceeds, and that every later write does."""
 PACKED: Final = STEPS | ALL_SERIES | {COLLECTION, EVALUATE, DRAFT, REPLACE}
 """Operations whose values hold further operations."""
 

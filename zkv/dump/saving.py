@@ -16,9 +16,8 @@ from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import IO, TYPE_CHECKING, NamedTuple
 
-from zkv.client.plans import Many
+from zkv.client.scan import delete_plan
 from zkv.client.translate import error_of, rejection_of
-from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.keys import is_member, is_tuple, member_prefix
 from zkv.core.namespaces import Key, split
@@ -126,13 +125,13 @@ def delete_saved(kv: Client, prefixes: Prefixes, file: str, tally: WriteTally, s
                 rows = zip(block.keys, wire.unpack_u64(block.versions), strict=True)
                 versions.update(row for row in rows if prefixes.selects(row[0]))  # in case the file was replaced
             if versions and (len(versions) >= BATCH_KEYS or not isinstance(block, Entries | Members)):
-                _delete(kv, versions, tally)
+                delete_unchanged(kv, versions, tally)
                 versions = {}
                 show(tally.counts.done)
     return saved
 
 
-def _delete(kv: Client, versions: dict[Key, int], tally: WriteTally) -> None:
+def delete_unchanged(kv: Client, versions: dict[Key, int], tally: WriteTally) -> None:
     """Delete each stored key that has the given version, and count the others as skipped."""
 
     def finish(call: Call, shard_map: ShardMap) -> tuple[int, list[ZkvError]]:
@@ -145,9 +144,8 @@ def _delete(kv: Client, versions: dict[Key, int], tally: WriteTally) -> None:
                 errors.append(refusal or ProtocolError(f"a delete has the status {status}", outcome_unknown=True))
         return sum(statuses[index] == wire.OK for index in answered), errors
 
-    plan = Many(operations.DELETE_IF_VERSION, list(versions), finish, operands=list(versions.values()), stored=True)
     with tally.sending(len(versions)):
-        deleted, errors = kv._run(plan)
+        deleted, errors = kv._run(delete_plan(versions, finish))
     unknown = sum(error.outcome_unknown for error in errors)
     tally.end(len(versions), WriteCounts(deleted, unknown, len(versions) - deleted - len(errors)))
     if error := main_error(errors):

@@ -5,7 +5,8 @@ This module is pure: `dumping` fetches the pages.
 The pages of a shard come from a *frozen* scan. The primary retains the entries that it had when the scan began, and
 each page carries the shard's position at that time. A later page has a different position if another node has taken
 over, or if the scan expired because its pages were fetched too slowly. The snapshot would then be inconsistent, so it
-restarts as the shard's next attempt.
+restarts as the shard's next attempt. The first attempt reads the keys in the table's order, which costs the node less.
+Later ones read them in the order of their hashes, in which a node can resume a scan that it has lost.
 
 Several shards are in progress at once, to keep all nodes busy. Their number is small, because each frozen scan makes
 its node retain overwritten entries in memory. It is halved after a restart, and grows again as shards complete.
@@ -54,7 +55,7 @@ class PageRequest(NamedTuple):
 
     shards: list[int]
     values: list[int]
-    """For each shard, the scan id combined with `wire.SCAN_FROZEN` and `wire.FOR_DUMP`."""
+    """For each shard, the scan id combined with its mode and flags."""
     operands: list[int]
     """For each shard, the cursor of the page; 0 for the first page."""
 
@@ -75,6 +76,12 @@ class _Shard:
         self.scan_id = self.cursor = 0
         self.position: int | None = None
         """The shard's version in the snapshot; None before the first page."""
+
+    @property
+    def scan_value(self) -> int:
+        """The value of this attempt's SCAN operations."""
+        order = wire.ANY_ORDER if self.attempt == 1 else 0
+        return self.scan_id << wire.SCAN_MODE_BITS | wire.SCAN_FROZEN | wire.FOR_DUMP | order
 
     def begin(self, scan_id: int) -> None:
         """Start a new attempt. It needs a new scan id, because the node may have restarted the old scan by itself."""
@@ -154,7 +161,7 @@ class SnapshotWriter:
         requested = self._requested = self._in_progress[: self._concurrency]
         return PageRequest(
             [shard.number for shard in requested],
-            [shard.scan_id << wire.SCAN_MODE_BITS | wire.SCAN_FROZEN | wire.FOR_DUMP for shard in requested],
+            [shard.scan_value for shard in requested],
             [shard.cursor for shard in requested],
         )
 
@@ -186,6 +193,8 @@ class SnapshotWriter:
         keys, versions, values, expiries, cursor, mark = page
         if not keys and cursor == shard.cursor:
             return True  # the node had no time or space for this page, so its version is meaningless
+        if cursor == 0:
+            return False  # the node has lost a scan in the table's order
         if not self._cut.fits(shard.number, version, mark or 0):  # a node of zkv 0.1 sends None
             self.has_lost_cut = True
             return False

@@ -83,7 +83,7 @@ REQUIRED_COUNTERS: Final = (
         op_counter(op)
         for op in operations.TABLE
         if op not in (*limiter_run.OPS, *transaction_run.OPS, *operations.DUMP_CONTROL, operations.RENEW)
-        and op != operations.REPLACE
+        and op not in (operations.REPLACE, operations.POSITION)
         and operations.TABLE[op].kind not in ("usage", "queue list", "cached read")
     ),
 )

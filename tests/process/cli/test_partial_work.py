@@ -13,6 +13,7 @@ from tests.process.dump.test_dump import write_dump
 from tests.process.support import PAST_STALL_S, WAIT_S, cluster_of_module, command, environment, eventually, run
 from tests.support.wording import check_wording
 from zkv import Client, ManagerUnreachable, Unavailable
+from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.dump import loading, room
 from zkv.dump.format import DumpWriter, Entries, Head
@@ -155,7 +156,15 @@ def test_deletes_with_paused_node_report_done_and_unknown(steady_cluster, monkey
         with paused(pid):
             return real(self, keys, timeout_s=PAST_STALL_S, **options)
 
+    def run_plan(self, plan, real_run=Client._run):
+        if getattr(plan, "op", None) != operations.DELETE_IF_VERSION:
+            return real_run(self, plan)
+        plan.timeout_s = PAST_STALL_S
+        with paused(pid):
+            return real_run(self, plan)
+
     monkeypatch.setattr(Client, "mdelete", mdelete)
+    monkeypatch.setattr(Client, "_run", run_plan)
     status, lines, _ = run_json(cluster, "client", *words)
     line = next(line for line in lines if not line["ok"])
     assert status in (3, 4)

@@ -341,14 +341,14 @@ def test_user_saves_and_restores_its_namespace_under_its_own_name(zkv, cluster, 
 
 def test_flush_that_stops_early_leaves_an_event(zkv, cluster, kv, monkeypatch):
     kv.mput({"a": 1, b"b": 2})
-    mdelete = Client.mdelete
+    real = Client._run
 
-    def interrupted(self, keys, **options):
-        if isinstance(keys[0], bytes):
+    def interrupted(self, plan):
+        if getattr(plan, "keys", None) == [b"b"]:
             raise KeyboardInterrupt
-        return mdelete(self, keys, **options)
+        return real(self, plan)
 
-    monkeypatch.setattr(Client, "mdelete", interrupted)
+    monkeypatch.setattr(Client, "_run", interrupted)
     assert zkv("client", "flush", "--all", "--yes", how=run).returncode == 130
     event = last_change(cluster)
     assert (event["kind"], event["user"], event["keys"]) == ("flush", None, 1)

@@ -7,6 +7,7 @@ import pytest
 from tests.scenario.harness import Bench, S, T
 from tests.scenario.requests.test_multi_shard_scan import left, survey
 from tests.scenario.requests.test_scanning import make_busy
+from zkv.core import operations
 from zkv.core.namespaces import prefix_of
 from zkv.core.node import pacing
 from zkv.core.node.memory import expiration, tombstone_gc
@@ -33,15 +34,18 @@ def stored(bench):
 def calls_to_remove(keys, by_client):
     """Return the calls of the nodes' Python functions until the keys and their tombstones are gone."""
     bench = loaded(keys, 10**6 if by_client else TTL_MS)
+    versions = bench.get("P", keys).versions if by_client == "flush" else None
     with Profile(builtins=False) as profile:
-        if by_client:
+        if versions:
+            bench.op(operations.DELETE_IF_VERSION, "P", keys, None, operands=versions)
+        elif by_client:
             bench.delete("P", keys)
         bench.advance(500)
     assert stored(bench) == [0, 0]
     return sum(entry.callcount for entry in profile.getstats() if "zkv/core/node" in entry.code.co_filename)
 
 
-@pytest.mark.parametrize("by_client", [False, True])
+@pytest.mark.parametrize("by_client", [False, True, "flush"])
 def test_removal_needs_less_than_one_call_for_each_key(by_client):
     assert calls_to_remove(KEYS[:2000], by_client) - calls_to_remove(KEYS[:500], by_client) < 1500
 

@@ -92,6 +92,7 @@ def test_scan_resumes_after_timeout() -> None:
 
 def test_flush_reports_progress() -> None:
     harness = ClientHarness((A, B), (A, B))
+    harness.core.state.gate.learn(frozenset(), harness.now_ms)  # a cluster that reports no positions
 
     class Scanner(ScanOperations):
         namespace = None

@@ -46,7 +46,7 @@ C = TypeVar("C", Connection, AsyncConnection)
 
 KEY_KINDS: Final = ("plain", "raw", "ttl", "count", "log")
 """Key prefixes. "raw" keys are bytes. `zkv.checkers.linearizability` has additional checks for the last three."""
-UNRECORDED: Final = frozenset((operations.WATCH, *operations.STEPS))
+UNRECORDED: Final = frozenset((operations.WATCH, operations.POSITION, *operations.STEPS))
 """Requests that name a shard instead of a key. Clients that wait for a lock send steps of transactions."""
 REMEMBERED_PREPARES: Final = 4096
 FLUSH_BYTES: Final = 32 * 1024

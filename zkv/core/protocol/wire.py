@@ -197,6 +197,10 @@ SCAN_COUNT: Final = 3
 SCAN_MODE_BITS: Final = 2
 FOR_DUMP: Final = 1 << 42
 """Added to the value of a frozen scan by a dump that knows tuple keys and compares marks (SAFETY 49)."""
+ANY_ORDER: Final = 1 << 43
+"""Added to the value of a scan whose client begins a shard again if it gets the cursor 0. The node need not sort."""
+WITH_VERSIONS: Final = 1 << 44
+"""Added to SCAN_KEYS to get the versions of the keys too."""
 
 NOW: Final = 2**64 - 1
 """The token of a WATCH that starts at the present, without earlier events."""

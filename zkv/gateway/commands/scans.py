@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv import AsyncClient, AsyncTransaction
 from zkv.client import for_gateway
-from zkv.client.for_gateway import Scan
+from zkv.client.for_gateway import Flush, Scan
 from zkv.core.protocol.wire import SCAN_COUNT, SCAN_KEYS
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
@@ -76,9 +76,13 @@ def _prefixes(prefix: bytes = b"") -> tuple[str, bytes]:
     return prefix.decode(errors="replace").partition("\ufffd")[0], prefix
 
 
+def _is_visible(key: Name) -> bool:
+    return isinstance(key, str) or type(stored(key)) is bytes
+
+
 def _visible(keys: Iterable[Any]) -> list[bytes]:
     """Return the names of those keys that Redis clients can name."""
-    visible = (key for key in keys if type(key) is str or type(stored(key)) is bytes)
+    visible = (key for key in keys if type(key) is str or _is_visible(key))
     return [key.encode() if type(key) is str else key for key in visible]
 
 
@@ -121,11 +125,12 @@ async def _count_binary_keys(kv: AsyncClient) -> int:
 
 
 async def _flush(databases: Sequence[AsyncClient]) -> Reply:
+    flushes = [(kv, flush) for kv in databases for flush in (Flush(""), Flush(b"", selects=_is_visible))]
     try:
-        for kv in databases:
-            await kv.flush("")
-            async for names in _all_pages(kv, b""):
-                await kv.mdelete(names)
+        for kv, flush in flushes:
+            await for_gateway.run_procedure(kv, flush.begin(kv))
+        for kv, flush in flushes:
+            await for_gateway.run_procedure(kv, flush.run(kv))
     except ZkvError as error:
         code = "NOPERM" if isinstance(error, AccessDenied) else "UNKNOWN"
         raise CommandError(f"{code} the flush was not completed, but may have deleted some keys: {error}") from None

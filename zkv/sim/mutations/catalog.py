@@ -933,12 +933,14 @@ def rule_28_fast_path_ignores_expiry(patch: Patch) -> None:
 @dump_mutation
 def dump_snapshot_continues_after_takeover(patch: Patch) -> None:
     """The snapshot of a shard continues after a takeover, with the current data of the new primary."""
+    patch.set(wire, "ANY_ORDER", 0)  # every attempt is sorted, and not only those after a restart
     patch.edit(SnapshotWriter, "_write_page", "shard.position != version", "False")
 
 
 @dump_mutation
 def frozen_scan_returns_current_values(patch: Patch) -> None:
     """A frozen scan returns the current values instead of those from its start."""
+    patch.set(wire, "ANY_ORDER", 0)  # every attempt is sorted, and not only those after a restart
     patch.edit(ShardScan, "_frozen_rows", "(scan_hash_of(key), key, entry)", "(scan_hash_of(key), key, None)")
 
 

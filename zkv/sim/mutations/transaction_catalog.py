@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.client.contention.key_queues import Ticket
+from zkv.client.scan import Flush
 from zkv.client.transactions import coordinator, view
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
@@ -288,6 +289,12 @@ def rule_45_scans_do_not_wait(patch: Patch) -> None:
 def rule_45_scans_executed_after_their_wait(patch: Patch) -> None:
     """A scan is executed when its wait ends, although the prepared writes remain."""
     patch.edit(LockQueue, "_release", "waiter.blocker.is_blocking()", "False")
+
+
+@transaction_mutation
+def flush_deletes_later_writes(patch: Patch) -> None:
+    """A flush deletes every key that it lists, whenever that was written."""
+    patch.set(Flush, "_is_old", lambda self, shard, version: True)
 
 
 @transaction_mutation

@@ -50,6 +50,10 @@ class SeenScan(NamedTuple):
     """None if it has only counted them."""
     values: list[Any] | None = None
     total: int = 0
+    deletes: list[tuple[bytes, int]] | None = None
+    """The keys and versions that a flush has tried to delete. None in other scans."""
+    begun_moment: int = 0
+    """The moment at which a flush had all its positions."""
 
 
 @dataclass(eq=False)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final
 
 from zkv.checkers.serializability import OK
 from zkv.client import scan as client_scans
 from zkv.client.arguments import checked_prefix
-from zkv.client.plans import FetchMap, Pause, Procedure
-from zkv.client.results import Key
-from zkv.client.scan import Scan, ScanOperations
+from zkv.client.plans import ClientIdentity, FetchMap, Pause, Procedure
+from zkv.client.results import Key, StoredKey
+from zkv.client.scan import Flush, Scan, ScanOperations
 from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
 from zkv.errors import ZkvError
@@ -20,7 +21,7 @@ from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.transactions.functions import PARTITIONS, Actions
 from zkv.sim.transactions.history import LIST, SeenScan
 from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S
-from zkv.sim.transactions.namespace import InNamespace
+from zkv.sim.transactions.namespace import InNamespace, as_named
 from zkv.values import TYPED
 
 PLAIN_PREFIXES: Final = (b"cell", b"cell1", b"account", LIST)
@@ -43,7 +44,7 @@ _CLIENT: Final = _Client()
 
 def scan_keys(actions: Actions, client: ClientProcess) -> Procedure[None]:
     """List, count or delete the keys that have a prefix, while other actions change them."""
-    method = actions.rng.choice((_keys, _count, _entries, _entries, _pages, _pages) * 3 + (_flush,))
+    method = actions.rng.choice((_keys, _count, _entries, _entries, _pages, _pages) * 3 + (partial(_flush, actions),))
     yield from _scan(actions, client, method)
 
 
@@ -79,12 +80,28 @@ def _count(rng: random.Random) -> Procedure[SeenScan]:
     return SeenScan(_stored_prefix(prefix), None, total=(yield from steps))
 
 
-def _flush(rng: random.Random) -> Procedure[SeenScan]:
-    """Delete keys. None of them has then existed throughout, so this counts as a scan that has found none."""
-    prefix = _one_of(rng, b"cell", *TUPLE_PREFIXES)
-    steps: Any = ScanOperations.flush.plan(_CLIENT, prefix)
-    yield from steps
-    return SeenScan(_stored_prefix(prefix), [])
+class _RecordedFlush(Flush):
+    """A flush that records which versions it tries to delete."""
+
+    def __init__(self, prefix: bytes) -> None:
+        super().__init__(prefix)
+        self.deletes: list[tuple[Any, int]] = []
+
+    def next_batches(self, client: ClientIdentity) -> Procedure[list[dict[StoredKey, int]]]:
+        batches = yield from super().next_batches(client)
+        self.deletes += [(as_named(key), version) for batch in batches for key, version in batch.items()]
+        return batches
+
+
+def _flush(actions: Actions, rng: random.Random) -> Procedure[SeenScan]:
+    """Delete keys. Only those that are written meanwhile may remain, and those written after the beginning must."""
+    flush = _RecordedFlush(prefix := _stored_prefix(_one_of(rng, b"cell", *TUPLE_PREFIXES)))
+    yield from flush.begin(_CLIENT)
+    moment = actions.timeline.moment
+    if rng.random() < 0.5:
+        yield Pause(0.02)
+    yield from flush.run(_CLIENT)
+    return SeenScan(prefix, [], deletes=flush.deletes, begun_moment=moment)
 
 
 def _entries(rng: random.Random) -> Procedure[SeenScan]:

@@ -272,7 +272,12 @@ class Timeline:
         held = {key: self._values_during(key, observation) for key in keys}
         lasting = {key for key, values in held.items() if None not in values}
         possible = {key for key, values in held.items() if any(value is not None for value in values)}
-        if scan.keys is None:
+        if scan.deletes is not None:
+            later = {
+                (key, write.version) for key in held for write in self._by_key[key] if write.moment > scan.begun_moment
+            }
+            is_right = later.isdisjoint(scan.deletes) and all(len(held[key]) > 1 for key in lasting)
+        elif scan.keys is None:
             is_right = len(lasting) <= scan.total <= len(possible)
         else:
             is_right = len(found := set(scan.keys)) == len(scan.keys) and lasting <= found <= possible

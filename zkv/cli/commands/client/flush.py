@@ -15,8 +15,7 @@ from zkv.cli.commands.client.scans import bytes_option, parse_prefix, prefix_arg
 from zkv.cli.common.client_context import ClientContext, operation, tuple_option
 from zkv.cli.common.options import UserPath, confirm_or_exit, named_secret, yes_option
 from zkv.cli.common.progress_line import counter
-from zkv.core.protocol import wire
-from zkv.errors import UsageError, ZkvError
+from zkv.errors import UsageError
 from zkv.text.key_lines import Key, key_text
 from zkv.text.render import counted
 from zkv.text.tuple_keys import key_to_json
@@ -52,7 +51,7 @@ def flush(
 ) -> None:
     """Delete the keys that start with PREFIX, and print their number.
 
-    Keys are deleted in pages, so keys that are written during the flush may remain. An interrupted flush can be
+    Keys are deleted in pages, and keys that are written during the flush are kept. An interrupted flush can be
     repeated. --all also deletes queues and locks, which frees any lock that is held. The flush is recorded in the
     cluster's event log.
     """
@@ -91,8 +90,7 @@ def flush(
             if file:
                 fields = {"file": file, "saved": _save_and_delete(context, kv, prefixes, file, tally, show)}
             else:
-                for each in prefixes:
-                    _delete_all(kv, each, tally, show)
+                _delete_all(kv, prefixes, tally, show)
         deleted = tally.counts.done
         tally.total = sum(tally.counts)
         if file:
@@ -102,24 +100,20 @@ def flush(
         context.show(text, prefix=start, ok=True, deleted=deleted, **fields)
 
 
-def _delete_all(kv: Client, prefix: Key, tally: WriteTally, show: Callable[[int], None]) -> None:
-    """Delete the keys with a prefix. Unlike `Client.flush`, also count the keys of a page that partly fails."""
+def _delete_all(kv: Client, prefixes: list[Key], tally: WriteTally, show: Callable[[int], None]) -> None:
+    """Delete the keys with the prefixes. Unlike `Client.flush`, also count the keys of a page that partly fails."""
     from zkv.client.arguments import checked_prefix
-    from zkv.client.scan import Scan
-    from zkv.dump.tally import WriteCounts, main_error
+    from zkv.client.scan import Flush
+    from zkv.dump.saving import delete_unchanged
 
-    cursor = Scan(wire.SCAN_KEYS, checked_prefix(prefix))
-    while not cursor.done:
-        if found := [key for page in kv._next_pages(cursor) for key in page.user_keys]:
-            with tally.sending(len(found)):
-                results: list[Any] = kv.mdelete(found, return_exceptions=True)
-            # Keys that another client has deleted meanwhile are not counted.
-            ours = [result for result in results if isinstance(result, ZkvError) or result.existed]
-            tally.end(len(found) - len(ours), WriteCounts())
-            tally.end_each(ours)
-            if error := main_error(ours):
-                raise error
-            show(tally.counts.done)
+    flushes = [Flush(checked_prefix(prefix)) for prefix in prefixes]
+    for each in flushes:
+        kv._run(each.begin(kv))
+    for each in flushes:
+        while not each.done:
+            for batch in kv._run(each.next_batches(kv)):
+                delete_unchanged(kv, batch, tally)
+                show(tally.counts.done)
 
 
 def _save_and_delete(

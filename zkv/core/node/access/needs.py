@@ -196,7 +196,7 @@ DECLARATIONS: Final[dict[int, Declaration]] = {
     **_declare(_ranges, "RANGE"),
     **_declare(_sizes, "SIZE"),
     **_declare(_scans, "SCAN"),
-    **_declare(_prefixes, "SURVEY"),
+    **_declare(_prefixes, "SURVEY POSITION"),
     **_declare(_watches, "WATCH"),
     **_declare(_poll, "POLL"),
     **_declare(_queue_lists, "QUEUES GROUPS USAGE"),

@@ -43,7 +43,8 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 
 GETS_AND_PUTS: Final = frozenset((operations.GET, operations.PUT))
-_PLAIN_WRITES: Final = (operations.PUT, operations.DELETE)
+_DELETES: Final = (operations.DELETE, operations.DELETE_IF_VERSION)
+_PLAIN_WRITES: Final = (operations.PUT, *_DELETES)
 _BUSY: Final = 0, Outcome(wire.BUSY)
 
 
@@ -141,7 +142,7 @@ class Executor:
             self._read_entries(reply, request)
             if self.state.storage.store.spilled_bytes:
                 _omit_spilled(reply)
-        elif op == operations.DELETE:
+        elif op in _DELETES:
             return self._try_bulk_delete(waits, reply, request)
         elif has_room and _is_unordered(request):
             self._execute_gets_and_puts(waits, reply, request)
@@ -189,10 +190,12 @@ class Executor:
         )
 
     def _try_bulk_delete(self, waits: dict[ReplicaGroup, int], reply: PendingReply, request: ClientRequest) -> bool:
-        """Delete the keys in bulk if they are distinct and all exist. Otherwise do nothing and return False."""
+        """Delete the keys in bulk if they are distinct and every delete succeeds. Otherwise only return False."""
         shards, keys = reply.shards, request.keys
         entries = self.state.storage.store.entries(shards, keys)
         if has_tombstone(entries) or len(set(keys)) < len(keys):
+            return False
+        if request.op == operations.DELETE_IF_VERSION and list(versions_of(entries)) != list(request.operands or ()):
             return False
         if request.early_ack:
             reply.seen = dict(enumerate(versions_of(entries)))

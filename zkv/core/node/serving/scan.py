@@ -13,6 +13,8 @@ request starts a new scan from its cursor. A *frozen* scan reads a snapshot of t
 position. A client that sees the position change restarts the shard. The snapshot of a dump may be an earlier copy of
 the shard (`zkv.core.node.execution.dump_barrier`). Only a frozen scan of all keys, or a dump's scan of a namespace,
 includes the members of collections.
+
+Dumps and flushes can begin a shard again, and so need no cursor that outlives its scan. An `UnsortedScan` serves them.
 """
 
 from __future__ import annotations
@@ -25,11 +27,12 @@ from itertools import compress, islice, repeat
 from operator import itemgetter
 from typing import Any, Final
 
+from zkv.core import features
 from zkv.core.gateway_keys import is_subscribers
-from zkv.core.keys import EPHEMERAL_LIST, is_internal
+from zkv.core.keys import EPHEMERAL_LIST, any_special, is_internal
 from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
 from zkv.core.node.collections.dumped_members import DumpedMembers, with_inline_members
-from zkv.core.node.entries import StoredEntry, are_live, columns_of, count_inline_members
+from zkv.core.node.entries import StoredEntry, are_live, columns_of, count_inline_members, versions_of
 from zkv.core.node.execution.dump_barrier import DumpBarrier, Snapshot
 from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.sizes import size_of_all
@@ -83,6 +86,8 @@ WHOLE_BITS: Final = 64
 """The shift for a small shard, which puts all keys into one part."""
 CHUNK_KEYS: Final = 128
 """Number of keys looked up at a time."""
+INDEX_BITS: Final = 32
+"""The lowest bits of an `UnsortedScan`'s cursor are an index into its copy. The others identify the scan."""
 _MODE_MASK: Final = (1 << wire.SCAN_MODE_BITS) - 1
 
 Key = str | bytes
@@ -118,6 +123,7 @@ class ShardScan:
         "_unlearned",
         "_unsorted",
         "epoch",
+        "last_cursors",
         "lists_members",
         "mark",
         "mode",
@@ -137,6 +143,8 @@ class ShardScan:
         self.prefix = prefix
         self.used_ms = state.now_ms
         self.user: int | None = None
+        self.last_cursors: tuple[int | None, ...] = ()
+        """The cursors of the last page and of the next."""
         self._cursor = cursor
         self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
@@ -198,16 +206,14 @@ class ShardScan:
 
     def _frozen_rows(self, items: list[tuple[Key, StoredEntry]], cluster_ms: int) -> list[Ranked]:
         """Return the rows for those items of the snapshot that this scan selects."""
-        selects = self._selects
-        return [
-            (scan_hash_of(key), key, entry)
-            for key, entry in compress(items, are_live([entry for _, entry in items], cluster_ms))
-            if (
-                key in self._members
-                if type(key) is bytes and is_internal(key)
-                else (selects is None or selects(key)) and (type(key) is str or not is_subscribers(key))
-            )
-        ]
+        live = compress(items, are_live([entry for _, entry in items], cluster_ms))
+        return [(scan_hash_of(key), key, entry) for key, entry in live if self._is_selected(key)]
+
+    def _is_selected(self, key: Key) -> bool:
+        """Return whether a frozen scan returns a key of its snapshot."""
+        if type(key) is bytes and is_internal(key):
+            return key in self._members
+        return (self._selects is None or self._selects(key)) and (type(key) is str or not is_subscribers(key))
 
     def _distribute(self, rows: list[Ranked]) -> None:
         parts, cursor = self._parts, self._cursor
@@ -244,9 +250,7 @@ class ShardScan:
                     return keys, entries, rows[first][0], examined
                 end = _skip_ties(rows, first + room)
                 chunk_keys, chunk_entries = self._look_up(table, rows[first:end], cluster_ms)
-                grown = size_of_all(chunk_keys)
-                if self.mode != wire.SCAN_KEYS:
-                    grown += self._overflow.size_of_all(chunk_entries)
+                grown = self._size_of(chunk_keys, chunk_entries)
                 if room > 1 and size + grown > max_bytes:
                     at_once = 1  # the values are large, so add them one at a time
                     continue
@@ -258,6 +262,9 @@ class ShardScan:
                 size += grown
                 first = end
         return keys, entries, None, examined
+
+    def _size_of(self, keys: Sequence[Key], entries: Sequence[StoredEntry]) -> int:
+        return size_of_all(keys) + (0 if self.mode == wire.SCAN_KEYS else self._overflow.size_of_all(entries))
 
     def _look_up(self, table: TableView, rows: list[Ranked], cluster_ms: int) -> tuple[Sequence[Key], Sequence[Any]]:
         """Return the keys of those rows that exist, and their entries."""
@@ -276,6 +283,62 @@ class ShardScan:
                 rows = zip(map(scan_hash_of, part[::2]), part[::2], part[1::2], strict=True)
                 self._rows, self._rows_part = sorted(rows, key=_row_hash), number
             yield self._rows, bisect_left(self._rows, cursor, key=_row_hash)
+
+
+class UnsortedScan(ShardScan):
+    """A scan that returns the keys in the order of its copy. Its cursors, other than 0, are valid in no other scan."""
+
+    __slots__ = ("_tag",)
+
+    def __init__(self, state: NodeState, source: Snapshot, prefix: Key, mode: int, tag: int, *, is_dump: bool) -> None:
+        """`tag` tells this scan's cursors from those of earlier scans with the same id, on any node."""
+        super().__init__(state, source, prefix, mode, 0, is_dump=is_dump)
+        self._tag, self._unsorted = tag, None
+
+    def can_continue(self, prefix: Key, cursor: int) -> bool:
+        """Return whether a request asks for a page of this scan."""
+        return is_same_prefix(self.prefix, prefix) and (not cursor or cursor >> INDEX_BITS == self._tag)
+
+    @property
+    def is_sorted(self) -> bool:
+        """Whether `page` may be called."""
+        return self._copy.is_complete and self._unlearned is None
+
+    def page(
+        self, table: TableView, cursor: int, cluster_ms: int, max_bytes: int, max_keys: int = SORTED_AT_ONCE
+    ) -> tuple[list[Key], list[StoredEntry], int | None, int]:
+        """Return the page that starts at `cursor` as (keys, entries, next cursor, cost)."""
+        keys: list[Key] = []
+        entries: list[StoredEntry] = []
+        first, cost, is_full = cursor % 2**INDEX_BITS, 0, False
+        while not is_full and (count := min(PAGE_KEYS - len(keys), max_keys - cost)) >= 1:
+            while True:
+                more_keys, more_entries, more_cost = self._select(table, first, count, cluster_ms)
+                size = self._size_of(more_keys, more_entries)
+                if count == 1 or (size <= max_bytes and more_cost <= max_keys):
+                    break
+                count, is_full = count // 2, True  # the values are large, or hold many members
+            keys += more_keys
+            entries += more_entries
+            first, cost, max_bytes = first + count, cost + more_cost, max_bytes - size
+            if not self._copy.columns(first, 1)[0]:
+                return keys, entries, None, cost
+            is_full |= max_bytes <= 0 or 2 * len(keys) > min(PAGE_KEYS, max_keys)  # the next chunk would be small
+        return keys, entries, self._tag << INDEX_BITS | first, cost
+
+    def _select(self, table: TableView, first: int, count: int, cluster_ms: int) -> tuple[list[Key], list[Any], int]:
+        """Return the keys and entries that the scan selects in a part of its copy, and the cost of that."""
+        entries: list[Any]
+        keys, entries = self._copy.columns(first, count)
+        cost = len(keys)
+        if self.mode != wire.SCAN_FROZEN:
+            keys = matching(self.prefix, keys)
+            entries, cost = list(map(table.get, keys)), cost_of(cost, len(keys))
+        chosen = are_live(entries, cluster_ms)
+        if self.mode == wire.SCAN_FROZEN and (self._selects or any_special(keys)):
+            chosen = [is_live and self._is_selected(key) for key, is_live in zip(keys, chosen, strict=True)]
+        keys, entries = list(compress(keys, chosen)), list(compress(entries, chosen))
+        return keys, entries, cost + (count_inline_members(entries) if self.lists_members else 0)
 
 
 def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | None:
@@ -307,6 +370,11 @@ def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int 
     return Page(keys, wire.pack_u64(versions), all_bare(values), wire.pack_u64(expiries), cursor)
 
 
+def with_versions(page: Page, entries: Sequence[StoredEntry]) -> Page:
+    """Add the versions of `entries` to the page of their keys."""
+    return page._replace(versions=wire.pack_u64(versions_of(entries)))
+
+
 def _part_bits(keys: int) -> int:
     """Return the shift that divides a shard with so many keys into parts that one step can sort."""
     return min(PART_BITS, WHOLE_BITS - (keys // PART_KEYS).bit_length()) if keys > SORTED_AT_ONCE else WHOLE_BITS
@@ -330,6 +398,7 @@ class Scans:
         self._scans: dict[tuple[int, int, int], ShardScan] = {}
         """(client, scan id, shard) -> scan, least recently used first."""
         self._step_ms = float("-inf")
+        self._unsorted_scans = 0
         self.examined = 0
         """The `cost_of` the keys that this step has examined."""
 
@@ -360,9 +429,7 @@ class Scans:
         left = self.remaining_keys()
         retry_page = Page([], next=cursor)
         name, is_dump = (client, scan_id, shard), scan_id & wire.FOR_DUMP
-        scan = self._scans.pop(name, None)
-        if scan is not None and not (scan.epoch == state.map.shards[shard].epoch and scan.can_continue(prefix, cursor)):
-            scan = None
+        scan = self._take(name, prefix, cursor)
         if budget.bytes <= 0 or left <= 0:
             if scan is None:
                 return 0, retry_page
@@ -370,9 +437,9 @@ class Scans:
             self._scans[name] = scan
             return scan.position, retry_page
         if scan is None:
-            if not self._make_room(user):
-                return 0, retry_page
-            if (scan := self._start(client, shard, prefix, cursor, scan_id)) is None:
+            if cursor and scan_id & wire.ANY_ORDER:
+                return 0, Page([], next=0)  # the cursor may be an index into a copy that is gone
+            if not self._make_room(user) or (scan := self._start(client, shard, prefix, cursor, scan_id)) is None:
                 return 0, retry_page
             scan.user = user
         table, cluster_ms = state.storage.store.view(shard), state.cluster_ms
@@ -384,11 +451,10 @@ class Scans:
             return position, retry_page
         if scan.mode == wire.SCAN_COUNT:
             return position, scan.count
-        page = scan.page(
-            table, cursor, cluster_ms, min(PAGE_BYTES, budget.bytes), state.client_load.slice_of(SORTED_AT_ONCE)
-        )
-        keys, entries, after, examined = page
+        max_keys = left if isinstance(scan, UnsortedScan) else state.client_load.slice_of(SORTED_AT_ONCE)
+        keys, entries, after, examined = scan.page(table, cursor, cluster_ms, min(PAGE_BYTES, budget.bytes), max_keys)
         self.examined += examined
+        scan.last_cursors = cursor, after
         values: Sequence[StoredEntry] | None = None
         if scan.mode != wire.SCAN_KEYS:
             entries = state.storage.overflow.relocated(shard, keys, entries)
@@ -405,10 +471,21 @@ class Scans:
         result = self._with_collections(scan, shard, page_of(keys, values, after), entries)
         if is_dump:
             result = result._replace(count=scan.mark)
+        elif scan.mode == wire.SCAN_KEYS and scan_id & wire.WITH_VERSIONS:
+            result = with_versions(result, entries)
         budget.bytes -= size_of_all(result.keys or ()) + size_of_all(result.values or ())
         if result.next is not None:
             self._scans[name] = scan
         return position, result
+
+    def _take(self, name: tuple[int, int, int], prefix: Key, cursor: int) -> ShardScan | None:
+        """Remove an open scan, and return it if it can serve a request."""
+        scan, (_, scan_id, shard) = self._scans.pop(name, None), name
+        if scan is None or scan.epoch != self.state.map.shards[shard].epoch:
+            return None
+        if type(scan) is ShardScan and cursor and scan_id & wire.ANY_ORDER and cursor not in scan.last_cursors:
+            return None  # the cursor may be an index from a node that has learned of the feature earlier
+        return scan if scan.can_continue(prefix, cursor) else None
 
     def answer_from_counts(self, shard: int, prefix: Key, scan_id: int) -> Page | None:
         """Return the last page of a scan, if it needs no look at the keys. The shard must have no expired keys."""
@@ -441,6 +518,11 @@ class Scans:
             source = self.dumps.present(shard, copy)
         else:
             return None
+        is_unsorted = scan_id & wire.ANY_ORDER and mode != wire.SCAN_COUNT and prefix != EPHEMERAL_LIST
+        if is_unsorted and features.TABLE_ORDER in self.state.used_features:
+            self._unsorted_scans += 1
+            tag = scan_hash_of(f"{self.state.boot} {self._unsorted_scans}") >> INDEX_BITS
+            return UnsortedScan(self.state, source, prefix, mode, tag, is_dump=is_dump)
         scan = ShardScan(self.state, source, prefix, mode, cursor, is_dump=is_dump)
         if prefix == EPHEMERAL_LIST and is_frozen:
             entry_of = partial(self._protected.ephemeral_entry, shard)

@@ -12,9 +12,10 @@ writes until its round begins, and the round reverts them in the copy.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import chain, compress
+from itertools import accumulate, chain, compress
 from weakref import WeakSet
 
 from zkv.core.node.entries import StoredEntry
@@ -31,12 +32,14 @@ class TableCopy:
     Its holders simply drop it. A chore then frees it, because that too takes time for each key.
     """
 
-    __slots__ = ("__weakref__", "_chores", "_entries", "_keys", "count", "is_complete", "undo_log")
+    __slots__ = ("__weakref__", "_chores", "_entries", "_keys", "_starts", "count", "is_complete", "undo_log")
 
     def __init__(self, chores: Chores, count: int, *, with_entries: bool) -> None:
         self._chores = chores
         self._keys: deque[Sequence[Key]] = deque()
         self._entries: list[Sequence[StoredEntry]] = []
+        self._starts: list[int] = []
+        """The index of each portion's first key, once `columns` has needed it."""
         self.undo_log: Changes | None = {} if with_entries else None
         """The entries that the copy must have instead of those in the table. It is None in a copy of the keys."""
         self.count = count
@@ -51,6 +54,18 @@ class TableCopy:
         assert self.is_complete
         for keys, entries in zip(self._keys, self._entries, strict=True):
             yield from zip(keys, entries, strict=True)
+
+    def columns(self, first: int, count: int) -> tuple[list[Key], list[StoredEntry]]:
+        """Return up to `count` keys from the index `first` on, and their entries if the copy has them."""
+        assert self.is_complete
+        starts = self._starts = self._starts or [0, *accumulate(map(len, self._keys))]
+        keys: list[Key] = []
+        entries: list[StoredEntry] = []
+        for at in range(bisect_right(starts, first) - 1, min(bisect_right(starts, first + count), len(self._keys))):
+            part = slice(max(0, first - starts[at]), first + count - starts[at])
+            keys += self._keys[at][part]
+            entries += self._entries[at][part] if self._entries else ()
+        return keys, entries
 
     def take_portions(self) -> Iterator[list[Key]]:
         """Yield the keys in portions, and remove them from the copy, so that it does not keep them in memory."""

@@ -26,7 +26,7 @@ from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import RequestHandler
-from zkv.core.node.serving.scan import REPLY_BYTES, TESTED_PER_SORTED, Scans, cost_of, page_of
+from zkv.core.node.serving.scan import REPLY_BYTES, TESTED_PER_SORTED, Scans, cost_of, page_of, with_versions
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.storage.selections import (
     Selection,
@@ -43,7 +43,7 @@ from zkv.core.protocol.wire import Malformed
 
 SMALL_SCAN_KEYS: Final = 1024
 """A scan of at most this many keys is never throttled, because it costs no more than a batch of gets."""
-MODES: Final = frozenset((wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_COUNT))
+MODES: Final = frozenset((wire.SCAN_KEYS, wire.SCAN_KEYS | wire.WITH_VERSIONS, wire.SCAN_ENTRIES, wire.SCAN_COUNT))
 
 Key = str | bytes
 
@@ -207,24 +207,25 @@ class MultiScanHandler(RequestHandler):
             cost += cost_of(count, handled)
         if mode == wire.SCAN_COUNT:
             return Page(count=sum(map(len, found.values()))), left, cost
-        page, oversized = self._fill_page(found, with_values=mode == wire.SCAN_ENTRIES)
+        page, oversized = self._fill_page(found, mode)
         if page.values:
             page = page._replace(values=with_stand_ins(self.state.settings, prefix, page.values))
         return page, left + oversized, cost
 
-    def _fill_page(self, found: dict[int, list[Key]], *, with_values: bool) -> tuple[Page, list[int]]:
+    def _fill_page(self, found: dict[int, list[Key]], mode: int) -> tuple[Page, list[int]]:
         """Return a page with the keys of each shard, and the shards that do not fit or have values on disk."""
-        store, room = self.state.storage.store, REPLY_BYTES
+        store, room, with_values = self.state.storage.store, REPLY_BYTES, mode == wire.SCAN_ENTRIES
         page_keys: list[Key] = []
         page_entries: list[StoredEntry] = []
         left = []
         for shard, keys in found.items():
-            entries = store.entries_in(shard, keys) if with_values else []
-            size = size_of_all(keys) + (size_of_all_stored(entries) if entries else 0)
-            if size > room or (store.spilled_bytes and any(map(location_of, entries))):
+            entries = store.entries_in(shard, keys) if mode != wire.SCAN_KEYS else []
+            size = size_of_all(keys) + (size_of_all_stored(entries) if with_values else 0)
+            if size > room or (with_values and store.spilled_bytes and any(map(location_of, entries))):
                 left.append(shard)
             else:
                 room -= size
                 page_keys += keys
                 page_entries += entries
-        return page_of(page_keys, page_entries if with_values else None), left
+        page = page_of(page_keys, page_entries if with_values else None)
+        return with_versions(page, page_entries) if mode & wire.WITH_VERSIONS else page, left
