@@ -20,7 +20,9 @@ Invariants, which hold between any two changes of the store:
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import repeat
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
@@ -270,6 +272,23 @@ class Ledger:
             if namespace is not None and namespace != self.unlisted:
                 self._add(namespace, shard, key)
 
+    def add_new(self, namespace: str | None, shard: int, keys: Sequence[Key]) -> None:
+        """List and measure distinct keys of one namespace that have just entered their table."""
+        is_given_up = self._given_up_bytes_per_key and namespace not in self.accounts
+        if namespace is None or namespace == self.unlisted or is_given_up:
+            return
+        lists = self._lists.setdefault(shard, {})
+        listed = lists.setdefault(namespace, {})
+        self._grow(namespace, LISTED_KEY_BYTES * len(keys) + (0 if listed else LIST_BYTES))
+        if isinstance(listed, dict) and len(listed) + len(keys) >= SPLIT_AT_ONCE_KEYS:
+            listed = lists[namespace] = SplitDict(listed.items())
+        listed.update(zip(keys, repeat(0)))
+        add_to(self._counts, namespace, len(keys))
+        for key in keys if namespace in self.accounts else ():
+            self._measure(namespace, shard, key)
+        if self._counts[namespace] % REVIEW_KEYS < len(keys):
+            self.review(namespace)
+
     def _add(self, namespace: str, shard: int, key: Key) -> None:
         if self._given_up_bytes_per_key and namespace not in self.accounts:
             return
@@ -405,6 +424,16 @@ class Ledger:
                 if namespace in self.accounts:
                     self._measure(namespace, shard, key)
         return len(keys)
+
+
+def by_owner(keys: Sequence[Key]) -> Mapping[str | None, Sequence[Key]]:
+    """Group one or more keys by their `owner_of`."""
+    if (owner := common_owner(keys)) is not None:
+        return {owner: keys}
+    groups: dict[str | None, list[Key]] = defaultdict(list)
+    for key in keys:
+        groups[owner_of(key)].append(key)
+    return groups
 
 
 def _size_of(lists: Collection[KeyList]) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import compress, islice, repeat
-from operator import eq
+from operator import and_, eq, not_, or_
 from typing import Any, Final
 
 from zkv.core.columns import has_none, is_all_none, rows_where, runs_of
@@ -12,6 +12,7 @@ from zkv.core.gateway_keys import is_script
 from zkv.core.keys import (
     INTERNAL_PREFIX,
     INTERNAL_PREFIXES,
+    MEMBER_PREFIX,
     PREFIX,
     anchor_of,
     any_special,
@@ -44,6 +45,7 @@ from zkv.core.node.entries import (
 from zkv.core.node.sizes import BYTES_HEAD, ENTRY_BYTES, EXPIRY_BYTES, add_to, size_of, size_of_all, sizes_of_keys
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, pop_portion
 from zkv.core.node.storage.contents import StoreContents
+from zkv.core.node.storage.ledger import by_owner
 from zkv.core.node.storage.old_jobs import is_old_job, may_have_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.node.storage.tables import base_of, new_table, pop_all, rotate
@@ -463,12 +465,77 @@ class Store(StoreContents):
         """
         table = self.tables[shard]
         entries = pack_entries(versions, values, expiries)
-        taken = []
-        for index, (key, version, entry) in enumerate(zip(keys, versions, entries, strict=True)):
+        rows, inserted = range(len(keys)), self._insert(shard, keys, values, entries)
+        taken = list(compress(rows, inserted))
+        for index in compress(rows, map(not_, inserted)):
+            key, version = keys[index], versions[index]
             if version_of(table.get(key, ABSENT)) < version:
-                self._set(shard, key, entry)
+                self._set(shard, key, entries[index])
                 taken.append(index)
-        return taken
+        return sorted(taken)
+
+    def insert_new(
+        self,
+        shard: int,
+        keys: Sequence[Any],
+        versions: Sequence[int],
+        values: Sequence[Any],
+        expiries: Sequence[int] | None,
+    ) -> list[bool]:
+        """Store the rows that create a plain key or a member, and return for each row whether it was stored.
+
+        Each index is updated once for all these rows. Nothing is stored if a key occurs twice.
+        """
+        return self._insert(shard, keys, values, pack_entries(versions, values, expiries))
+
+    def _insert(
+        self, shard: int, keys: Sequence[Any], values: Sequence[Any], entries: Sequence[StoredEntry]
+    ) -> list[bool]:
+        if len(set(keys)) < len(keys):
+            return [False] * len(keys)
+        are_new = list(map(not_, map(self.tables[shard].get, keys)))
+        if has_none(values):
+            are_new = [is_new and value is not None for is_new, value in zip(are_new, values, strict=True)]
+        if not any_special(keys):
+            self._insert_plain(shard, *rows_where(are_new, keys, entries))
+            return are_new
+        plain = list(map(and_, are_new, [type(key) is str or not key.startswith(PREFIX) for key in keys]))
+        members = list(map(and_, are_new, [type(key) is bytes and key.startswith(MEMBER_PREFIX) for key in keys]))
+        self._insert_plain(shard, *rows_where(plain, keys, entries))
+        self._insert_members(shard, dict(compress(zip(keys, entries, strict=True), members)))
+        return list(map(or_, plain, members))
+
+    def _insert_plain(self, shard: int, keys: Sequence[Any], entries: Sequence[StoredEntry]) -> None:
+        if not keys:
+            return
+        self.tables[shard].update(zip(keys, entries, strict=True))
+        shards = [shard] * len(keys)
+        if (size := size_of_all_packed(entries)) is None:
+            size = sum(sizes := list(map(size_of_stored, entries)))
+            self.large_values.add_columns(shards, keys, sizes)
+        self.bytes += size + size_of_all(keys) + ENTRY_BYTES * len(keys)
+        if any(expiries := expiries_of(entries)):
+            self.expiry.add_all(shard, *rows_where(expiries, keys, expiries))
+            self.bytes += EXPIRY_BYTES * (len(keys) - expiries.count(0))
+        if shard in self.collections.anchors:
+            self.collections.record_writes(shards, keys)
+        for owner, owned in by_owner(keys).items():
+            self.key_counts.add_all(shards[: len(owned)], owned, 1)
+            self.ledger.add_new(owner, shard, owned)
+        if may_have_old_job(keys):
+            add_to(self.old_jobs, shard, sum(map(is_old_job, keys)))
+
+    def _insert_members(self, shard: int, rows: dict[bytes, StoredEntry]) -> None:
+        for anchor, members in by_generation(sorted(rows)):
+            keys = list(members)
+            entries = list(map(rows.__getitem__, keys))
+            self.tables[shard].update(zip(keys, entries, strict=True))
+            if (size := size_of_all_packed(entries)) is None:
+                size = size_of_all_stored(entries)
+                self.collections.record_surplus(shard, anchor, sum(map(surplus_of, entries)))
+            size += _KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
+            size += self.collections.update_members(shard, anchor, size, list(zip(keys, repeat(True))))
+            self.bytes += size
 
     def rotate(self, shard: int, count: int) -> list[str | bytes]:
         """Return the next keys of a shard, so that repeated calls visit all. A large table gives more than `count`."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
+from itertools import repeat
 from typing import Final
 
 from zkv.core.node.storage.chores import fits_into_step
@@ -72,6 +73,22 @@ class TimingWheel:
             level += 1
         self._put(level if left_ms > 0 else 0, key, shard, expires_ms)
         self.count += 1
+
+    def add_all(self, shard: int, keys: Sequence[Key], expiries: Sequence[int]) -> None:
+        """Do what `add` does for columns. Distant expiries share wide slots, each of which is updated once."""
+        left_ms = min(expiries) - self._now_ms
+        if left_ms < 1 << BITS[1]:
+            for key, expires_ms in zip(keys, expiries, strict=True):
+                self.add(shard, key, expires_ms)
+            return
+        level = 2 if left_ms >> BITS[2] else 1
+        bits, by_slot = BITS[level], defaultdict(list)
+        for key, expires_ms in zip(keys, expiries, strict=True):
+            by_slot[expires_ms >> bits].append(key)
+        for number, some in by_slot.items():
+            self._put(level, some[0], shard, number << bits)  # this creates or splits the slot
+            self._slots[level][number].update(zip(some, repeat(shard)))
+        self.count += len(keys)
 
     def _put(self, level: int, key: Key, shard: int, expires_ms: int) -> None:
         number = expires_ms >> BITS[level]
