@@ -59,6 +59,7 @@ from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.deduplication import Deduplicator
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.scan import ShardScan
+from zkv.core.node.storage import wal_records
 from zkv.core.node.storage.sessions import Session, Sessions
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.store import Store
@@ -977,6 +978,12 @@ def rule_20_outdated_recovered_values_reused(patch: Patch) -> None:
     """A returning node keeps the entries that its primary does not have."""
     original = patch.set(CatchUp, "on_unwanted", None)
     patch.set(CatchUp, "on_unwanted", lambda self, part: original(self, part._replace(indices=())))
+
+
+@disk_mutation
+def rule_34_replay_forgets_results(patch: Patch) -> None:
+    """Replay merges the writes of the newest segment without keeping the results that their retries need."""
+    patch.set(wal_records, "_retryable", lambda run: [])
 
 
 @disk_mutation

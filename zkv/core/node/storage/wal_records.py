@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, groupby, repeat
-from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
+from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import Flag, Items, Number, Numbers, U16s, U64s, as_array
 from zkv.core.protocol.messages import (
@@ -23,6 +23,7 @@ from zkv.core.protocol.messages import (
     PARTS,
     AdoptPart,
     BackfillPart,
+    NoOpResultsPart,
     Part,
     SuffixesPart,
     UnwantedPart,
@@ -113,6 +114,16 @@ class Entries(NamedTuple):
     expiries: U64s | None
 
 
+class Outcomes(NamedTuple):
+    """What merged writes have changed besides their entries. `merge` produces this, and it is never logged."""
+
+    positions: dict[int, int]
+    retryable: Sequence[WalRecord]
+    """The `WritesPart`s and `NoOpResultsPart`s that the sessions still need, in their order."""
+
+
+PackedRecord = list[Any]
+"""The number of a record's type, followed by its encoded fields."""
 EntryRow = tuple[int, Any, int, Any]
 """(shard, key, version, value)"""
 AT_ONCE: Final = 512
@@ -129,6 +140,7 @@ WalRecord = (
     | MapChanged
     | ShardsKept
     | EntriesRemoved
+    | Outcomes
 )
 RECORD_TYPES: Final = (
     *PARTS,
@@ -146,6 +158,8 @@ RECORD_TYPES: Final = (
 )
 """The record types by their number, which is the first field of a packed record. The list starts with `PARTS`."""
 _NUMBER_OF: Final = {kind: number for number, kind in enumerate(RECORD_TYPES)}
+_MERGED: Final = _NUMBER_OF[WritesPart], _NUMBER_OF[NoOpResultsPart]
+"""The fields of both types begin with the client, the batch and the watermark."""
 CODECS.factories.update(dict.fromkeys(RECORD_TYPES[len(PARTS) :], as_array))
 
 
@@ -159,7 +173,7 @@ def unpack_records(body: bytes) -> Sequence[WalRecord]:
     return list(map(_unpack_record, wire.unpack(body)))
 
 
-def _unpack_record(packed: list[Any]) -> WalRecord:
+def _unpack_record(packed: PackedRecord) -> WalRecord:
     number, *fields = packed
     if type(number) is not int or not 0 <= number < len(RECORD_TYPES):
         raise Malformed(f"unknown WAL record type {number}")
@@ -167,24 +181,48 @@ def _unpack_record(packed: list[Any]) -> WalRecord:
     return record
 
 
-def unpack_merged(bodies: Sequence[bytes]) -> list[WalRecord]:
-    """Return the records of many appends, with each run of consecutive writes merged into one `Entries`.
+def has_header(packed: Iterable[PackedRecord]) -> bool:
+    """Return whether one of the records is a `NodeStarted`."""
+    return _NUMBER_OF[NodeStarted] in [record[0] for record in packed]
 
-    Merging discards the identity of the writers, and makes a single write almost as cheap to replay as one of a batch.
-    Raises one of `wire.UNPARSABLE`.
+
+def merge(packed: Iterable[PackedRecord], *, with_outcomes: bool = False) -> list[WalRecord]:
+    """Decode records, and merge each run of writes into one `Entries`. No write passes a record of another kind.
+
+    This makes a single write almost as cheap to replay as one of a batch. The positions and the results of a run are
+    discarded, unless `with_outcomes` asks for them. Raises one of `wire.UNPARSABLE`.
     """
     records: list[WalRecord] = []
-    for number, same in groupby(chain.from_iterable(map(wire.unpack, bodies)), itemgetter(0)):
-        if number != _NUMBER_OF[WritesPart]:
+    for is_run, same in groupby(packed, lambda record: record[0] in _MERGED):
+        if not is_run:
             records += map(_unpack_record, same)
             continue
-        *_, shards, versions, keys, values, _, expiries = zip(*same, strict=True)
-        until = (
-            packed_expiries or bytes(len(other)) for packed_expiries, other in zip(expiries, versions, strict=True)
-        )
-        columns = b"".join(shards), b"".join(versions), list(chain(*keys)), list(chain(*values))
-        records.append(_unpack_record([_NUMBER_OF[Entries], *columns, b"".join(until) if any(expiries) else None]))
+        run = list(same)
+        reached: Iterable[tuple[int, int]] = ()
+        if writes := [record for record in run if record[0] == _NUMBER_OF[WritesPart]]:
+            records.append(entries := _entries_of(writes))
+            reached = zip(entries.shards, entries.versions, strict=True)
+        if with_outcomes:
+            records.append(Outcomes(dict(reached), _retryable(run)))
     return records
+
+
+def _entries_of(writes: Sequence[PackedRecord]) -> Entries:
+    *_, shards, versions, keys, values, _, expiries = zip(*writes, strict=True)
+    until = (packed or bytes(len(other)) for packed, other in zip(expiries, versions, strict=True))
+    columns = b"".join(shards), b"".join(versions), list(chain(*keys)), list(chain(*values))
+    entries: Entries = CODECS[Entries].decode([*columns, b"".join(until) if any(expiries) else None])
+    return entries
+
+
+def _retryable(run: Sequence[PackedRecord]) -> list[WalRecord]:
+    """Return the records that carry their client's highest watermark, or whose batch is not below it (SAFETY 24)."""
+    highest = dict(sorted((client, watermark) for _, client, _, watermark, *_ in run))
+    return [
+        _unpack_record([number, client, batch, watermark, *columns])
+        for number, client, batch, watermark, *columns in run
+        if client != SYSTEM and max(batch, watermark) >= highest[client]
+    ]
 
 
 def entry_rows(record: WalRecord) -> Iterable[EntryRow]:
@@ -214,7 +252,7 @@ def entries_in(bodies: Sequence[bytes]) -> Iterator[list[EntryRow]]:
     The first two portions are empty, so that unpacking the records counts as a portion of its own.
     """
     yield []
-    rows = list(chain.from_iterable(map(entry_rows, unpack_merged(bodies))))
+    rows = list(chain.from_iterable(map(entry_rows, merge(chain.from_iterable(map(wire.unpack, bodies))))))
     yield []
     step = max(1, min(AT_ONCE, len(rows) * AT_ONCE_BYTES // (1 + sum(map(len, bodies)))))
     for first in range(0, len(rows), step):

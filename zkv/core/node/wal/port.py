@@ -111,7 +111,7 @@ class WalPort:
         if is_incomplete and isinstance(latest, NodeStarted):  # the first segment header may be unreadable
             self._reset(ClusterSettings.from_wire(latest.settings), latest.cluster)
         lowest_bytes = 0  # of the entries, since the last drop of tombstones
-        for records, (segment, begin, body) in read_appends(written, last):
+        for records, (segment, begin, body) in read_appends(written, last, lambda: self.reads_values):
             for record in records:
                 if isinstance(record, NodeStarted):
                     if formers and not is_incomplete and next(reversed(formers)) not in (record.boot, *record.formers):
@@ -374,6 +374,11 @@ class WalPort:
     def reads_values(self) -> bool:
         """Whether the node may have dropped values from memory, so that it depends on the WAL's segments."""
         return self.state.storage.overflow.was_on
+
+    @property
+    def has_spilled(self) -> bool:
+        """Whether some values are only on disk, so that a `rewrite` needs further steps to read them."""
+        return self.state.storage.store.spilled_bytes > 0
 
     @property
     def lacks_locations(self) -> bool:

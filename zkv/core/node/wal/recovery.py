@@ -12,10 +12,10 @@ shards as copies that an operator can adopt. What the node has received since th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby, islice
 from typing import Any, Final, NamedTuple
 
 from zkv.core import features
+from zkv.core.columns import is_one_shard, picker
 from zkv.core.node.entries import MAX_PACKED_BYTES, WalLocation, location_of
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
@@ -23,6 +23,7 @@ from zkv.core.node.storage.overflow import with_content
 from zkv.core.node.storage.suffixes import expand, join_runs, stored_bases
 from zkv.core.node.storage.wal_records import (
     AT_ONCE,
+    AT_ONCE_BYTES,
     COPIED,
     RESTORED,
     CopiesDiscarded,
@@ -30,14 +31,17 @@ from zkv.core.node.storage.wal_records import (
     EntriesRemoved,
     MapChanged,
     MapInstalled,
+    Outcomes,
+    PackedRecord,
     Positions,
     ShardsCleared,
     ShardsKept,
     WalRecord,
-    unpack_merged,
-    unpack_records,
+    has_header,
+    merge,
 )
 from zkv.core.node.wal.replayed_tombstones import drop_tombstones_of
+from zkv.core.protocol import wire
 from zkv.core.protocol.messages import (
     AdoptPart,
     BackfillPart,
@@ -53,6 +57,8 @@ WalAppend = tuple[int, int, bytes]
 """The WAL records of one step: (segment, offset, packed records)."""
 ReadValue = Callable[[WalLocation], bytes | None]
 """Returns the bytes at a location of the WAL that is being replayed, or None if they cannot be read."""
+MERGED_BYTES: Final = 4096
+"""Longer appends are replayed on their own. They hold batches, whose uniform rows are faster without others."""
 MAX_FORMER_BOOTS: Final = 16
 """The number of former boots reported to the manager, in addition to those that the map names."""
 
@@ -280,16 +286,31 @@ class RecoveredShards:
         return about._replace(formers=formers, shards=shards, positions=reached, restored=self.is_restored or None)
 
 
-def read_appends(written: Iterable[WalAppend], newest: int) -> Iterator[tuple[Sequence[WalRecord], WalAppend]]:
-    """Yield the records of the WAL, each list with the append that it came from.
+def read_appends(
+    written: Iterable[WalAppend], newest: int, spills: Callable[[], bool] = lambda: True
+) -> Iterator[tuple[Sequence[WalRecord], WalAppend]]:
+    """Yield the records of the WAL in their order, each list with the append that it came from.
 
-    Before segment `newest`, appends that are too short to hold a spillable value are merged, and are yielded with the
-    last of them.
+    Short appends of one segment are merged, and are yielded with the last of them. While the node `spills`, they must
+    be too short to hold a value whose location it needs. A header can change that, and is therefore never merged.
+    Writes have their `Outcomes` from segment `newest` on, because no segment header follows them.
     """
-    for is_short, appends in groupby(written, lambda append: append[0] < newest and len(append[2]) < MAX_PACKED_BYTES):
-        while some := list(islice(appends, AT_ONCE if is_short else 1)):
-            segment, _, body = some[-1]
-            yield unpack_merged([append[2] for append in some]) if segment < newest else unpack_records(body), some[-1]
+    pending: list[PackedRecord] = []
+    pending_bytes, last = 0, (0, 0, b"")
+    for append in written:
+        segment, _, body = append
+        packed = wire.unpack(body)
+        is_alone = len(body) >= (MAX_PACKED_BYTES if spills() else MERGED_BYTES) or has_header(packed)
+        if pending and (is_alone or segment != last[0] or len(pending) >= AT_ONCE or pending_bytes >= AT_ONCE_BYTES):
+            yield merge(pending, with_outcomes=last[0] >= newest), last
+            pending, pending_bytes = [], 0
+        if is_alone:
+            yield merge(packed, with_outcomes=segment >= newest), append
+        else:
+            pending += packed
+            pending_bytes, last = pending_bytes + len(body), append
+    if pending:
+        yield merge(pending, with_outcomes=last[0] >= newest), last
 
 
 def expand_logged(state: NodeState, short: SuffixesPart, read: ReadValue) -> tuple[WritesPart, list[int]]:
@@ -311,15 +332,46 @@ def _replay_suffixes(state: NodeState, record: SuffixesPart, read: ReadValue) ->
     state.counters["suffixes replayed without a base"] += len(lacking)
 
 
+def _replay_entries(state: NodeState, record: Entries) -> None:
+    """Store the last row of each key. The new keys of a single shard, such as members, are inserted as columns."""
+    if len(set(record.keys)) < len(record.keys):
+        last_rows = {name: row for row, name in enumerate(zip(record.shards, record.keys, strict=True))}
+        record = _pick(record, sorted(last_rows.values()))
+        if len(set(record.keys)) < len(record.keys):  # a client has named a wrong shard, which `restore` would miscount
+            for row in range(len(record.keys)):
+                state.storage.restore(_pick(record, [row]))
+            return
+    if is_one_shard(record.shards):
+        shards, versions, keys, values, expiries = record
+        inserted = state.storage.store.insert_new(shards[0], keys, versions, values, expiries)
+        record = _pick(record, [row for row, is_inserted in enumerate(inserted) if not is_inserted])
+    if record.keys:
+        state.storage.restore(record)
+
+
+def _pick(record: Entries, rows: Sequence[int]) -> Entries:
+    pick = picker(rows)
+    return Entries._make(None if column is None else pick(column) for column in record)
+
+
+def _replay_outcomes(state: NodeState, record: Outcomes) -> None:
+    state.storage.store.positions.update(record.positions)
+    for part in record.retryable:
+        if isinstance(part, WritesPart):
+            state.storage.sessions.remember(*part[:6], state.now_ms, part.results)
+        elif isinstance(part, NoOpResultsPart):
+            state.storage.record_results(part)
+
+
 def replay(state: NodeState, record: WalRecord, read: ReadValue, *, is_old: bool) -> None:
-    """Apply one WAL record. `is_old` means that a later segment header, which holds all sessions, will follow."""
+    """Apply a record of `read_appends`. `is_old` means that a segment header, which holds all sessions, follows."""
     match record:
         case Entries():
-            state.storage.restore(record)
-        case NoOpResultsPart() | SessionsPart() if is_old:
+            _replay_entries(state, record)
+        case Outcomes():
+            _replay_outcomes(state, record)
+        case SessionsPart() if is_old:
             pass
-        case WritesPart():
-            state.storage.apply(record)
         case SuffixesPart():
             _replay_suffixes(state, record, read)
         case BackfillPart():
@@ -327,8 +379,6 @@ def replay(state: NodeState, record: WalRecord, read: ReadValue, *, is_old: bool
         case AdoptPart():
             for shard, _, rows in record.missing:
                 state.storage.adopt(shard, rows)
-        case NoOpResultsPart():
-            state.storage.record_results(record)
         case SessionsPart():
             state.storage.import_sessions(record, set(record.shards))
         case ShardsCleared():
