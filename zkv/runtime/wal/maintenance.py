@@ -24,6 +24,7 @@ from zkv.core.node.wal.port import WalPort
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.wal import writer
 from zkv.runtime.wal.compaction import STEP_S, Compactor
+from zkv.runtime.wal.final_rewrite import rewrite_if_small
 from zkv.runtime.wal.segments import UNREADABLE, WalDamaged, read_location, read_segments, segment_files
 from zkv.runtime.wal.space import APPEND_RESERVE_BYTES, NoRoom
 from zkv.runtime.wal.writer import WalWriter
@@ -157,6 +158,12 @@ class Maintenance:
         if self._trouble == FAILED:
             self._start(now_ms)
         return self._trouble != FAILED
+
+    def finish(self) -> None:
+        """Drop the history from a small, healthy WAL. Call this after the node's last step."""
+        self._append()
+        if not self._trouble:
+            rewrite_if_small(self._wal, self._node)
 
     def expect(self, size: int) -> None:
         """Measure the free space before a step whose frames have this size, if they could exhaust the reserve."""
