@@ -577,6 +577,8 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                     raise ZkvError(f"{config.name} cannot join the cluster: {server.core.manager_link.rejected}")
             server.links.poller.unregister(termination.fd)
             server.save()
+            if server.maintenance is not None:
+                server.maintenance.finish()
             logger.info("%s stopping", config.name)
         finally:
             server.close()
