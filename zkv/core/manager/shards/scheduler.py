@@ -20,6 +20,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from zkv.core.manager.membership.disk_reports import HEALTHY, DiskRanks
+from zkv.core.manager.shards.handover import without_absent
 from zkv.core.manager.shards.heavy_shards import Handover, Relocation, rearrange_around
 from zkv.core.manager.shards.move_budget import MoveBudget
 from zkv.core.manager.shards.moves import MoveKind, MoveStep, SpecialMembers, keeping_primary, next_step
@@ -81,6 +82,8 @@ class ClusterView(NamedTuple):
     dumped: AbstractSet[int] = frozenset()
     """Members that should remain primaries for now, because a dump would otherwise start again (SAFETY 49)."""
     disks: DiskRanks = HEALTHY
+    absent: AbstractSet[int] = frozenset()
+    """Members that keep their places in the target during a planned stop, but cannot take them (SAFETY 72)."""
 
 
 class Scheduler:
@@ -197,6 +200,8 @@ class Scheduler:
                 budget.charge(number, shards[number].learners)
         for number in sorted(self._pending, key=lambda n: (len(shards[n].replicas) >= self.wanted(n), n)):
             shard, target = shards[number], self.target[number]
+            if view.absent:
+                target = without_absent(target, shard, view.absent, self._ranks)
             if shard.withheld or not self.wanted(number):
                 if (entry := self._toggle_withheld(number, view)) is not None:
                     changes.shards[number] = entry
