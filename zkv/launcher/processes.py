@@ -20,6 +20,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from signal import SIGTERM
 from typing import Any
 
 import zkv
@@ -82,9 +83,9 @@ class Process(ABC):
     def signal(self, number: int) -> None:
         """Send a signal, unless the process has exited."""
 
-    def terminate(self) -> None:
-        """Send SIGTERM, and SIGCONT so that a paused process can handle it."""
-        self.signal(signal.SIGTERM)
+    def terminate(self, number: int = SIGTERM) -> None:
+        """Send the signal to exit, and SIGCONT so that a paused process can handle it."""
+        self.signal(number)
         self.signal(signal.SIGCONT)
 
     def describe_exit(self) -> str:

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from zkv.core.backups import LAUNCHER
+from zkv.core.shardmap import ShardMap
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.autoscale import AutoscaleLoop
 from zkv.launcher.control.channel import ControlReply, ControlServer
@@ -59,6 +60,8 @@ __all__ = ["Phase", "Supervisor"]
 
 # How long a child may take to exit after SIGTERM before it is killed. A busy machine can stall it for seconds.
 _TERM_TIMEOUT_S: Final = 5.0
+# How long a stop waits for a manager's reply, and then for its exit. It may be paused or unreachable.
+_MANAGER_WAIT_S: Final = 2.0
 # Interval between readiness checks during the start.
 _POLL_S: Final = 0.02
 # Interval at which deleted or unwritten files are written again.
@@ -119,6 +122,9 @@ class Supervisor(ABC):
         """Copies of the secret and the placement file, if deleting the run or data directory would delete them."""
         self._file_error = ""
         self._killed_at_stop: list[str] = []
+        self._asked_to_stop: set[str] = set()
+        self._saving: list[Process] | None = None
+        """The nodes that stop before the managers, because they rewrite their WALs. None until they are known."""
         self._not_saved: dict[str, str] = {}
         """Node -> why its WAL was not up to date when it stopped."""
         self._exit_signals = (signal.SIGTERM, signal.SIGHUP) if hangup_means_exit() else (signal.SIGTERM,)
@@ -498,7 +504,7 @@ class Supervisor(ABC):
                 self._not_saved[child.name] = last
             elif child.exit_status and self._is_saving(child):
                 self._not_saved[child.name] = f"{child.name} {NOT_SAVED}: it {how}"
-            self._stop_manager_after_nodes()
+            self._continue_stop()
         elif child.name.startswith(MANAGER):
             self._on_manager_exit(child, how)
         else:
@@ -536,7 +542,7 @@ class Supervisor(ABC):
     # --- stopping --------------------------------------------------------------------------------------------------
 
     def stop(self, reason: str, *, announce: bool = True) -> None:
-        """Start the shutdown: terminate the nodes, then the managers, and kill any that do not exit in time."""
+        """Start the shutdown: terminate the managers, then the nodes, and kill any that do not exit in time."""
         if self.phase == "stopping":
             return
         if self._data_lock is not None and not self.orphaned:
@@ -555,25 +561,54 @@ class Supervisor(ABC):
         self.nodes.fail_additions("the cluster is being stopped")
         if BACKUP in self._services:  # otherwise it would report the stop as a failed backup
             self._services[BACKUP].stop()
-        for child in self.children() if self._stops_all_at_once else self.nodes.children():
-            self._terminate(child)
-        self._stop_manager_after_nodes()
+        # A rewritten WAL counts only if a manager records it (SAFETY 35), but none may reset shards now (SAFETY 33).
+        has_local_wals = self.spec.data_dir is not None and self.spec.remote is None
+        may_save = self._has_run and has_local_wals and self.spec.cluster_settings().on_loss != "reset"
+        if may_save and any(manager.up for manager in self._managers()):
+            self.manager_link.request(lambda link: link.map(), self._stop_saving_nodes, _ignore)
+            self._loop.call_later(_MANAGER_WAIT_S, lambda: self._stop_saving_nodes(None))
+        else:
+            self._saving = []
+            self._continue_stop()
 
-    @property
-    def _stops_all_at_once(self) -> bool:
-        """Whether a manager could give a node that is slow to exit the shards of the others, empty (SAFETY 33)."""
-        return self.spec.cluster_settings().on_loss == "reset"
+    def _stop_saving_nodes(self, shard_map: ShardMap | None) -> None:
+        """Stop the nodes that must rewrite their WALs, and those whose rewrite the map does not show yet."""
+        if self._saving is None:
+            unrecorded = {boot for boot, member in shard_map.members.items() if not member.disk} if shard_map else set()
+            running = (node for node in self.nodes.children() if node.up)
+            self._saving = [node for node in running if node.boot_id in unrecorded or self._is_saving(node)]
+            self._stop_nodes(self._saving)
+            self._continue_stop()
 
-    def _stop_manager_after_nodes(self) -> None:
-        # Managers normally stop last, so that no node loses its manager while it shuts down.
-        if not self._stops_all_at_once and not any(node.up for node in self.nodes.children()):
-            for manager in self._managers():
-                self._terminate(manager)
+    def _continue_stop(self) -> None:
+        """Stop the managers before the nodes. They would take those that exit first out of their shards (SAFETY 72)."""
+        if self._saving is None or any(node.up for node in self._saving):
+            return
+        for manager in self._not_yet_asked(self._managers()):
+            self._terminate(manager)
+            self._loop.call_later(_MANAGER_WAIT_S, self._stop_all_nodes)
+        if not any(manager.up for manager in self._managers()):
+            self._stop_all_nodes()
 
-    def _terminate(self, child: Process) -> None:
+    def _stop_all_nodes(self) -> None:
+        """Begin the last stage of a stop. This is called repeatedly."""
+        self._stop_nodes(self.nodes.children())
+
+    def _stop_nodes(self, nodes: Sequence[Process]) -> None:
+        """Stop nodes without a handover. One that does not listen yet has no shards, and may not handle SIGINT."""
+        for node in self._not_yet_asked(nodes):
+            self._terminate(node, signal.SIGINT if node.endpoint else signal.SIGTERM)
+
+    def _not_yet_asked(self, children: Sequence[Process]) -> list[Process]:
+        """Return the children that this stop has not signalled, and record that it does so now."""
+        new = [child for child in children if child.name not in self._asked_to_stop]
+        self._asked_to_stop.update(child.name for child in new)
+        return new
+
+    def _terminate(self, child: Process, number: int = signal.SIGTERM) -> None:
         """Ask a child to exit, and kill it if it takes too long."""
         if child.up:
-            child.terminate()
+            child.terminate(number)
             self._loop.call_later(_TERM_TIMEOUT_S, lambda: self._kill_unless_saving(child))
 
     def _is_saving(self, child: Process) -> bool:

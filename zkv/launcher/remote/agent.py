@@ -202,7 +202,7 @@ class Agent:
 
     def on_signal(self, name: str, number: int) -> None:
         if name in self._processes:
-            if number == signal.SIGTERM:
+            if number in (signal.SIGTERM, signal.SIGINT):
                 self._terminated.add(name)
             self._processes[name].signal(number)
 

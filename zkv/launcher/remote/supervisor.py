@@ -196,7 +196,10 @@ class RemoteSupervisor(Supervisor):
             self._disconnect_all()
         self._loop.call_later(STOP_TIMEOUT_S, self._disconnect_all)
         super().stop(reason, announce=announce)
-        for machine in self._machines:
+
+    def _stop_all_nodes(self) -> None:
+        super()._stop_all_nodes()
+        for machine in [machine for machine in self._machines if not machine.is_closing]:
             machine.release()
 
     def _disconnect_all(self) -> None:
