@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TextIO
 
 from zkv.cli.node import main as node_command
+from zkv.core.node.events import Event
 from zkv.core.node.node import Node
 from zkv.core.node.storage import copies
 from zkv.core.node.storage.tables import base_of, new_table
@@ -97,12 +98,12 @@ def main(arguments: list[str]) -> None:
         recorder = Recorder(file, shard)
 
         class Host(server.NodeServer):
-            def step(self, timeout_ms: float) -> bool:
+            def step(self, timeout_ms: float, *given: Event) -> bool:
                 recorder.host = self
                 if recorder.is_rewrite_wanted and self.wal is not None:
                     recorder.is_rewrite_wanted = False
                     self.wal.fail("an experiment has asked for a rewrite")
-                return super().step(timeout_ms)
+                return super().step(timeout_ms, *given)
 
         server.NodeServer = Host  # type: ignore[misc]
         vars(copies).update(new_table=recorder.new_table)

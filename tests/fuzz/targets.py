@@ -34,6 +34,8 @@ RARE_MESSAGES: Final = (
     messages.Digests(1, [messages.DigestPage(0, [1], True)]),
     messages.Renew(2**40 - 1),
     messages.Accuse([2**40]),
+    messages.Stop(),
+    messages.StopAck(),
     messages.Rest(1, 500.0),
     messages.StatusPull(),
     messages.StatusPull(0),

@@ -41,7 +41,7 @@ PART_SEEDS = {
 CACHED_SEEDS = (1, 8)
 """These seeds also have transactions."""
 PART_RULES = {
-    "disks": (34, 35, 36, 37, 41, 67, 70, 71),
+    "disks": (34, 35, 36, 37, 41, 67, 70, 71, 72),
     "standbys": (39, 40),
     "gateway": (69,),
     "transactions": (*range(42, 49), *range(50, 55), 58, 59, 68),

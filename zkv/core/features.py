@@ -79,6 +79,8 @@ DIRECT_OUTCOMES: Final = "direct-outcomes"
 """Nodes accept RESOLVE on a direct connection, and a RESOLVE may name several participants."""
 INLINE_COLLECTIONS: Final = "inline-collections"
 """Primaries store a small hash or set in its header (`zkv.core.protocol.inline`)."""
+PLANNED_STOPS: Final = "planned-stops"
+"""A node that is asked to stop sends STOP, and the manager hands its shards over."""
 DISK_ROOM: Final = "disk-room"
 """Nodes execute the operation SPACE, and a GRANT may have `backfill_bytes`."""
 CATCH_UP: Final = "catch-up"
@@ -111,6 +113,7 @@ SUPPORTED: Final = frozenset(
         NAMED_JOBS,
         NAMESPACE_DUMPS,
         ONE_SHARD,
+        PLANNED_STOPS,
         QUEUE_VIEWS,
         QUOTAS,
         QUOTA_TALLIES,

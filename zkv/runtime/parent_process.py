@@ -3,6 +3,9 @@
 On Linux, the kernel kills a launcher's children when it exits (see `zkv.launcher.processes`). On other systems, nodes
 and managers call `parent_is_gone` periodically, and exit when it returns True.
 
+A launcher that stops the whole cluster sends its nodes SIGINT, after which they hand nothing over. They have process
+groups of their own, so a terminal never sends them that signal.
+
 Launchers search the logs of nodes for the phrases below, possibly across releases, so their wording must not change.
 The logger `zkv.lifecycle` writes them at every log level.
 """

@@ -50,6 +50,8 @@ class Termination:
 
     def __init__(self) -> None:
         self.requested = False
+        self.is_interrupt = False
+        """Whether one of the signals was SIGINT."""
         self._reader, self._writer = socket.socketpair()
         self._reader.setblocking(False)
         self._writer.setblocking(False)
@@ -57,6 +59,7 @@ class Termination:
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self.requested = True
+        self.is_interrupt |= number == signal.SIGINT
 
     def check(self) -> None:
         """Raise Terminated if a signal has arrived."""

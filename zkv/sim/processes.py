@@ -23,7 +23,7 @@ from zkv.core.client.links import Link
 from zkv.core.epochs import MINUTE_MS, ORIGIN_MS
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, StoredState
 from zkv.core.node.entries import StoredEntry, WalLocation, expires_ms_of, location_of, pack_entry, version_of
-from zkv.core.node.events import DirectChanged, Event, ValuesRead
+from zkv.core.node.events import DirectChanged, Event, StopRequested, ValuesRead
 from zkv.core.node.node import Node
 from zkv.core.node.replication.takeover import Takeover
 from zkv.core.protocol import wire
@@ -192,6 +192,8 @@ class NodeProcess(SimulatedProcess):
         """The clock by which the core measures its step. It stands still unless `cpu_model` replaces it."""
         self.crash_in_batches = False
         """Whether to crash in the middle of the next step that sends several batches."""
+        self.is_terminated = False
+        """Whether the node has been asked to stop."""
         self.loses_power_before_sync = False
         """Whether the power fails in the next step that may send batches before its WAL records are synced."""
         self.drive = sim.drives.setdefault(name, SimDisk()) if sim.drives is not None else None
@@ -217,6 +219,8 @@ class NodeProcess(SimulatedProcess):
         found, self._read = self._read, []
         events: list[Event] = [ValuesRead(found), *self.direct_changes]
         self.direct_changes.clear()
+        if self.is_terminated and not self.core.state.is_stopping:
+            events.append(StopRequested())
         if self.core.state.storage.overflow.max_bytes:
             self.core.state.storage.overflow.max_bytes = self.sim.spill_bytes
         frames = self.drain()
@@ -243,7 +247,7 @@ class NodeProcess(SimulatedProcess):
                 die_at = self.sim.rng.choice(batches[1:])
         for address, frame in out[:die_at]:
             self.sim.from_node(self, address, frame)
-        if die_at < len(out):
+        if die_at < len(out) or (self.is_terminated and self.core.planned_stop.may_exit):
             self.sim.crash_node(self.name)
         elif self.core.manager_link.released or self.core.manager_link.rejected:
             self.sim.node_exited(self)
@@ -251,6 +255,11 @@ class NodeProcess(SimulatedProcess):
             wake_ms = self.core.next_wake_ms
             self._check_progress(is_spinning=not out and wake_ms <= now_ms)
             self.wake_at(wake_ms)
+
+    def terminate(self) -> None:
+        """Ask the node to hand over its shards and exit, as SIGTERM does."""
+        self.is_terminated = True
+        self.wake_in(0.0)
 
     def _check_progress(self, *, is_spinning: bool) -> None:
         """Report a node that spins. Its steps would advance virtual time so slowly that the run would seem to hang."""

@@ -113,10 +113,16 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
 
 
 def _missing_nodes(status: Mapping[str, Any]) -> list[str]:
-    """Return a line for each of the first missing nodes, unless it is on its way back."""
-    starting = {*status["reading"], *status.get("starting_nodes", ())}
+    """Return a line for each of the first awaited nodes, and for the missing ones that are not on their way back."""
+    stopped = status.get("stopped_nodes", ())
+    starting = {*status["reading"], *status.get("starting_nodes", ()), *(node["name"] for node in stopped)}
     missing = [node for node in status.get("missing_nodes", ()) if node["name"] not in starting]
-    return [
+    awaited = [
+        f"{node['name']} was stopped: the manager waits {node['wait_ms'] / 1000:.0f} s more for it, and then copies "
+        f"its {counted(node['shards'], 'shard')} to any other nodes that can take them"
+        for node in stopped[:REASONS_SHOWN]
+    ]
+    return awaited + [
         f"{node['name']} has been MISSING since {local_time(node['since_ms'])[:-4]}" for node in missing[:REASONS_SHOWN]
     ]
 

@@ -74,11 +74,16 @@ def _repair_steps(status: Mapping[str, Any]) -> Iterator[str]:
     health = status["health"]
     explained = {*status["reading"], *status.get("starting_nodes", ()), *(stall["node"] for stall in stalls_in(status))}
     explained.update(status.get("diverged", ()))
+    awaited = sorted({node["name"] for node in status.get("stopped_nodes", ())} - explained)
+    explained.update(awaited)
     if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")} - explained):
         resume = f"run `zkv launch kill {' '.join(silent[:3])} --signal CONT`"
         resume = "send them SIGCONT" if status.get("started_by_hand") else resume
         yield f"check the machines and the network of the nodes that do not respond; if they are paused, {resume}"
-    if health == "healing":
+    if health == "healing" and awaited:
+        name = _argument(awaited)
+        yield f"start {', '.join(awaited)}{_restart_hint(status, name)}, or end the wait with `zkv admin rebalance`"
+    elif health == "healing":
         yield f"wait while the cluster repairs itself; {_WATCH}"
     if status["withheld_shards"]:
         yield "assign a node that is up to every shard in the shard map file; `zkv admin map` shows the withheld shards"

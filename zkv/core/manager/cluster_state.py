@@ -29,6 +29,7 @@ from zkv.core.manager.shards.memory_pressure import MemoryPressure
 from zkv.core.manager.shards.moves import SpecialMembers
 from zkv.core.manager.shards.outliers import Cluster, Outliers
 from zkv.core.manager.shards.placement_source import PlacementSource
+from zkv.core.manager.shards.planned_stops import PlannedStops
 from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.shards.reconfigure import referenced, subset_violation
 from zkv.core.manager.shards.scheduler import ClusterView, Scheduler
@@ -75,6 +76,7 @@ class ClusterState:
         self.clock = ClusterClock(settings, is_new=is_new, now_ms=now_ms, anchor=stored.anchor, clock_id=clock_id)
         self.roster = Roster(settings, self.map, log, now_ms, connected=connected)
         self.departures = Departures(stored.departures, log)
+        self.stops = PlannedStops(stored.stops, self.roster, log)
         self.liveness = LivenessVerdict(set(), set())
         """The result of the last evaluation of the members."""
         self.recovery = MapRecovery(self.map, adopted=adopted)
@@ -132,6 +134,15 @@ class ClusterState:
         if not self.lost_shards.since_ms.keys().isdisjoint(report.shards):
             self.lost_shards.is_current = False
 
+    def record_stop(self, boot: int) -> bool:
+        """Record that `boot` is about to exit, and return whether its handover is complete."""
+        member = self.roster.members.get(boot)
+        if member is None or member.state != UP or not (self.map.version and self.recovery.is_done):
+            return False
+        self.stops.record(member, self.map)
+        self._health = None
+        return self.stops.may_exit(boot, self.map, self.reports.active)
+
     def record_dump(self, boot: int, *, is_dumped: bool) -> None:
         """Record whether a dump needs `boot` to remain the primary of its shards."""
         if is_dumped:
@@ -165,7 +176,7 @@ class ClusterState:
         self.liveness = self.roster.evaluate(self.map, self.now_ms)
         if prune and self.recovery.is_done:
             needed = self.stale_offers.holders(self.lost_shards.since_ms, self.roster.members)
-            self.roster.prune(self.map, self.reports.active, needed)
+            self.roster.prune(self.map, self.reports.active, {*needed, *self.roster.stopping})
         if self.roster.dirty:
             self._health = None
 
@@ -206,7 +217,7 @@ class ClusterState:
         busy = self.placement.layout is not None or self.scheduler.is_planning or self.health().moving > 0
         roster = self.roster
         # A node that has not heard of a higher limit yet only seems to be shorter of memory than the others.
-        busy |= self.memory.lacks_settings(self.settings, roster.members)
+        busy |= self.memory.lacks_settings(self.settings, roster.members) or bool(roster.stopping)
         nodes, is_spreading = roster.eligible_members(), self.outliers.move is not None
         changed = self.pressure.update(self.map, nodes, roster.load, busy or is_spreading, roster.awake_ms)
         if self.outliers.is_due(roster.awake_ms):
@@ -340,6 +351,7 @@ class ClusterState:
             busy=self.outliers.busy,
             dumped=self._dumped - roster.excluded,
             disks=self.disks,
+            absent=frozenset(roster.stopping),
         )
 
     def check_invariants(self) -> None:

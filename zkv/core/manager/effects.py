@@ -57,6 +57,14 @@ class Departure(NamedTuple):
         return not (self.member.draining or self.is_dismissed)
 
 
+class StoredStop(NamedTuple):
+    """A member that has announced its stop; see `shards.planned_stops`."""
+
+    boot: int
+    places: tuple[tuple[int, int], ...]
+    """The shards that it had, each with its index among the replicas and learners."""
+
+
 @dataclass(frozen=True, slots=True)
 class StoredState:
     """The manager's durable state."""
@@ -84,6 +92,7 @@ class StoredState:
     departures: tuple[Departure, ...] = ()
     given: Mapping[str, Any] | None = field(default=None, kw_only=True)
     """The settings that managers were last given, or None if that is unknown; see `state.given_settings`."""
+    stops: tuple[StoredStop, ...] = ()
 
 
 class Persist(NamedTuple):
@@ -108,6 +117,7 @@ class Persist(NamedTuple):
     backups: tuple[StoredBackup, ...] | None = None
     policies: PolicyTable | None = None
     departures: tuple[Departure, ...] | None = None
+    stops: tuple[StoredStop, ...] | None = None
 
 
 def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
@@ -134,6 +144,8 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
         stored = replace(stored, backups=persist.backups)
     if persist.policies is not None:
         stored = replace(stored, policies=persist.policies)
+    if persist.stops is not None:
+        stored = replace(stored, stops=persist.stops)
     if persist.departures is not None:
         stored = replace(stored, departures=persist.departures)
     if persist.delta is not None:

@@ -41,6 +41,7 @@ KINDS: Final = frozenset(
         "doubt",  # most nodes stopped responding at once
         "isolated",  # a member is marked down because most of its peers cannot reach it
         "pardoned",  # an "isolated" or "shunned" member is no longer reported as unreachable
+        "stop",  # a node stops as planned, has handed over its shards, or is no longer awaited
         "shunned",  # a member is excluded from being primary because clients cannot reach it
         "features",
         "settings",  # an operator has changed them

@@ -49,6 +49,7 @@ from zkv.core.protocol.messages import (
     Renew,
     Resolve,
     Status,
+    StopAck,
     Users,
     read,
 )
@@ -167,6 +168,9 @@ class FrameHandler:
                 state.record_backfilled(boot, filled)
                 if state.recovery.is_done:
                     outbox.reply(route, boot, FilledAck(*filled))
+            case wire.STOP:
+                if state.record_stop(boot):
+                    outbox.reply(route, boot, StopAck())
             case wire.ACCUSE:
                 roster.report_unreachable(boot, read(Accuse, frame).boots)
             case wire.RENEW:

@@ -12,7 +12,7 @@ No reply therefore shows a state that a crash could undo.
 Only what a restarted manager needs is durable (`StoredState`): the cluster's id and settings, the map with its members,
 the learners reported as backfilled (one may hold the last copy of a shard), the placement file, the weight factors, the
 enabled features, the users, the policies of namespaces, the anchor of cluster time, the reports of automatic backups,
-and the events.
+the planned stops, and the events.
 
 The stored state may be stale, damaged or missing, so the manager changes nothing until it has heard from the members
 (`MapRecovery`). If one of them has a newer map, the manager adopts it (`MapAdoption`). A manager without a map may even
@@ -270,6 +270,7 @@ class Manager:
             backups=state.backups.take_changed(),
             policies=state.policies.take_changed(),
             departures=state.departures.take_changed(),
+            stops=state.stops.take_changed(),
         )
 
     def _next_delta(self) -> Delta | None:
@@ -354,6 +355,7 @@ class Manager:
             "started_by_hand": self.is_started_by_hand,
             "doubt": self._builder.stale_data_warning,
             "diverged": diverged,
+            "stopped_nodes": state.stops.status(),
             "adopted_ms": self.log.last_ms.get("adopted"),
             "stale_copies": stale_copies(state),
             "offering": sorted({name for shard in state.lost_shards.since_ms for name in state.offers_for(shard)}),

@@ -6,8 +6,9 @@ has finished. From then on a version can contain these changes:
 1. Failover: remove failed members from their shards (`shards.reconfigure`).
 2. Restore lost shards from the disks of restarted nodes (`shards.disk_rejoin`).
 3. Continue lost shards from stale copies, or re-create them empty, if that is wanted (`shards.lost_shards`).
-4. In a step without any of the above, raise the epochs for a load (`zkv.dump.fencing`).
-5. In a tick without any of the above, move shards towards their target (`shards.scheduler`).
+4. In a step without any of the above, hand over the shards of stopping nodes (`shards.planned_stops`).
+5. In a step without any of the above, raise the epochs for a load (`zkv.dump.fencing`).
+6. In a tick without any of the above, move shards towards their target (`shards.scheduler`).
 
 Each version also carries all changes of the roster. A change of the settings makes a version even if nothing else does.
 """
@@ -27,6 +28,7 @@ from zkv.core.manager.shards.reconfigure import (
     shards_below,
     with_raised_epochs,
 )
+from zkv.core.manager.shards.scheduler import ClusterView
 from zkv.core.manager.shards.stale_offers import adopted_entry
 from zkv.core.shardmap import TIMELINE_GAP, Delta, Shard
 
@@ -67,6 +69,8 @@ class MapBuilder:
                 shards.update(self._adopt_last_logged(restored=shards))
             if is_tick or state.lost_shards.reset_requested:
                 shards.update(self._reset_lost(restored=shards))
+            if state.roster.stopping and not shards:
+                shards = self._hand_over()
             if state.least_epoch and not shards:
                 shards = self._raise_epochs(version)
             if is_tick and not shards:
@@ -137,7 +141,7 @@ class MapBuilder:
             reports.active,
             version,
             reports.backfilled,
-            last_choice=roster.excluded.union(draining, state.disks.ranks),
+            last_choice=roster.excluded.union(draining, state.disks.ranks, roster.stopping),
             exhausted=reports.exhausted,
         )
         reports.exhausted.clear()
@@ -243,6 +247,15 @@ class MapBuilder:
         state.scheduler.update_target(state.view(), at_once=True)
         return state.lost_shards.reset(state.map, roster.members, due, state.scheduler.target)
 
+    def _hand_over(self) -> dict[int, Shard]:
+        """Return the entries that take stopping nodes out of their shards (SAFETY 72)."""
+        state = self._state
+        shards = state.stops.hand_over(state.map, state.reports, state.liveness.fresh, state.disks)
+        if shards:
+            state.graceful_moves.end(shards)
+            state.log.add("stop", f"stopping nodes have left {len(shards)} shards", shards=len(shards))
+        return shards
+
     def _raise_epochs(self, version: int) -> dict[int, Shard]:
         """Return entries with the same members, in the epoch that a load has asked for."""
         state, members = self._state, self._state.roster.members
@@ -256,11 +269,24 @@ class MapBuilder:
             state.log.add("manager", f"raised the epochs of {len(raised)} shards above those of a dump")
         return raised
 
+    def _plan_around_stops(self, view: ClusterView) -> None:
+        """Update the target as if the nodes that have stopped as planned still had their shards."""
+        state, stops, scheduler = self._state, self._state.stops, self._state.scheduler
+        dismissed = {departure.member.name for departure in state.departures.stored if departure.is_dismissed}
+        stops.review(state.map, state.disk_rejoin.reading(state.roster.awake_ms), dismissed, state.settings.min_in_sync)
+        eligible = [*view.eligible, *state.pressure.weighted(stops.absent())]
+        scheduler.update_target(view._replace(map=stops.as_if_present(state.map, scheduler.wanted), eligible=eligible))
+        if not scheduler.is_planning:
+            stops.forget_returned()
+
     def _schedule_moves(self) -> dict[int, Shard]:
         """Return entries that move shards towards their target."""
         state = self._state
         view = state.view()
-        state.scheduler.update_target(view)
+        if state.roster.stopping:
+            self._plan_around_stops(view)
+        else:
+            state.scheduler.update_target(view)
         changes = state.scheduler.next_changes(view)
         state.durations.record_promotions(state.map, changes.promoted, state.now_ms)
         if moves := changes.kinds[MoveKind.MOVE]:

@@ -52,6 +52,10 @@ class ManagerChanged(NamedTuple):
     """The runtime has connected to another manager."""
 
 
+class StopRequested(NamedTuple):
+    """The process has been asked to stop. The runtime continues to step until `Node.planned_stop.may_exit`."""
+
+
 class DirectChanged(NamedTuple):
     """The direct connection to a peer has become usable, or has been closed (`zkv.core.transport.direct`)."""
 
@@ -59,4 +63,4 @@ class DirectChanged(NamedTuple):
     is_up: bool
 
 
-Event = DiskReport | ValuesRead | ProcessStats | ManagerChanged | DirectChanged
+Event = DiskReport | ValuesRead | ProcessStats | ManagerChanged | DirectChanged | StopRequested

@@ -133,7 +133,8 @@ class ManagerLink:
         if is_dead and not any(state.boot in shard.replicas for shard in state.map.shards):
             self.rejected = "the manager has proof that this node's process is dead"
         elif member is None and self._draining:
-            self.released = True
+            # After a handover, the node's copies have not been replaced, so it must keep its data directory.
+            self.released = self.released or not state.is_stopping
         elif member is None and self._was_member:
             # Peers have dropped their streams to this boot id, so this process cannot rejoin.
             self.rejected = "the manager removed this node after a long silence; restart the node"

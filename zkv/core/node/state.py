@@ -43,6 +43,8 @@ class NodeState(NodeContext):
         self._limit_bytes = limit_bytes
         self.used_features: frozenset[str] = frozenset()
         """The features that any manager of this cluster has enabled, as far as this node and its WAL know."""
+        self.is_stopping = False
+        """Whether the process has been asked to stop, and is handing over its shards (SAFETY 72)."""
         self.timer = TickTimer()
         self.stats = NodeStats()
         self.client_load = ClientLoad(self)

@@ -118,6 +118,8 @@ USERS: Final = 53
 POLICIES: Final = 54
 QUOTA_REPORT: Final = 55
 ALLOWANCES: Final = 56
+STOP: Final = 62
+STOP_ACK: Final = 63
 # Node -> node, continued
 CACHE_LEASE: Final = 57
 TALLY_PULL: Final = 58

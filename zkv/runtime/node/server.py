@@ -28,7 +28,7 @@ import zmq
 from zkv.core import features
 from zkv.core.client.pending_peers import Denial
 from zkv.core.limits import STEP_FRAMES
-from zkv.core.node.events import DirectChanged, Event, ManagerChanged, ProcessStats, ValuesRead
+from zkv.core.node.events import DirectChanged, Event, ManagerChanged, ProcessStats, StopRequested, ValuesRead
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address, DirectPeer, DirectRoute
@@ -200,13 +200,13 @@ class NodeServer:
         """Close the direct connections that the former secret has admitted (SAFETY 38)."""
         self._direct.close()
 
-    def step(self, timeout_ms: float) -> bool:
+    def step(self, timeout_ms: float, *given: Event) -> bool:
         """Wait up to `timeout_ms` for frames, step the core, append its WAL records, and send its frames.
 
         Return whether the step included the upkeep, which an idle node skips in most steps.
         """
         began_ms = now_ms()
-        events: list[Event] = []
+        events = list(given)
         self._report_load(self._load_meter.before_wait(began_ms), events)
         if self._has_work():
             timeout_ms = 0
@@ -483,6 +483,14 @@ class NodeServer:
         self._socket_retry_ms = now_ms() + SOCKET_RETRY_MS
         logger.warning("cannot %s: %s", what, error)
 
+    def hand_over(self) -> None:
+        """Serve until other nodes have taken over this node's shards, or the core gives up on that (SAFETY 72)."""
+        self.step(0, StopRequested())
+        while not self.core.planned_stop.may_exit:
+            self.step(self.core.next_wake_ms - now_ms())
+        if not self.core.planned_stop.is_confirmed:
+            logger.info("no manager has confirmed a handover")
+
     def save(self) -> None:
         """Rewrite the WAL before the node stops, if it has failed or was deleted. Raises ZkvError if that fails."""
         wal, maintenance = self.wal, self.maintenance
@@ -576,7 +584,12 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                 if server.core.manager_link.rejected is not None:
                     raise ZkvError(f"{config.name} cannot join the cluster: {server.core.manager_link.rejected}")
             server.links.poller.unregister(termination.fd)
-            server.save()
+            stops_with_cluster = parent_is_gone() or (termination.is_interrupt and config.ready_fd is not None)
+            try:
+                server.save()  # first, because a rewrite leaves out the shards that have been handed over
+            finally:
+                if not stops_with_cluster:
+                    server.hand_over()
             if server.maintenance is not None:
                 server.maintenance.finish()
             logger.info("%s stopping", config.name)

@@ -101,6 +101,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     69: ("writes behind an orphan",),
     70: ("paused WALs resumed", "paused WALs excused"),
     71: ("disks filled", "WALs repaired in place", "writes after a full disk"),
+    72: ("planned stops", "handovers confirmed"),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

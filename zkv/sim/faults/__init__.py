@@ -6,6 +6,7 @@
 - `rare_schedules`: directed schedules for situations that random faults rarely produce.
 - `backups`: restores of the manager and of nodes from older copies.
 - `full_disks`: another program that fills and frees the disks of nodes.
+- `planned_stops`: nodes that are asked to stop, and return.
 - `forged_frames`: frames from a client that pretends to be a member.
 
 Crashes alone only shrink the sets of replicas, so in many seeds the manager also makes random legal changes to the map.

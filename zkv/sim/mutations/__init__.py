@@ -12,6 +12,7 @@
 - `namespace_catalog`: mutations that break the safety rules of namespaces in braces, and of quotas.
 - `missing_key_catalog`: mutations that overlook a write to a key that is missing before and after it.
 - `restore_catalog`: mutations that break the recovery from a lost or restored manager or node.
+- `stop_catalog`: mutations that break the safety rule of planned stops.
 - `full_disk_catalog`: mutations that break the safety rules of full and failed disks.
 - `blind_catalog`: mutations that were written without knowledge of the checks. Their names begin with `unseen-`.
 - `result_catalog`: more of those, in the results of collections, queues, ranges and transactions.

@@ -46,6 +46,7 @@ from zkv.sim.mutations import (  # noqa: F401
     namespace_catalog,
     restore_catalog,
     result_catalog,
+    stop_catalog,
     transaction_catalog,
     user_catalog,
     wait_catalog,

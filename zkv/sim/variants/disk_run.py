@@ -7,6 +7,8 @@ be lost. At the end, when all nodes have restarted, every key must be readable.
 Managers and nodes are also restored from backups (`zkv.sim.faults.backups`). Some runs have a *long outage*, in which a
 restored manager runs alone for long enough to start a timeline of its own before the nodes return.
 
+In every run, nodes are also asked to stop, alone or together, and return later (`zkv.sim.faults.planned_stops`).
+
 In half of the runs, another program also fills and frees the disks (`zkv.sim.faults.full_disks`). Once they are free,
 every node must log again without help, and every shard must accept writes.
 
@@ -34,6 +36,7 @@ from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.backups import Backups
 from zkv.sim.faults.full_disks import FullDisks
+from zkv.sim.faults.planned_stops import PlannedStops, check_handover
 from zkv.sim.processes import WALL_MS, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 from zkv.sim.run import Part, mixes_freely
 from zkv.sim.variants.disaster_run import DisasterRun
@@ -74,6 +77,7 @@ COUNTERS: Final = (
     "managers restored from an abandoned timeline",
     "long outages",
     *RULE_COUNTERS[67],
+    *RULE_COUNTERS[72],
     "segments dropped",
     "values read from disks",
     "offers compared",
@@ -108,6 +112,8 @@ class DiskCluster(SimCluster):
         for shard, entry in effect.delta.shards.items() if effect.delta and self.volumes else ():
             if shard in self.by_boot[entry.primary].core.state.storage.stale.copies:
                 self.commit_checker.adopted.add((shard, entry.primary))  # it must have every commit once it is loaded
+        if effect.delta is not None and self.manager_state is not None:
+            check_handover(self.manager.core.state, self.manager_state.map, effect.delta)
         super().persist(effect)
         if self.on_new_timeline and effect.delta is not None and effect.delta.version != effect.delta.base + 1:
             self.on_new_timeline()
@@ -197,6 +203,8 @@ class DiskPart(Part):
         if (rng := random.Random(f"{self.run.seed} full")).random() < FILL_SHARE:
             self.sim.copy_checker.expects_adoptions = True
             FullDisks(self.sim, rng, lambda: self.run.in_fault_phase).begin()
+        rng = random.Random(f"{self.run.seed} stops")
+        PlannedStops(self.sim, rng, lambda: self.run.in_fault_phase, self.run.faults.revive_manager).begin()
         self._schedule_full_stop()
 
     # --- Full stops ---------------------------------------------------------------------------------------------------
@@ -294,7 +302,9 @@ class DiskPart(Part):
             volume.free()
         self._stop_clone()
         self.sim.is_in_outage = False
-        for name in sorted(self.sim.nodes):
+        for name, process in sorted(self.sim.nodes.items()):
+            if process.alive and process.is_terminated:
+                self.sim.crash_node(name)
             self._start(name)
 
     def check_recovery(self) -> None:

@@ -127,10 +127,11 @@ def _plan(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _rebalance(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Like `_plan`, but also end all probations and make the scheduler compute a new target."""
+    """Like `_plan`, but also end all probations and waits, and make the scheduler compute a new target."""
     reply = _plan(state, args)
     if "planning" not in reply:
         state.roster.end_probations()
+        state.stops.end_waits()
         state.scheduler.reset_target()
     return reply
 

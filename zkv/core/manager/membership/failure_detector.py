@@ -141,6 +141,10 @@ class FailureDetector:
         """
         return boot in self._last_frame_ms and self.awake_ms - self._last_frame_ms[boot] < self._suspect_ms
 
+    def was_heard_after(self, boot: int, awake_ms: float) -> bool:
+        """Return whether a frame from `boot` has arrived after a time on the awake clock."""
+        return self._last_frame_ms.get(boot, -inf) > awake_ms
+
     def silence_ms(self, boot: int) -> float:
         """Return how long `boot` has been silent on the awake clock. The result is negative within its allowance."""
         return self.awake_ms - self._heard_ms[boot] - self._allowance_ms.get(boot, 0.0)

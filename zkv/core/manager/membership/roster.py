@@ -104,6 +104,8 @@ class Roster:
         """Draining members that must leave even if no other node can take their copies. This is not stored, so the
         operator must repeat the command after a restart.
         """
+        self.stopping: Collection[int] = ()
+        """Members that are stopping, or are awaited after a planned stop. They stay members, and receive no shards."""
         self.probes = Probes(settings.heartbeat_ms)
         self._detector = FailureDetector(settings, now_ms)
         self._peer_reports = PeerReports(settings)
@@ -203,6 +205,10 @@ class Roster:
     def is_responsive(self, boot: int) -> bool:
         """Return whether `boot` is a member that has sent a frame recently."""
         return boot in self.members and self._detector.is_responsive(boot)
+
+    def was_heard_after(self, boot: int, awake_ms: float) -> bool:
+        """Return whether a frame from `boot` has arrived after a time on the awake clock."""
+        return self._detector.was_heard_after(boot, awake_ms)
 
     def is_retired(self, boot: int) -> bool:
         """Return whether `boot` was proven dead or drained."""
@@ -501,7 +507,9 @@ class Roster:
         return [
             member
             for member in newest.values()
-            if not member.draining and (on_probation or member.boot not in self._probation_ms)
+            if not member.draining
+            and member.boot not in self.stopping
+            and (on_probation or member.boot not in self._probation_ms)
         ]
 
     def end_probations(self) -> None:

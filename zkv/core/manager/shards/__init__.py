@@ -4,6 +4,8 @@
 - `scheduler`: the target placement, and the throttling of moves towards it.
 - `move_budget`: how many bytes may be moving to a node.
 - `moves`: the next change of one shard towards its target.
+- `planned_stops`: the nodes that are stopping as planned, or are awaited afterwards.
+- `handover`: the changes that take such a node out of its shards.
 - `primary_reports`: the activations and finished backfills that primaries have reported.
 - `placement_source`: the operator's placement file, if one is in use.
 - `memory_pressure`: weight factors that move copies off nodes that are short of memory.

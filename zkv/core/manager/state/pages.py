@@ -23,7 +23,16 @@ from typing import Any, Final, NamedTuple
 from zkv.core import features
 from zkv.core.backups import BackupReport
 from zkv.core.manager.cluster_clock import Anchor
-from zkv.core.manager.effects import Departure, Effect, OperatorEvent, Persist, StoredBackup, StoredState, apply_persist
+from zkv.core.manager.effects import (
+    Departure,
+    Effect,
+    OperatorEvent,
+    Persist,
+    StoredBackup,
+    StoredState,
+    StoredStop,
+    apply_persist,
+)
 from zkv.core.manager.event_log import EVENTS_KEPT
 from zkv.core.manager.shards.reconfigure import subset_violation
 from zkv.core.protocol import wire
@@ -144,6 +153,8 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
         pages["cluster"]["backups"] = [[report.to_wire(), since_ms] for report, since_ms in stored.backups]
     if stored.departures:  # likewise
         pages["cluster"]["departures"] = _pack_departures(stored.departures)
+    if stored.stops:  # likewise
+        pages["cluster"]["stops"] = stored.stops
     if stored.given is not None:  # an earlier release drops this field
         pages["cluster"]["given"] = dict(stored.given)
     if stored.users.digest:
@@ -210,4 +221,5 @@ def _read(pages: Pages) -> StoredState:
         PolicyTable.unpacked(body("policies")) if about.get("has_policies") else PolicyTable(),
         _unpack_departures(about["departures"]) if "departures" in about else (),
         given=dict(about["given"]) if "given" in about else None,
+        stops=tuple(StoredStop(boot, tuple(map(tuple, places))) for boot, places in about.get("stops", ())),
     )

@@ -165,6 +165,16 @@ class Renew(NamedTuple):
     counter: Number
 
 
+@body_of(wire.STOP, as_nil)
+class Stop(NamedTuple):
+    """A node's request to be taken out of its shards, because its process is about to exit (SAFETY 72)."""
+
+
+@body_of(wire.STOP_ACK, as_nil)
+class StopAck(NamedTuple):
+    """The manager's reply to STOP, once other nodes serve all shards that they can take over."""
+
+
 @body_of(wire.FILLED)
 class Filled(NamedTuple):
     """A primary's report that the backfill of these shards to a learner is complete."""

@@ -51,7 +51,7 @@ class KeyHandler(PrimaryHandler):
             or admission.waits_for_lock(request, reply, self.find_blocker)
         ):
             return
-        if reply.writes and (request.ack or self._default_ack) == wire.ACK_PRIMARY:
+        if reply.writes and (request.ack or self._default_ack) == wire.ACK_PRIMARY and not self.state.is_stopping:
             # A backup with a read lease would not show a write that was acknowledged before it arrived (SAFETY 27).
             self._read_leases.early_ack_ms = self.state.now_ms
             has_readers = self._read_leases.has_backup_readers

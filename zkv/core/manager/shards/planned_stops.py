@@ -1,0 +1,178 @@
+"""Follow each node that stops as planned, from its STOP until it has returned or is no longer awaited (SAFETY 72).
+
+1. The manager listens briefly, to learn which other nodes are alive and which are stopping too.
+2. One map takes the node out of all shards that have an heir (`handover`). Once they are active, the node may exit.
+3. While the node is awaited, the scheduler plans as if it still had its shards, so nothing is copied in its place.
+4. A new process with the node's name takes its place in that plan, and so gets the same shards in the same roles.
+
+The stops are stored, because the manager's machine may be the one that reboots. A new manager starts the wait again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zkv.core.manager.effects import StoredStop
+from zkv.core.manager.event_log import EventLog
+from zkv.core.manager.membership.disk_reports import DiskRanks
+from zkv.core.manager.membership.roster import Roster, label
+from zkv.core.manager.shards.handover import Heirs, hand_over
+from zkv.core.manager.shards.primary_reports import PrimaryReports
+from zkv.core.shardmap import UP, Member, Shard, ShardMap
+
+GATHER_MS: Final = 100.0
+"""Nodes that announce their stops within this time hand nothing over to each other."""
+LISTEN_MS: Final = 1500.0
+"""The longest time for which a handover waits to hear from all other members."""
+RETURN_MS: Final = 15_000.0
+"""How long a node is awaited after its stop, or after its last report of a replay. This is half of the time for which
+programs wait for a healthy cluster by default, because the node may have stopped for good.
+"""
+REPLAY_MS: Final = 600_000.0
+"""How long after its stop a node is awaited at most, even if it is still replaying its WAL."""
+
+
+@dataclass
+class _Stop:
+    """The progress of one stop. Times are on the awake clock."""
+
+    stored: StoredStop
+    since_ms: float
+    until_ms: float
+    is_asking: bool = False
+    """Whether a STOP has arrived that `hand_over` has not considered."""
+    is_handed_over: bool = False
+
+
+class PlannedStops:
+    """The nodes that are stopping or awaited. `Roster.stopping` has their boot ids."""
+
+    def __init__(self, stored: tuple[StoredStop, ...], roster: Roster, log: EventLog) -> None:
+        self._roster = roster
+        self._log = log
+        self._stored = stored
+        self._stops = {stop.boot: _Stop(stop, 0.0, RETURN_MS) for stop in stored if stop.boot in roster.members}
+        roster.stopping = self._stops
+        self.handover_version = 0
+        """The version of the last map that has handed over shards."""
+
+    def take_changed(self) -> tuple[StoredStop, ...] | None:
+        """Return the stops if they have changed since the last call. The caller must store them."""
+        before, self._stored = self._stored, tuple(stop.stored for stop in self._stops.values())
+        return None if self._stored == before else self._stored
+
+    # --- the handover -------------------------------------------------------------------------------------------------
+
+    def record(self, member: Member, map: ShardMap) -> None:
+        """Record a member's STOP."""
+        boot, awake_ms = member.boot, self._roster.awake_ms
+        if boot not in self._stops:
+            held = [(number, (*shard.replicas, *shard.learners)) for number, shard in enumerate(map.shards)]
+            places = tuple((number, boots.index(boot)) for number, boots in held if boot in boots)
+            self._stops[boot] = _Stop(StoredStop(boot, places), awake_ms, awake_ms + RETURN_MS)
+            self._log_event(member, "is stopping")
+        self._stops[boot].is_asking = True
+
+    def hand_over(self, map: ShardMap, reports: PrimaryReports, fresh: set[int], disks: DiskRanks) -> dict[int, Shard]:
+        """Return the entries that take the nodes which have just sent STOP out of their shards."""
+        roster, members = self._roster, self._roster.members
+        asking = {boot: stop for boot, stop in self._stops.items() if stop.is_asking}
+        if not asking:
+            return {}
+        since_ms, others = max(stop.since_ms for stop in asking.values()), fresh - self._stops.keys()
+        heard = {boot for boot in others if roster.was_heard_after(boot, since_ms)}
+        is_due = roster.awake_ms - since_ms >= (GATHER_MS if heard == others else LISTEN_MS)
+        for stop in asking.values():
+            stop.is_asking = False
+            stop.is_handed_over |= is_due
+        if not is_due:
+            return {}
+        logging = {boot for boot in heard - disks.paused if members[boot].disk and disks.any_logs((boot,))}
+        last_choice = roster.excluded.union(disks.ranks, (boot for boot in heard if members[boot].draining))
+        changes = hand_over(map, members, reports, asking.keys(), Heirs(heard, logging, last_choice))
+        if changes:
+            self.handover_version = map.version + 1
+        return changes
+
+    def may_exit(self, boot: int, map: ShardMap, active: Sequence[int]) -> bool:
+        """Return whether the shards that a stopping node has left are served without it, and so without a manager."""
+        stop = self._stops[boot]
+        return stop.is_handed_over and all(
+            active[number] == shard.epoch or shard.withheld or boot in shard.replicas
+            for number, _ in stop.stored.places
+            for shard in (map.shards[number],)
+        )
+
+    # --- the wait -----------------------------------------------------------------------------------------------------
+
+    def review(self, map: ShardMap, reading: Container[str], dismissed: Container[str], min_in_sync: int) -> None:
+        """End the waits that have become too long, risky or pointless. `reading` nodes are replaying their WALs."""
+        members, awake_ms = self._roster.members, self._roster.awake_ms
+        up = {boot for boot, member in members.items() if member.state == UP}
+        for member, stop in self._awaited():
+            if member.name in reading:
+                stop.until_ms = min(awake_ms + RETURN_MS, stop.since_ms + REPLAY_MS)
+            copies = [len(up.intersection(map.shards[number].replicas)) for number, _ in stop.stored.places]
+            if not (member.disk and copies) or member.name in dismissed:
+                del self._stops[member.boot]
+            elif min(copies) < max(2, min_in_sync):
+                self._give_up(member, "a shard has too few copies")
+            elif awake_ms >= stop.until_ms:
+                self._give_up(member, "it has not returned in time")
+
+    def end_waits(self) -> None:
+        """Stop waiting for all nodes that have exited."""
+        for member, _ in self._awaited():
+            self._give_up(member, "an operator has asked for a rebalance")
+
+    def status(self) -> list[dict[str, Any]]:
+        """Return the field "stopped_nodes" of STATUS."""
+        awake_ms = self._roster.awake_ms
+        return [
+            {"name": member.name, "shards": len(stop.stored.places), "wait_ms": max(0, round(stop.until_ms - awake_ms))}
+            for member, stop in self._awaited()
+            if member.disk
+        ]
+
+    def _awaited(self) -> Iterable[tuple[Member, _Stop]]:
+        stops = ((self._roster.members[boot], stop) for boot, stop in self._stops.items())
+        return [(member, stop) for member, stop in stops if member.state != UP and not self._successor(member.boot)]
+
+    def _give_up(self, member: Member, why: str) -> None:
+        del self._stops[member.boot]
+        self._log_event(member, f"is not awaited: {why}")
+
+    def _log_event(self, member: Member, text: str) -> None:
+        self._log.add("stop", f"{label(member)} {text}", node=member.name, boot=f"{member.boot:016x}")
+
+    # --- the return ---------------------------------------------------------------------------------------------------
+
+    def _successor(self, boot: int) -> int | None:
+        """Return the boot id of a later process of the same node, if one is up or has stopped as planned."""
+        named = self._roster.find("name", self._roster.members[boot].name)
+        later = named[[member.boot for member in named].index(boot) + 1 :]
+        return next((other.boot for other in later[::-1] if other.state == UP or other.boot in self._stops), None)
+
+    def absent(self) -> list[Member]:
+        """Return the members for which the scheduler should plan although they cannot receive shards."""
+        names = {member.name for member in self._roster.eligible_members()}
+        members = (self._roster.members[boot] for boot in self._stops if not self._successor(boot))
+        return [member for member in members if member.name not in names]
+
+    def as_if_present(self, map: ShardMap, wanted: Callable[[int], int]) -> ShardMap:
+        """Return `map` with each node or its successor in its former places, unless another node has filled them."""
+        shards = list(map.shards)
+        for former, stop in reversed(self._stops.items()):
+            boot = self._successor(former) or former
+            for number, place in stop.stored.places:
+                shard = shards[number]
+                if boot not in (held := (*shard.replicas, *shard.learners)) and len(held) < wanted(number):
+                    shards[number] = shard._replace(replicas=(*shard.replicas[:place], boot, *shard.replicas[place:]))
+        return ShardMap(map.cluster, map.version, map.members, tuple(shards))
+
+    def forget_returned(self) -> None:
+        """Forget the nodes that have a successor. Call this when the scheduler's target includes the successors."""
+        for boot in list(filter(self._successor, self._stops)):
+            del self._stops[boot]
