@@ -9,6 +9,7 @@ from zkv.runtime.signals import exit_on_signals_as_pid_1
 
 exit_on_signals_as_pid_1()  # before the other imports, which take most of the start-up time
 
+import gc
 import os
 from typing import Any
 
@@ -82,7 +83,11 @@ def main(**options: Any) -> None:
         options["secret"] = os.path.expanduser(location.secret)
     config = NodeConfig(**select_settings(NodeConfig, options))
 
+    gc.disable()  # the import creates many objects and hardly any garbage
     from zkv.runtime.node.server import run  # imported late: --help and usage errors need not load ZeroMQ
+
+    gc.freeze()
+    gc.enable()
 
     log_unused_settings(others_level=logging.INFO)
     run(config)
