@@ -46,6 +46,15 @@ def test_writes_continue_if_the_manager_stops_after_the_node(idle_ms):
     assert len(cluster.start_node("server1").core.state.storage.stale.copies) == 20
 
 
+def test_node_with_many_shards_leaves_them_in_waves_and_exits_after_the_last(monkeypatch):
+    monkeypatch.setattr(planned_stops, "CHANGES_PER_MAP", 1)
+    cluster = Stoppable(nodes=3)
+    cluster.supervised = False
+    cluster.terminate("server1", within_ms=1200)
+    assert all(names == {"server2", "server3"} for _, names in cluster.placement())
+    assert len({shard.changed for shard in cluster.map.shards}) == planned_stops.WAVES
+
+
 def test_no_call_waits_for_failure_detection_or_a_lease():
     cluster = Stoppable()
     cluster.supervised = False

@@ -15,7 +15,7 @@ from zkv.core.client import replica_selection, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
 from zkv.core.limits import DRAFTS
 from zkv.core.manager import idle_mode
-from zkv.core.manager.shards import outliers, scheduler
+from zkv.core.manager.shards import outliers, planned_stops, scheduler
 from zkv.core.mapsync import relay_tree
 from zkv.core.node import cache_leases, manager_link, map_sync
 from zkv.core.node.collections import group_losses, groups
@@ -103,6 +103,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
     chosen.append((inline, "MAX_ITEMS", copy.choice((0, 1, 1, 1, 1, 2, 2, inline.MAX_ITEMS))))
     chosen.append((staging, "MAX_EXTRA_ROWS", copy.choice((-1, *[staging.MAX_EXTRA_ROWS] * 7))))
     chosen.append((catch_up, "OFFERED_ENTRIES", copy.choice((8, catch_up.OFFERED_ENTRIES))))
+    chosen.append((planned_stops, "CHANGES_PER_MAP", copy.choice((2, scheduler.CHANGES_PER_MAP))))
     with overridden(chosen):
         yield
 

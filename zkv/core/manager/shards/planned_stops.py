@@ -1,7 +1,7 @@
 """Follow each node that stops as planned, from its STOP until it has returned or is no longer awaited (SAFETY 72).
 
 1. The manager listens briefly, to learn which other nodes are alive and which are stopping too.
-2. One map takes the node out of all shards that have an heir (`handover`). Once they are active, the node may exit.
+2. A few maps take the node out of all shards that have an heir (`handover`). Once they are active, the node may exit.
 3. While the node is awaited, the scheduler plans as if it still had its shards, so nothing is copied in its place.
 4. A new process with the node's name takes its place in that plan, and so gets the same shards in the same roles.
 
@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import islice
+from math import ceil
 from typing import Any, Final
 
 from zkv.core.manager.effects import StoredStop
@@ -20,12 +22,16 @@ from zkv.core.manager.membership.disk_reports import DiskRanks
 from zkv.core.manager.membership.roster import Roster, label
 from zkv.core.manager.shards.handover import Heirs, hand_over
 from zkv.core.manager.shards.primary_reports import PrimaryReports
+from zkv.core.manager.shards.scheduler import CHANGES_PER_MAP
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
 
 GATHER_MS: Final = 100.0
 """Nodes that announce their stops within this time hand nothing over to each other."""
 LISTEN_MS: Final = 1500.0
 """The longest time for which a handover waits to hear from all other members."""
+WAVES: Final = 4
+WAVE_MS: Final = 150.0
+"""A handover takes up to `WAVES` maps at this interval, because calls wait while nodes install a large change."""
 RETURN_MS: Final = 15_000.0
 """How long a node is awaited after its stop, or after its last report of a replay. This is half of the time for which
 programs wait for a healthy cluster by default, because the node may have stopped for good.
@@ -55,6 +61,7 @@ class PlannedStops:
         self._stored = stored
         self._stops = {stop.boot: _Stop(stop, 0.0, RETURN_MS) for stop in stored if stop.boot in roster.members}
         roster.stopping = self._stops
+        self._next_wave_ms = 0.0
         self.handover_version = 0
         """The version of the last map that has handed over shards."""
 
@@ -79,14 +86,13 @@ class PlannedStops:
         """Return the entries that take the nodes which have just sent STOP out of their shards."""
         roster, members = self._roster, self._roster.members
         asking = {boot: stop for boot, stop in self._stops.items() if stop.is_asking}
-        if not asking:
+        if not asking or roster.awake_ms < self._next_wave_ms:
             return {}
         since_ms, others = max(stop.since_ms for stop in asking.values()), fresh - self._stops.keys()
         heard = {boot for boot in others if roster.was_heard_after(boot, since_ms)}
         is_due = roster.awake_ms - since_ms >= (GATHER_MS if heard == others else LISTEN_MS)
         for stop in asking.values():
             stop.is_asking = False
-            stop.is_handed_over |= is_due
         if not is_due:
             return {}
         logging = {boot for boot in heard - disks.paused if members[boot].disk and disks.any_logs((boot,))}
@@ -94,6 +100,11 @@ class PlannedStops:
         changes = hand_over(map, members, reports, asking.keys(), Heirs(heard, logging, last_choice))
         if changes:
             self.handover_version = map.version + 1
+        if len(changes) > (limit := max(CHANGES_PER_MAP, ceil(len(map.shards) / WAVES))):
+            self._next_wave_ms = roster.awake_ms + WAVE_MS
+            return dict(islice(changes.items(), limit))
+        for stop in asking.values():
+            stop.is_handed_over = True
         return changes
 
     def may_exit(self, boot: int, map: ShardMap, active: Sequence[int]) -> bool:
