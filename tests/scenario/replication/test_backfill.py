@@ -387,6 +387,17 @@ def test_chunks_in_flight_are_limited_by_window() -> None:
 
 
 @pytest.mark.usefixtures("usual_chunks")
+def test_busy_primary_queues_one_chunk_before_a_write_however_late_the_learner_replies() -> None:
+    bench = bench_with_much()
+    bench.node("P").state.peers.stream_to(bench.node("L").state.boot).round_trip.record(200.0)
+    bench.node("P").state.client_load.requests = 100
+    bench.hold("L", "P", "ACK")
+    bench.change(s="PB+L")
+    bench.advance(50)
+    assert bench.node("P").state.counters["chunks sent"] == 1
+
+
+@pytest.mark.usefixtures("usual_chunks")
 def test_busy_primary_rests_between_smaller_chunks() -> None:
     def chunks_and_ms(requests: int) -> tuple[int, int]:
         bench, waited_ms = bench_with_much(), 0

@@ -18,7 +18,7 @@ adopts a copy through a map that makes this node the only replica. The takeover 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Final
 
@@ -162,7 +162,11 @@ class CopyKeeper:
     @property
     def may_have_last_copy(self) -> bool:
         """Whether this node has a stale or inherited copy of a shard that has no replica up."""
-        return any(map(self._is_lost, (*self._stale.copies, *self.wal.recovered.inherited)))
+        return self._is_any_lost((*self._stale.copies, *self.wal.recovered.inherited))
+
+    def _is_any_lost(self, shards: Iterable[int]) -> bool:
+        entries = self.state.map.shards
+        return any(map(self._is_lost, {entries[shard].replicas: shard for shard in shards}.values()))
 
     def tick(self) -> float:
         """Load, discard and report copies. Return the time of the next tick."""
@@ -171,7 +175,7 @@ class CopyKeeper:
             self._review_ms = state.now_ms + REVIEW_MS
             self._discard_replaced()
             withdrawn = self._offered - self.wal.recovered.shards.keys()
-            if self.may_have_last_copy or any(map(self._is_lost, withdrawn.union(stale.sealed))):
+            if self.may_have_last_copy or self._is_any_lost(withdrawn.union(stale.sealed)):
                 self.manager_link.report_copies()
         if not stale.copies:
             return inf

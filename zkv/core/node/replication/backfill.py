@@ -38,7 +38,7 @@ from zkv.core.node.pacing import Pace
 from zkv.core.node.replication.difference import Difference, Offers, count_within
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.sizes import size_of
+from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.contents import TableView
 from zkv.core.node.storage.copies import TableCopy
@@ -67,8 +67,6 @@ BYTES_PER_COST: Final = 512
 """Each batch adds `BATCH_COST`, and 1 for this many bytes."""
 WINDOW_CHUNKS: Final = 4
 """Unacknowledged chunks allowed per learner, in addition to those needed to cover the round-trip time."""
-ENTRY_BYTES: Final = 16
-"""Overhead of an entry on the wire, in addition to its key and value."""
 BURST_MS: Final = 20.0
 """Unused bandwidth accumulates for at most this long."""
 REPORT_LIMIT: Final = 8192
@@ -264,13 +262,17 @@ class Backfills:
             while backfill.in_flight and backfill.in_flight[0] <= stream.acked:
                 backfill.in_flight.popleft()
         in_flight = sum(len(backfill.in_flight) for backfill in backfills)
-        window = WINDOW_CHUNKS + int(self._rate() * rtt_ms / CHUNK_BYTES)
+        least = self.state.client_load.slice_of(WINDOW_CHUNKS)
+        if self.state.client_load.is_busy:
+            # Writes wait behind the chunks in their stream. The measured time includes that queue and would enlarge it.
+            rtt_ms = min(rtt_ms, self.state.settings.round_trip_ms)
+        window = least + int(self._rate() * rtt_ms / CHUNK_BYTES)
         for backfill in backfills:
             stream = self.state.peers.stream_to(backfill.learner)
             # If batches are waiting, the link is slower than the rate. Further chunks would only queue in the stream,
             # which has to deliver them even if the backfill is aborted.
             while (
-                in_flight < (WINDOW_CHUNKS if stream.waiting else window)
+                in_flight < (least if stream.waiting else window)
                 and self._budget_bytes > 0
                 and self.state.peers.has_disk_room(backfill.learner)
                 and (packed := self._next_chunk(backfill))
@@ -418,7 +420,7 @@ class Backfills:
         for some, cost in history.export(shards):
             rows += [(shard, event) for shard, event in some if event.version <= upto[shard]]
             examined += cost
-            size += sum(size_of(event.key) + size_of(event.value) + ENTRY_BYTES for _, event in some)
+            size += size_of_all([event.key for _, event in some]) + size_of_all([event.value for _, event in some])
             if examined >= self._chunk_entries or size >= self._chunk_bytes:
                 self._slice_cost += examined
                 are_named = list(map({shard for shard, _ in rows}.__contains__, shards))  # the last batch names all
@@ -552,19 +554,6 @@ class Backfills:
 
 def _history_part(head: Sequence[Sequence[int]], rows: list[tuple[int, Event]]) -> bytes:
     shards, epochs, floors = head
-    events = [event for _, event in rows]
-    return packed_parts(
-        [
-            HistoryPart(
-                shards,
-                epochs,
-                floors,
-                [shard for shard, _ in rows],
-                [event.version for event in events],
-                bytes(event.kind for event in events),
-                [event.key for event in events],
-                [event.value for event in events],
-                [event.expires_ms for event in events],
-            )
-        ]
-    )
+    of, events = zip(*rows, strict=True) if rows else ((), ())
+    versions, kinds, keys, values, expiries = zip(*events, strict=True) if rows else ((),) * 5
+    return packed_parts([HistoryPart(shards, epochs, floors, of, versions, bytes(kinds), keys, values, expiries)])

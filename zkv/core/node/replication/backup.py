@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import repeat
 from typing import Final, NamedTuple
 
 from zkv.core.columns import rows_where
@@ -324,8 +325,8 @@ class Backup:
         """Import the watch history of shards from before their backfill started."""
         shards, epochs, floors, of, *columns = part
         events: dict[int, list[Event]] = defaultdict(list)
-        for shard, *event in zip(of, *columns, strict=True):
-            events[shard].append(Event(*event))
+        for shard, event in zip(of, map(wire.new_tuple, repeat(Event), zip(*columns, strict=True)), strict=True):
+            events[shard].append(event)
         for shard, epoch, floor in zip(shards, epochs, floors, strict=True):
             if not self._is_current_primary(sender, shard, epoch):
                 self._refuse(stream, shard, seq)

@@ -17,7 +17,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
-from itertools import compress, islice, repeat
+from itertools import chain, compress, islice, repeat
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -38,6 +38,8 @@ ROW_BYTES: Final = 200
 """Approximate memory of a row in addition to its value: the key, the version and the slots in the columns."""
 EXPORTED_ROWS: Final = 128
 """The most events that `export` yields at a time. One part, or the inherited events, may be many more."""
+SKIPPED_ROWS: Final = 32
+"""Passing over this many rows of other shards takes `export` about as long as one event."""
 SYSTEM: Final = 0
 """The client id of expirations and evictions. Their batch number holds the kind of event."""
 
@@ -84,6 +86,7 @@ class _Inheritance:
 
 
 _version_of: Final = attrgetter("version")
+_value_of: Final = attrgetter("value")
 
 
 class Track:
@@ -211,12 +214,12 @@ class History:
         if inherited is None or inherited.upto < floor:  # the sender has dropped the events in between
             self._drop_inherited(shard)
             inherited = self._inherited[shard] = _Inheritance(floor)
-        for event in events:
-            if inherited.upto < event.version <= version:
-                inherited.events.append(event)
-                size = ROW_BYTES + size_of(event.value)
-                inherited.bytes += size
-                self._inherited_bytes += size
+        upto = inherited.upto
+        fresh = [event for event in events if upto < event.version <= version]
+        size = sum(map(size_of, map(_value_of, fresh))) + ROW_BYTES * len(fresh)
+        inherited.events += fresh
+        inherited.bytes += size
+        self._inherited_bytes += size
         while self._inherited_bytes > self._limit_bytes:
             self._shorten(max(self._inherited, key=lambda shard: self._inherited[shard].bytes))
 
@@ -236,21 +239,24 @@ class History:
             self._inherited_bytes -= inherited.bytes
 
     def export(self, shards: Collection[int]) -> Iterator[tuple[list[tuple[int, Event]], int]]:
-        """Yield the current history of `shards` for a learner, oldest first, as (events, number of rows examined).
+        """Yield the current history of `shards` for a learner, oldest first, as (events, work in units of events).
 
         Events that are dropped during the iteration are still yielded.
         """
         inherited = [(shard, self._inherited[shard].events) for shard in shards if shard in self._inherited]
-        numbered = (enumerate(segment.parts, segment.first) for segment in self._segments)
-        parts = [row for rows in numbered for row in rows]
+        segments = [enumerate(list(segment.parts), segment.first) for segment in self._segments]
         begun = {shard: self._begun.get(shard, (0, 0))[0] for shard in shards}
         for shard, events in inherited:
             yield from _in_portions(zip(repeat(shard), list(events)))
-        for number, part in parts:
-            yield [], 1
+        skipped = 0
+        for number, part in chain.from_iterable(segments):
+            skipped += len(part.shards) + SKIPPED_ROWS // 8
             if not begun.keys().isdisjoint(part.shards):
                 for rows, examined in _in_portions(_events(part, begun)):
-                    yield [row for row in rows if number >= begun[row[0]]], examined
+                    yield [row for row in rows if number >= begun[row[0]]], examined + 2
+            if skipped >= SKIPPED_ROWS * EXPORTED_ROWS // 4:
+                yield [], skipped // SKIPPED_ROWS
+                skipped = 0
 
     def track(self, tokens: Mapping[int, int], used_ms: float, positions: Mapping[int, int] | None = None) -> int:
         """Track each shard in `tokens` from its token on, as far back as events are known, and until `used_ms`.
