@@ -305,8 +305,7 @@ def restart(what: str, run_dir: Path | None) -> None:
     """Restart the manager, or a node that has exited.
 
     The command returns when the process listens. The manager keeps its port and state; if it is running, it is stopped
-    first. A node recovers the data on its disk, but the cluster uses that data only for shards that no other node has.
-    The other shards are backfilled from the running nodes.
+    first. A node recovers the data on its disk, and the running nodes send it the keys that have changed since.
     """
     reply = call_launcher(run_dir, do="restart", name=what, timeout_s=_START_TIMEOUT_S)
     started = reply if what == MANAGER else reply["nodes"][0]
