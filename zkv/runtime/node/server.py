@@ -352,6 +352,8 @@ class NodeServer:
         began_ms = now_ms()
         if port.state.wal.records:
             assert self.maintenance is not None
+            if features.CATCH_UP in port.state.used_features:
+                wal.mark_format()
             self.maintenance.append_step(partial(self._send_batches, out))
         if port.reads_values:
             self._read_values(wal)

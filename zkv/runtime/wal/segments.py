@@ -44,6 +44,10 @@ from zkv.errors import UsageError, ZkvError
 FORMAT: Final = 3
 SUFFIXES: Final = {2: ".log", 3: ".wal"}
 """Suffix of new segments, by format."""
+MARKED_FORMAT_LINE: Final = "zkv 0.6 node log 3\n"
+"""The file `format` once the WAL may have range keys, or records from type 16 on. Releases before 0.6 then refuse the
+directory. They would take those records for damage, and start without data.
+"""
 COPY_MARK: Final = "copy-"
 """Precedes the inode in the file `lock` while a copied directory has inherited shards (SAFETY 36). Releases before 0.6
 then see another inode, and treat the whole directory as a copy.
@@ -164,6 +168,8 @@ def read_format(directory: Path) -> int | None:
         found = (directory / "format").read_text(errors="replace").strip()
     except FileNotFoundError:
         return None
+    if found == MARKED_FORMAT_LINE.strip():
+        return FORMAT
     known = {format_line(version).strip(): version for version in SUFFIXES}
     if found and found not in known:
         raise UsageError(

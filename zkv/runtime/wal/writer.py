@@ -96,6 +96,7 @@ class WalWriter:
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.format = check_format(self.path)
+            self._is_marked = (self.path / "format").read_text() == layout.MARKED_FORMAT_LINE
             self._lock.take()
             inode, machine, _ = self._lock.identity()
             words = self._lock.signature()
@@ -189,6 +190,14 @@ class WalWriter:
             self.format = FORMAT
             self._rename_segments()
             self._write(self._checkpoint(), both_reserves=True)
+
+    def mark_format(self) -> None:
+        """Make releases before 0.6 refuse the directory. This may be called like `upgrade_format`, and follows it."""
+        if self._is_marked or self.format < FORMAT or self.failure is not None or self.room.is_full:
+            return
+        with self._files_lock, self._catch_io_errors():
+            write_atomically(self.path / "format", layout.MARKED_FORMAT_LINE)
+            self._is_marked = True
 
     def _rename_segments(self) -> None:
         """Give all segments the suffix of format 3. After a crash in between, the next run finishes the renaming."""
@@ -618,7 +627,8 @@ class WalWriter:
             if not self.has_room(needed_bytes, both_reserves=False):
                 raise OSError(errno.ENOSPC, f"the disk is full, and {needed_bytes:,} bytes are needed")
             self.reserves.release(1, both=True)  # for the small files
-            write_atomically(self.path / "format", layout.format_line(self.format))
+            line = layout.MARKED_FORMAT_LINE if self._is_marked else layout.format_line(self.format)
+            write_atomically(self.path / "format", line)
             self._record_options()
             self._lock.sign(is_copy=self.is_copy)
             with self._segments_lock:
