@@ -273,6 +273,9 @@ class Executor:
             effects.copied_bytes += size_of(entry[1])
         value = request.values[position] if request.values else None
         operand = request.operands[position] if request.operands else 0
+        if op == operations.DELETE_IF_VERSION and operand < version:  # a trim by age must not keep a flushed stream
+            written = state.storage.store.collections.written_version(shard, key, version)
+            operand = version if operand >= written else operand
         until_ms = request.expiries[position] if request.expiries else 0
         arguments = value, operand, until_ms, state.settings.value_limit_bytes, state.cluster_ms
         outcome = operations.EVALUATIONS[op](*entry, wire.new_tuple(Arguments, arguments))

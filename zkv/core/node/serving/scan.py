@@ -32,7 +32,7 @@ from zkv.core.gateway_keys import is_subscribers
 from zkv.core.keys import EPHEMERAL_LIST, any_special, is_internal
 from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
 from zkv.core.node.collections.dumped_members import DumpedMembers, with_inline_members
-from zkv.core.node.entries import StoredEntry, are_live, columns_of, count_inline_members, versions_of
+from zkv.core.node.entries import StoredEntry, are_live, columns_of, count_inline_members
 from zkv.core.node.execution.dump_barrier import DumpBarrier, Snapshot
 from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.sizes import size_of_all
@@ -370,9 +370,9 @@ def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int 
     return Page(keys, wire.pack_u64(versions), all_bare(values), wire.pack_u64(expiries), cursor)
 
 
-def with_versions(page: Page, entries: Sequence[StoredEntry]) -> Page:
-    """Add the versions of `entries` to the page of their keys."""
-    return page._replace(versions=wire.pack_u64(versions_of(entries)))
+def with_versions(page: Page, versions: Sequence[int]) -> Page:
+    """Add versions to the page of their keys."""
+    return page._replace(versions=wire.pack_u64(versions))
 
 
 def _part_bits(keys: int) -> int:
@@ -472,7 +472,7 @@ class Scans:
         if is_dump:
             result = result._replace(count=scan.mark)
         elif scan.mode == wire.SCAN_KEYS and scan_id & wire.WITH_VERSIONS:
-            result = with_versions(result, entries)
+            result = with_versions(result, self.state.storage.store.collections.written_versions(shard, keys, entries))
         budget.bytes -= size_of_all(result.keys or ()) + size_of_all(result.values or ())
         if result.next is not None:
             self._scans[name] = scan

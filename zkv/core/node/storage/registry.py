@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import repeat
 from typing import Final
 
 from zkv.core.gateway_keys import is_pubsub
 from zkv.core.keys import anchor_of, member_prefix, split_member
-from zkv.core.node.entries import StoredEntry, header_in, value_of
+from zkv.core.node.entries import StoredEntry, header_in, value_of, versions_of
 from zkv.core.node.sizes import add_to
 from zkv.core.node.storage.anchor_index import AnchorIndex
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, pop_portion
@@ -113,6 +114,16 @@ class Registry:
     def live_anchor(self, shard: int, name: Key) -> bytes | None:
         """Return the anchor of the generation that the header under a key names, or None."""
         return self._live[shard].get(name) if shard in self._live else None
+
+    def written_version(self, shard: int, name: Key, version: int) -> int:
+        """Return the present `version` of a key, or an earlier one if only this node's trims by age have followed."""
+        before, after = self.trims.trimmed.get(self.live_anchor(shard, name) or b"", (0, 0))
+        return before if after == version else version
+
+    def written_versions(self, shard: int, names: Iterable[Key], entries: Sequence[StoredEntry]) -> Sequence[int]:
+        """Return the `written_version` of each key with its present entry."""
+        versions = versions_of(entries)
+        return list(map(self.written_version, repeat(shard), names, versions) if self.trims.trimmed else versions)
 
     def is_live(self, shard: int, anchor: bytes) -> bool:
         """Return whether a header names the generation of this anchor."""

@@ -217,6 +217,7 @@ class MultiScanHandler(RequestHandler):
         store, room, with_values = self.state.storage.store, REPLY_BYTES, mode == wire.SCAN_ENTRIES
         page_keys: list[Key] = []
         page_entries: list[StoredEntry] = []
+        versions: list[int] = []
         left = []
         for shard, keys in found.items():
             entries = store.entries_in(shard, keys) if mode != wire.SCAN_KEYS else []
@@ -227,5 +228,7 @@ class MultiScanHandler(RequestHandler):
                 room -= size
                 page_keys += keys
                 page_entries += entries
+                if mode & wire.WITH_VERSIONS:
+                    versions += store.collections.written_versions(shard, keys, entries)
         page = page_of(page_keys, page_entries if with_values else None)
-        return with_versions(page, page_entries) if mode & wire.WITH_VERSIONS else page, left
+        return with_versions(page, versions) if mode & wire.WITH_VERSIONS else page, left
