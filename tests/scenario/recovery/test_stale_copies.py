@@ -103,6 +103,23 @@ def test_rule_67_late_command_does_not_adopt_older_copies_than_were_confirmed():
     assert cluster.adopt(confirmed=cluster.status()["stale_copies"]) == NEW
 
 
+def test_rule_35_backup_from_before_a_backfill_offers_no_empty_copy_at_its_second_start():
+    cluster = Cluster(shards=1)
+    first, second = map(cluster.map.name_of, cluster.map.shards[0].replicas)
+    (spare,) = cluster.alive() - {first, second}
+    backup = cluster.drives[spare].backup()
+    cluster.stop_in_turn(first)
+    assert cluster.until(lambda: cluster.nodes[spare].boot in cluster.map.shards[0].replicas)
+    cluster.stop_in_turn(second, spare)
+    cluster.restore_node(spare, backup)
+    cluster.start_nodes(second, spare)
+    cluster.advance(1000)
+    cluster.stop_in_turn(spare)
+    cluster.start_nodes(spare)
+    assert not cluster.until(cluster.served, 12_000)
+    assert cluster.adopt() == OLD
+
+
 def test_operator_can_choose_an_older_copy():
     cluster = after_last_disk_is_lost()
     assert "no running node named" in cluster.command("adopt", name="server3")

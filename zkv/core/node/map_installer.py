@@ -118,7 +118,6 @@ class MapInstaller:
         peers, rewriter = self.state.peers, abandoned_timeline.BatchRewriter(self.state.map, new)
         for stream in peers.outgoing.values():
             stream.rewrite(rewriter.rewrite)
-        self.recovered.disown_cleared(self.state, new)
         if self.boot not in new.members and not peers.has_exchanged_batches:
             self.manager_link.forget_membership()  # it was admitted by an abandoned map, and may join again
 
@@ -160,8 +159,8 @@ class MapInstaller:
             elif was_primary:
                 demoted.add(shard)
                 self.takeovers.abandon(shard)
-        if self.recovered.originals:
-            self.recovered.disown_originals(state, changed)
+        if self.recovered.former_boots or self.recovered.originals:
+            self.recovered.disown_missing(state, changed)
         if self.recovered.former_boots:
             self.recovered.advertise(state, self.manager_link)
         self.primary.suspend(suspended)

@@ -219,31 +219,21 @@ class RecoveredShards:
         self.former_boots = self.own_boots
         self.shards = {number: entry for number, entry in enumerate(shards) if self.is_assigned(entry)}
 
-    def disown_cleared(self, state: NodeState, new: ShardMap) -> None:
-        """Log the copies that a map of another timeline lists for a former boot, but that are gone (SAFETY 30).
+    def disown_missing(self, state: NodeState, changed: Iterable[int]) -> None:
+        """Log the `changed` shards that the map lists for an earlier boot whose copies this node lacks (SAFETY 35).
 
-        Otherwise the next recovery would take them for complete copies without keys.
+        That boot may have received them after a backup or a copy was made, or cleared them on another timeline. The
+        next recovery would otherwise take them for complete copies without keys.
         """
-        gone = [
-            (number, boot)
-            for number, entry in enumerate(new.shards)
-            for boot in (*entry.replicas, *entry.learners)
-            if boot in self.former_boots and number not in self.shards
-        ]
-        self._disown(state, gone)
-
-    def disown_originals(self, state: NodeState, changed: Iterable[int]) -> None:
-        """Log the `changed` shards that the map lists for an original, but whose inherited copies this node lacks."""
         shards = state.map.shards
         gone = [
             (number, boot)
             for number in changed
             for boot in (*shards[number].replicas, *shards[number].learners)
-            if boot in self.originals and number not in self.inherited and (number, boot) not in self.discarded
+            if (boot in self.former_boots or boot in self.originals)
+            and number not in (self.inherited if boot in self.originals else self.shards)
+            and (number, boot) not in self.discarded
         ]
-        self._disown(state, gone)
-
-    def _disown(self, state: NodeState, gone: Sequence[tuple[int, int]]) -> None:
         if gone:
             self.discarded.update(gone)
             state.wal.add(CopiesDiscarded(*zip(*gone, strict=True)))
