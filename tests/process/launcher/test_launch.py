@@ -252,7 +252,7 @@ def test_kill_and_stop_prompt_on_terminal_before_losing_keys(launch: Launch) -> 
 # --- no orphaned processes --------------------------------------------------------------------------------------------
 
 
-def test_ctrl_c_stops_nodes_then_manager(launch: Launch) -> None:
+def test_ctrl_c_stops_manager_then_nodes(launch: Launch) -> None:
     cluster = launch(*PAIR)
     pids = cluster.pids()
     group = os.getpgid(cluster.process.pid)
@@ -261,8 +261,8 @@ def test_ctrl_c_stops_nodes_then_manager(launch: Launch) -> None:
     assert cluster.process.wait(WAIT_S) == 0
     assert not any(is_up(pid) for pid in pids)
     exits = cluster.clean_exits()
-    assert sorted(exits[:2]) == ["server1", "server2"]
-    assert exits[2:] == ["manager"]
+    assert exits[0] == "manager"  # otherwise it would take the first node out of its shards (SAFETY 72)
+    assert sorted(exits[1:]) == ["server1", "server2"]
 
 
 def test_ctrl_c_during_start_cleans_up(tmp_path: Path) -> None:
