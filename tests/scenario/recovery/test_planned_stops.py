@@ -4,6 +4,7 @@ import pytest
 
 from tests.scenario.recovery.test_restores import NEW, OLD, Durable
 from zkv.core import features, operations
+from zkv.core.manager.membership.roster import DRAIN_NOTICE_MS
 from zkv.core.manager.shards import planned_stops
 from zkv.core.manager.shards.planned_stops import RETURN_MS
 from zkv.core.node.planned_stop import HANDOVER_MS
@@ -117,6 +118,20 @@ def test_rule_72_draining_node_is_not_released_by_its_handover():
     core = cluster.nodes["server1"].core
     assert core.state.storage.stale.copies
     assert not core.manager_link.released
+
+
+@pytest.mark.parametrize("is_awaited", [True, False])
+def test_drain_waits_a_bounded_time_until_the_node_has_seen_it(is_awaited):
+    cluster = Stoppable(nodes=2, replicas=1, shards=1)
+    (spare,) = cluster.nodes.keys() - cluster.placement()[0][1]
+    core = cluster.nodes[spare].core
+    cluster.interceptor = lambda kind, *_: kind in (wire.MAP, wire.MAP_DELTA)
+    cluster.command("drain", name=spare)
+    cluster.advance(500 if is_awaited else DRAIN_NOTICE_MS + 2000)
+    assert (core.boot in cluster.durable.map.members) == is_awaited
+    cluster.interceptor = lambda *_: False
+    assert cluster.until(lambda: core.manager_link.released or core.manager_link.rejected, 3000)
+    assert core.manager_link.released == is_awaited
 
 
 @pytest.mark.parametrize("with_manager", [False, True])

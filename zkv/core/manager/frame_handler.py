@@ -139,6 +139,7 @@ class FrameHandler:
             case wire.HEARTBEAT:
                 load = read(Load, frame)
                 roster.heartbeat(boot, load)
+                roster.record_installed(boot, header.map_version)
                 if boot in roster.members and header.target == self._boot:  # any other frame may be stale
                     state.clock.observe(boot, load.cluster_ms, state.now_ms)
             case wire.JOIN:

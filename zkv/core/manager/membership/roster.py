@@ -47,8 +47,20 @@ Without this limit they could accumulate, because each restart of the manager re
 """
 PROBATION_MS: Final = 1000.0
 """How long a member that has returned receives no shards. Flapping increases it."""
+DRAIN_NOTICE_MS: Final = 10_000.0
+"""How long a drained member stays at most until it has seen its drain in a map. A node that leaves the map without
+having seen that assumes that it was removed for its silence, and exits with an error.
+"""
 RETIRED_LIMIT: Final = 8192
 """Number of boot ids to which `mark_dead` trims the list of those that must not join again."""
+
+
+class _UnseenDrain(NamedTuple):
+    """A drain of which the member may not know yet."""
+
+    after_version: int
+    """All later maps show the drain."""
+    until_ms: float
 
 
 class LivenessVerdict(NamedTuple):
@@ -121,6 +133,7 @@ class Roster:
         self._probations: FlapDamping[int] = FlapDamping(PROBATION_MS)
         self._neighbours: tuple[int, dict[int, set[int]]] = (-1, {})
         """A map version and, for that version, the members that share a shard with each member."""
+        self._unseen_drains: dict[int, _UnseenDrain] = {}
         self._retired: dict[int, None] = {}
         """Boot ids that must not join again because they were proven dead or drained, oldest first."""
         self._since_ms: dict[int, float] = {}
@@ -322,8 +335,15 @@ class Roster:
             self.forced.discard(boot)
         if member.draining != draining:
             self.members[boot] = member._replace(draining=draining)
+            if draining:
+                self._unseen_drains[boot] = _UnseenDrain(self.map_version, self.awake_ms + DRAIN_NOTICE_MS)
             self.dirty = True
             self._log_event("drain", member, "is being drained" if draining else "is no longer being drained")
+
+    def record_installed(self, boot: int, map_version: int) -> None:
+        """Record the version of the map under which `boot` has sent a heartbeat."""
+        if boot in self._unseen_drains and map_version > self._unseen_drains[boot].after_version:
+            del self._unseen_drains[boot]
 
     def _mark_down(self, boot: int, kind: str, why: str) -> None:
         """Mark `boot` as DOWN, without a proof of death."""
@@ -459,6 +479,7 @@ class Roster:
         """
         awake_ms = self.awake_ms
         self._probations.prune(awake_ms)
+        self._unseen_drains = {boot: drain for boot, drain in self._unseen_drains.items() if awake_ms < drain.until_ms}
         limit_ms = {DEAD: FORGET_DEAD_MS, DOWN: FORGET_DOWN_MS, UP: float("inf")}
         dead = [boot for boot, member in self.members.items() if member.state == DEAD]
         surplus = frozenset(dead[:-DEAD_LIMIT])
@@ -467,7 +488,7 @@ class Roster:
             for boot, member in self.members.items()
             if boot in surplus
             or awake_ms - self._since_ms[boot] >= limit_ms[member.state]
-            or (member.draining and member.state == UP)
+            or (member.draining and member.state == UP and boot not in self._unseen_drains)
         ]
         if not old:
             return
