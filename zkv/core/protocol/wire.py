@@ -283,7 +283,7 @@ TOO_LONG: Final = 7
 """The reply is too long for a direct connection, so the client must repeat the request on its DEALER."""
 
 
-REASON_CHARS: Final = 500
+REASON_CHARS: Final = 800
 """Maximum length of the text of a REFUSED, which may quote a peer's arbitrarily long input."""
 
 

@@ -157,6 +157,7 @@ def test_old_node_is_refused_after_features_are_enabled_and_the_manager_has_rest
     ((kind, (_, code, text)),) = harness.join("D")
     assert (kind, code) == (wire.REFUSED, wire.UNSUPPORTED)
     assert all(name in text for name in ALL)
+    assert text.endswith(__version__)  # the advice is not cut off
     assert boot_of("D") not in harness.manager.roster.members
 
 
