@@ -2,7 +2,7 @@
 
 The setting `scatter_width` is the number of peers that share shards with a node, and therefore the number of backfill
 sources when it crashes. Twelve nodes hold two replicas of each key, with widths 1, 3 and 6. Clients have priority: a
-busy source throttles backfill, down to 1/32 of `fill_bytes_per_s`.
+busy source throttles its backfills.
 
 For each width the script kills a node while two processes read and write, and reports the time until every key has two
 replicas again, with the mean latency before and during recovery.

@@ -194,7 +194,8 @@ class CommitChecker:
         if find_ranges([write.key]):
             low, high = bounds_of(write.key)
             members = [key for key in self._newest[shard] if type(key) is bytes and low <= key < high]
-            self._newest[shard].update(dict.fromkeys(members, version))
+            existing = [key for key in members if self.writes[shard][self._newest[shard][key]].value is not None]
+            self._newest[shard].update(dict.fromkeys(existing, version))  # a range leaves older tombstones as they are
         if write.client != SYSTEM:
             if write[3:6] in self._reported_failed:
                 raise Violation(
