@@ -27,6 +27,10 @@ MAX_DIVISOR: Final = 8
 """The smallest slice is this many times smaller than a full one."""
 FULL_LOAD_REQUESTS: Final = QUIET_REQUESTS * MAX_DIVISOR**2
 """So many requests in a window give the smallest slices and the longest rests."""
+DECAY: Final = 0.9
+"""While requests continue, the load falls by at most this factor in each window. Callers that slices have delayed make
+fewer requests, and must not get larger slices for that.
+"""
 FULL_SLICE_MS: Final = 8.0
 """Each kind of work chooses the size of its full slice so that it takes roughly this long."""
 MIN_SHARE: Final = 0.25
@@ -60,7 +64,9 @@ class ClientLoad:
     def tick(self) -> None:
         """Begin a new window if the present one is over."""
         if (windows := (self._context.now_ms - self._since_ms) / WINDOW_MS) >= 1:
-            self._previous_requests, self._since_ms, self.requests = self.requests / windows, self._context.now_ms, 0
+            if (requests := self.requests / windows) > QUIET_REQUESTS:
+                requests = max(requests, DECAY * min(self._previous_requests, FULL_LOAD_REQUESTS))
+            self._previous_requests, self._since_ms, self.requests = requests, self._context.now_ms, 0
 
     def end_slices(self, now_ms: float) -> None:
         """Record that the step of the running slices has ended at `now_ms`."""

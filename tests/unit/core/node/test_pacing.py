@@ -51,6 +51,13 @@ def test_resting_upkeep_wakes_the_node():
     assert (pace.allowed_ms(2), timer.due_ms) == (0, 10)
 
 
+def test_callers_that_are_delayed_do_not_get_much_larger_slices():
+    context, load = load_of(128)
+    load.requests, context.now_ms = 8, WINDOW_MS
+    load.tick()
+    assert load.slice_of(2048) == 540
+
+
 def test_a_burst_is_forgotten_after_one_quiet_window():
     context, load = load_of(10**6)
     assert load.is_busy

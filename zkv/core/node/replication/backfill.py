@@ -66,7 +66,7 @@ BATCH_COST: Final = 32
 BYTES_PER_COST: Final = 512
 """Each batch adds `BATCH_COST`, and 1 for this many bytes."""
 WINDOW_CHUNKS: Final = 4
-"""Unacknowledged chunks allowed per learner, in addition to those needed to cover the round-trip time."""
+"""Unacknowledged chunks allowed per learner, besides those that cover the round trip. A busy node allows one."""
 BURST_MS: Final = 20.0
 """Unused bandwidth accumulates for at most this long."""
 REPORT_LIMIT: Final = 8192
@@ -262,10 +262,10 @@ class Backfills:
             while backfill.in_flight and backfill.in_flight[0] <= stream.acked:
                 backfill.in_flight.popleft()
         in_flight = sum(len(backfill.in_flight) for backfill in backfills)
-        least = self.state.client_load.slice_of(WINDOW_CHUNKS)
+        least = WINDOW_CHUNKS
         if self.state.client_load.is_busy:
             # Writes wait behind the chunks in their stream. The measured time includes that queue and would enlarge it.
-            rtt_ms = min(rtt_ms, self.state.settings.round_trip_ms)
+            least, rtt_ms = 1, min(rtt_ms, self.state.settings.round_trip_ms)
         window = least + int(self._rate() * rtt_ms / CHUNK_BYTES)
         for backfill in backfills:
             stream = self.state.peers.stream_to(backfill.learner)
