@@ -37,7 +37,9 @@ SCANNED_KEYS: Final = 40_000
 KEYS: Final = 12_000
 SCAN_UNITS: Final = 25_000
 PAGE_UNITS: Final = 120_000
-"""The bound for steps that also hash the keys of a scan, and build its pages or the chunks of a backfill."""
+"""The bound for steps that also hash the keys of a scan, and build its pages."""
+BACKFILL_UNITS: Final = 35_000
+"""The bound for steps that build the chunks of a backfill."""
 CLEARING_UNITS: Final = 100_000
 """The bound for steps that free a portion of a cleared shard."""
 REMOVAL_UNITS: Final = 300_000
@@ -209,6 +211,7 @@ def _dump_and_backfill(run: BulkRun) -> None:
     run.put(range(KEYS))
     with lines_counted(PAGE_UNITS):
         run.scan("", wire.SCAN_FROZEN | wire.FOR_DUMP, KEYS)
+    with lines_counted(BACKFILL_UNITS):
         name = run.primary.name
         run.sim.crash_node(name)
         run.sim.start_node(name)

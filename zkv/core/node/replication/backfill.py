@@ -214,7 +214,7 @@ class Backfills:
             self._send_chunks(backfills)
         if not self._has_time:
             self._slices, self._slice_cost = self._slices + 1, 0
-            self._pace.begin()
+            self._pace.begin(writes=True)
             self._due_ms = self._pace.due_ms
 
     def _sync_with_groups(self) -> None:
