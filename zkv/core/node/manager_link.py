@@ -304,11 +304,14 @@ class ManagerLink:
         """Return whether `peer` has sent a batch or a lease request since a time."""
         return self._peer_active_ms.get(peer, float("-inf")) >= since_ms
 
-    def set_peers(self, peers: Iterable[int], primaries: Iterable[int], now_ms: float) -> None:
-        """Set the `peers` that back up this node's shards, and the `primaries` whose shards this node backs up."""
+    def set_peers(self, peers: Iterable[int], primaries: Iterable[int], ready_ms: float) -> None:
+        """Set the `peers` that back up this node's shards, and the `primaries` whose shards this node backs up.
+
+        The silence of a new one counts from `ready_ms`.
+        """
         self._peers, self._primaries = set(peers), set(primaries)
         together = sorted(self._peers | self._primaries)
-        self._since_ms = {peer: self._since_ms.get(peer, now_ms) for peer in together}
+        self._since_ms = {peer: self._since_ms.get(peer, ready_ms) for peer in together}
         for heard_ms in (self._replied_ms, self._peer_active_ms):
             for gone in heard_ms.keys() - self._since_ms.keys():
                 del heard_ms[gone]

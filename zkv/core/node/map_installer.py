@@ -7,6 +7,7 @@ everything that was created under the old map is sent or set aside before the ne
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from zkv.core import features
 from zkv.core.node import abandoned_timeline
@@ -24,6 +25,9 @@ from zkv.core.node.wal.recovery import RecoveredShards
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import Delta, Shard, ShardMap, is_large
+
+MAP_ROUND_TRIPS: Final = 6
+"""How many round trips later than this node a new peer may get the same map, and only then begin to connect."""
 
 
 class MapInstaller:
@@ -209,7 +213,8 @@ class MapInstaller:
         peers = state.peers
         peers.assign_roles(self.held.values())
         self.backup.distrusted &= peers.primaries
-        self.manager_link.set_peers(peers.backups, peers.primaries, state.now_ms)
+        ready_ms = state.now_ms + MAP_ROUND_TRIPS * state.settings.round_trip_ms
+        self.manager_link.set_peers(peers.backups, peers.primaries, ready_ms)
         gone = [peer for peer in old.members if peer not in new.members]
         peers.forget(gone)
         self.read_leases.forget(gone)
