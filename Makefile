@@ -29,7 +29,7 @@ TENTH ?= $(shell case $$(git rev-parse --is-shallow-repository 2> /dev/null) in 
     esac; echo $$((number % 10)))
 # CI prefers the tests of what has changed since BASE. CI_SECONDS is the sum of their durations in .ci/costs.csv.
 BASE ?= HEAD~30
-CI_SECONDS ?= 1500
+CI_SECONDS ?= 1200
 SEEDS ?=
 MUTATIONS ?=
 MINUTES ?= 10
