@@ -372,7 +372,7 @@ def rule_22_backfill_reported_before_chunks_acked(patch: Patch) -> None:
         if backfill.all_sent and not backfill.reported:
             backfill.joined = backfill.reported = True
             self.primary.join(backfill.group, backfill.learner)
-            self._report(backfill)
+            self.reports.add(backfill.learner, backfill.group.shards)
 
     patch.set(Backfills, "_promote", promote)
 

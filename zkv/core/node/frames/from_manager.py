@@ -142,4 +142,4 @@ class ManagerFrames:
 
     def _on_filled_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:
         if header.sender == self.manager_link.manager_boot:
-            self.backfills.on_report_acked(*read(FilledAck, frame))
+            self.backfills.reports.on_acked(*read(FilledAck, frame))

@@ -35,6 +35,7 @@ from zkv.core import features
 from zkv.core.columns import rows_where
 from zkv.core.node.entries import ABSENT, columns_of
 from zkv.core.node.pacing import Pace
+from zkv.core.node.replication.backfill_reports import BackfillReports
 from zkv.core.node.replication.difference import Difference, Offers, count_within
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
@@ -43,12 +44,10 @@ from zkv.core.node.state import NodeState
 from zkv.core.node.storage.contents import TableView
 from zkv.core.node.storage.copies import TableCopy
 from zkv.core.node.storage.watch_history import Event
-from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import (
     BackfillPart,
     BatchRecord,
     Digests,
-    Filled,
     HistoryPart,
     Session,
     SessionsPart,
@@ -69,10 +68,6 @@ WINDOW_CHUNKS: Final = 4
 """Unacknowledged chunks allowed per learner, besides those that cover the round trip. A busy node allows one."""
 BURST_MS: Final = 20.0
 """Unused bandwidth accumulates for at most this long."""
-REPORT_LIMIT: Final = 8192
-"""Maximum number of shards in one report."""
-REPORT_MS: Final = 200.0
-"""Interval at which reports are repeated until the manager has acknowledged them."""
 
 
 class Backfill:
@@ -166,9 +161,7 @@ class Backfills:
         self._due_ms = inf
         """When to continue with a backfill that this tick has left waiting for something other than a frame."""
         self._tokens = count(1)
-        self._unreported: dict[int, dict[int, int]] = defaultdict(dict)
-        """Learner -> shard -> epoch, for the reports that the manager has not acknowledged."""
-        self._reported_ms = float("-inf")
+        self.reports = BackfillReports(state)
 
     def on_digests(self, learner: int, reply: Digests) -> None:
         """Record which entries a learner already has."""
@@ -183,9 +176,7 @@ class Backfills:
 
         Call this after the step's batches have been flushed.
         """
-        due_ms = self._advance()
-        self._send_reports()
-        return min(due_ms, self._reported_ms + REPORT_MS) if self._unreported else due_ms
+        return min(self._advance(), self.reports.tick())
 
     def _advance(self) -> float:
         if not self.running and not any(group.learners for group in self.primary.groups):
@@ -475,7 +466,7 @@ class Backfills:
         ):
             backfill.reported = True
             state.counters["backfills reported"] += 1
-            self._report(backfill)
+            self.reports.add(backfill.learner, backfill.group.shards)
 
     def has_grant(self, backfill: Backfill) -> bool:
         """Return whether the learner has given a grant, and knows whether clients cache its shards (SAFETY 11, 65)."""
@@ -501,40 +492,11 @@ class Backfills:
         )
         return any(backfill.joined and not self.is_durable(backfill) for backfill in waiting)
 
-    # --- reports to the manager ---------------------------------------------------------------------------------------
-
-    def _report(self, backfill: Backfill) -> None:
-        shards = self.state.map.shards
-        self._unreported[backfill.learner].update(
-            (shard, shards[shard].epoch) for shard in sorted(backfill.group.shards)
-        )
-        self._reported_ms = float("-inf")
-
-    def _send_reports(self) -> None:
-        """Send the unacknowledged reports to the manager if they are due."""
-        state = self.state
-        if self._unreported and state.now_ms - self._reported_ms >= REPORT_MS:
-            self._reported_ms = state.now_ms
-            for learner, reports in self._unreported.items():
-                shards = list(islice(reports, REPORT_LIMIT))
-                state.outbox.send(MANAGER, Filled(learner, shards, [reports[shard] for shard in shards]))
-
-    def on_report_acked(self, learner: int, shards: Iterable[int], epochs: Iterable[int]) -> None:
-        """Drop the reports that the manager has acknowledged."""
-        reports = self._unreported.get(learner, {})
-        for shard, epoch in zip(shards, epochs, strict=True):
-            if reports.get(shard) == epoch:
-                del reports[shard]
-        if not reports:
-            self._unreported.pop(learner, None)
-        else:
-            self._reported_ms = float("-inf")  # the rest did not fit into one report
-
     def report_again(self) -> None:
         """Repeat all reports, because the manager has restarted."""
         for backfill in self.running.values():
             if backfill.reported:
-                self._report(backfill)
+                self.reports.add(backfill.learner, backfill.group.shards)
 
     def abandon(self, shards: Iterable[int]) -> None:
         """Forget what was sent and reported for `shards`, because their epoch has changed.
@@ -545,11 +507,7 @@ class Backfills:
         gone = set(shards)
         for backfill in self.running.values():
             backfill.remove_shards(gone)
-        for learner, reports in list(self._unreported.items()):
-            for shard in gone.intersection(reports):
-                del reports[shard]
-            if not reports:
-                del self._unreported[learner]
+        self.reports.forget(gone)
 
 
 def _history_part(head: Sequence[Sequence[int]], rows: list[tuple[int, Event]]) -> bytes:
