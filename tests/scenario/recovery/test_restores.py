@@ -1,5 +1,7 @@
 """Tests of managers and nodes that are restored from backups, in clusters with disks (SAFETY 30, 33, 35)."""
 
+from dataclasses import replace
+
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
@@ -7,6 +9,7 @@ from tests.support.wording import check_wording
 from zkv.core import features
 from zkv.core.manager.admin.commands import execute
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
+from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Admin
 from zkv.core.shardmap import DEAD, shard_of
 from zkv.text.next_steps import next_steps
@@ -150,14 +153,60 @@ def test_learner_that_got_nothing_under_abandoned_maps_rejoins_after_a_restart()
     cluster.start_nodes("server2")
     assert cluster.until(lambda: cluster.nodes["server2"].core.map.version > base.map.version + 1)
     assert cluster.until(lambda: cluster.nodes["server2"].core.map.shards[0].learners)
-    cluster.stop_nodes()
-    cluster.interceptor = None
+    cluster.stop_nodes("server2")
+    cluster.advance(100)
     cluster.replace_manager(base)
-    cluster.start_nodes("server1")
-    assert cluster.until(cluster.served)
+    cluster.advance(100)
+    cluster.interceptor = None
+    assert cluster.until(lambda: primary.core.map.version > base.map.version and cluster.served())
+    cluster.start_nodes("server3")
+    assert cluster.until(lambda: len(cluster.map.shards[0].replicas) == 2)
+    cluster.stop_nodes("server3")
+    assert cluster.until(lambda: len(cluster.map.shards[0].replicas) == 1)
     cluster.start_nodes("server2")
     assert cluster.until(lambda: len(cluster.map.shards[0].replicas) == 2)
     assert cluster.read() == OLD
+
+
+@pytest.mark.parametrize("has_written", [False, True])
+def test_backfilled_learner_follows_its_primary_unless_it_has_a_write_of_the_abandoned_maps(has_written):
+    cluster = Durable(nodes=2, shards=1)
+    cluster.stop_nodes("server2")
+    assert cluster.until(lambda: len(cluster.map.shards[0].replicas) == 1 and cluster.served())
+    base, drive, send = cluster.durable, cluster.drives["server1"], cluster.from_node
+    logged = len(drive)
+    cluster.from_node = lambda node, to, frame: frame[wire.KIND_OFFSET] == wire.FILLED or send(node, to, frame)
+    learner = cluster.start_node("server3").core
+    assert cluster.until(lambda: learner.state.storage.stale.sealed)
+    assert learner.map.shards[0].changed > base.map.version + 1
+    if has_written:
+        cluster.write(NEW)
+    cluster.stop_nodes()
+    del cluster.from_node
+    drive.lose(logged)
+    cluster.replace_manager(base)
+    cluster.start_nodes("server1")
+    assert cluster.until(cluster.served)
+    cluster.start_nodes("server3")
+    cluster.advance(3000)
+    assert cluster.status().get("diverged") == (["server3"] if has_written else None)
+    assert has_written or cluster.nodes["server3"].boot in cluster.map.shards[0].replicas
+
+
+def test_old_manager_that_runs_alone_releases_no_withheld_shard():
+    cluster = Durable()
+    old, first = cluster.durable, cluster.map.shards[0]
+    cluster.restart_nodes()
+    cluster.write(NEW)
+    cluster.stop_nodes()
+    withheld = replace(old.map, shards=(first._replace(withheld=True), *old.map.shards[1:]))
+    cluster.replace_manager(replace(old, map=withheld))
+    cluster.advance(ALONE_MS)
+    assert cluster.map.version > old.map.version
+    assert cluster.map.shards == withheld.shards
+    cluster.start_nodes()
+    assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == NEW
 
 
 @pytest.mark.parametrize("has_written", [False, True])

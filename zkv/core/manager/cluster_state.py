@@ -352,6 +352,7 @@ class ClusterState:
             dumped=self._dumped - roster.excluded,
             disks=self.disks,
             absent=frozenset(roster.stopping),
+            is_unconfirmed=self.disk_rejoin.is_map_unconfirmed,
         )
 
     def check_invariants(self) -> None:

@@ -38,6 +38,19 @@ def matters(store: Store, recovered: RecoveredShards, new: ShardMap, shard: int)
     return bool(store.positions[shard] or store.count_in(shard)) or recovered.is_assigned(new.shards[shard])
 
 
+def is_spare(old: ShardMap, new: ShardMap, recovered: RecoveredShards, shard: int, position: int) -> bool:
+    """Return whether a recovered copy is only a learner's backfill from a primary that has since joined under `new`.
+
+    That primary would have kept its own map if the copy had a write of an abandoned entry. A learner that has not
+    restarted gives up its copy in any case.
+    """
+    own, theirs = old.shards[shard], new.shards[shard]
+    is_backfill = recovered.former_boots.isdisjoint(own.replicas) and wire.epoch_of(position) < own.epoch
+    joined = (member.name for boot, member in new.members.items() if boot not in old.members)
+    is_replaced = new.has_replica_up(theirs) and theirs.created_epoch == own.created_epoch
+    return is_backfill and is_replaced and not recovered.is_assigned(theirs) and old.name_of(own.primary) in joined
+
+
 def is_awaited(old: ShardMap, new: ShardMap, recovered: RecoveredShards, shard: int, position: int) -> bool:
     """Return whether `new` counts on a recovered copy that is complete, and that no abandoned entry has changed.
 

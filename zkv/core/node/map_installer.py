@@ -106,6 +106,7 @@ class MapInstaller:
                 shard
                 for shard in recovered.shards
                 if abandoned_timeline.matters(store, recovered, new, shard)
+                and not abandoned_timeline.is_spare(old, new, recovered, shard, store.positions[shard])
                 and not abandoned_timeline.is_awaited(old, new, recovered, shard, store.positions[shard])
             ]
             positions = {shard: store.positions[shard] for shard in complete}

@@ -84,6 +84,8 @@ class ClusterView(NamedTuple):
     disks: DiskRanks = HEALTHY
     absent: AbstractSet[int] = frozenset()
     """Members that keep their places in the target during a planned stop, but cannot take them (SAFETY 72)."""
+    is_unconfirmed: bool = False
+    """Whether no member has confirmed the map. A changed shard would make it supersede their newer map (SAFETY 30)."""
 
 
 class Scheduler:
@@ -202,6 +204,8 @@ class Scheduler:
             shard, target = shards[number], self.target[number]
             if view.absent:
                 target = without_absent(target, shard, view.absent, self._ranks)
+            if view.is_unconfirmed and up.isdisjoint(shard.replicas):
+                continue
             if shard.withheld or not self.wanted(number):
                 if (entry := self._toggle_withheld(number, view)) is not None:
                     changes.shards[number] = entry
