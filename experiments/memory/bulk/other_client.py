@@ -48,7 +48,7 @@ CallsBetween = Callable[[float, float], list[Call]]
 
 @contextmanager
 def other_client(address: str, load: Load) -> Iterator[CallsBetween]:
-    """Run the client. Yield a function that returns the calls that were due between two values of `time.monotonic`."""
+    """Run the client. Yield a function that returns the calls that were open between two values of `time.monotonic`."""
     with running(_serve, address, load) as end:
 
         def calls_between(began_s: float, ended_s: float) -> list[Call]:
@@ -73,7 +73,7 @@ def _serve(end: Connection, address: str, load: Load) -> None:
                 for caller, log in zip(callers, logs, strict=True):
                     while not log or log[-1].due_s < ended_s:
                         caller.result() if caller.done() else time.sleep(0.01)
-                    found += [call for call in log if began_s <= call.due_s < ended_s]
+                    found += [call for call in log if began_s - call.took_ms / 1000 <= call.due_s < ended_s]
                     del log[:-1]
                 end.send(found)
         finally:
