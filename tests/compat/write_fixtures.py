@@ -225,6 +225,27 @@ def write_outage(target, scratch):
     set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
 
 
+def write_catch_up(target, scratch):
+    """Write what 0.6 added: the WAL of server1, which has returned and was sent only what it had missed."""
+    from zkv import LocalCluster
+
+    run_dir = scratch / "catch-up"
+    with LocalCluster(2, 2, shards=2, run_dir=run_dir, data_dir=run_dir / "data", manager_restart=False) as cluster:
+        with cluster.client(timeout_s=WAIT_S) as kv:
+            kv.mput(dict.fromkeys(("kept", "changed", "deleted"), "old"))
+            cluster.kill("server1")
+            kv.mput({"changed": "new", "added": "new"})
+            kv.delete("deleted")
+            cli("launch", "restart", "server1", "--run-dir", run_dir)
+            cluster.wait_healthy(WAIT_S)
+            kv.hash("freed").update({f"field{number}": number for number in range(600)})
+            kv.delete("freed")
+            time.sleep(3)  # the nodes delete its members as a range
+        cluster.kill("manager", "server1", "server2")  # a stop could rewrite the WALs
+    copy_run_directory(run_dir, target)
+    set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
+
+
 def copy_run_directory(run_dir, target):
     shutil.copytree(run_dir / "data", target / "run" / "data")
     shutil.copy(run_dir / "lock", target / "run")
@@ -282,8 +303,10 @@ def write_all(target):
             write_users(target / "users", Path(scratch))
         if hasattr(LocalCluster, "set_namespace"):
             write_tenants(target / "tenants", Path(scratch))
-        if tuple(map(int, __version__.split(".")[:2])) >= (0, 5):
+        if (version := tuple(map(int, __version__.split(".")[:2]))) >= (0, 5):
             write_outage(target / "outage", Path(scratch))
+        if version >= (0, 6):
+            write_catch_up(target / "catch-up", Path(scratch))
     if (target / "run").exists():  # these features are as old as data directories
         write_etcd(target)
         write_places(target)
