@@ -72,7 +72,9 @@ class CopyChecker:
         had, has = self._copies.get(previous.boot, {}), complete_copies(process.core)
         # A copy that is set aside while the WAL has failed is kept in memory only.
         in_memory = {shard for shard, copy in previous.core.state.storage.stale.copies.items() if copy.memory}
-        if missing := had.keys() - has.keys() - in_memory:
+        # A node that could log no map takes its shards for empty when it gets one (`RecoveredShards.on_first_map`).
+        empty = set() if process.core.map.version else {shard for shard, position in had.items() if not position}
+        if missing := had.keys() - has.keys() - in_memory - empty:
             raise Violation("discarded-copy", f"{process.pid} starts without its copies of shards {sorted(missing)}")
 
     def check_node(self, process: NodeProcess) -> None:
