@@ -115,6 +115,15 @@ class Liveness:
         assert link.pinged_ms is not None
         return link.pinged_ms + timeout_ms + (link.round_trip.bound_ms or self._contact_ms)
 
+    def may_be_replaced(self, link: Link) -> bool:
+        """Return whether a node has been silent for long enough to ask for a newer map.
+
+        The wait is capped, because a first contact also takes long if the manager was merely absent.
+        """
+        if link.pinged_ms is None:
+            return False
+        return self.state.now_ms >= min(self.silent_ms(link, HELLO_MS), link.pinged_ms + MANAGER_MAX_MS)
+
     def is_ping_overdue(self, link: Link) -> bool:
         """Return whether a node has left a ping unanswered for longer than a round trip takes."""
         return link.pinged_ms is not None and self.silent_ms(link, 0.0) <= self.state.now_ms

@@ -139,8 +139,8 @@ class Sender:
         if link.broken:
             state.tick_due = True
             if state.now_ms - link.hello_ms >= HELLO_MS:
-                if link.pinged_ms is not None and state.now_ms >= self.liveness.silent_ms(link, HELLO_MS):
-                    self.liveness.pull_map()  # the node is silent, so it may have been replaced
+                if self.liveness.may_be_replaced(link):
+                    self.liveness.pull_map()
                 self.liveness.ping(boot, link)
             return
         # Send small calls first, because large ones would keep the window full.
