@@ -96,6 +96,20 @@ def test_rule_70_one_failed_disk_fails_no_write():
     assert cluster.write(NEW) == cluster.write(KEYS) == {wire.OK}
 
 
+def test_wal_that_has_missed_maps_while_it_was_paused_is_not_taken_for_a_backup():
+    cluster = Cluster(2)
+    cluster.fill("server1")
+    cluster.crash_node("server2")
+    cluster.advance(2000.0)
+    assert cluster.served()
+    assert cluster.troubles()[0] == "paused"
+    cluster.crash_node("server1")
+    cluster.volumes.clear()
+    cluster.start_node("server1")
+    assert cluster.until(cluster.served)
+    assert cluster.get(cluster.client("reader"), KEYS) == OLD
+
+
 def with_excused_node(seed=1):
     """Return a cluster in which server1 has missed a delete of the first key and new values of the others."""
     cluster = Cluster(2, seed)

@@ -262,7 +262,8 @@ class FrameHandler:
             return
         version, supported, disk_trouble, enabled, memory, settings, users, _, _, stalls, *_ = announcement
         self._features.record(member.boot, route, Release.announced(version, supported, enabled))
-        self._disks.record(member, disk_trouble)
+        # The report can come from the very step whose map the node then fails to log.
+        self._disks.record(member, disk_trouble, state.map.version_before(header.map_version))
         state.stalls.record(member.boot, list(map(Stall, *stalls)) if stalls else ())
         state.memory.record(member.boot, memory)
         state.outliers.record(member.boot, announcement.outliers)

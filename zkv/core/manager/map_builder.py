@@ -157,9 +157,11 @@ class MapBuilder:
         state = self._state
         if not (state.disk_rejoin and state.lost_shards.since_ms):
             return {}
+        lost = sorted(state.lost_shards.since_ms)
+        state.disk_rejoin.detect_rollbacks(state.map, lost, state.roster.members, state.reports.active, state.disks)
         restored = state.disk_rejoin.restore(
             state.map,
-            sorted(state.lost_shards.since_ms),
+            lost,
             state.roster.members,
             state.liveness.fresh,
             state.reports.backfilled,

@@ -37,6 +37,8 @@ class DiskRanks(NamedTuple):
     """A replica with a lower rank is the better primary. Members with healthy disks have rank 0, and are left out."""
     paused: AbstractSet[int]
     """The members that cannot take part in a new epoch now."""
+    last_logged: Mapping[int, int] = {}
+    """For each member whose WAL is paused, or was so at its death, the version of a map that it had logged before."""
 
     def any_logs(self, boots: Iterable[int]) -> bool:
         """Return False if some disk has a problem, and none of these members has a working WAL."""
@@ -57,12 +59,16 @@ class DiskReports:
     def __init__(self, log: EventLog) -> None:
         self._log = log
         self._troubles: dict[int, str] = {}
+        self._logged: dict[int, int] = {}
+        """The map that each member had certainly logged at its last report without a paused WAL."""
         self._short: set[int] = set()
         """The members that had a problem when the reports last settled."""
         self._settles_ms = inf
 
-    def record(self, member: Member, trouble: str) -> None:
+    def record(self, member: Member, trouble: str, logged_version: int) -> None:
         """Record a report, and log an event if it differs from the previous one. An empty string means no problem."""
+        if trouble != PAUSED:
+            self._logged[member.boot] = logged_version
         if trouble == self._troubles.get(member.boot, ""):
             return
         if trouble:
@@ -84,8 +90,11 @@ class DiskReports:
             self._short, self._settles_ms = set(troubles), inf
         else:
             self._settles_ms = min(self._settles_ms, roster.awake_ms + SETTLE_MS)
+        if len(self._logged) > len(members):
+            self._logged = {boot: version for boot, version in self._logged.items() if boot in members}
+        logged = {boot: self._logged.get(boot, 0) for boot, trouble in self._troubles.items() if trouble == PAUSED}
         if not (troubles or self._short):
-            return HEALTHY
+            return HEALTHY._replace(last_logged=logged)
         paused = {boot for boot, trouble in troubles.items() if trouble == PAUSED}
         logging = {boot for boot, member in members.items() if member.disk and troubles.get(boot) not in NOT_DURABLE}
         # A replica on a full disk may be the next to pause, and could then not even take over the reads.
@@ -93,7 +102,7 @@ class DiskReports:
             for boot in sorted(settled):
                 roster.set_disk(boot, False)
         ranks = dict.fromkeys(self._short, _IS_FULL) | dict.fromkeys(members.keys() - logging, _CANNOT_LOG)
-        return DiskRanks(ranks, paused)
+        return DiskRanks(ranks, paused, logged)
 
 
 def may_excuse(map: ShardMap, logging: AbstractSet[int]) -> bool:

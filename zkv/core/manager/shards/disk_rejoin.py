@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from zkv.core.epochs import epoch_after_backup, first_epoch
 from zkv.core.manager.membership.departures import Departures
+from zkv.core.manager.membership.disk_reports import DiskRanks
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.manager.shards.stale_offers import Offer, StaleOffers, newest
 from zkv.core.manager.shards.starting_shards import expected_after_restart
@@ -202,7 +203,6 @@ class DiskRejoin:
         """
         for boot in [boot for boot in self._claims if boot not in members or members[boot].state == DEAD]:
             del self._claims[boot]
-        self._detect_rollbacks(map, lost, members, active)
         changes: dict[int, Shard] = {}
         self.incomplete = []
         has_absent = bool(expected_after_restart(members))
@@ -253,12 +253,13 @@ class DiskRejoin:
         self.is_map_unconfirmed &= not changes
         return changes
 
-    def _detect_rollbacks(
-        self, map: ShardMap, lost: Sequence[int], members: Mapping[int, Member], active: Sequence[int]
+    def detect_rollbacks(
+        self, map: ShardMap, lost: Sequence[int], members: Mapping[int, Member], active: Sequence[int], disks: DiskRanks
     ) -> None:
         """Treat a disk as restored if it lacks an entry that has been active, which every replica had then logged.
 
-        A node cannot tell that a snapshot has been rolled back in place.
+        A node cannot tell that a snapshot has been rolled back in place. A replica whose WAL was paused has activated
+        entries without logging them, so its disk needs only the maps from before the pause.
         """
         named = {boot for number in lost for boot in map.shards[number].replicas}
         known = self._rolled_back = {boot: version for boot, version in self._rolled_back.items() if boot in named}
@@ -267,7 +268,8 @@ class DiskRejoin:
             for _, claim in self._claims_of(number, members) if active[number] == shard.epoch else ():
                 if 0 < claim.disk_version < shard.changed and not claim.is_incomplete:
                     logged = (boot for boot in claim.formers.intersection(shard.replicas) if members[boot].disk)
-                    known.update(dict.fromkeys(logged, claim.disk_version))
+                    behind = (boot for boot in logged if claim.disk_version < disks.last_logged.get(boot, map.version))
+                    known.update(dict.fromkeys(behind, claim.disk_version))
         for boot, claim in self._claims.items() if known else ():
             if versions := [known[former] for former in claim.formers if former in known]:
                 self._claims[boot] = claim._replace(is_restored=True, disk_version=min(versions))
