@@ -110,6 +110,31 @@ def test_wal_that_has_missed_maps_while_it_was_paused_is_not_taken_for_a_backup(
     assert cluster.get(cluster.client("reader"), KEYS) == OLD
 
 
+@pytest.mark.parametrize("is_replicated", [False, True])
+def test_write_in_doubt_is_applied_once_if_its_shard_returns_to_the_last_copy_with_a_wal(is_replicated):
+    cluster = Cluster(2)
+    cluster.drives["server2"].is_failing = True
+    assert cluster.write(NEW) == {wire.OK}
+    cluster.advance(2000.0)
+    send, lost = cluster.from_node, wire.REPLY if is_replicated else wire.BATCH
+    cluster.from_node = lambda node, to, frame: frame[wire.KIND_OFFSET] == lost or send(node, to, frame)
+    now_ms = cluster.writer.now_ms()
+    cluster.writer.core.submit(call := Call(operations.APPEND, KEYS[:1], ["+"], now_ms, now_ms + 30_000))
+    cluster.writer.wake_in(0.0)
+    cluster.advance(20.0)
+    cluster.writer.pause()
+    cluster.crash_node("server1")
+    del cluster.from_node
+    assert cluster.until(cluster.served)
+    cluster.crash_node("server2")
+    cluster.start_node("server1")
+    cluster.start_node("server2")
+    assert cluster.until(cluster.served)
+    cluster.writer.resume()
+    assert cluster.until(lambda: call.done, 30_000)
+    assert cluster.get(cluster.writer, KEYS[:1]) == {KEYS[0]: "new+"}
+
+
 def with_excused_node(seed=1):
     """Return a cluster in which server1 has missed a delete of the first key and new values of the others."""
     cluster = Cluster(2, seed)

@@ -226,6 +226,17 @@ class CommitChecker:
         kept = self.committed_as[shard].items()
         self.committed_as[shard] = {identity: version for identity, version in kept if version <= position}
 
+    def resume_from(self, shard: int, boot: int, position: int) -> None:
+        """Record that a shard continues from a copy at `position`, because later replicas could not log (SAFETY 70).
+
+        That copy may have writes in doubt that those replicas lacked. Its activation commits them, with all checks.
+        """
+        self.adopted.add((shard, boot))
+        first = wire.epoch_of(position) << wire.COUNTER_BITS
+        in_doubt = sorted(version for version in self._discarded[shard] if first < version <= position)
+        self._discarded[shard].difference_update(in_doubt)
+        self._uncommitted[shard].update(dict.fromkeys(in_doubt))
+
     def has_commit(self, shard: int, above: int, upto: int) -> bool:
         """Return whether a version above `above` and up to `upto` has been committed since the shard's last reset."""
         above = max(above, self._reset_base[shard])

@@ -110,8 +110,8 @@ class DiskCluster(SimCluster):
 
     def persist(self, effect: Persist) -> None:
         for shard, entry in effect.delta.shards.items() if effect.delta and self.volumes else ():
-            if shard in self.by_boot[entry.primary].core.state.storage.stale.copies:
-                self.commit_checker.adopted.add((shard, entry.primary))  # it must have every commit once it is loaded
+            if copy := self.by_boot[entry.primary].core.state.storage.stale.copies.get(shard):
+                self.commit_checker.resume_from(shard, entry.primary, copy.report.position)
         if effect.delta is not None and self.manager_state is not None:
             check_handover(self.manager.core.state, self.manager_state.map, effect.delta)
         super().persist(effect)
