@@ -8,6 +8,7 @@ from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
+from zkv.core.protocol.waits import PREFIX, Poll
 from zkv.core.shardmap import shard_of
 from zkv.sim.disk import Volume
 
@@ -268,3 +269,19 @@ def test_rule_70_waiting_watch_does_not_pass_an_unlogged_write():
     cluster.fill("server1")
     cluster.write(KEYS[:1])
     assert (waiting.failures, list(waiting.columns()[0])) == ({}, [token])
+
+
+def test_rule_70_unfinished_round_of_shared_waits_delivers_no_unlogged_write(monkeypatch):
+    monkeypatch.setattr("zkv.core.node.waits.watch.STEP_WORK", 1)
+    cluster, shard = Cluster(1), shard_of(KEYS[0], 4)
+    watcher, node = cluster.client("watcher"), cluster.nodes["server1"].core
+    tokens = wire.pack_u64([node.state.storage.store.positions[shard]])
+    poll = Poll(node.boot, 1, 1, 1000, [[name, PREFIX, "", wire.pack_u16([shard]), tokens] for name in range(4)], [])
+    call = Call(operations.POLL, [""], [wire.pack(poll)], watcher.now_ms(), watcher.now_ms() + 3000, shards=[shard])
+    watcher.core.submit(call)
+    watcher.wake_in(0.0)
+    cluster.advance(50)
+    assert node.subscriptions.interests == 4
+    cluster.fill("server1")
+    cluster.write(KEYS[:1])
+    assert list(call.columns()[2]) == [wire.GONE]
