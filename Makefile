@@ -44,7 +44,7 @@ PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-packages test-ci test-extended test-slow test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
+.PHONY: help demo test test-packages test-ci test-extended test-slow test-machines test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -68,6 +68,9 @@ test-extended: ## Run the longer tests that `make test` leaves out (about 50 min
 
 test-slow: ## Run all slow tests (about an hour)
 	@ZKVTEST_TIERS=slow $(MAKE) --no-print-directory pytest
+
+test-machines: $(VENV)/.test ## Deploy on three virtual machines, and reboot, pause and switch them off (needs root and qemu)
+	@tests/machines/run $(CURDIR)/$(PY) $(PYTEST)
 
 test-tenth: ## Run this commit's tenth of the extended and slow tests (TENTH=0 to 9 chooses another)
 	@echo "running tenth $(TENTH) of the tests; to repeat: make $@ TENTH=$(TENTH)"
