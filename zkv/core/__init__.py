@@ -32,6 +32,7 @@ core's `step` and sends the frames that it returns: `zkv.runtime` does so on Zer
     locations    parsing of cluster addresses and URLs
     units        parsing and formatting of byte sizes
     durations    conversion of `timedelta` arguments and of text to seconds
+    dates        how far cluster time is from the date
     backups      the schedule of automatic backups, and the reports about them
     text         decoding and escaping of text
 """

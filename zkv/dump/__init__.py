@@ -7,6 +7,7 @@ ephemeral      lists the ephemeral keys of a cluster (pure)
 dumping        runs `barrier` and `snapshots` through a client
 saving         dumps the keys of a flush, and deletes those that have not changed since
 selection      decides which keys a load writes, and into which namespace (pure)
+times          gives the times in a dump the same meaning in every cluster (pure)
 fencing        keeps fencing tokens increasing across a load
 load_batches   verifies a dump and splits it into batches of puts (pure)
 preview        finds out what a load would do to a running cluster

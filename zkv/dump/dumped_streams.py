@@ -34,7 +34,7 @@ MembersOf = Callable[[bytes], Iterator[tuple[bytes, Any]]]
 
 
 class DumpedStream:
-    """One stream of a dump, which has `length` entries. `now_ms` returns the cluster time. Raises BadDump."""
+    """One stream of a dump, which has `length` entries. `now_ms` returns the origin time. Raises BadDump."""
 
     def __init__(self, key: str | bytes, length: int, members: MembersOf, now_ms: Callable[[], int]) -> None:
         self._key, self._length, self._members, self._now_ms = key, length, members, now_ms

@@ -30,6 +30,7 @@ def dump(
     *,
     namespace: str | None = None,
     cluster_ms: int = 0,
+    date_ms: int = 0,
     timeout_s: Duration | None = None,
     show: Callable[[Dumped], object] = lambda _: None,
     narrow: Callable[[Entries], Entries] | None = None,
@@ -41,11 +42,14 @@ def dump(
 
     `narrow` returns the part of a page that is written.
 
-    `cluster_ms` is the cluster time, recorded for information. `timeout_s` applies to each request. `show` is called
-    with the progress after each round of pages. Raises ZkvError, or any exception of `sink`; the output is then
-    unusable.
+    `cluster_ms` is the cluster time at the date `date_ms`. Without them, a load assumes that the two were equal.
+
+    `timeout_s` applies to each request. `show` is called with the progress after each round of pages. Raises ZkvError,
+    or any exception of `sink`; the output is then unusable.
     """
-    steps = dump_procedure(kv.manager, sink, cluster_ms, show, namespace=namespace, timeout_s=timeout_s, narrow=narrow)
+    steps = dump_procedure(
+        kv.manager, sink, cluster_ms, show, date_ms=date_ms, namespace=namespace, timeout_s=timeout_s, narrow=narrow
+    )
     done: Dumped = kv._run(steps)
     return done
 
@@ -56,6 +60,7 @@ def dump_procedure(
     cluster_ms: int,
     show: Callable[[Dumped], object],
     *,
+    date_ms: int = 0,
     namespace: str | None = None,
     timeout_s: Duration | None = None,
     clock: Callable[[], float] = now_ms,
@@ -65,7 +70,7 @@ def dump_procedure(
 ) -> Generator[Step, Any, Dumped]:
     """Do what `dump` does, as a procedure (`zkv.client.plans`) that the simulator can run too."""
     shard_map: ShardMap = yield FetchMap(timeout_s)
-    head = Head(shard_map.cluster, len(shard_map.shards), cluster_ms, f"zkv {__version__}")
+    head = Head(shard_map.cluster, len(shard_map.shards), cluster_ms, f"zkv {__version__}", date_ms)
     barrier = Barrier(manager, shard_map, timeout_s, clock, "" if namespace is None else prefix_of(namespace))
     try:
         cut = yield from barrier.find_cut(ATTEMPTS)

@@ -17,7 +17,7 @@ from zkv.client.recipes.queues.layout import collection_of_old_key
 from zkv.core.keys import any_special
 from zkv.core.namespaces import Key, split
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import Header, header_of, is_header
+from zkv.core.protocol.collections import STREAM, Header, header_of, is_header
 from zkv.dump.format import ByteSource, End, Entries, Foot, Head, Members, Reader, has_headers
 from zkv.dump.selection import EVERYTHING, NO_NAMESPACE, Selection, is_coordination_entry
 
@@ -49,6 +49,7 @@ class DumpSummary(NamedTuple):
     """For each shard, the epoch of its last write."""
     data_bytes: int
     """`bytes` without the blocks of abandoned attempts."""
+    has_streams: bool
 
 
 class Loaded(NamedTuple):
@@ -88,14 +89,16 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
     ends: dict[int, End] = {}
     counts: dict[int, _AttemptCounts] = {}
     attempt_bytes: Counter[tuple[int, int]] = Counter()
-    keys, has_tuples, has_collections = 0, False, False
+    keys, has_tuples, has_collections, has_streams = 0, False, False, False
     reader = Reader(source)
     for offset, content in reader:
         if isinstance(content, Entries | Members):
             attempt_bytes[content.shard, content.attempt] += reader.offset - offset
         if isinstance(content, Entries):
             has_tuples = has_tuples or any_special(content.keys)
-            has_collections = has_collections or has_headers(content.values)
+            if not has_streams and has_headers(content.values):
+                has_collections = True
+                has_streams = any(header and header.kind == STREAM for header in map(header_of, content.values))
             if content.shard not in counts or counts[content.shard].attempt != content.attempt:
                 counts[content.shard] = _AttemptCounts(content.attempt)
             counts[content.shard].add(content)
@@ -125,6 +128,7 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
         [wire.epoch_of(ends[shard].position) for shard in sorted(ends)],
         reader.offset
         - sum(count for (shard, attempt), count in attempt_bytes.items() if attempt != ends[shard].attempt),
+        has_streams,
     )
 
 
@@ -256,7 +260,7 @@ class Put(NamedTuple):
 
 
 def prepare_put(batch: LoadBatch, now_ms: int) -> Put:
-    """Return the call that loads `batch` at cluster time `now_ms`."""
+    """Return the call that loads `batch` at the origin time `now_ms` (`zkv.dump.times`)."""
     keys, values, expiries, _ = batch
     expired = count_expired(expiries, now_ms)
     if expired:

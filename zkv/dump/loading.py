@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 import tempfile
-import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -20,6 +19,7 @@ from zkv.client.plans import FetchMap, Many, Step
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.client.translate import error_of, rejection_of
 from zkv.core import operations
+from zkv.core.dates import TimeAndDate
 from zkv.core.durations import Duration
 from zkv.core.gateway_keys import ENVELOPE_BYTES, is_messages
 from zkv.core.key_names import name_of
@@ -50,8 +50,10 @@ from zkv.dump.scratch import temporary_database
 from zkv.dump.selection import EVERYTHING, Selection
 from zkv.dump.sorting import SortedCollections
 from zkv.dump.tally import WriteCounts, WriteTally, main_error
+from zkv.dump.times import origin_time
 from zkv.errors import ProtocolError, TooLarge, ZkvError
 from zkv.runtime import clock
+from zkv.runtime.system import wall_us
 
 if TYPE_CHECKING:
     from zkv.client import Client
@@ -102,9 +104,11 @@ def count(
     Existing keys are therefore not counted, and this machine's clock decides what has expired.
     """
     batches = Batches(source, contents, selection)
+    date_ms = wall_us() // 1000
+    now_ms = origin_time(contents.head, TimeAndDate(date_ms, date_ms), None)
     keys = expired = 0
     for batch in batches:
-        batch_expired = count_expired(batch.expiries, time.time_ns() // 1_000_000)
+        batch_expired = count_expired(batch.expiries, now_ms)
         expired += batch_expired
         keys += len(batch.keys) - batch_expired
         show(keys + expired + batches.skipped, contents.keys)
@@ -190,8 +194,8 @@ def load(
 ) -> Loaded:
     """Write the entries of a verified dump. `source` must be rewound; it is read to its end and is not closed.
 
-    `now_ms` returns the cluster time. With `if_absent`, existing keys are left unchanged. `timeout_s` applies to each
-    call.
+    `now_ms` returns the origin time (`zkv.dump.times`). With `if_absent`, existing keys are left unchanged.
+    `timeout_s` applies to each call.
 
     Raises ZkvError. `tally` then tells how many keys were written, and repeating the load writes the rest.
     """

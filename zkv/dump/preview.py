@@ -84,7 +84,7 @@ def preview(
     if_absent: bool = False,
     show: OnProgress = ignore_progress,
 ) -> Preview:
-    """Compare a verified dump with the cluster, without writing. `now_ms` is the cluster time. Raises ZkvError."""
+    """Compare a verified dump with the cluster, without writing. `now_ms` is the origin time. Raises ZkvError."""
     batches = Batches(source, contents, selection)
     written = expired = kept = overwritten = rewound_count = kept_count = kept_items = 0
     longest: list[KeptCollection] = []

@@ -71,7 +71,7 @@ class _Forecast(NamedTuple):
 
 
 class RoomCheck:
-    """The room for one load, which writes to `namespaces`. `now_ms` returns the cluster time. Raises ZkvError."""
+    """The room for one load, which writes to `namespaces`. `now_ms` returns the origin time. Raises ZkvError."""
 
     def __init__(self, kv: Client, source: Source, namespaces: Iterable[str], now_ms: Callable[[], int]) -> None:
         self._kv, self._source, self._namespaces, self._now_ms = kv, source, sorted(namespaces), now_ms

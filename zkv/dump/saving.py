@@ -19,6 +19,7 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 from zkv.client.scan import delete_plan
 from zkv.client.translate import error_of, rejection_of
 from zkv.core.client.calls import Call
+from zkv.core.dates import TimeAndDate
 from zkv.core.keys import is_member, is_tuple, member_prefix
 from zkv.core.namespaces import Key, split
 from zkv.core.protocol import wire
@@ -57,7 +58,7 @@ def check_unused(file: str) -> None:
         raise UsageError(f"{file} already exists: save to a new file")
 
 
-def save(kv: Client, prefixes: Prefixes, file: str, *, cluster_ms: int, has_namespace_dumps: bool = True) -> None:
+def save(kv: Client, prefixes: Prefixes, file: str, *, now: TimeAndDate, has_namespace_dumps: bool = True) -> None:
     """Write the selected keys to a new file, which appears only when it is complete. Raises ZkvError or OSError."""
     generations: set[tuple[int, int]] = set()
 
@@ -68,7 +69,7 @@ def save(kv: Client, prefixes: Prefixes, file: str, *, cluster_ms: int, has_name
 
     with AtomicFile(file) as target, tempfile.TemporaryFile(dir=target.path.parent) as spool:
         namespace = (prefixes.namespace or "") if has_namespace_dumps else None
-        dump(kv, spool, namespace=namespace, cluster_ms=cluster_ms, narrow=without_other_keys)
+        dump(kv, spool, namespace=namespace, cluster_ms=now.cluster_ms, date_ms=now.date_ms, narrow=without_other_keys)
         _copy(spool, target, prefixes, generations)
         check_unused(file)
         target.commit()

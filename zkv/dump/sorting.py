@@ -41,7 +41,7 @@ _JOBS: Final = "SELECT id, state FROM jobs WHERE owner = ? ORDER BY sequence"
 
 
 class SortedCollections:
-    """The collections of one dump, in a temporary database. `now_ms` returns the cluster time."""
+    """The collections of one dump, in a temporary database. `now_ms` returns the origin time."""
 
     def __init__(self, db: sqlite3.Connection, now_ms: Callable[[], int]) -> None:
         self._db = db

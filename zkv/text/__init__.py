@@ -4,6 +4,7 @@ render          values as text or JSON; tables, sizes and counts
 cluster         the manager's replies: status, shard map, rebalances, advice and events
 next_steps      what to do about a cluster that is not healthy
 backups         the state of automatic backups
+dates           a cluster time that differs from the date
 stale_copies    the copies from which lost shards can continue
 stalls          the stalls in a status, and their remedies
 top             the hottest and largest keys, and the share of each namespace

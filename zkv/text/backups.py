@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from zkv.core.durations import exact_duration
-from zkv.text.render import byte_count, counted
+from zkv.text.render import byte_count, counted, rough_duration
 
 
 def backup_lines(status: Mapping[str, Any]) -> list[str]:
@@ -20,7 +20,7 @@ def _lines(schedule: Mapping[str, Any]) -> Iterator[str]:
     last = "there is no good one yet"
     if schedule["file"]:
         size = f"{counted(schedule['keys'], 'key')}, {byte_count(schedule['bytes'])}"
-        age = _age(schedule["age_s"])
+        age = rough_duration(schedule["age_s"])
         last = f"the last good one {f'is {age} old' if schedule['every_s'] else f'was made {age} ago'} ({size})"
     if schedule["every_s"]:
         yield f"backups every {exact_duration(schedule['every_s'])} to {directory}: {last}"
@@ -49,10 +49,3 @@ def _lines(schedule: Mapping[str, Any]) -> Iterator[str]:
         )
     if schedule["foreign"]:
         yield f"{directory} also holds {counted(schedule['foreign'], 'backup')} of other clusters; none is removed"
-
-
-def _age(age_s: float) -> str:
-    for unit, unit_s in (("days", 86400), ("h", 3600), ("min", 60)):
-        if age_s >= 2 * unit_s:
-            return f"{age_s // unit_s:.0f} {unit}"
-    return f"{age_s:.0f} s"

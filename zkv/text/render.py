@@ -137,3 +137,11 @@ def collection_text(kind: str, length: int) -> str:
 def counted(number: int, singular: str, plural: str = "") -> str:
     """Format a count with its noun: '1 shard', '2 shards'. `plural` is needed if it is irregular."""
     return f"{number} {singular if number == 1 else plural or singular + 's'}"
+
+
+def rough_duration(duration_s: float) -> str:
+    """Format a duration, rounded down, in the largest unit of which it has at least two."""
+    for unit, unit_s in (("days", 86400), ("h", 3600), ("min", 60)):
+        if duration_s >= 2 * unit_s:
+            return f"{duration_s // unit_s:.0f} {unit}"
+    return f"{duration_s:.0f} s"

@@ -20,13 +20,19 @@ if TYPE_CHECKING:
     from zkv.client import Client
 
 
-def scan_records(kv: Client, prefix: Key, on_change: Callable[[str], object] = lambda _: None) -> Iterator[Record]:
+def scan_records(
+    kv: Client,
+    prefix: Key,
+    on_change: Callable[[str], object] = lambda _: None,
+    to_date: Callable[[int], int] = lambda cluster_ms: cluster_ms,
+) -> Iterator[Record]:
     """Yield the keys that start with `prefix` in the client's namespace.
 
     A str prefix selects str and bytes keys, and the tuple keys whose partition starts with it. If there is neither a
     prefix nor a namespace, yield the keys of all namespaces, unless the client is a user's.
 
-    `on_change` is called with the name of each collection that was written while it was being read.
+    `on_change` is called with the name of each collection that was written while it was being read. `to_date`
+    converts an expiry from cluster time.
     """
     everything = not prefix and kv.namespace is None and not kv._is_user()
     for start in ALL_PREFIXES if everything and prefix != () else _prefixes(prefix):
@@ -35,7 +41,7 @@ def scan_records(kv: Client, prefix: Key, on_change: Callable[[str], object] = l
             for page in kv._next_pages(scan):
                 expiries = page.expiries or [0] * len(page.keys)
                 for stored, value, expires_ms in zip(page.keys, page.values, expiries, strict=True):
-                    record = Record(user_key(stored), value, split(stored)[0], expires_ms)
+                    record = Record(user_key(stored), value, split(stored)[0], expires_ms and to_date(expires_ms))
                     if header := header_of(value):
                         pages = ItemPages(kv, stored, header.kind, stored=everything)
                         yield from in_parts(record, header.kind, pages)

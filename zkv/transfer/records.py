@@ -31,7 +31,7 @@ class Record(NamedTuple):
     value: Wire | CollectionPart
     namespace: str | None = None
     expires_ms: int = 0
-    """The expiry in cluster time, in milliseconds since the Unix epoch."""
+    """The date of the expiry, in milliseconds since the Unix epoch."""
     ttl_ms: int = 0
     """The time to live, which starts when the record is written."""
     line: int = 0

@@ -102,7 +102,7 @@ class RedisSource:
         self._examples: defaultdict[str, list[str]] = defaultdict(list)
 
     def records(self, now_ms: Callable[[], int], notes: list[str]) -> Iterator[Record]:
-        """Yield the records, possibly with duplicates. `now_ms` returns zkv's cluster time. Raises ZkvError."""
+        """Yield the records, possibly with duplicates. `now_ms` returns the date. Raises ZkvError."""
         self._now_ms = now_ms
         with connect(self._url, self._timeout_s) as self._server:
             names = self._server.keys(self._match, SCAN_KEYS)

@@ -361,6 +361,7 @@ ONE_PACKED = wire.pack_u64([0])
         [(HEAD, [1, 1, 0])],
         [(HEAD, [1, "1", 0, "zkv"])],
         [(HEAD, [1, True, 0, "zkv"])],
+        [(HEAD, [1, 1, 0, "zkv", "today"])],
         [GOOD_HEAD, GOOD_HEAD],
         [GOOD_HEAD, (FOOT, [1, 0, 0])],
         [GOOD_HEAD, (END, [1, 1, 0, 0])],
@@ -390,8 +391,8 @@ def test_invalid_blocks_with_valid_checksums_are_rejected(blocks: list[tuple[int
 
 
 def test_extra_fields_from_later_release_are_ignored() -> None:
-    dump = assemble((HEAD, [1, 1, 0, "zkv", "more"]), (END, [0, 1, 0, 0, ["a"], 5]), (FOOT, [1, 0, 0]))
-    assert contents_of(dump) == [Head(1, 1, 0, "zkv"), End(0, 1, 0, 0, ["a"]), Foot(1, 0, 0)]
+    dump = assemble((HEAD, [1, 1, 0, "zkv", 9, "more"]), (END, [0, 1, 0, 0, ["a"], 5]), (FOOT, [1, 0, 0]))
+    assert contents_of(dump) == [Head(1, 1, 0, "zkv", 9), End(0, 1, 0, 0, ["a"]), Foot(1, 0, 0)]
 
 
 # --- counting valid entries -------------------------------------------------------------------------------------------

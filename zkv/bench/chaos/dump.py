@@ -26,6 +26,7 @@ from zkv.client import Client
 from zkv.client.namespaces import user_key
 from zkv.client.results import Key
 from zkv.client.translate import listed_values
+from zkv.core.dates import TimeAndDate
 from zkv.core.namespaces import split
 from zkv.core.protocol import wire
 from zkv.dump.atomic_file import SUFFIX, AtomicFile
@@ -33,8 +34,10 @@ from zkv.dump.dumping import dump
 from zkv.dump.format import Entries, Reader
 from zkv.dump.loading import ClusterTime, load, verify
 from zkv.dump.selection import is_coordination_entry
+from zkv.dump.times import origin_time
 from zkv.errors import OutOfMemory, ZkvError
 from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.system import wall_us
 from zkv.values import TYPED
 
 INTERVAL_S: Final = 4.0
@@ -195,8 +198,11 @@ class Dumper(Worker):
         began_ms = self.recorder.now_ms()
         for other, prefix in product(others.values(), ALL_PREFIXES):
             other.flush(prefix)
+        with file.open("rb") as stream:
+            contents = verify(stream)
         with AdminLink(self.job.other_manager, timeout_s=10) as link:
-            cluster_ms = ClusterTime(link.cluster_ms()).now_ms
+            now = TimeAndDate(link.cluster_ms(), wall_us() // 1000)
+            cluster_ms = ClusterTime(origin_time(contents.head, now, None)).now_ms
         if by_command:
             self._load_in_part(file)
             done = self._run_load(file)
@@ -205,8 +211,6 @@ class Dumper(Worker):
                 return
         else:
             with file.open("rb") as stream:
-                contents = verify(stream)
-                stream.seek(0)
                 load(others[None], stream, contents, cluster_ms)
         # Each entry is put with the TTL that remains when it is sent, and may arrive some time later.
         tolerance_ms = TTL_TOLERANCE_MS + self.recorder.now_ms() - began_ms

@@ -218,10 +218,10 @@ def _advice(result: dict[str, Any]) -> list[str]:
     return [as_typed("To recover the readable data: zkv admin recover ") + shlex.quote(result["path"])]
 
 
-def _date(cluster_ms: int) -> str:
+def _date(time_ms: int) -> str:
     from zkv.text.cluster import local_time
 
-    return local_time(cluster_ms) if cluster_ms else "unknown"
+    return local_time(time_ms) if time_ms else "unknown"
 
 
 def _describe(result: dict[str, Any]) -> list[str]:
@@ -237,7 +237,7 @@ def _describe(result: dict[str, Any]) -> list[str]:
         lines += [f"  an earlier WAL is set aside in {aside}" for aside in node["set_aside"]]
     if "namespaces" in result:
         lines += [
-            f"Dumped at: {_date(result['cluster_ms'])}",
+            f"Dumped at: {_date(result['date_ms'] or result['cluster_ms'])}",
             f"Namespaces: {describe_namespaces(result['namespaces'])}",
         ]
     lines += [f"Fault: {fault}" for fault in result["faults"]]

@@ -15,7 +15,14 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from zkv.cli.common.admin_context import slow_admin_options
-from zkv.cli.common.dump_context import STDIO, manager_link, namespace_option, progress_bar, resolve_managers_for
+from zkv.cli.common.dump_context import (
+    STDIO,
+    manager_link,
+    namespace_option,
+    progress_bar,
+    read_time_for_saving,
+    resolve_managers_for,
+)
 from zkv.cli.common.options import CONTEXT, Command, UserPath
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
@@ -109,12 +116,12 @@ def _dump(sink: Sink, namespace: str | None, manager: str, timeout_s: float, qui
     from zkv.dump.dumping import dump as dump_into
 
     with manager_link(manager, timeout_s) as link:
-        cluster_ms = link.cluster_ms()
         if namespace is not None and features.NAMESPACE_DUMPS not in link.features():
             raise Unsupported(
                 "this cluster cannot dump a single namespace yet: upgrade all of its processes, or dump all keys and "
                 "pass --namespace to `load`"
             )
+        now = read_time_for_saving(link, timeout_s)
     with Client(manager, timeout_s=timeout_s) as kv, progress_bar("dumped", quiet) as bar:
 
         def show(state: Dumped) -> None:
@@ -123,7 +130,7 @@ def _dump(sink: Sink, namespace: str | None, manager: str, timeout_s: float, qui
             )
             bar(state.shards, state.total_shards, about)
 
-        return dump_into(kv, sink, namespace=namespace, cluster_ms=cluster_ms, show=show)
+        return dump_into(kv, sink, namespace=namespace, cluster_ms=now.cluster_ms, date_ms=now.date_ms, show=show)
 
 
 COMMANDS: Final[tuple[click.Command, ...]] = (dump,)

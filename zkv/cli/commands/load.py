@@ -23,7 +23,7 @@ from zkv.cli.common.dump_context import (
     manager_link,
     namespace_option,
     progress_bar,
-    read_cluster_ms,
+    read_time,
     resolve_managers_for,
 )
 from zkv.cli.common.load_text import (
@@ -46,10 +46,11 @@ from zkv.cli.common.options import (
 )
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import describe_tally, report_on_failure
+from zkv.core.dates import is_notable
 from zkv.core.key_names import name_of
 from zkv.dump.tally import WriteTally
 from zkv.errors import AccessDenied, ManagerUnreachable, OutOfMemory, Unavailable, UsageError, ZkvError
-from zkv.runtime.clock import now_ms
+from zkv.text.dates import SEE_TROUBLESHOOTING, describe_offset
 from zkv.text.key_lines import Key, is_quoted, parse_key
 from zkv.text.render import as_json, byte_count, counted
 
@@ -213,8 +214,6 @@ def load(
         raise CommandFailure(f"the load is incomplete: {shortfall}", EXIT_CONDITION)
 
 
-TIME_POLL_S: Final = 0.1
-"""Interval at which a newly started manager is polled for the cluster time."""
 CONNECT_S: Final = 0.5
 """How long a dry run waits if it is certain that no manager is listening."""
 KEYS_SHOWN: Final = 10
@@ -331,11 +330,11 @@ def _check_limits(dump: _Dump, selection: Selection, manager: str, timeout_s: fl
 
     with manager_link(manager, timeout_s) as link:
         settings = link.settings()
-    cluster_ms = _wait_for_cluster_time(manager, timeout_s, dump.contents)
+    now_ms = _read_now(manager, timeout_s, dump.contents).origin_ms
     open_client = partial(Client, manager, timeout_s=timeout_s)
     with _key_bar("checked against the limits", quiet) as show:
         return check_limits(
-            dump.rewind(), dump.contents, settings, cluster_ms, selection=selection, show=show, open_client=open_client
+            dump.rewind(), dump.contents, settings, now_ms, selection=selection, show=show, open_client=open_client
         )
 
 
@@ -346,10 +345,12 @@ def _preview(
     from zkv.dump.loading import ephemeral_keys
     from zkv.dump.preview import preview
 
-    cluster_ms = _wait_for_cluster_time(manager, timeout_s, dump.contents)
+    now = _read_now(manager, timeout_s, dump.contents)
+    if dump.contents.has_streams:
+        _warn_of_stream_ages(now)
     with Client(manager, timeout_s=timeout_s) as kv, _key_bar("compared", quiet) as show:
         selection = selection._replace(in_use=ephemeral_keys(kv))
-        return preview(kv, dump.rewind(), dump.contents, selection, cluster_ms, if_absent=if_absent, show=show)
+        return preview(kv, dump.rewind(), dump.contents, selection, now.origin_ms, if_absent=if_absent, show=show)
 
 
 @contextmanager
@@ -358,7 +359,7 @@ def _room_check(dump: _Dump, selection: Selection, manager: str, timeout_s: floa
     from zkv.dump.loading import ClusterTime, writes_of
     from zkv.dump.room import RoomCheck
 
-    clock = ClusterTime(_wait_for_cluster_time(manager, timeout_s, dump.contents)).now_ms
+    clock = ClusterTime(_read_now(manager, timeout_s, dump.contents).origin_ms).now_ms
     target = selection.namespace if selection.into is None else selection.into
     namespaces = [target or ""] if selection.is_partial else list(dump.contents.namespaces)
     with Client(manager, timeout_s=timeout_s) as kv:
@@ -408,10 +409,11 @@ def _load(
     from zkv.runtime.client.admin_link import AdminRefused
 
     contents = dump.contents
-    clock = ClusterTime(_wait_for_cluster_time(manager, timeout_s, contents))
+    now = _read_now(manager, timeout_s, contents)
+    clock = ClusterTime(now.origin_ms)
     with manager_link(manager, timeout_s) as link:
         try:
-            raise_epochs(link, contents, clock.now_ms(), timeout_s, moves_keys=selection.into is not None)
+            raise_epochs(link, contents, now.cluster_ms, timeout_s, moves_keys=selection.into is not None)
         except (AdminRefused, AccessDenied) as error:
             why = "the manager cannot raise the epochs that far, or runs an earlier release"
             why = "raising the epochs needs the cluster's own secret" if isinstance(error, AccessDenied) else why
@@ -432,15 +434,33 @@ def _load(
         return load_from(kv, dump.rewind(), contents, clock.now_ms, selection=selection, if_absent=if_absent, **options)
 
 
-def _wait_for_cluster_time(manager: str, timeout_s: float, contents: DumpSummary) -> int:
-    """Return the cluster time. If the dump has TTLs or collections (for delays), wait until the manager knows it."""
-    deadline_ms = now_ms() + 1000 * timeout_s
-    while not (cluster_ms := read_cluster_ms(manager, timeout_s)) and (contents.expiring or contents.has_collections):
-        if now_ms() >= deadline_ms:
-            why = "check `zkv status`"
-            raise Unavailable(f"the manager at {manager} has not learned the cluster time in {timeout_s:g} s: {why}")
-        time.sleep(TIME_POLL_S)
-    return cluster_ms
+class _Now(NamedTuple):
+    """The present time in the cluster that is loaded, and at the origin of the dump (`zkv.dump.times`)."""
+
+    cluster_ms: int
+    origin_ms: int
+
+
+def _read_now(manager: str, timeout_s: float, contents: DumpSummary) -> _Now:
+    """Return the time. If the dump has TTLs or collections (for delays), wait until the manager knows it."""
+    from zkv.dump.times import origin_time
+
+    with manager_link(manager, timeout_s) as link:
+        if not (contents.expiring or contents.has_collections):
+            return _Now(link.cluster_ms(), contents.head.cluster_ms)
+        cluster, now = link.map().cluster, read_time(link, timeout_s)
+    if not now.cluster_ms:
+        why = "check `zkv status`"
+        raise Unavailable(f"the manager at {manager} has not learned the cluster time in {timeout_s:g} s: {why}")
+    return _Now(now.cluster_ms, origin_time(contents.head, now, cluster))
+
+
+def _warn_of_stream_ages(now: _Now) -> None:
+    """Warn if the ids of the dump's streams stand for other dates in this cluster."""
+    if is_notable(offset_s := (now.cluster_ms - now.origin_ms) / 1000):
+        offset = describe_offset(offset_s, "the time of the dumped cluster")
+        effect = f"streams with max_age_s remove the loaded entries that much {'earlier' if offset_s > 0 else 'later'}"
+        echo(f"Warning: {offset}, so {effect}: {SEE_TROUBLESHOOTING}", err=True)
 
 
 @contextmanager
@@ -478,7 +498,8 @@ def _format_dry_run(dump: _Dump, selection: Selection, done: Loaded, preview: Pr
     from zkv.text.cluster import local_time
 
     contents, head = dump.contents, dump.contents.head
-    when = f", dumped at {local_time(head.cluster_ms)}" if head.cluster_ms else ""
+    dumped_ms = head.date_ms or head.cluster_ms
+    when = f", dumped at {local_time(dumped_ms)}" if dumped_ms else ""
     effect = f", {describe_effect(preview)}" if preview else ""
     lines = [
         f"{dump.file} is valid: {counted(contents.keys, 'key')} in {counted(head.shards, 'shard')}, "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
@@ -10,8 +11,13 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv.cli.common.options import resolve_location, resolve_manager
+from zkv.cli.common.output import echo
+from zkv.core.dates import TimeAndDate, is_notable
 from zkv.core.locations import checked_namespace
 from zkv.core.text import one_line
+from zkv.runtime.clock import now_s
+from zkv.runtime.system import wall_us
+from zkv.text.dates import describe_saved_offset
 from zkv.text.render import counted
 
 if TYPE_CHECKING:
@@ -22,6 +28,8 @@ STDIO: Final = "-"
 """The FILE argument that means standard output or standard input."""
 MANAGER_TIMEOUT_S: Final = 5.0
 """Upper limit on the timeout of a request to the manager."""
+TIME_POLL_S: Final = 0.1
+"""Interval at which a newly started manager is polled for the cluster time."""
 NAMESPACES_SHOWN: Final = 20
 
 
@@ -44,10 +52,22 @@ def manager_link(manager: str, timeout_s: float) -> AdminLink:
     return AdminLink(manager, timeout_s=min(timeout_s, MANAGER_TIMEOUT_S))
 
 
-def read_cluster_ms(manager: str, timeout_s: float) -> int:
-    """Return the cluster time, or 0 if the manager does not know it yet."""
-    with manager_link(manager, timeout_s) as link:
-        return link.cluster_ms()
+def read_time(link: AdminLink, wait_s: float) -> TimeAndDate:
+    """Return cluster time and this machine's date. The former is 0 if the manager does not learn it within `wait_s`."""
+    deadline_s = now_s() + wait_s
+    while not (cluster_ms := link.cluster_ms()) and now_s() < deadline_s:
+        time.sleep(TIME_POLL_S)
+    return TimeAndDate(cluster_ms, wall_us() // 1000)
+
+
+def read_time_for_saving(link: AdminLink, wait_s: float) -> TimeAndDate:
+    """Do what `read_time` does, and warn of any doubt about the expiries. That is no reason not to save the keys."""
+    now = read_time(link, wait_s)
+    if not now.cluster_ms:
+        echo("Warning: the manager has not learned the cluster time, so it is assumed to equal the date", err=True)
+    elif is_notable(now.offset_s):
+        echo(f"Warning: {describe_saved_offset(now.offset_s)}", err=True)
+    return now
 
 
 @contextmanager
@@ -74,6 +94,7 @@ def dump_fields(contents: DumpSummary) -> dict[str, Any]:
         "shards": head.shards,
         "cluster": f"{head.cluster:016x}",
         "cluster_ms": head.cluster_ms,
+        "date_ms": head.date_ms,
         "writer": head.writer,
         "namespaces": contents.namespaces,
     }

@@ -20,6 +20,7 @@ from typing import Final
 
 from zkv.client import Client
 from zkv.core.backups import TEXT_LIMIT, BackupReport, BackupSchedule, GoodBackup
+from zkv.core.dates import TimeAndDate, is_notable
 from zkv.core.shardmap import ShardMap
 from zkv.core.text import one_line
 from zkv.dump.backups.directory import BackupDirectory
@@ -32,6 +33,8 @@ from zkv.errors import AccessDenied, ManagerUnreachable, Unavailable, ZkvError
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.clock import now_s
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
+from zkv.runtime.system import wall_us
+from zkv.text.dates import describe_saved_offset
 from zkv.text.render import byte_count, counted
 
 log = logging.getLogger(__name__)
@@ -121,10 +124,10 @@ class BackupProcess:
         try:
             manager = self._find_manager()
             with AdminLink(manager, self._timeout_s) as link, self._directory.locked():
-                cluster_ms = self._await_cluster(link)
+                now = TimeAndDate(self._await_cluster(link), wall_us() // 1000)
                 started_s = now_s()
-                if not (only_if_due and self._postpone(cluster_ms, started_s)):
-                    self._add_backup(partial(self._dump, manager, link, cluster_ms), started_s)
+                if not (only_if_due and self._postpone(now.cluster_ms, started_s)):
+                    self._add_backup(partial(self._dump, manager, link, now), started_s)
                     self._remove_old_backups()
         except BlockingIOError:
             return False
@@ -181,12 +184,14 @@ class BackupProcess:
         self._succeed(GoodBackup(backup.name, summary.head.cluster_ms, summary.keys, summary.bytes))
         return True
 
-    def _dump(self, manager: str, link: AdminLink, cluster_ms: int, sink: Sink) -> int:
+    def _dump(self, manager: str, link: AdminLink, now: TimeAndDate, sink: Sink) -> int:
         """Write a dump of all namespaces, and return the cluster's lineage after it. Raises ZkvError."""
         if lost := link.status()["lost_shards"]:
             raise Unavailable(f"a backup would lack {counted(lost, 'lost shard')}: see `zkv status`")
+        if is_notable(now.offset_s):
+            log.warning(describe_saved_offset(now.offset_s))
         with Client(manager, timeout_s=self._timeout_s) as kv:
-            if not dump(kv, sink, cluster_ms=cluster_ms).is_one_moment:
+            if not dump(kv, sink, cluster_ms=now.cluster_ms, date_ms=now.date_ms).is_one_moment:
                 log.warning(SEVERAL_MOMENTS)
         if (shard_map := link.map()).cluster != self._cluster:
             raise Unavailable("another cluster has replaced the one that was being dumped")

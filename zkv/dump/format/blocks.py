@@ -62,6 +62,8 @@ class Head(NamedTuple):
     """Cluster time at the start of the dump, in milliseconds since the Unix epoch; 0 if unknown."""
     writer: str
     """Name and version of the program that wrote the dump."""
+    date_ms: int = 0
+    """The date on the writer's machine at `cluster_ms`. The field is omitted if it is unknown."""
 
 
 class Entries(NamedTuple):

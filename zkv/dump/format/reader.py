@@ -159,9 +159,10 @@ def _parse_block(kind: int, fields: Any) -> Content:
         _check_numbers(content[:-1])
         if not isinstance(content.ephemeral, list | tuple) or not set(map(type, content.ephemeral)) <= {str, bytes}:
             raise wire.Malformed("expected a list of ephemeral keys")
+    elif isinstance(content, Head):
+        _check_numbers((content.cluster, content.shards, content.cluster_ms, content.date_ms))
     else:
-        texts = content[-1:] if kind == HEAD else ()
-        _check_numbers(content[: len(content) - len(texts)])
+        _check_numbers(content)
     return content
 
 

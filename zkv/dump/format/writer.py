@@ -66,7 +66,7 @@ class DumpWriter:
     def head(self, head: Head) -> None:
         """Write the first block."""
         self._tracker.head(head)
-        self._write_block(HEAD, list(head))
+        self._write_block(HEAD, list(head if head.date_ms else head[:-1]))
 
     def entries(self, entries: Entries) -> None:
         """Write entries of a shard, which may include members of collections. This voids its earlier attempts."""

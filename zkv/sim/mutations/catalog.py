@@ -20,6 +20,7 @@ from zkv.core.client.fast_path import FastPath as ClientFastPath
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Router
 from zkv.core.client.sending import Sender
+from zkv.core.dates import TimeAndDate
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import Persist, Publish
 from zkv.core.manager.frame_handler import FrameHandler
@@ -959,6 +960,12 @@ def loads_renew_lifetimes(patch: Patch) -> None:
 
     patch.set(Batches, "__init__", init)
     patch.set(load_batches, "remaining_ttls", lambda expiries, now_ms: original(expiries, dumped_ms or now_ms))
+
+
+@dump_mutation
+def loads_ignore_the_date(patch: Patch) -> None:
+    """A load takes the times in a dump for dates, although the time of the dumped cluster differed from the date."""
+    patch.set(TimeAndDate, "to_cluster_time", lambda self, date_ms: date_ms)
 
 
 @dump_mutation

@@ -120,7 +120,7 @@ def _save_and_delete(
     context: ClientContext, kv: Client, prefixes: list[Key], file: str, tally: WriteTally, show: Callable[[int], None]
 ) -> int:
     """Save the keys with the prefixes, delete those that have not changed since, and return how many were saved."""
-    from zkv.cli.common.dump_context import manager_link
+    from zkv.cli.common.dump_context import manager_link, read_time_for_saving
     from zkv.client.arguments import checked_prefix, warn_if_pattern
     from zkv.core.features import NAMESPACE_DUMPS
     from zkv.dump.saving import Prefixes, delete_saved, save
@@ -128,8 +128,8 @@ def _save_and_delete(
     selected = Prefixes(context.location.namespace, list(map(checked_prefix, prefixes)))
     warn_if_pattern(selected.starts[0])
     with manager_link(context.location.managers, context.timeout_s) as link:
-        cluster_ms, features = link.cluster_ms(), link.features()
-    save(kv, selected, file, cluster_ms=cluster_ms, has_namespace_dumps=NAMESPACE_DUMPS in features)
+        now, features = read_time_for_saving(link, context.timeout_s), link.features()
+    save(kv, selected, file, now=now, has_namespace_dumps=NAMESPACE_DUMPS in features)
     return delete_saved(kv, selected, file, tally, show)
 
 

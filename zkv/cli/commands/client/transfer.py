@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from typing import Any, Final
 
@@ -22,6 +22,7 @@ from zkv.text.render import as_json, counted
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from zkv.core.dates import TimeAndDate
     from zkv.core.settings import ClusterSettings
     from zkv.transfer.records import ReadOptions, Record
 
@@ -69,7 +70,7 @@ def export(ctx: click.Context, /, file: str, prefix: str, **options: Any) -> Non
         stack.enter_context(report_on_failure(report, json=context.json and bool(target), about=[{"file": file}]))
         sink = stack.enter_context(target) if target else sys.stdout.buffer
         with context.open() as kv, counter("{:,} keys exported", of_output=not target) as show:
-            for record in scan_records(kv, start, _warn_of_change):
+            for record in scan_records(kv, start, _warn_of_change, _date_converter(context)):
                 sink.write(format_line(record))
                 show(keys := keys + starts_key(record))
         if target:
@@ -78,6 +79,18 @@ def export(ctx: click.Context, /, file: str, prefix: str, **options: Any) -> Non
     text = f"{counted(keys, 'key')} exported" + f" to {file}" * bool(target)
     summary = as_json({"file": file, "ok": True, "keys": keys}) if context.json else text
     (print_result if target else partial(echo, err=True))(summary)
+
+
+def _date_converter(context: ClientContext) -> Callable[[int], int]:
+    """Return a function that converts cluster time to a date. Its first call asks the manager."""
+    from zkv.cli.common.dump_context import manager_link, read_time_for_saving
+
+    @cache
+    def reading() -> TimeAndDate:
+        with manager_link(context.location.managers, context.timeout_s) as link:
+            return read_time_for_saving(link, context.timeout_s)
+
+    return lambda cluster_ms: reading().to_date(cluster_ms)
 
 
 def _warn_of_change(name: str) -> None:
@@ -180,8 +193,8 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
             )
             source, fields["skipped"] = redis.name, redis.skipped
         fields["source"] = source
-        settings, cluster_ms = (None, time.time_ns() // 10**6) if dry_run else _ask_manager(context)
-        now_ms = ClusterTime(cluster_ms).now_ms
+        settings, date_ms = (None, time.time_ns() // 10**6) if dry_run else _ask_manager(context)
+        now_ms = ClusterTime(date_ms).now_ms
         records = redis.records(now_ms, notes) if is_url else _read_file(stack, source, reading, notes)
         duplicates = "last" if is_url else options["duplicates"]  # SCAN may return a key twice
         database = stack.enter_context(temporary_database())
@@ -259,17 +272,15 @@ def _check_options(reading: ReadOptions, is_url: bool, options: dict[str, Any]) 
 
 
 def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int]:
-    """Return the cluster's settings and its time, which a newly started manager must first learn from the nodes."""
+    """Return the cluster's settings and the date. A newly started manager must first learn the time from the nodes."""
+    from zkv.cli.common.dump_context import read_time
     from zkv.runtime.client.admin_link import AdminLink
 
-    deadline_s = time.monotonic() + context.timeout_s
     with AdminLink(context.location.managers, timeout_s=min(context.timeout_s, 60.0)) as link:
-        settings = link.settings()
-        while not (cluster_ms := link.cluster_ms()):
-            if time.monotonic() >= deadline_s:
-                raise Unavailable(f"the manager has not learned the cluster time in {context.timeout_s:g} s")
-            time.sleep(0.1)
-    return settings, cluster_ms
+        settings, now = link.settings(), read_time(link, context.timeout_s)
+    if not now.cluster_ms:
+        raise Unavailable(f"the manager has not learned the cluster time in {context.timeout_s:g} s")
+    return settings, now.to_date(now.cluster_ms)
 
 
 def _read_file(stack: ExitStack, name: str, options: ReadOptions, notes: list[str]) -> Iterator[Record]:
