@@ -25,6 +25,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from zkv.core import features, users
+from zkv.core.dates import TimeAndDate
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.health import HealthReport
 from zkv.core.manager.admin.loss_commands import stale_copies
@@ -345,6 +346,7 @@ class Manager:
         )
         weighted = state.pressure.weighted(members.values())
         awaited = state.lost_shards.awaited(state.map, members, state.reports.maybe_backfilled)
+        now = TimeAndDate(state.clock.at(state.now_ms), self.log.wall_ms)
         health = state.health()
         waiting = state.recovery.describe_wait(members, is_starting=health.starting > 0)
         diverged = state.diverged.names(roster.awake_ms, settled=True)
@@ -377,6 +379,7 @@ class Manager:
             "users": {"count": len(state.users.table.users), "shared_secrets": state.users.table.shared_secrets},
             "namespaces": state.allocator.status(state.now_ms),
             "backups": state.backups.status(state.estimate_cluster_ms()),
+            "time_offset_s": now.offset_s if now.cluster_ms else None,
             "gateways": state.gateways.status(state.now_ms),
             "rejected": dict(self.rejections.counts),
             "visitors": self._foreign.waiting_nodes(state.now_ms),
