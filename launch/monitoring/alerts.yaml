@@ -77,6 +77,11 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "A recovery may have lost writes. Check your data, and then restart the manager."}
+      - alert: ZkvTimeDiffersFromDate
+        expr: zkv_problem{kind="time_offset"} == 1 or ignoring (alertname) zkv:held{alertname="ZkvTimeDiffersFromDate"}
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "Cluster time differs from the date on the manager's machine. See zkv status."}
       - alert: ZkvForeignNodes
         expr: zkv_problem{kind="foreign_nodes"} == 1 or ignoring (alertname) zkv:held{alertname="ZkvForeignNodes"}
         for: 5m

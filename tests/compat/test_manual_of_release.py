@@ -27,11 +27,19 @@ pytestmark = pytest.mark.process
 
 EXAMPLE_PAGES = "*.md", ":!docs/reference/api.md", ":!docs/reference/integrations.md"
 """The generated pages have signatures, and examples that run as docstrings."""
+ONLY_DATA_IS_SAFE = (
+    "docs/operating/running.md",
+    "any one of 2 zones can fail safely; …",
+    "the data survives the loss of any one of 2 zones; …",
+)
+"""The example has one manager, whose zone cannot fail safely."""
 CORRECTIONS = {
     "9dc49daa": [
         # The release printed this length too. Its tests did not run the example.
         ("zkv/client/results.py", '.extend("abc")\n', '.extend("abc")\n    3\n')
-    ]
+    ],
+    "676ffb17": [ONLY_DATA_IS_SAFE],
+    "67b0c9e3": [ONLY_DATA_IS_SAFE],
 }
 """The file, old text and new text of each intended difference, with its reason. A program that breaks is not one."""
 

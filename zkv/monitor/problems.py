@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Any
 
+from zkv.core.dates import is_notable
 from zkv.core.manager.admin.health import starting_shards
 from zkv.monitor.observer import View
 
@@ -21,6 +22,7 @@ def problems(status: Mapping[str, Any]) -> dict[str, bool]:
         "manager_waiting": bool(status["recovery"]) and not has_other_cause,
         "diverged": diverged,
         "foreign_nodes": bool(status["visitors"]),
+        "time_offset": is_notable(status.get("time_offset_s")),
         "old_data": bool(status.get("doubt")),
         "placement_file": bool(
             layout and (layout["refused"] or (layout["warnings"] and not status["withheld_shards"]))

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from zkv.core.dates import is_notable
 from zkv.core.manager.admin.health import (
     health_apart_from_memory,
     is_recovering,
@@ -19,6 +20,7 @@ from zkv.core.manager.admin.health import (
 from zkv.core.text import one_line
 from zkv.errors import UsageError
 from zkv.text.backups import backup_lines
+from zkv.text.dates import SEE_TROUBLESHOOTING, describe_offset
 from zkv.text.next_steps import next_steps
 from zkv.text.render import as_text, byte_count, counted, table
 from zkv.text.stale_copies import stale_copy_lines
@@ -105,8 +107,9 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(f"{counted(status['resets'], 'shard')} reset to empty since the cluster formed")
     if not (lost or is_recovering(status)):  # otherwise the map does not show which nodes have the keys
         lines += _failure_impact("host", status["stakes"]["hosts"]) + _failure_impact("zone", status["stakes"]["zones"])
+        lines += _only_manager(status)
     lines += _transactions(status) + _memory(status) + _quotas(status) + _disk(status) + _access(status)
-    lines += _versions(status) + backup_lines(status) + _gateways(status)
+    lines += _time_offset(status) + _versions(status) + backup_lines(status) + _gateways(status)
     if status["layout"]:
         lines += _placement_file(status["layout"])
     return lines
@@ -125,6 +128,14 @@ def _missing_nodes(status: Mapping[str, Any]) -> list[str]:
     return awaited + [
         f"{node['name']} has been MISSING since {local_time(node['since_ms'])[:-4]}" for node in missing[:REASONS_SHOWN]
     ]
+
+
+def _time_offset(status: Mapping[str, Any]) -> list[str]:
+    """Return a line if cluster time differs from the date. A manager of zkv 0.5 or earlier does not report that."""
+    if not is_notable(status.get("time_offset_s")):
+        return []
+    offset = describe_offset(status["time_offset_s"], "the date on the manager's machine")
+    return [f"{offset}: check that date, and {SEE_TROUBLESHOOTING}"]
 
 
 def _gateways(status: Mapping[str, Any]) -> list[str]:
@@ -215,9 +226,24 @@ def _failure_impact(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]
     )
     name = worst["name"] or "-"
     if not fatal:
-        return [f"any one of {len(stakes)} {kind}s can fail safely; worst case ({name}): {short} under-replicated"]
+        survived = f"the data survives the loss of any one of {len(stakes)} {kind}s"
+        return [f"{survived}; worst case ({name}): {short} under-replicated"]
     cost = f"{lost} lost, {short} under-replicated"
     return [f"{fatal} of {len(stakes)} {kind}s must NOT fail; worst case ({name}): {cost}"]
+
+
+def _only_manager(status: Mapping[str, Any]) -> list[str]:
+    """Return a line if the nodes are spread over hosts or zones, but the managers are known not to be."""
+    if all(len(stakes) < 2 for stakes in status["stakes"].values()):
+        return []
+    if "leader" in status:
+        endpoints = [status["leader"], *(standby["endpoint"] for standby in status.get("standbys", ()))]
+        if "standbys" not in status or len({endpoint.rpartition(":")[0] for endpoint in endpoints}) > 1:
+            return []
+    return [
+        "the manager has NO STANDBY on another host: while its host is down, new clients cannot connect, and shards "
+        "with a replica there accept no writes"
+    ]
 
 
 def _memory(status: Mapping[str, Any]) -> list[str]:

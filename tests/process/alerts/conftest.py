@@ -40,8 +40,9 @@ if "zkv.cli.manager" in sys.orig_argv:
     from zkv.core.manager.admin import backup_reports
     from zkv.core.manager.quotas import allocator
     backup_reports.MIN_GRACE_S, allocator.REFUSED_MS = 4, 3000
+    time.time_ns = lambda real=time.time_ns: real() - 7200 * 10**9 * has("wrong_date")
 """
-"""A `sitecustomize` that gives nodes a faulty disk on demand, and shortens two long timers of the manager."""
+"""A `sitecustomize` with faulty disks and a wrong date on demand, which also shortens two timers of the manager."""
 
 
 @pytest.fixture(autouse=True)

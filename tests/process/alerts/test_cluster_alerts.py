@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from urllib.request import urlopen
 
 import pytest
 
@@ -90,6 +91,18 @@ def test_repeated_failures_and_an_unfinished_upgrade_raise_warnings(watched, fau
     crash()
     alerts.expect("ZkvFlapping", repeating=("zkv_takeovers_total", "zkv_node_joins_total"))
     alerts.expect(within=16)
+
+
+def test_date_that_differs_from_cluster_time_raises_a_warning(watched, faults):
+    cluster, alerts = watched(1)
+    (faults / "wrong_date").touch()
+    alerts.expect("ZkvTimeDiffersFromDate")
+    assert "AHEAD" in succeed("admin", "status", "--manager", cluster.manager)
+    with urlopen(alerts.url + "metrics", timeout=WAIT_S) as reply:
+        offset_s = float(reply.read().partition(b"\nzkv_time_offset_seconds ")[2].split()[0])
+    assert offset_s == pytest.approx(7200, rel=0.1)
+    (faults / "wrong_date").unlink()
+    alerts.expect()
 
 
 def test_stall_is_critical_only_if_it_blocks_shards(watched):

@@ -298,6 +298,26 @@ def test_node_that_has_not_reported_yet_is_not_said_to_lack_durability() -> None
     assert "NONE" in status_text(status(durable, node("server2", 8, 8, disk=True, disk_trouble="failed")))
 
 
+def test_status_warns_of_the_managers_host_unless_another_one_has_a_standby() -> None:
+    host = {"name": "x", "lost_shards": 0, "lost_keys": 0, "short_shards": 1, "short_keys": 9}
+
+    def warns(*standbys: str, **fields: Any) -> bool:
+        fields["standbys"] = [{"endpoint": endpoint, "version": "1"} for endpoint in standbys]
+        return "NO STANDBY" in status_text(status(*TWO, stakes={"hosts": [host, host], "zones": []}, **fields))
+
+    assert warns()
+    assert warns(leader="tcp://x:1")
+    assert warns("tcp://x:2", leader="tcp://x:1")
+    assert not warns("tcp://x:2", "tcp://y:1", leader="tcp://x:1")
+
+
+def test_status_reports_only_a_large_difference_from_the_date() -> None:
+    assert not any(remarks(status(*TWO, time_offset_s=offset_s)) for offset_s in (None, 0, 30, -30))
+    for offset_s in (-7200, 31):
+        (line,) = remarks(status(*TWO, time_offset_s=offset_s))
+        check_wording(line)
+
+
 def test_impact_of_a_failure_is_not_estimated_while_the_map_does_not_show_where_the_keys_are() -> None:
     host = {"name": "x", "lost_shards": 1, "lost_keys": 9, "short_shards": 0, "short_keys": 0}
     found = status(*TWO, stakes={"hosts": [host, host], "zones": []})

@@ -132,7 +132,7 @@ def test_second_host_gets_a_copy_of_every_shard() -> None:
     status = harness.manager.status()
     worst = status["stakes"]["hosts"][0]
     assert (worst["name"], worst["lost_shards"]) == ("x", 6)
-    check_wording(remarks(status)[-3])
+    check_wording(remarks(status)[-4])
     harness.backfilling = True
     harness.load |= {"A": Load(keys=30), "B": Load(keys=30)}
     harness.run_until_stable()
@@ -141,3 +141,4 @@ def test_second_host_gets_a_copy_of_every_shard() -> None:
     worst = status["stakes"]["hosts"][0]
     assert worst == {"name": "x", "lost_shards": 0, "lost_keys": 0, "short_shards": 6, "short_keys": 60}
     check_wording(remarks(status)[0])
+    check_wording(remarks(status)[1])
