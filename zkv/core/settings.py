@@ -134,6 +134,10 @@ def _setting(
     return field(default=default, metadata=metadata)
 
 
+def _port(help: str, env: str) -> Any:
+    return _setting(help, 0, low=0, high=65535, env=env)
+
+
 def settings_of(cls: type) -> Iterator[Setting]:
     """Yield the settings of the dataclass `cls` in order, skipping fields without metadata."""
     for entry in fields(cls):
@@ -171,6 +175,14 @@ def split_endpoint(endpoint: str, name: str = "the endpoint") -> tuple[str, int]
 def join_endpoint(host: str, port: int) -> str:
     """Return the endpoint `tcp://HOST:PORT`; the inverse of `split_endpoint`."""
     return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+
+
+def ports_in(port_range: str) -> range:
+    """Return the ports from FIRST to LAST in the text `FIRST-LAST`. Raises SettingError."""
+    found = re.fullmatch(r"([0-9]{1,5})-([0-9]{1,5})", port_range)
+    if not (found and 0 < int(found[1]) <= int(found[2]) <= 65535):
+        raise SettingError(f"port_range is {port_range!r} but must be FIRST-LAST, for example 5560-5579")
+    return range(int(found[1]), int(found[2]) + 1)
 
 
 @lru_cache(maxsize=8192)  # the manager calls this for every member on each JOIN
@@ -561,6 +573,12 @@ class NodeConfig:
         choices=("process", "disk"),
         env="ZKV_NODE_DURABILITY",
     )
+    direct_port: int = _port("Port for direct connections; 0 selects a free port.", "ZKV_NODE_DIRECT_PORT")
+    port_range: str | None = _setting(
+        "Ports such as 5560-5579, of which the node takes the first free one for each port that is not given.",
+        None,
+        env="ZKV_NODE_PORT_RANGE",
+    )
     no_direct: bool = _setting(
         "Do not offer direct connections, which speed up small calls and need a second port.", False
     )
@@ -593,6 +611,8 @@ class NodeConfig:
             if not word.isprintable() or len(word.split()) > 1 or word != word.strip():
                 raise SettingError(f"{what} is {word!r} but must be a single word")
         check_managers(self.manager)
+        if self.port_range:
+            ports_in(self.port_range)
         if self.bind is not None:
             split_endpoint(self.bind, "bind")
         if self.advertise is not None:
@@ -604,6 +624,12 @@ class ManagerConfig:
     """Settings of the manager, given when it starts. Without `amend`, `cluster` applies only to a new cluster."""
 
     bind: str = _setting("Endpoint to listen on; port 0 selects a free port.", DEFAULT_MANAGER, env="ZKV_MANAGER_BIND")
+    heartbeat_port: int = _port(
+        "Port on which the manager receives heartbeats; 0 selects a free port.", "ZKV_MANAGER_HEARTBEAT_PORT"
+    )
+    map_port: int = _port(
+        "Port on which the manager publishes the shard map; 0 selects a free port.", "ZKV_MANAGER_MAP_PORT"
+    )
     advertise: str | None = _setting(
         (
             "Endpoint at which other processes reach this manager, if there are several. Defaults to the bound "
