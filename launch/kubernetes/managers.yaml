@@ -49,6 +49,8 @@ spec:
           envFrom: [{configMapRef: {name: zkv}}]
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: ZKV_MANAGER_HEARTBEAT_PORT, value: "5551"}
+            - {name: ZKV_MANAGER_MAP_PORT, value: "5552"}
           resources:
             requests: {cpu: 200m, memory: 256Mi}
           volumeMounts:

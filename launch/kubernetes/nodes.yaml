@@ -51,6 +51,7 @@ spec:
           envFrom: [{configMapRef: {name: zkv}}]
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: ZKV_NODE_DIRECT_PORT, value: "5561"}
             - {name: ZKV_NODE_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: ZKV_NODE_HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             # Empty where Kubernetes does not copy this label from machines to their pods.

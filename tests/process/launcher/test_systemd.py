@@ -53,9 +53,11 @@ def test_commands_and_settings_of_the_units_form_a_cluster_that_survives_sighup(
         return process, log
 
     with ExitStack() as stack:
-        manager, log = start(stack, "zkv-manager.service", "manager.env", ZKV_MANAGER_BIND="tcp://127.0.0.1:0")
+        free = {"ZKV_MANAGER_HEARTBEAT_PORT": "0", "ZKV_MANAGER_MAP_PORT": "0"}
+        manager, log = start(stack, "zkv-manager.service", "manager.env", ZKV_MANAGER_BIND="tcp://127.0.0.1:0", **free)
         endpoint = eventually(lambda: re.search(r"tcp://127\S+", log.read_text()), "the manager listens")[0]
-        nodes = [start(stack, "zkv-node@.service", "node.env", name, ZKV_MANAGER=endpoint)[0] for name in "abc"]
+        overrides = {"ZKV_MANAGER": endpoint, "ZKV_NODE_PORT_RANGE": ""}
+        nodes = [start(stack, "zkv-node@.service", "node.env", name, **overrides)[0] for name in "abc"]
         overrides = {"ZKV_MANAGER": endpoint, "ZKV_GATEWAY_BIND": "127.0.0.1:0"}
         gateway, log = start(stack, "zkv-gateway.service", "gateway.env", **overrides)
         port = int(eventually(lambda: re.search(r"redis://\S+:(\d+)", log.read_text()), "the gateway listens")[1])

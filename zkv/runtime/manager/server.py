@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from socket import gethostname
@@ -111,16 +111,29 @@ class _ManagerServer:
         self._ownership = ownership = _open_ownership(config, endpoint)
         if isinstance(ownership, SoleOwnership):
             _check_sole_manager(config, ownership.durable)
-        host = endpoint[: endpoint.rindex(":")]
         self._pubsub_endpoints = (
-            _bind(partial(self._listeners.bind, self._heartbeats, for_clients=False), host, ownership.ports[0]),
-            _bind(partial(self._listeners.bind, self._maps), host, ownership.ports[1]),
+            self._bind_side_port(self._heartbeats, "--heartbeat-port", config.heartbeat_port, ownership.ports[0]),
+            self._bind_side_port(self._maps, "--map-port", config.map_port, ownership.ports[1]),
         )
         ownership.begin(self._create_manager, [split_endpoint(bound)[1] for bound in self._pubsub_endpoints], now_ms())
         lifecycle.info("manager listening on %s", endpoint)
         if config.ready_fd is not None:
             with os.fdopen(config.ready_fd, "w") as ready:
                 ready.write(endpoint + "\n")
+
+    def _bind_side_port(self, socket: zmq.Socket[bytes], flag: str, given: int, former: int) -> str:
+        """Bind the `given` port, or without one the `former` port or any free one. Return the endpoint."""
+        bind = partial(self._listeners.bind, socket, for_clients=socket is self._maps)
+        host, config = split_endpoint(self.endpoint)[0], self._config
+        if not given and former not in (config.heartbeat_port, config.map_port):
+            with suppress(zmq.ZMQError):
+                return bind(join_endpoint(host, former))
+        endpoint = join_endpoint(host, given)
+        try:
+            return bind(endpoint)
+        except zmq.ZMQError as error:
+            why = sockets.explain_bind_error(endpoint, error)
+            raise SettingError(f"cannot listen on {endpoint} ({flag}): {why}") from error
 
     def _create_manager(self, pages: StatePages, now: float) -> Manager:
         config, settings = self._config, self._config.cluster
@@ -271,11 +284,3 @@ def _bind_router(listeners: Listeners, socket: zmq.Socket[bytes], endpoint: str,
                 "--port for zkv start; 0 picks a free one), or stop that process (`zkv stop` stops a cluster)"
             ) from error
         raise SettingError(f"cannot listen on {endpoint}: {sockets.explain_bind_error(endpoint, error)}") from error
-
-
-def _bind(bind: Callable[[str], str], host: str, port: int) -> str:
-    """Bind to `port` on `host` (tcp://HOST), or to any free port if that one is in use. Return the endpoint."""
-    try:
-        return bind(f"{host}:{port}")
-    except zmq.ZMQError:
-        return bind(f"{host}:0")

@@ -7,6 +7,7 @@ Modules:
     users_file        stores the table of users in the data directory
     bind_address      chooses the address to listen on and the one to advertise
     host_and_zone     detects the node's failure domains
+    own_ports         chooses the ports to listen on
     direct_listener   accepts direct connections, which bypass ZeroMQ for small frames
     direct_handshakes authenticates them, if the node has a secret
     certificate       creates the key and certificate for that

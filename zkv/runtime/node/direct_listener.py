@@ -12,7 +12,8 @@ from __future__ import annotations
 import logging
 import socket
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
@@ -23,6 +24,7 @@ from zkv.core.protocol.addresses import Address, ClientRoute, DirectRoute, direc
 from zkv.core.protocol.messages import DirectPort
 from zkv.core.shares import Shares
 from zkv.core.transport.direct import DIRECT_HELLO, DIRECT_TLS_HELLO
+from zkv.runtime.node.own_ports import bind_first_free
 from zkv.runtime.transport.poller import Poller
 from zkv.runtime.transport.zmtp import Channel, Stream
 
@@ -69,11 +71,11 @@ class DirectListener:
         self._idle_check_ms = float("-inf")
         self._resume_ms = float("inf")
 
-    def open(self, host: str, *, encrypted: bool) -> socket.socket | None:
-        """Listen on a free port, and return the socket for the caller to close. Log why and return None on failure."""
+    def open(self, host: str, ports: Sequence[int] = (0,), *, encrypted: bool) -> socket.socket | None:
+        """Listen on one of `ports`, and return the socket for the caller to close. Log a failure, and return None."""
         try:
             handshakes = _new_handshakes(self._poller) if encrypted else None
-            listener = open_listener(host)
+            listener = bind_first_free(partial(open_listener, host), ports)
         except Exception as error:  # noqa: BLE001 - `cryptography` may be missing, broken, or restricted by a policy
             logger.warning("cannot listen for direct connections, so small calls are slower: %s", error)
             return None
@@ -227,7 +229,9 @@ def _new_handshakes(poller: Poller) -> Handshakes:
     return Handshakes(poller, new_credentials())
 
 
-def open_listener(host: str) -> socket.socket:
-    """Return a socket that listens on a free port of an IP address. Raises OSError."""
+def open_listener(host: str, port: int = 0) -> socket.socket:
+    """Return a socket that listens on an IP address, by default on any free port. Raises OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    return socket.create_server((host, 0), family=family, dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6())
+    return socket.create_server(
+        (host, port), family=family, dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6()
+    )

@@ -47,6 +47,7 @@ from zkv.runtime.node.direct_listener import DirectListener
 from zkv.runtime.node.host_and_zone import host_of, zone_of
 from zkv.runtime.node.link_diagnosis import LinkMonitor
 from zkv.runtime.node.load_meter import LoadMeter
+from zkv.runtime.node.own_ports import bind_router, candidate_ports
 from zkv.runtime.node.partition_filter import PartitionFilter
 from zkv.runtime.node.replay import replay_wal
 from zkv.runtime.node.resident_memory import CgroupWarning, Reclaimer
@@ -107,12 +108,7 @@ class NodeServer:
             raise
 
     def _open(self, config: NodeConfig, address: NodeAddress, reclaimer: Reclaimer | None) -> None:
-        try:
-            bound = self._listeners.bind(self.router, address.bind)
-        except zmq.ZMQError as error:
-            raise SettingError(
-                f"cannot listen on {address.bind}: {sockets.explain_bind_error(address.bind, error)}"
-            ) from error
+        bound = bind_router(self._listeners, self.router, address.bind, config)
         self.endpoint = address.endpoint(bound)
         self.wal = None
         if config.data_dir is not None:
@@ -192,7 +188,8 @@ class NodeServer:
     def _open_direct_listener(self, config: NodeConfig, address: NodeAddress, bound: str) -> None:
         """Listen for direct connections, unless they are off or a forwarder hides the node's ports."""
         if not config.no_direct and address.is_direct(bound):
-            listener = self._direct.open(split_endpoint(bound)[0], encrypted=self._listeners.keyring is not None)
+            ports = candidate_ports(config.direct_port, config)
+            listener = self._direct.open(split_endpoint(bound)[0], ports, encrypted=self._listeners.keyring is not None)
             if listener is not None:
                 self._cleanup.enter_context(listener)
 
