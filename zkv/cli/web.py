@@ -22,6 +22,7 @@ from zkv.launcher.services import WEB_PORT, derive_token, page_url
 from zkv.launcher.spec import check_web_installed
 from zkv.runtime.client.discovery import default_run_dir, find_secret, is_launched
 from zkv.runtime.signals import hangup_means_exit
+from zkv.runtime.transport.keepalive import keep_alive
 
 EPILOG = """\
 Examples:
@@ -84,6 +85,7 @@ def main(
             f"--allow-faults needs this cluster's launcher, which was not found in {run_dir}: set ZKV_RUN_DIR"
         )
     listener = listen(host, port, "--host or --port") if listen_fd is None else socket.socket(fileno=listen_fd)
+    keep_alive(listener)
     address = page_url(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)
     # The launcher, which passes `ready_fd`, sends this output to a log that other accounts may read.
     shown = address if ready_fd is None else address.partition("?")[0]

@@ -21,6 +21,7 @@ from zkv.gateway.resp.requests import BadRequest, Request, RequestParser
 from zkv.gateway.session import Host, Session
 from zkv.gateway.tls import TlsError, TlsStream
 from zkv.runtime.clock import now_s
+from zkv.runtime.transport.keepalive import keep_alive
 
 _LOG: Final = logging.getLogger("zkv.gateway")
 _HTTP: Final = frozenset((b"POST", b"Host:", b"host:"))
@@ -63,6 +64,7 @@ class Connection(asyncio.Protocol):
             return
         with suppress(OSError):  # asyncio does not do this for a socket that `socket.create_server` has made
             transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            keep_alive(transport.get_extra_info("socket"))
         self.task = self._loop.create_task(self._serve())
         self._connections.measure(self)
 

@@ -2,6 +2,7 @@
 
 Modules:
     sockets            creates, binds and connects sockets; all socket options are set here
+    keepalive          closes the connections of peers whose machines have vanished
     poller             a faster replacement for `zmq.Poller`
     links              a process's outgoing connections, by peer address
     direct_links       its direct connections, which bypass ZeroMQ for small frames

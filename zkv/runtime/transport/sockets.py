@@ -34,6 +34,7 @@ from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.core.transport.fragments import FAST_WHOLE_FRAGMENTS
 from zkv.errors import SettingError
 from zkv.runtime.descriptors import check_spare
+from zkv.runtime.transport import keepalive
 from zkv.runtime.transport.resolver import is_address
 
 if TYPE_CHECKING:
@@ -281,6 +282,9 @@ def _socket(
     socket.set(zmq.HANDSHAKE_IVL, _HANDSHAKE_MS)
     socket.set(zmq.TCP_MAXRT, _TCP_MAXRT_MS)
     socket.set(zmq.TCP_KEEPALIVE, 1)
+    socket.set(zmq.TCP_KEEPALIVE_IDLE, keepalive.IDLE_S)
+    socket.set(zmq.TCP_KEEPALIVE_INTVL, keepalive.INTERVAL_S)
+    socket.set(zmq.TCP_KEEPALIVE_CNT, keepalive.PROBES)
     socket.set(zmq.CONNECT_TIMEOUT, _CONNECT_MS)
     socket.set(zmq.RECONNECT_IVL, _RECONNECT_MS)
     socket.set(zmq.RECONNECT_IVL_MAX, _RECONNECT_MAX_MS)
