@@ -200,9 +200,10 @@ class _ManagerServer:
         logger.info("manager stopping")
 
     def _check_settings(self, durable: StoredState | None) -> None:
-        """Warn about the given settings that the cluster does not have. A launcher checks its own."""
+        """Apply the cluster's timers, and warn about the given settings that it lacks. A launcher checks its own."""
         if durable is None or durable is self._checked:
             return
+        self._listeners.handshakes.use_timers(durable.settings)
         self._given.observe(durable)
         lines = self._given.explain(durable) if self._is_started_by_hand else []
         for line in lines:

@@ -33,7 +33,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address, DirectPeer, DirectRoute
 from zkv.core.protocol.messages import DURABILITIES, Load
-from zkv.core.settings import NodeConfig, is_loopback, split_endpoint
+from zkv.core.settings import ClusterSettings, NodeConfig, is_loopback, split_endpoint
 from zkv.core.shardmap import UP
 from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.errors import AccessDenied, SettingError, ZkvError
@@ -166,6 +166,8 @@ class NodeServer:
         self._listening_to: tuple[str, int] = ("", 0)
         """The map endpoint and `ManagerLink.subscription` at the last subscription. A change causes a new one."""
         self._map_version = 0
+        self._timers: ClusterSettings | None = None
+        """The settings that the sockets follow, once a manager has been heard."""
         self._load, self._secrets = Load(), 0
         """The load and the fingerprint of the secrets that were reported in the last `ProcessStats` event."""
         self.links.poller.register(self._listeners.zap_socket)
@@ -453,6 +455,9 @@ class NodeServer:
             logger.log(level, "%s", self._clock_trouble or "this node has learned cluster time")
         if core.settings is not self._unused_settings.checked:
             self._unused_settings.check(core.settings)
+        if core.settings is not self._timers and contact.manager_boot:
+            self._timers = core.settings
+            self._listeners.handshakes.use_timers(core.settings)
         if time_ms >= self._socket_retry_ms:
             try:
                 self._listen_to_manager()

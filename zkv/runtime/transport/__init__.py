@@ -12,6 +12,7 @@ Modules:
     identities         the user or role of each incoming connection
     receive            reads and validates frames from the listening sockets
     connection_limits  closes incoming connections that use too many descriptors or too much memory
+    handshake_deadlines  closes those whose handshakes take too long
     secret             a secret as a file or as text, and the CURVE keys derived from it
     diagnose           finds out why an endpoint does not reply
     resolver           non-blocking DNS lookups with a cache

@@ -25,8 +25,9 @@ from zkv.core.settings import ManagerConfig, NodeConfig, is_loopback, split_endp
 from zkv.core.users import UserTable
 from zkv.errors import SettingError
 from zkv.runtime.transport import sockets
-from zkv.runtime.transport.connection_limits import ConnectionLimits
+from zkv.runtime.transport.connection_limits import SWEEP_BATCH, ConnectionLimits
 from zkv.runtime.transport.diagnose import FULL_STATUS
+from zkv.runtime.transport.handshake_deadlines import HandshakeDeadlines
 from zkv.runtime.transport.identities import Identities
 from zkv.runtime.transport.links import Context, Socket
 from zkv.runtime.transport.poller import has_frames
@@ -48,7 +49,9 @@ HANDSHAKES: Final = 64
 _EVERYBODY: Final = b"everybody"
 _SUBSCRIBERS: Final = b"subscribers"
 _MEMBERS: Final = b"members"
-_EVENTS: Final = zmq.EVENT_LISTENING | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+_EVENTS: Final = (
+    zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+)
 
 
 class _Listener(NamedTuple):
@@ -59,7 +62,7 @@ class _Listener(NamedTuple):
     descriptor: int
     """A duplicate of the listening descriptor, which keeps the port open while the socket is rebound."""
     events: Socket
-    """The monitor socket that reports the listener's failed handshakes."""
+    """The monitor socket that reports the listener's new connections and failed handshakes."""
 
 
 class Listeners:
@@ -80,6 +83,7 @@ class Listeners:
         self._insecure = config.insecure
         self.zap_socket = sockets.authenticator(context)
         self.connections = ConnectionLimits(encrypted=self.keyring is not None)
+        self.handshakes = HandshakeDeadlines(self.connections.close_if_unfinished)
         self.identities = None if self._secret is None else Identities(self._secret)
         self.connections.evades_shares = self._evades_shares
         self.receiver = Receiver(self.connections, self.identities)
@@ -186,6 +190,8 @@ class Listeners:
             return False
         self._check_ms = now_ms + CHECK_MS
         self.connections.check_resources()
+        self._read_events(rejections.counts, now_ms)
+        self.handshakes.expire(now_ms, SWEEP_BATCH)
         self._count_rejections(rejections.counts, now_ms)
         if self.keyring is None or now_ms < self._reload_ms:
             return False
@@ -193,14 +199,18 @@ class Listeners:
         self._reload_secret(self.keyring)
         return True
 
-    def _count_rejections(self, counts: Counter[str], now_ms: float) -> None:
-        counts += self.receiver.dropped
-        self.receiver.dropped.clear()
+    def _read_events(self, counts: Counter[str], now_ms: float) -> None:
         for listener in self._listeners:
             while has_frames(listener.events):
                 event, value = sockets.event_of(listener.events)
-                if event != zmq.EVENT_LISTENING:
+                if event == zmq.EVENT_ACCEPTED:
+                    self.handshakes.begin(value, now_ms)
+                elif event != zmq.EVENT_LISTENING:
                     counts["connection" if value == FULL_STATUS else "handshake"] += 1
+
+    def _count_rejections(self, counts: Counter[str], now_ms: float) -> None:
+        counts += self.receiver.dropped
+        self.receiver.dropped.clear()
         if counts and now_ms >= self._log_ms and (new := counts - self._logged):
             self._log_ms, self._logged = now_ms + LOG_INTERVAL_MS, counts.copy()
             advice = "; there are too many connections: close some, or raise `ulimit -Hn`" * ("connection" in new)

@@ -185,6 +185,14 @@ class ConnectionLimits:
             self.due_ms = now_ms + self._pause_ms if now_ms < self._alert_until_ms else float("inf")
         return routes
 
+    def close_if_unfinished(self, descriptor: int) -> None:
+        """Close an incoming connection if the kernel's counters show that its handshake is not complete."""
+        with suppress(OSError, IndexError), _borrowed(descriptor) as connection:
+            _, acked, _ = _INFO.unpack(tcp_info(connection, _INFO.size).ljust(_INFO.size, b"\0"))
+            # A listener greets at once, so a count of 0 can mean that this kernel does not count.
+            if connection.getsockname()[1] in self.ports and 0 < acked <= self._handshake_bytes:
+                connection.shutdown(socket.SHUT_RDWR)
+
     def _violation(self, connection: socket.socket) -> str | None:
         """Return why a connection must be closed ("connection", "handshake" or "flood"), or None."""
         descriptor = connection.fileno()

@@ -141,7 +141,10 @@ def _try_handshake(endpoint: str, keys: CurveKeys) -> tuple[int, int]:
             poller.register(events)
             while (left_ms := ends_ms - now_ms()) > 0 and not poller.is_inherited:
                 if poller.poll(left_ms) and has_frames(events):
-                    return sockets.event_of(events)
+                    event, value = sockets.event_of(events)
+                    # If this process was starved, the peer has closed the connection regardless of the keys.
+                    is_late = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and now_ms() > ends_ms
+                    return (0, 0) if is_late else (event, value)
         finally:
             sockets.unmonitor(dealer, events)
     return 0, 0

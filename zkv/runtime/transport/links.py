@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 import zmq
 
 from zkv.core.client.pending_peers import Denial
+from zkv.core.derived_timers import HANDSHAKE_MAX_MS, HANDSHAKE_MS
 from zkv.core.limits import STEP_BYTES, STEP_FRAMES
 from zkv.core.mapsync.leader_discovery import LeaderDiscovery
 from zkv.core.protocol import wire
@@ -49,8 +50,6 @@ FAST_PATH_WAIT_MS: Final = int(DIRECT_WAIT_MS)
 """How long `send_and_wait` waits for the reply."""
 STALLED_AFTER_PROBES: Final = 4
 """A link that is still unconnected after this many successful probe handshakes is stuck, and is replaced."""
-CANDIDATE_MS: Final = 3000.0
-"""An unconnected candidate link is replaced after this time, because ZeroMQ never retries a rejected handshake."""
 SEARCH_MS: Final = 50.0
 """If a link to a host name has no connection after this time, the name is resolved again and its addresses probed."""
 SEARCH_AGAIN_MS: Final = 500.0
@@ -115,6 +114,10 @@ class Links:
         self._candidates: dict[str, int] = {}
         """The negative address of each candidate link, by endpoint."""
         self._candidates_until_ms = 0.0
+        self._candidate_ms = HANDSHAKE_MS
+        """An unconnected candidate link is replaced after this time, because ZeroMQ never retries a rejected handshake.
+        The time doubles during a search, so that a slow handshake can finish.
+        """
         self._detect_breaks = detect_breaks
         self.poller = Poller()
         self.direct = DirectLinks(self.poller, encrypted=keyring is not None)
@@ -265,7 +268,8 @@ class Links:
             return
         keys = self.keyring.candidates()[0] if self.keyring else None
         if renews := time_ms >= self._candidates_until_ms:
-            self._candidates_until_ms = time_ms + CANDIDATE_MS
+            self._candidates_until_ms = time_ms + self._candidate_ms
+            self._candidate_ms = min(2 * self._candidate_ms, HANDSHAKE_MAX_MS)
         for endpoint, request in requests:
             is_current = endpoint == self.leaders.current
             address = MANAGER if is_current else self._candidates.setdefault(endpoint, -1 - len(self._candidates))
@@ -297,6 +301,7 @@ class Links:
             self._addresses[link.socket] = MANAGER
             self.manager_changed, self._manager_host = True, None
         if not leaders.is_searching(time_ms):
+            self._candidates_until_ms, self._candidate_ms = 0.0, HANDSHAKE_MS
             while self._candidates:
                 self.close_link(self._candidates.popitem()[1])
         elif len(leaders.known) > known:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
+from zkv.core.derived_timers import HANDSHAKE_MAX_MS
 from zkv.core.limits import (
     HANDSHAKE_BYTES,
     KIB,
@@ -54,7 +55,6 @@ microseconds.
 _MORE_NOW = NOW | int(zmq.SNDMORE)
 send: Final = zmq.backend.Socket.send
 """pyzmq's `Socket.send` without its Python wrapper, for speed. The arguments are a socket, a frame and flags."""
-_HANDSHAKE_MS = 3000
 _TCP_MAXRT_MS = 3000
 """Long enough to send a lost packet three times when a round trip takes half a second."""
 _CONNECT_MS = 2000
@@ -279,7 +279,7 @@ def _socket(
     socket.set(zmq.SNDHWM, sends)
     socket.set(zmq.RCVHWM, takes)
     socket.set(zmq.MAXMSGSIZE, limit_bytes)
-    socket.set(zmq.HANDSHAKE_IVL, _HANDSHAKE_MS)
+    socket.set(zmq.HANDSHAKE_IVL, HANDSHAKE_MAX_MS)  # a listener gives up earlier: see `handshake_deadlines`
     socket.set(zmq.TCP_MAXRT, _TCP_MAXRT_MS)
     socket.set(zmq.TCP_KEEPALIVE, 1)
     socket.set(zmq.TCP_KEEPALIVE_IDLE, keepalive.IDLE_S)
