@@ -4,10 +4,10 @@ import pytest
 
 from tests.scenario.recovery.test_restores import NEW, OLD, Durable
 from zkv.core import features, operations
+from zkv.core.derived_timers import HANDOVER_MAX_MS, HANDOVER_MS
 from zkv.core.manager.membership.roster import DRAIN_NOTICE_MS
 from zkv.core.manager.shards import planned_stops
 from zkv.core.manager.shards.planned_stops import RETURN_MS
-from zkv.core.node.planned_stop import HANDOVER_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Join, encode
 from zkv.text.next_steps import next_steps
@@ -54,6 +54,15 @@ def test_node_with_many_shards_leaves_them_in_waves_and_exits_after_the_last(mon
     cluster.terminate("server1", within_ms=1200)
     assert all(names == {"server2", "server3"} for _, names in cluster.placement())
     assert len({shard.changed for shard in cluster.map.shards}) == planned_stops.WAVES
+
+
+@pytest.mark.parametrize("phase_ms", [0, 1000, 2000])
+def test_node_hands_over_at_any_time_between_rare_heartbeats(phase_ms):
+    cluster = Stoppable(nodes=3, heartbeat_ms=3000, suspect_ms=9000, dead_ms=18_000, lease_ms=12_000)
+    cluster.supervised = False
+    cluster.advance(phase_ms)
+    cluster.terminate("server1", within_ms=HANDOVER_MAX_MS)
+    assert all(names == {"server2", "server3"} for _, names in cluster.placement())
 
 
 def test_no_call_waits_for_failure_detection_or_a_lease():

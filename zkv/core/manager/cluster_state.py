@@ -76,7 +76,7 @@ class ClusterState:
         self.clock = ClusterClock(settings, is_new=is_new, now_ms=now_ms, anchor=stored.anchor, clock_id=clock_id)
         self.roster = Roster(settings, self.map, log, now_ms, connected=connected)
         self.departures = Departures(stored.departures, log)
-        self.stops = PlannedStops(stored.stops, self.roster, log)
+        self.stops = PlannedStops(stored.stops, self.roster, log, stored.settings)
         self.liveness = LivenessVerdict(set(), set())
         """The result of the last evaluation of the members."""
         self.recovery = MapRecovery(self.map, adopted=adopted)

@@ -64,6 +64,7 @@ class LeaderDiscovery:
         """Why there is no leader, if a standby has replied since a leader was last heard; otherwise ""."""
 
         self._configured = configured
+        self._search_after_ms = SILENT_MS
         self._own_managers: Sequence[str] = ()
         """The latest list of managers from this process's cluster."""
         self._foreign_managers: Sequence[str] = ()
@@ -82,9 +83,13 @@ class LeaderDiscovery:
         """The cluster of each configured manager that has replied."""
         self._deferred: _DeferredReply | None = None
 
+    def expect_beacons(self, interval_ms: float) -> None:
+        """Do not take the time between two beacons for silence, even if the cluster has long timers."""
+        self._search_after_ms = max(SILENT_MS, 3 * interval_ms)
+
     def is_searching(self, now_ms: float) -> bool:
         """Return whether the current manager has been silent for so long that another one may be the leader."""
-        return len(self.known) > 1 and now_ms - self._leader_heard_ms >= SILENT_MS
+        return len(self.known) > 1 and now_ms - self._leader_heard_ms >= self._search_after_ms
 
     def requests(self, now_ms: float, sent: bytes | None = None) -> list[tuple[str, bytes]]:
         """Return the (endpoint, frame) pairs to send now. `sent` is a frame just sent to the current manager."""
@@ -155,7 +160,7 @@ class LeaderDiscovery:
 
     def _on_current_is_standby(self, now_ms: float) -> None:
         """Search at once instead of after a silence, and reconsider the reply that was waiting for this one."""
-        self._leader_heard_ms = min(self._leader_heard_ms, now_ms - 2 * SILENT_MS)
+        self._leader_heard_ms = min(self._leader_heard_ms, now_ms - 2 * self._search_after_ms)
         deferred, self._deferred = self._deferred, None
         if deferred is not None and now_ms - deferred.received_ms < PREFERENCE_MS:
             self.receive(deferred.endpoint, deferred.frame, now_ms)

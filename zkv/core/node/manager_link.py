@@ -15,6 +15,7 @@ from typing import Final
 
 from zkv import __version__
 from zkv.core import features
+from zkv.core.derived_timers import MANAGER_SILENCE_MS, manager_silence_ms
 from zkv.core.node.measurements.memory_survey import MemorySurvey
 from zkv.core.node.measurements.outlier_survey import OutlierSurvey
 from zkv.core.node.state import NodeState
@@ -40,8 +41,6 @@ JOIN_MS: Final = 200.0
 """Interval at which a node sends JOIN until it is a member."""
 REFUSED_MS: Final = 3000.0
 """How long a node retries a refused JOIN if the reason may be temporary."""
-BEACON_LOST_MS: Final = 1000.0
-"""After this much silence from the manager, the node subscribes again and sends JOIN to get the map."""
 FOREIGN_MANAGER_WAIT_MS: Final = 10_000.0
 """How long a member without data waits for its own manager before it joins another cluster found at that address."""
 IDLE_AFTER_MS: Final = 5000.0
@@ -94,6 +93,8 @@ class ManagerLink:
         self._announcement_due = False
         self._joined = False
         self._join_ms = float("-inf")
+        self._silence_ms = MANAGER_SILENCE_MS
+        """After this much silence from the manager, the node subscribes again and sends JOIN to get the map."""
         self._beacon_ms: float | None = None
         """When a frame last arrived from the manager, or the subscription was last renewed."""
         self._heard_ms = float("-inf")
@@ -140,7 +141,8 @@ class ManagerLink:
             self.rejected = "the manager removed this node after a long silence; restart the node"
         self._was_member = self._was_member or member is not None
         self._draining = member.draining if member is not None else self._draining
-        lost = now_ms - self._beacon_ms > BEACON_LOST_MS
+        self._silence_ms = manager_silence_ms(state.settings)
+        lost = now_ms - self._beacon_ms > self._silence_ms
         outside = not self._joined or member is None or is_dead
         if (lost or outside or self._rejoin_due) and now_ms - self._join_ms >= JOIN_MS:
             self._rejoin_due = False
@@ -149,7 +151,7 @@ class ManagerLink:
             state.clock.record_request(now_ms)
             if lost and self._joined:
                 self.subscription += 1
-                self._beacon_ms = now_ms - BEACON_LOST_MS / 2
+                self._beacon_ms = now_ms - self._silence_ms / 2
         if self._joined and (self.is_idle or now_ms >= self._heartbeat_ms):
             self._load = state.load()
             self._survey.advance(state.storage, state.stats.refused, now_ms)
@@ -267,7 +269,7 @@ class ManagerLink:
 
     def is_cut_off(self, now_ms: float) -> bool:
         """Return whether the manager's beacons are missing, so that there may be a map that this node lacks."""
-        return not self.is_idle and now_ms - self._heard_ms > BEACON_LOST_MS
+        return not self.is_idle and now_ms - self._heard_ms > self._silence_ms
 
     def idle_delay_ms(self, dead_ms: float) -> float:
         """Return the additional delay of periodic requests in idle mode, or 0 outside it."""
@@ -321,7 +323,7 @@ class ManagerLink:
 
         Return whether that manager has been present for `FOREIGN_MANAGER_WAIT_MS` with no frame from this node's own.
         """
-        if now_ms - self._foreign_seen_ms[1] > BEACON_LOST_MS:
+        if now_ms - self._foreign_seen_ms[1] > self._silence_ms:
             self._foreign_seen_ms = now_ms, now_ms
         self._foreign_seen_ms = self._foreign_seen_ms[0], now_ms
         return now_ms - self._foreign_seen_ms[0] >= FOREIGN_MANAGER_WAIT_MS
@@ -357,7 +359,7 @@ class ManagerLink:
     def record_manager_frame(self, manager_boot: int, now_ms: float) -> bool:
         """Record that a frame has arrived from the manager. Return True if the manager has a new boot id."""
         new = manager_boot != self.manager_boot
-        if new and manager_boot in self._former_managers and now_ms - self._heard_ms <= BEACON_LOST_MS:
+        if new and manager_boot in self._former_managers and now_ms - self._heard_ms <= self._silence_ms:
             return False  # a delayed frame from an earlier manager
         self._beacon_ms = self._heard_ms = now_ms
         self._foreign_seen_ms = float("-inf"), float("-inf")

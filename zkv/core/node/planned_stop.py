@@ -11,6 +11,7 @@ from math import inf
 from typing import Final
 
 from zkv.core import features
+from zkv.core.derived_timers import handover_ms
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
@@ -18,8 +19,6 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import Stop
 
-HANDOVER_MS: Final = 3000.0
-"""The longest time from the request to stop until the node may exit."""
 REPEAT_MS: Final = 25.0
 """Interval at which STOP is sent."""
 
@@ -44,7 +43,7 @@ class PlannedStop:
         state = self.state
         if state.is_stopping:
             return
-        state.is_stopping, self._until_ms = True, state.now_ms + HANDOVER_MS
+        state.is_stopping, self._until_ms = True, state.now_ms + handover_ms(state.settings)
         if self.read_leases.early_ack_ms > -inf:
             self._acknowledged = {shard: state.storage.store.positions[shard] for shard in self.primary.term_start}
         state.timer.request()

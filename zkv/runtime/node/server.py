@@ -458,6 +458,7 @@ class NodeServer:
         if core.settings is not self._timers and contact.manager_boot:
             self._timers = core.settings
             self._listeners.handshakes.use_timers(core.settings)
+            self.links.leaders.expect_beacons(core.settings.heartbeat_ms)
         if time_ms >= self._socket_retry_ms:
             try:
                 self._listen_to_manager()

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Final
 
 from zkv.checkers.violations import Violation
+from zkv.core.derived_timers import handover_ms
 from zkv.core.manager.cluster_state import ClusterState
-from zkv.core.node.planned_stop import HANDOVER_MS
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.shardmap import UP, Delta, ShardMap
 from zkv.sim.cluster import SimCluster
@@ -68,7 +68,7 @@ class PlannedStops:
         if not state.is_stopping:
             return
         if process.alive:
-            if state.now_ms > self._since_ms.setdefault(process.boot, state.now_ms) + HANDOVER_MS:
+            if state.now_ms > self._since_ms.setdefault(process.boot, state.now_ms) + handover_ms(state.settings):
                 raise Violation("no-convergence", f"{process.pid} still runs after the deadline of its handover")
             return
         sim.counters["handovers confirmed"] += process.core.planned_stop.is_confirmed

@@ -16,6 +16,7 @@ from itertools import islice
 from math import ceil
 from typing import Any, Final
 
+from zkv.core.derived_timers import handover_ms
 from zkv.core.manager.effects import StoredStop
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.membership.disk_reports import DiskRanks
@@ -23,12 +24,11 @@ from zkv.core.manager.membership.roster import Roster, label
 from zkv.core.manager.shards.handover import Heirs, hand_over
 from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.shards.scheduler import CHANGES_PER_MAP
+from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
 
 GATHER_MS: Final = 100.0
 """Nodes that announce their stops within this time hand nothing over to each other."""
-LISTEN_MS: Final = 1500.0
-"""The longest time for which a handover waits to hear from all other members."""
 WAVES: Final = 4
 WAVE_MS: Final = 150.0
 """A handover takes up to `WAVES` maps at this interval, because calls wait while nodes install a large change."""
@@ -55,7 +55,11 @@ class _Stop:
 class PlannedStops:
     """The nodes that are stopping or awaited. `Roster.stopping` has their boot ids."""
 
-    def __init__(self, stored: tuple[StoredStop, ...], roster: Roster, log: EventLog) -> None:
+    def __init__(
+        self, stored: tuple[StoredStop, ...], roster: Roster, log: EventLog, settings: ClusterSettings
+    ) -> None:
+        self._listen_ms = handover_ms(settings) / 2
+        """The longest time for which a handover waits to hear from all other members."""
         self._roster = roster
         self._log = log
         self._stored = stored
@@ -90,7 +94,7 @@ class PlannedStops:
             return {}
         since_ms, others = max(stop.since_ms for stop in asking.values()), fresh - self._stops.keys()
         heard = {boot for boot in others if roster.was_heard_after(boot, since_ms)}
-        is_due = roster.awake_ms - since_ms >= (GATHER_MS if heard == others else LISTEN_MS)
+        is_due = roster.awake_ms - since_ms >= (GATHER_MS if heard == others else self._listen_ms)
         for stop in asking.values():
             stop.is_asking = False
         if not is_due:
