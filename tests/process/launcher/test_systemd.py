@@ -30,6 +30,12 @@ def test_systemd_accepts_the_units_without_a_warning(tmp_path):
     assert (done.returncode, [line for line in done.stderr.splitlines() if "zkv" in line]) == (0, [])
 
 
+def test_units_start_after_the_clock_is_set_and_stop_before_the_manager():
+    for unit in UNITS.glob("*.service"):
+        after = re.search(r"(?m)^After=(.*)", unit.read_text())[1].split()
+        assert {"time-sync.target", "network-online.target", "zkv-manager.service"} <= {unit.name, *after}
+
+
 def test_commands_and_settings_of_the_units_form_a_cluster_that_survives_sighup(tmp_path):
     secret = str(tmp_path / "cluster.secret")
     succeed("admin", "secret", "new", secret)
