@@ -17,6 +17,7 @@ from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.effects import Send
 from zkv.core.manager.idle_mode import PASSIVE_KINDS
 from zkv.core.manager.membership.admission import FrameRefused, admit
+from zkv.core.manager.membership.blocked_ports import BlockedPorts
 from zkv.core.manager.membership.disk_reports import DiskReports
 from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation, Release
 from zkv.core.manager.outbox import Outbox
@@ -80,6 +81,7 @@ class FrameHandler:
         self._fragments = Fragments()
         """Reassembles large maps, which arrive in fragments."""
         self.rejections = Rejections()
+        self.blocked_ports = BlockedPorts()
 
     def receive(self, state: ClusterState, route: bytes, frame: bytes) -> None:
         """Handle one frame. If it carries a newer map, the manager's state is replaced and `state` becomes obsolete."""
@@ -264,6 +266,7 @@ class FrameHandler:
         self._features.record(member.boot, route, Release.announced(version, supported, enabled))
         # The report can come from the very step whose map the node then fails to log.
         self._disks.record(member, disk_trouble, state.map.version_before(header.map_version))
+        self.blocked_ports.record(member.boot, route, announcement.unconnected or (), state.now_ms)
         state.stalls.record(member.boot, list(map(Stall, *stalls)) if stalls else ())
         state.memory.record(member.boot, memory)
         state.outliers.record(member.boot, announcement.outliers)

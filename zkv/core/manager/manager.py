@@ -33,7 +33,7 @@ from zkv.core.manager.admin.status import NodeReports, missing_nodes, status
 from zkv.core.manager.beacons import Beacons
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.cluster_state import ClusterState
-from zkv.core.manager.effects import Effect, Persist, Publish, StoredState
+from zkv.core.manager.effects import Effect, Persist, Publish, Send, StoredState
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.frame_handler import FrameHandler
 from zkv.core.manager.idle_mode import IdleMode
@@ -178,7 +178,7 @@ class Manager:
     ) -> list[Effect]:
         """Handle the input that has arrived, and return the effects that the runtime must perform, in order.
 
-        - `frames`: pairs (route, frame). Heartbeats have an empty route.
+        - `frames`: pairs (route, frame). Those from the heartbeat port have an empty route.
         - `now_ms`: the boot clock, read after the sockets were drained.
         - `probes`: the results of `Probe` effects, as pairs (boot id, whether the connection was refused).
         - `wall_ms`: Unix time, for events and for the start of cluster time.
@@ -291,7 +291,7 @@ class Manager:
         effects += state.roster.probes.take()
         if delta is not None:
             if broadcast := outbox.publish_delta(delta, state.map):
-                effects.append(broadcast)
+                effects += self.broadcast(broadcast.frame)
             else:
                 self._beacons.send_now()  # its header shows the new version
         if persist.users is not None:
@@ -302,11 +302,16 @@ class Manager:
         self._queue_quota_messages(persist)
         has_changed = any(change is not None for change in (delta, persist.layout, persist.users, persist.policies))
         if beacon := self._beacons.end_step(changed=has_changed):
-            effects.append(Publish(outbox.encode(beacon, state.map)))
+            effects += self.broadcast(outbox.encode(beacon, state.map))
         effects += self._frames.take_acks(state.now_ms)
         effects += self._foreign.take_requests()
         effects += outbox.flush(state.map, state.now_ms, self._build_reply)
         return effects
+
+    def broadcast(self, frame: bytes) -> list[Effect]:
+        """Return the effects that bring a frame to the subscribers, and to the members that cannot subscribe."""
+        routes = self._frames.blocked_ports.unsubscribed(self.state.roster.members)
+        return [Publish(frame), *(Send(route, frame) for route in routes)]
 
     def _queue_quota_messages(self, persist: Persist) -> None:
         """Queue a changed table of policies for every member, and the allowances that have changed."""
@@ -357,6 +362,7 @@ class Manager:
             "started_by_hand": self.is_started_by_hand,
             "doubt": self._builder.stale_data_warning,
             "diverged": diverged,
+            "blocked_ports": self._frames.blocked_ports.status(members, self._endpoints, state.settings, state.now_ms),
             "stopped_nodes": state.stops.status(),
             "adopted_ms": self.log.last_ms.get("adopted"),
             "stale_copies": stale_copies(state),

@@ -81,6 +81,8 @@ class ManagerLink:
         """The endpoint at which the manager publishes map changes."""
         self.heartbeat_endpoint = ""
         """The endpoint at which the manager receives heartbeats."""
+        self._unconnected: tuple[str, ...] = ()
+        """The names of those of these two ports to which the runtime has no connection."""
         self.subscription = 0
         """Incremented when beacons are missing, to make the runtime subscribe again. A SUB socket reports no loss."""
         self.manager_boot = 0
@@ -149,6 +151,7 @@ class ManagerLink:
             self._join_ms = now_ms
             state.outbox.send(MANAGER, self._make_join(state, lives=is_dead))
             state.clock.record_request(now_ms)
+            self._announcement_due |= bool(self._unconnected)  # the manager or the connection may be new
             if lost and self._joined:
                 self.subscription += 1
                 self._beacon_ms = now_ms - self._silence_ms / 2
@@ -194,6 +197,8 @@ class ManagerLink:
         self._announced_dump = self.is_dumped
         if self.is_dumped:
             announcement = announcement._replace(is_dumped=True)
+        if self._unconnected:
+            announcement = announcement._replace(unconnected=self._unconnected)
         if stalls:
             announcement = announcement._replace(stalls=StallReport(*zip(*stalls, strict=True)))
         state.outbox.send(MANAGER, announcement._replace(sent_ms=state.now_ms, time_bound=self._time_bound))
@@ -208,6 +213,11 @@ class ManagerLink:
         self._time_bound = None
         if state.cluster_ms and not welcome.cluster_ms:
             self._time_bound = TimeBound(welcome.manager_boot, welcome.echo.manager_ms, state.cluster_ms)
+
+    def record_unconnected(self, ports: tuple[str, ...]) -> None:
+        """Record which of the manager's `SIDE_PORTS` have no connection, and announce a change at the next tick."""
+        if ports != self._unconnected:
+            self._unconnected, self._announcement_due = ports, True
 
     def request_rejoin(self) -> None:
         """Schedule another JOIN, to tell the manager what this node holds."""

@@ -51,6 +51,7 @@ from zkv.runtime.node.own_ports import bind_router, candidate_ports
 from zkv.runtime.node.partition_filter import PartitionFilter
 from zkv.runtime.node.replay import replay_wal
 from zkv.runtime.node.resident_memory import CgroupWarning, Reclaimer
+from zkv.runtime.node.side_ports import SidePorts
 from zkv.runtime.node.stall_log import StallLog, report_blocked
 from zkv.runtime.node.unused_settings import UnusedSettings
 from zkv.runtime.node.users_file import UsersFile, read_users
@@ -59,7 +60,7 @@ from zkv.runtime.signals import Terminated, Termination
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.addresses import stack_id
 from zkv.runtime.transport.auth import IDLE_CHECK_MS, LOG_INTERVAL_MS, Listeners
-from zkv.runtime.transport.links import Context, Links, Socket
+from zkv.runtime.transport.links import Context, Links
 from zkv.runtime.transport.poller import READABLE
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal.maintenance import POLL_MS, Maintenance
@@ -160,11 +161,7 @@ class NodeServer:
         """Whether the last step has handled or sent a frame on a direct connection."""
         if self.reader is not None:
             self.links.poller.register(self.reader.fd)
-        self.publisher: Socket | None = None
-        self._heartbeats_to = ""
-        """The endpoint to which `publisher` sends heartbeats, or "" if it must be reconnected."""
-        self._listening_to: tuple[str, int] = ("", 0)
-        """The map endpoint and `ManagerLink.subscription` at the last subscription. A change causes a new one."""
+        self._side_ports = SidePorts(self.links, self.core.manager_link)
         self._map_version = 0
         self._timers: ClusterSettings | None = None
         """The settings that the sockets follow, once a manager has been heard."""
@@ -241,7 +238,8 @@ class NodeServer:
         while self.links.direct.changes:
             events.append(DirectChanged(*self.links.direct.changes.popitem()))
         if self.links.manager_changed:
-            self.links.manager_changed, self._heartbeats_to, self._listening_to = False, "", ("", 0)
+            self.links.manager_changed = False
+            self._side_ports.reconnect()
             events.append(ManagerChanged())
             logger.info("switching to the manager at %s", self.links.leaders.current)
         if partition is not None and partition.active:
@@ -373,9 +371,7 @@ class NodeServer:
             elif isinstance(address, bytes):
                 self._reply(address, frame)
             elif address == PUBLISH:
-                self.links.find_leader(frame)
-                if self.publisher is not None:
-                    sockets.send(self.publisher, frame, sockets.NOW)
+                self._side_ports.send_heartbeat(frame, self.core.settings, now_ms())
             else:
                 if address != MANAGER and not self.links.is_open(address):
                     self._connect(address)
@@ -397,7 +393,7 @@ class NodeServer:
         for address, diagnosis in self._link_monitor.poll(time_ms):
             try:
                 if self.links.apply_diagnosis(address, diagnosis) and address == MANAGER:
-                    self._heartbeats_to, self._listening_to = "", ("", 0)
+                    self._side_ports.reconnect()
             except zmq.ZMQError as error:
                 self._back_off("reconnect", error)
             why = diagnosis.why
@@ -461,7 +457,7 @@ class NodeServer:
             self.links.leaders.expect_beacons(core.settings.heartbeat_ms)
         if time_ms >= self._socket_retry_ms:
             try:
-                self._listen_to_manager()
+                self._side_ports.update()
             except zmq.ZMQError as error:
                 self._back_off("connect to the manager's heartbeat and map ports", error)
         if core.map.version != self._map_version:
@@ -469,19 +465,6 @@ class NodeServer:
             self.links.keep_only(core.map.living)
             owned = sum(shard.primary == core.boot for shard in core.map.shards)
             logger.info("map version %d: primary of %d shards", self._map_version, owned)
-
-    def _listen_to_manager(self) -> None:
-        """Connect to the endpoints at which the manager receives heartbeats and publishes the map."""
-        contact = self.core.manager_link
-        if contact.heartbeat_endpoint != self._heartbeats_to:
-            publisher = sockets.publisher(self.context)
-            self.links.connect_to_manager_port(publisher, contact.heartbeat_endpoint)
-            if self.publisher is not None:
-                self.publisher.close()
-            self.publisher, self._heartbeats_to = publisher, contact.heartbeat_endpoint
-        if contact.map_endpoint and (contact.map_endpoint, contact.subscription) != self._listening_to:
-            self.links.subscribe(contact.map_endpoint)
-            self._listening_to = (contact.map_endpoint, contact.subscription)
 
     def _back_off(self, what: str, error: zmq.ZMQError) -> None:
         """Log that a socket could not be created or connected, and delay the next attempt."""
@@ -542,8 +525,7 @@ class NodeServer:
         self._cleanup.close()
         self.links.poller.unregister(self.router)
         self._listeners.close()
-        if self.publisher is not None:
-            self.publisher.close()
+        self._side_ports.close()
         if self._partition is not None:
             self._partition.close()
         self.links.close()

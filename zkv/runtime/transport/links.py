@@ -56,7 +56,7 @@ SEARCH_AGAIN_MS: Final = 500.0
 OUTBOX_FRAMES: Final = 256
 OUTBOX_BYTES: Final = 16 * 1024 * 1024
 COALESCED_KINDS: Final = frozenset(
-    (wire.HELLO, wire.LEASE, wire.CACHE_LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL)
+    (wire.HELLO, wire.LEASE, wire.CACHE_LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL, wire.HEARTBEAT)
 )
 """Requests that the core repeats until it gets a reply. Only the newest of each kind stays in an outbox, because older
 ones would fill it and get their replies too late to be useful.
@@ -124,6 +124,8 @@ class Links:
         self._links: dict[int, _Link] = {}
         self._addresses: dict[Socket, int] = {}
         self._subscriber: Socket | None = None
+        self.broadcast_ms = float("-inf")
+        """When the current subscription last delivered a frame."""
         self.broken: list[int] = []
         """Peers whose connections the last `drain` found broken."""
         self.wakeup: resolver.Wakeup | None = None
@@ -285,6 +287,8 @@ class Links:
         """
         leaders, former, time_ms = self.leaders, self.leaders.current, now_ms()
         endpoints: dict[Address, str] = {address: endpoint for endpoint, address in self._candidates.items()}
+        if PUBLISH in dict(arrived):
+            self.broadcast_ms = time_ms
         known = len(leaders.known)
         frames += [
             received
@@ -373,7 +377,7 @@ class Links:
             self.poller.unregister(self._subscriber)
             self._addresses.pop(self._subscriber, None)
             self._subscriber.close()
-            self._subscriber = None
+            self._subscriber, self.broadcast_ms = None, float("-inf")
 
     def send(self, address: int, frame: bytes) -> None:
         """Send a frame, or queue it until the link is connected.

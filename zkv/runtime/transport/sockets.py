@@ -152,6 +152,13 @@ def publisher(context: zmq.Context[zmq.Socket[bytes]], kind: int = zmq.PUB) -> z
     return _socket(context, kind, takes=SUBSCRIPTIONS, limit_bytes=SUBSCRIPTION_BYTES)
 
 
+def heartbeat_publisher(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
+    """Create an XPUB for one peer. It receives a subscription for each connection, and a cancellation at its end."""
+    socket = publisher(context, zmq.XPUB)
+    socket.set(zmq.IMMEDIATE, 1)
+    return socket
+
+
 def subscriber(context: zmq.Context[zmq.Socket[bytes]], limit_bytes: int = MESSAGE_LIMIT_BYTES) -> zmq.Socket[bytes]:
     """Create a SUB socket that subscribes to everything."""
     socket = _socket(context, zmq.SUB, limit_bytes=limit_bytes)

@@ -8,6 +8,7 @@
 - `peer_reports`: nodes that other nodes cannot reach.
 - `client_reports`: nodes that clients cannot reach.
 - `unreachable`: both kinds of report, as shown to operators.
+- `blocked_ports`: nodes that reach only some of the manager's ports.
 - `flap_damping`: growing penalties for repeated failures.
 - `foreign_nodes`: nodes whose map the manager does not know.
 - `feature_negotiation`: the members' releases, and the enabled features.

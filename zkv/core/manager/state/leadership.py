@@ -17,7 +17,7 @@ from math import inf
 from typing import Final
 
 from zkv import __version__
-from zkv.core.manager.effects import Effect, Persist, Publish, Send, StoredState
+from zkv.core.manager.effects import Effect, Persist, Send, StoredState
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.election import Election, StoreRead, StoreReply, Swap
 from zkv.core.manager.state.pages import StatePages
@@ -100,7 +100,7 @@ class Leadership:
         effects += self._reply_directly(frames, now_ms, leads=manager is not None)
         if manager is not None and now_ms >= self._announce_ms:
             self._announce_ms = now_ms + ANNOUNCE_MS
-            effects.append(Publish(self._leader_frame(0, leads=True)))
+            effects += manager.broadcast(self._leader_frame(0, leads=True))
         request = (
             election.request(now_ms, self._leaderless_since_ms(now_ms)) if now_ms >= election.next_wake_ms else None
         )

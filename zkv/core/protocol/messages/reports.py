@@ -90,7 +90,13 @@ class StallReport(NamedTuple):
     durations_ms: _ReportedCounts
 
 
-@body_of(wire.HELLO, partial(open_ended, appended=9, omitted=4))
+HEARTBEAT_PORT: Final = "heartbeat"
+MAP_PORT: Final = "map"
+SIDE_PORTS: Final = (HEARTBEAT_PORT, MAP_PORT)
+"""The names of the ports that the manager has besides its main one."""
+
+
+@body_of(wire.HELLO, partial(open_ended, appended=10, omitted=5))
 class Announcement(NamedTuple):
     """The body of the HELLO that a member sends to its manager about once a second. A manager of zkv 0.1 ignores it.
 
@@ -118,6 +124,8 @@ class Announcement(NamedTuple):
     """None if the node has no outlier, or the feature `ONE_SHARD` is not enabled."""
     is_dumped: Flag | None = None
     """True if a running dump needs the node to remain the primary of its shards (SAFETY 49)."""
+    unconnected: Texts | None = None
+    """The `SIDE_PORTS` to which the node has no connection, if there are any (SAFETY 31)."""
 
 
 DURABILITIES: Final = ("none", "process", "disk")
