@@ -78,6 +78,7 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(f"leading manager: {status['leader']}")
     problems = [f"{name} is replaying its WAL: {100 * part:.0f} %" for name, part in sorted(status["reading"].items())]
     problems += [node["reason"] for node in status["unreachable"][:REASONS_SHOWN]]
+    problems += _blocked_ports(status)
     problems += _foreign_nodes(status) + _other_protocols(status) + _disk_troubles(status) + stall_lines(status)
     if status["health"] == "forming":
         expected = "1 node has" if status["expected_nodes"] == 1 else f"{status['expected_nodes']} nodes have"
@@ -158,6 +159,17 @@ def _transactions(status: Mapping[str, Any]) -> list[str]:
         return []
     line = f"transactions: {counted(totals['commits'], 'commit')}, {counted(totals['conflicts'], 'conflict')}"
     return [f"{line}; the oldest open one has waited {totals['oldest_ms']} ms" if totals["open"] else line]
+
+
+def _blocked_ports(status: Mapping[str, Any]) -> list[str]:
+    """Return a line for each port of the manager to which some nodes have no connection."""
+    from zkv.core.manager.event_log import join_names
+
+    return [
+        f"the manager's port {blocked['port']} is BLOCKED for {join_names(blocked['nodes'])}, so its main port is "
+        f"used instead: set {blocked['option']} to a port that the firewall allows"
+        for blocked in status.get("blocked_ports", ())
+    ]
 
 
 def _foreign_nodes(status: Mapping[str, Any]) -> list[str]:
