@@ -124,6 +124,6 @@ def test_longest_announcement_can_be_read() -> None:
     names, counts = sorted(features.SUPPORTED), [messages.MAX_COUNT] * REPORTED_SHARDS
     memory = MemoryReport(counts, counts, "é" * REPORTED_KEY_CHARS, 1)
     sent = Announcement("0.3.0", names, "rewriting", names, memory, SettingsReport(1, 1), 2**62)
-    sent = sent._replace(outliers=messages.OutlierReport(counts, counts, counts, counts))
+    sent = sent._replace(outliers=messages.OutlierReport(counts, counts, counts, counts), unconnected=["map"])
     frame = messages.encode(sent, 1, 2, 3, 4)
     assert messages.read(Announcement, frame) == sent
