@@ -6,7 +6,7 @@ import pytest
 
 from tests.sim.test_transactions import put_all
 from zkv.checkers.violations import Violation
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.keys import internal_key
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.memory.quota import Quota
@@ -178,6 +178,62 @@ def test_rule_60_room_goes_to_another_primary_only_once_the_first_has_given_it_u
     sim.interceptor = None
     assert not sim.put("shop", 9, shard=0).failures
     assert len(sim.sizes("shop")) == 9
+
+
+def without_manager():
+    """Return a cluster that has lost its manager, and a list that gets the sum of the allowances after each step."""
+    sim, totals = Cluster(nodes=3, shards=3), []
+    sim.change("shop", Policy(QUOTA, "none"))
+    sim.put("blog", 10)
+    sim.wait(bool, 500.0)
+    sim.crash_manager()
+    quotas = [node.core.state.quotas for node in sim.nodes.values()]
+    sim.node_observers.append(lambda *_: totals.append(sum(own.allowances["shop"].allowed_bytes for own in quotas)))
+    return sim, totals
+
+
+@pytest.mark.parametrize("loss", [0.0, 0.2])
+def test_rule_60_each_primary_can_use_the_whole_quota_without_a_manager(loss):
+    sim, totals = without_manager()
+    sim.interceptor = lambda kind, *_: kind in (wire.TALLY_PULL, wire.TALLY) and sim.rng.random() < loss
+    for shard in range(3):
+        keys = sim.keys("shop", 15, shard)
+        for key in keys:
+            sim.write(operations.PUT, [key], bytes(300))
+        assert 0.9 * QUOTA < sim.stored_bytes("shop") <= QUOTA
+        delete = sim.client.submit(operations.DELETE, keys, None, 1000.0, ([], None))
+        sim.until(lambda call=delete: call.done)
+    assert max(totals) <= QUOTA
+    sim.start_manager()
+    sim.wait(bool, 1500.0)
+    assert 0.9 * QUOTA < totals[-1] <= QUOTA
+
+
+@pytest.mark.parametrize(("share", "accepted"), [(0.4, 2), (0.55, 1)])
+def test_rule_60_bidders_do_not_take_the_same_room(share, accepted):
+    sim, totals = without_manager()
+    third, bidders = sim.by_boot[sim.map.shards[2].primary], set()
+
+    def keep_first_bid_open(kind, sender, receiver, message):
+        if kind == wire.TALLY and receiver.core.memory.policies.quotas["shop"].tallies.bid_bytes:
+            bidders.add(receiver)
+        return kind == wire.TALLY and sender is third and bidders == {receiver}
+
+    sim.interceptor = keep_first_bid_open
+    keys = sim.keys("shop", 1, shard=0) + sim.keys("shop", 1, shard=1)
+    call = sim.client.submit(operations.PUT, keys, [bytes(int(share * QUOTA))] * 2, 4000.0, ([], None))
+    sim.until(lambda: call.done)
+    assert max(totals) <= QUOTA
+    assert (len(sim.sizes("shop")), len(call.failures)) == (accepted, 0)
+
+
+def test_primary_does_not_bid_before_all_members_understand_bids():
+    sim, _ = without_manager()
+    for node in sim.nodes.values():
+        node.core.state.used_features -= {features.QUOTA_BIDS}
+    call = sim.client.submit(operations.PUT, sim.keys("shop", 1), [bytes(QUOTA // 2)], 2000.0, ([], None))
+    sim.until(lambda: call.done)
+    assert call.failures
 
 
 def test_rule_60_prepared_transaction_keeps_its_room():

@@ -59,6 +59,8 @@ QUOTAS: Final = "quotas"
 QUOTA_TALLIES: Final = "quota-tallies"
 """Primaries ask each other for the size of a namespace (`zkv.core.node.memory.tallies`), a GRANT may have
 `spare_bytes`, and a step may have `is_move`."""
+QUOTA_BIDS: Final = "quota-bids"
+"""A TALLY_PULL may ask the other primaries to give up unused room."""
 ONE_SHARD: Final = "one-shard-namespaces"
 """Nodes keep all keys of a namespace in braces in one shard (`zkv.core.shardmap.shard_of`)."""
 GROUPS: Final = "consumer-groups"
@@ -116,6 +118,7 @@ SUPPORTED: Final = frozenset(
         PLANNED_STOPS,
         QUEUE_VIEWS,
         QUOTAS,
+        QUOTA_BIDS,
         QUOTA_TALLIES,
         REPLACEMENTS,
         RESOLVE_RELAYS,

@@ -78,6 +78,17 @@ class NodeQuotas:
             self.allowances.update(allowances)
             self._notify()
 
+    def raise_allowance(self, name: str, least_bytes: int) -> None:
+        """Raise an allowance to at least `least_bytes`, without the manager."""
+        self._set_allowed(name, max(least_bytes, self.allowances[name].allowed_bytes))
+
+    def lower_allowance(self, name: str, most_bytes: int) -> None:
+        """Lower an allowance to at most `most_bytes`, without the manager."""
+        self._set_allowed(name, min(most_bytes, self.allowances[name].allowed_bytes))
+
+    def _set_allowed(self, name: str, allowed_bytes: int) -> None:
+        self.allowances[name] = self.allowances[name]._replace(allowed_bytes=allowed_bytes)
+
     def ask(self, namespace: str, own_bytes: int, growth_bytes: int) -> None:
         """Ask the manager for a larger allowance, because a write of this growth does not fit beside `own_bytes`.
 

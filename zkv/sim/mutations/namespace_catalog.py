@@ -196,3 +196,9 @@ def rule_60_aborted_transaction_evicts(patch: Patch) -> None:
 def rule_60_job_errors_evict(patch: Patch) -> None:
     """The cause of a job's failure is stored even if keys must then be evicted."""
     patch.set(MemoryLimit, "take_spare_room", lambda *_: True)
+
+
+@quota_mutation
+def rule_60_open_bid_not_held(patch: Patch) -> None:
+    """A primary conceals its open bid from another bidder, so both take the same room."""
+    patch.set(Tallies, "limit_bid", lambda self, most_bytes: 0)

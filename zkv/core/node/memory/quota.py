@@ -10,8 +10,8 @@ Growth counts every integer at its greatest length (`size_in_memory`). A write t
 add up to 8 bytes more than was admitted.
 
 If a write does not fit, `quota_plans` decides whether it waits for a larger allowance, evicts keys or is refused. A
-cache that has waited for the manager in vain raises its own allowance. A transaction that may still abort evicts
-nothing, and makes its room when it is applied.
+cache that has waited for the manager in vain raises its own allowance, and any other namespace bids for the room of the
+other primaries (`tallies`). A transaction that may still abort evicts nothing, and makes its room when it is applied.
 
 After a write has waited in vain, further writes do not wait for the manager or the other primaries. That ends when the
 next allowance arrives, or when no write has lacked room for `UNANSWERED_MS`. A wait is in vain only if the write still
@@ -169,6 +169,8 @@ class Quota:
             return self.refuse()
         if plan is not Plan.WAIT:
             self._want(growth, holder)
+        if self.evictor.policy == "none" and self._has_waited():
+            self.tallies.bid(self._needed_bytes(unapplied + growth, holder))
         if plan in EVICTING:
             self._approved_bytes, self._kept = max(self._approved_bytes, growth), kept
         return wire.BUSY
@@ -191,7 +193,18 @@ class Quota:
         reservations.update()
         evictable = int(self.evictor.evictable_bytes(pull.enough_bytes, is_for_quota=True))
         sizes = self.evictor.own_bytes, reservations.bytes, reservations.postponed_by_others(None)
-        return Tally(self.name, pull.number, *sizes, self._approved_bytes, evictable)
+        held_bytes = None if pull.spare_bytes is None else self._give_way(pull.spare_bytes)
+        return Tally(self.name, pull.number, *sizes, self._approved_bytes, evictable, held_bytes)
+
+    def _give_way(self, spare_bytes: int) -> int:
+        """Give up the unused room beyond `spare_bytes` for another primary's bid, and return what this one holds."""
+        if self.name in self.state.quotas.provisional:
+            return self.quota_bytes  # its keys are not counted yet
+        used_bytes = self.evictor.own_bytes + self.reservations.bytes
+        if used_bytes + self._wanted_bytes <= max(self.allowed_bytes, self.tallies.bid_bytes):
+            spare_bytes = max(spare_bytes, self._wanted_bytes)  # or two writes could take the room from each other
+        self.state.quotas.lower_allowance(self.name, used_bytes + spare_bytes)
+        return max(used_bytes, self.allowed_bytes, self.tallies.limit_bid(used_bytes + spare_bytes))
 
     def refuse(self) -> int:
         """Record that a write is refused, and return NO_ROOM."""
@@ -254,6 +267,10 @@ class Quota:
         """Return whether popped items may return although other writes have taken their room."""
         most_bytes = max(self.allowed_bytes + PUT_BACK_SHARE * self.quota_bytes, self._peak_bytes)
         return self.evictor.own_bytes + growth <= most_bytes
+
+    def _needed_bytes(self, growth: int, holder: bytes | None) -> int:
+        """Return the allowance with which a write fits."""
+        return self.evictor.own_bytes + self.reservations.reserved_by_others(holder) + growth
 
     def _lacking_bytes(self, growth: int, holder: bytes | None = None) -> float:
         """Return by how much a write would exceed the limit."""
@@ -331,10 +348,9 @@ class Quota:
 
     def _raise_allowance(self, growth: int, holder: bytes | None) -> None:
         """Take the room for a write without the manager, unless the namespace already exceeds its quota."""
-        needed = self.evictor.own_bytes + self.reservations.reserved_by_others(holder) + growth
+        needed = self._needed_bytes(growth, holder)
         if self.allowed_bytes < needed <= self.quota_bytes and self.total_bytes <= self.quota_bytes:
-            allowances = self.state.quotas.allowances
-            allowances[self.name] = allowances[self.name]._replace(allowed_bytes=needed)
+            self.state.quotas.raise_allowance(self.name, needed)
             self.state.counters["allowances raised without the manager"] += 1
 
     def evict_for_committed(self, growth: int, written: Set[Key], holder: bytes) -> None:

@@ -5,6 +5,9 @@ other primaries. One that began after a write had arrived reflects every delete 
 
 Only the callers of `Tallies.get` drive a round, so a namespace that has room causes no messages. If a primary is down
 or does not answer, or the cluster lacks the feature `quota-tallies`, the manager's last figure is used instead.
+
+A round can carry a *bid*, with which a primary gets room without the manager. The others then lower their allowances,
+and the bidder takes only what none of them holds. An open bid counts as held, so two bidders never take the same room.
 """
 
 from __future__ import annotations
@@ -70,6 +73,7 @@ class Tallies:
         self._answers: dict[int, Tally] | None = None
         """By boot id, while a round is in progress."""
         self._others = Others()
+        self._bid_bytes = 0
         self._began_ms = self._sent_ms = self._ended_ms = self._used_ms = self._enough_ms = -inf
         self._took_ms = 0.0
         """The duration of the last complete round."""
@@ -116,6 +120,27 @@ class Tallies:
             return self._others
         return self._guess() if self._answers is not None and state.now_ms > self._began_ms + wait_ms(state) else None
 
+    def bid(self, needed_bytes: int) -> None:
+        """Bid for an allowance of `needed_bytes` plus an equal part of the rest, if a recent tally shows that room."""
+        state = self._state
+        if self.bid_bytes or not self._is_recent() or features.QUOTA_BIDS not in state.used_features:
+            return
+        rest_bytes = state.quotas.table.quotas[self.name] - self.others_bytes - needed_bytes
+        if rest_bytes >= 0:
+            spare_bytes = rest_bytes // (len(self._primaries) + 1)
+            self._begin(needed_bytes + spare_bytes, spare_bytes)
+            self._send()
+
+    @property
+    def bid_bytes(self) -> int:
+        """The allowance that the round in progress may bring, or 0."""
+        return 0 if self._answers is None else self._bid_bytes
+
+    def limit_bid(self, most_bytes: int) -> int:
+        """Lower an open bid to at most `most_bytes`, and return it."""
+        self._bid_bytes = min(self.bid_bytes, most_bytes)
+        return self._bid_bytes
+
     def record(self, boot: int, tally: Tally) -> None:
         """Record an answer that was given under this node's map."""
         self._follow_map()
@@ -125,9 +150,17 @@ class Tallies:
         if len(self._answers) == len(self._primaries):
             answers, self._answers = self._answers.values(), None
             if self._state.now_ms <= self._began_ms + wait_ms(self._state):  # or else the first answers are old
-                self._others = Others(*map(sum, zip(*(answer[2:] for answer in answers), strict=True)))
+                self._others = Others(*map(sum, zip(*(answer[2:-1] for answer in answers), strict=True)))
                 self._answered, self._ended_ms = self._pull, self._state.now_ms
                 self._took_ms = self._ended_ms - self._began_ms
+                if self._bid_bytes:
+                    self._settle_bid(sum(answer.held_bytes or 0 for answer in answers))
+
+    def _settle_bid(self, held_bytes: int) -> None:
+        """Raise the allowance towards the bid, as far as the other primaries do not hold the room."""
+        quotas = self._state.quotas
+        quotas.raise_allowance(self.name, min(self._bid_bytes, quotas.table.quotas[self.name] - held_bytes))
+        self._state.counters["bids for the room of other primaries"] += 1
 
     def _is_recent(self) -> bool:
         state = self._state
@@ -150,21 +183,25 @@ class Tallies:
             size = max(size, self._state.quotas.allowances[self.name].others_bytes)
         return Others(stored_bytes=size, evictable_bytes=size)
 
+    def _begin(self, bid_bytes: int = 0, spare_bytes: int | None = None) -> None:
+        now_ms = self._state.now_ms
+        # A quota that is removed and set again must not take the answers to its predecessor.
+        number = max(self._pull.number + 1, int(1000 * now_ms))
+        self._pull, self._bid_bytes = TallyPull(self.name, number, self._enough_bytes, spare_bytes), bid_bytes
+        self._answers, self._began_ms, self._sent_ms = {}, now_ms, -inf
+
     def _send(self) -> None:
         """Begin a round, or repeat the questions that have no answer."""
         now_ms = self._state.now_ms
         if self._answers is None:
             if now_ms < self._began_ms + PAUSE_PER_PRIMARY_MS * len(self._primaries):
                 return
-            # A quota that is removed and set again must not take the answers to its predecessor.
-            number = max(self._pull.number + 1, int(1000 * now_ms))
-            self._pull = TallyPull(self.name, number, self._enough_bytes)
-            self._answers, self._began_ms = {}, now_ms
+            self._begin()
         elif now_ms < self._sent_ms + RESEND_MS:
             return
         self._sent_ms = now_ms
         for boot in self._primaries:
-            if boot not in self._answers:
+            if boot not in (self._answers or ()):
                 self._state.outbox.send(boot, self._pull)
 
     def _follow_map(self) -> None:

@@ -6,7 +6,17 @@ from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple
 
 from zkv.core.protocol import wire
-from zkv.core.protocol.codegen import FieldCodec, Number, Octets, Text, U8s, U16s, U64s, as_single_field
+from zkv.core.protocol.codegen import (
+    FieldCodec,
+    Number,
+    Octets,
+    Text,
+    U8s,
+    U16s,
+    U64s,
+    as_single_field,
+    with_optional_last,
+)
 from zkv.core.protocol.messages.encoding import MAX_COUNT, body_of
 from zkv.core.protocol.wire import Malformed
 
@@ -73,7 +83,7 @@ class Allowances(NamedTuple):
     """Whether the allowance is meant to be less than what the primary holds."""
 
 
-@body_of(wire.TALLY_PULL)
+@body_of(wire.TALLY_PULL, with_optional_last)
 class TallyPull(NamedTuple):
     """A primary's question to another about a namespace that has a quota (SAFETY 60)."""
 
@@ -81,9 +91,11 @@ class TallyPull(NamedTuple):
     number: Number
     enough_bytes: Number
     """The receiver need not look for more evictable keys than this."""
+    spare_bytes: Number | None = None
+    """If set, the receiver gives up its unused allowance beyond this. It needs the feature `quota-bids`."""
 
 
-@body_of(wire.TALLY)
+@body_of(wire.TALLY, with_optional_last)
 class Tally(NamedTuple):
     """The answer to the TALLY_PULL with this number, for the shards whose primary the sender is."""
 
@@ -96,3 +108,5 @@ class Tally(NamedTuple):
     wanted_bytes: Number
     """The growth of a waiting write for which keys may be evicted."""
     evictable_bytes: Number
+    held_bytes: Number | None = None
+    """The most that the sender may still come to hold. It answers `spare_bytes`."""
