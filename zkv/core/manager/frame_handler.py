@@ -16,7 +16,7 @@ from zkv.core.manager.admin.gateway_reports import REPORT_GATEWAY
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.effects import Send
 from zkv.core.manager.idle_mode import PASSIVE_KINDS
-from zkv.core.manager.membership.admission import FrameRefused, admit
+from zkv.core.manager.membership.admission import FrameRefused, JoinPostponed, admit
 from zkv.core.manager.membership.blocked_ports import BlockedPorts
 from zkv.core.manager.membership.disk_reports import DiskReports
 from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation, Release
@@ -222,7 +222,10 @@ class FrameHandler:
             self._features.check_join(
                 release, has_users=bool(state.users.table.digest), has_policies=bool(state.policies.table.digest)
             )
-        admit(roster, boot, request)
+        try:
+            admit(roster, boot, request)
+        except JoinPostponed:
+            return
         self._features.record(boot, route, release)
         if not state.diverged.is_compared(boot):  # such a node offers its copies again when it has installed the map
             state.disk_rejoin.claim(boot, request, roster.awake_ms)

@@ -3,6 +3,9 @@
 A new process may conflict with an existing member by having its data directory, endpoint or name. While that member
 still responds, the JOIN is refused and the member is probed, so that a later attempt succeeds if it has just exited.
 Otherwise the JOIN can itself prove that the member is dead (SAFETY 32, 36).
+
+A node gives up if it is still refused after a few seconds, but a member that has exited counts as responding for
+`suspect_ms`. The manager therefore repeats such a refusal only if it has heard the member since the previous one.
 """
 
 from __future__ import annotations
@@ -33,8 +36,12 @@ class FrameRefused(Exception):
         self.text = text
 
 
+class JoinPostponed(Exception):
+    """Raised to leave a JOIN unanswered. The node repeats it."""
+
+
 def admit(roster: Roster, boot: int, request: Join) -> None:
-    """Handle a node's request to become or remain a member. Raises `FrameRefused` or `Malformed`."""
+    """Handle a request to become or remain a member. Raises `FrameRefused`, `JoinPostponed` or `Malformed`."""
     known = roster.members.get(boot)
     if known is not None and known.state == DEAD and request.lives:
         # The node has seen the map that lists it as dead. The proof was therefore wrong, and the node may hold the last
@@ -92,6 +99,18 @@ def _member_from(boot: int, request: Join) -> Member:
     )
 
 
+def _conflict(roster: Roster, joining: Member, other: Member, text: str) -> FrameRefused | JoinPostponed:
+    """Probe the member that is in the way of a new node, and return the exception for its JOIN."""
+    roster.probes.request(other)
+    refused_ms = roster.refused_ms
+    if joining.boot in refused_ms and not roster.was_heard_after(other.boot, refused_ms[joining.boot]):
+        return JoinPostponed()
+    refused_ms[joining.boot] = roster.awake_ms
+    if len(refused_ms) > MEMBER_LIMIT:
+        del refused_ms[next(iter(refused_ms))]
+    return FrameRefused(wire.BAD_REQUEST, text)
+
+
 def _retire_formers(roster: Roster, joining: Member) -> None:
     """Mark as dead the earlier processes whose data the joining node holds (SAFETY 36).
 
@@ -101,15 +120,13 @@ def _retire_formers(roster: Roster, joining: Member) -> None:
     for other in roster.find("former", *joining.former_boots):
         is_rival = other.state == UP and other.boot not in joining.former_boots
         if is_rival and not set(other.former_boots).isdisjoint(joining.former_boots):
-            raise FrameRefused(wire.BAD_REQUEST, f"{label(other)} has already rejoined with the same data")
+            raise _conflict(roster, joining, other, f"{label(other)} has already rejoined with the same data")
     for former in [roster.members[boot] for boot in joining.former_boots if boot in roster.members]:
         if former.state == DEAD:
             continue
         if roster.is_responsive(former.boot):
-            roster.probes.request(former)
-            raise FrameRefused(
-                wire.BAD_REQUEST, f"this node has the data of {label(former)}, which is still responding"
-            )
+            text = f"this node has the data of {label(former)}, which is still responding"
+            raise _conflict(roster, joining, former, text)
         roster.mark_dead(former.boot, f"a new process, {joining.boot:016x}, has opened its data directory")
 
 
@@ -134,8 +151,7 @@ def _claim_endpoint(roster: Roster, joining: Member) -> None:
             continue
         if roster.is_responsive(other.boot):
             # This JOIN may be older than the member at that endpoint, so it proves nothing until that member is silent.
-            roster.probes.request(other)
-            raise FrameRefused(wire.BAD_REQUEST, f"{label(other)} is still responding at {other.endpoint}")
+            raise _conflict(roster, joining, other, f"{label(other)} is still responding at {other.endpoint}")
         # Both must have bound the port themselves and in the same network stack, because two hosts can have the same
         # address (SAFETY 32).
         if joining.owns_port and other.owns_port and joining.stack == other.stack != 0:
@@ -148,8 +164,7 @@ def _claim_name(roster: Roster, joining: Member) -> None:
         if other.state != UP:
             continue
         if roster.is_responsive(other.boot):
-            roster.probes.request(other)
             text = f"the name {joining.name} is taken by the node at {other.endpoint}; choose another name"
-            raise FrameRefused(wire.BAD_REQUEST, text)
+            raise _conflict(roster, joining, other, text)
         if not roster.formed:
             roster.remove(other.boot)

@@ -118,6 +118,8 @@ class Roster:
         """
         self.stopping: Collection[int] = ()
         """Members that are stopping, or are awaited after a planned stop. They stay members, and receive no shards."""
+        self.refused_ms: dict[int, float] = {}
+        """By boot id, when `admission` last refused a node because of a member."""
         self.probes = Probes(settings.heartbeat_ms)
         self._detector = FailureDetector(settings, now_ms)
         self._peer_reports = PeerReports(settings)
