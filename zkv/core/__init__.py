@@ -15,6 +15,7 @@ core's `step` and sends the frames that it returns: `zkv.runtime` does so on Zer
     shardmap     the shard map, its deltas and the key hash
     settings     every setting, with its bounds and help text
     derived_timers  timeouts that grow with the cluster's timers
+    timers       the settings for heartbeats and leases, which change only with the shard map
     limits       fixed limits on the resources that one peer can use
     shares       how much of a bounded pool one user may hold
     disk_room    what gives way as a disk fills up

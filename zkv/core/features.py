@@ -83,6 +83,8 @@ INLINE_COLLECTIONS: Final = "inline-collections"
 """Primaries store a small hash or set in its header (`zkv.core.protocol.inline`)."""
 PLANNED_STOPS: Final = "planned-stops"
 """A node that is asked to stop sends STOP, and the manager hands its shards over."""
+MAP_TIMERS: Final = "map-timers"
+"""Nodes take their timers from the shard map if it has any (`zkv.core.timers`)."""
 DISK_ROOM: Final = "disk-room"
 """Nodes execute the operation SPACE, and a GRANT may have `backfill_bytes`."""
 CATCH_UP: Final = "catch-up"
@@ -111,6 +113,7 @@ SUPPORTED: Final = frozenset(
         INCR_OPTIONS,
         INLINE_COLLECTIONS,
         INTEGER_INCR,
+        MAP_TIMERS,
         MEMBER_RANGES,
         NAMED_JOBS,
         NAMESPACE_DUMPS,

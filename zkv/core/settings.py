@@ -22,6 +22,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from zkv.core.locations import parse_location
+from zkv.core.timers import Timers
 from zkv.errors import SettingError, holds_secret
 
 __all__ = [
@@ -446,6 +447,15 @@ class ClusterSettings:
         return replace(self, nodes=max(self.nodes, allowed.get("replicas", 0)), **allowed)
 
     @property
+    def timers(self) -> Timers:
+        """The values of the `TIMERS`."""
+        return Timers(self.heartbeat_ms, self.round_trip_ms, self.suspect_ms, self.dead_ms, self.lease_ms)
+
+    def with_timers(self, timers: Timers | None) -> ClusterSettings:
+        """Return these settings with other timers, if any are given. Raises SettingError."""
+        return self if timers is None or timers == self.timers else replace(self, **timers._asdict())
+
+    @property
     def live_fingerprint(self) -> int:
         """A checksum of the `LIVE` settings, by which a node shows the manager that it has applied them."""
         return zlib.crc32(" ".join(str(getattr(self, name)) for name in LIVE).encode())
@@ -472,8 +482,10 @@ RESET_WARNING: Final = (
     "shard is emptied although their disks have its data. Start with --on-loss keep unless this cluster is a cache"
 )
 """The warning for a cluster that inherits this setting, which did nothing in 0.2 if the nodes had a WAL."""
-CHANGEABLE: Final = frozenset((*LIVE, "replicas", "on_loss", "loss_grace_s", "overflow", "fill_bytes_per_s"))
-"""Settings that can be changed when the manager restarts, because it is safe for members to disagree on them."""
+TIMERS: Final = Timers._fields
+"""Settings that change only with the shard map; see `zkv.core.timers`."""
+CHANGEABLE: Final = frozenset((*LIVE, *TIMERS, "replicas", "on_loss", "loss_grace_s", "overflow", "fill_bytes_per_s"))
+"""Settings that can be changed when the manager restarts. Members may disagree on all but the `TIMERS`."""
 MIN_MEMORY_BYTES: Final = 16 * 1024
 """A lower memory limit for existing data is assumed to be a number whose unit was forgotten."""
 

@@ -30,6 +30,7 @@ from zkv.core.keys import PREFIX, is_internal, is_tuple, partition_bytes, split_
 from zkv.core.namespaces import TAGGED, TAGGED_BYTES, is_one_shard, prefix_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed, pack_u64, unpack_u16, unpack_u64
+from zkv.core.timers import MapTimers, Timers
 
 UP: Final = 0
 DOWN: Final = 1
@@ -208,6 +209,7 @@ class ShardMap:
     shards: tuple[Shard, ...]
     timelines: tuple[int, ...] = (1,)
     """The first and last version of each earlier timeline, followed by the first version of the current one."""
+    timers: MapTimers | None = None
     _by_primary: dict[int, array[int]] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @property
@@ -316,12 +318,18 @@ class ShardMap:
         timelines = (
             (*self.timelines, delta.base, delta.version)[-TIMELINES_LIMIT:] if is_new_timeline else self.timelines
         )
-        return ShardMap(self.cluster, delta.version, members, tuple(shards), timelines)
+        return ShardMap(self.cluster, delta.version, members, tuple(shards), timelines, delta.timers or self.timers)
 
     def to_wire(self) -> list[Any]:
         """Return the map as a MessagePack body. Replica lists repeat, so shards refer to a table of them."""
         members = _encode_members(self.members.values())
-        return [self.cluster, self.version, pack_u64(self.timelines), members, *_encode_shards(self.shards)]
+        return [
+            self.cluster,
+            self.version,
+            pack_u64(self.timelines),
+            members,
+            *_encode_shards(self.shards, self.timers),
+        ]
 
     @classmethod
     def from_wire(cls, body: Any) -> ShardMap:
@@ -333,7 +341,8 @@ class ShardMap:
             if len(timelines) % 2 == 0 or list(timelines) != sorted(timelines):
                 raise Malformed("timelines must be an odd number of ascending versions")
             wire.number(version, MAX_MAP_VERSION)
-            return cls(wire.number(cluster), version, table, tuple(_decode_shards(*columns)), timelines)
+            shards, timers = _decode_shards(*columns)
+            return cls(wire.number(cluster), version, table, tuple(shards), timelines, timers)
         except (TypeError, ValueError, IndexError, OverflowError) as error:
             raise Malformed(f"cannot parse the shard map: {error}") from error
 
@@ -351,6 +360,8 @@ class Delta:
     shards: Mapping[int, Shard]
     members: tuple[Member, ...] = ()
     removed: tuple[int, ...] = ()
+    timers: MapTimers | None = None
+    """The new timers, if they change."""
 
     def to_wire(self) -> list[Any]:
         """Return the delta as a MessagePack body."""
@@ -362,7 +373,7 @@ class Delta:
             _encode_members(self.members),
             list(self.removed),
             pack_u64(numbers),
-            *_encode_shards([self.shards[number] for number in numbers]),
+            *_encode_shards([self.shards[number] for number in numbers], self.timers),
         ]
 
     @classmethod
@@ -370,10 +381,17 @@ class Delta:
         """Build a delta from the result of `to_wire`. Raises `Malformed`."""
         try:
             cluster, base, version, members, removed, numbers, *columns = body
-            shards = dict(zip(unpack_u64(numbers), _decode_shards(*columns), strict=True))
+            entries, timers = _decode_shards(*columns)
+            shards = dict(zip(unpack_u64(numbers), entries, strict=True))
             cluster, base, version = map(wire.number, (cluster, base, version))
             return cls(
-                cluster, base, version, shards, tuple(_decode_members(members)), tuple(map(wire.number, removed))
+                cluster,
+                base,
+                version,
+                shards,
+                tuple(_decode_members(members)),
+                tuple(map(wire.number, removed)),
+                timers,
             )
         except (TypeError, ValueError, IndexError, OverflowError) as error:
             raise Malformed(f"cannot parse the map delta: {error}") from error
@@ -384,6 +402,11 @@ _MEMORY_MEMBER_FIELDS: Final = Member._fields.index("disk")
 _DISK_MEMBER_FIELDS: Final = Member._fields.index("host")
 _DEFAULT_EXTRAS: Final = Shard(0, 0, ())[3:]
 """The default learners, wait list, creation epoch and `withheld` flag of a shard. Defaults are not sent."""
+_TIMERS_MARK: Final = 0
+"""Begins the row with the timers in the table of replica lists. No boot id is 0, and no shard refers to that row.
+
+Clients of earlier releases ignore such a row, whereas they would refuse a map with another field.
+"""
 
 
 def _encode_members(members: Iterable[Member]) -> list[list[Any]]:
@@ -408,11 +431,13 @@ def _decode_members(rows: Any) -> list[Member]:
     return members
 
 
-def _encode_shards(shards: Iterable[Shard]) -> list[Any]:
+def _encode_shards(shards: Iterable[Shard], timers: MapTimers | None) -> list[Any]:
     """Return the epochs, the `changed` versions, indices into a table of replica lists, that table, and rare extras."""
     shards = list(shards)
     table: dict[tuple[int, ...], int] = {}
     chosen = [table.setdefault(shard.replicas, len(table)) for shard in shards]
+    if timers is not None:
+        table.setdefault((_TIMERS_MARK, *timers.current, *timers.longest, *timers.first), len(table))
     extras = [
         [position, list(shard.learners), list(shard.wait_list), shard.created_epoch, shard.withheld]
         for position, shard in enumerate(shards)
@@ -442,10 +467,18 @@ def _decode_column(packed: object) -> list[int]:
     return unpack_u64(packed)
 
 
-def _decode_shards(epochs: object, changed: object, chosen: object, table: Any, extras: Any) -> list[Shard]:
+def _decode_timers(row: Sequence[int]) -> MapTimers:
+    size = len(Timers._fields)
+    return MapTimers(*(Timers(*row[start : start + size]) for start in range(1, len(row), size)))
+
+
+def _decode_shards(
+    epochs: object, changed: object, chosen: object, table: Any, extras: Any
+) -> tuple[list[Shard], MapTimers | None]:
     sets = [tuple(unpack_u64(row)) for row in table]
     if not all(sets):
         raise Malformed("a shard has no replicas")
+    timers = _decode_timers(sets.pop()) if sets and sets[-1][0] == _TIMERS_MARK else None
     columns = _decode_column(epochs), _decode_column(changed), _decode_column(chosen)
     wire.number(max(columns[0], default=0), wire.MAX_EPOCH)
     shards = [Shard(epoch, version, sets[position]) for epoch, version, position in zip(*columns, strict=True)]
@@ -454,4 +487,4 @@ def _decode_shards(epochs: object, changed: object, chosen: object, table: Any, 
         learner_boots, wait_list = tuple(map(wire.number, learners)), tuple(map(wire.number, wait))
         wire.number(created_epoch, wire.MAX_EPOCH)
         shards[position] = Shard(epoch, version, replicas, learner_boots, wait_list, created_epoch, bool(withheld))
-    return shards
+    return shards, timers

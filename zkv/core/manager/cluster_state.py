@@ -37,6 +37,7 @@ from zkv.core.manager.shards.stale_offers import Offer, StaleOffers
 from zkv.core.manager.shards.starting_shards import StartingShards, expected_after_restart
 from zkv.core.manager.state.diverged_nodes import DivergedNodes
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS, MapRecovery
+from zkv.core.manager.state.timer_change import TimerChange
 from zkv.core.protocol.messages import Active, Filled
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta
@@ -63,9 +64,10 @@ class ClusterState:
         `is_new` says whether this manager creates the cluster, `adopted` whether the map was obtained from a member,
         and `connected` whether the members are already connected. See `Manager` for the other arguments.
         """
-        settings = self.settings = stored.settings
+        self.settings = self._stored_settings = stored.settings
         """The components keep the object that they start with, so they must read no `LIVE` setting from it."""
-        self._stored_settings = settings
+        self.timers = TimerChange(stored, log)
+        settings = stored.settings.with_timers(self.timers.lenient)
         self.map = stored.map
         self.resets = stored.resets
         self.log = log
@@ -253,6 +255,16 @@ class ClusterState:
         self.allocator.on_delta(delta)
         self.scheduler.mark_changed(delta.shards)
         self.durations.record_delta(delta, self.now_ms)
+        if delta.timers is not None:
+            self.settings = self._stored_settings = self.settings.with_timers(delta.timers.current)
+            self.timers.follow(map)
+            self._set_timers(self.settings.with_timers(self.timers.lenient))
+
+    def _set_timers(self, settings: ClusterSettings) -> None:
+        self.roster.set_timers(settings)
+        self.idle_mode = IdleMode(settings, self.now_ms)
+        self.stalls.settings = settings
+        self.graceful_moves.timeout_ms = move_timeout_ms(settings)
 
     def track_health(self) -> None:
         """Time out slow moves, and log when the cluster becomes healthy again."""

@@ -15,6 +15,7 @@ from zkv.core.manager.cluster_clock import Anchor
 from zkv.core.quotas import PolicyTable
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, Member, ShardMap
+from zkv.core.timers import Timers
 from zkv.core.users import UserTable
 
 
@@ -93,6 +94,18 @@ class StoredState:
     given: Mapping[str, Any] | None = field(default=None, kw_only=True)
     """The settings that managers were last given, or None if that is unknown; see `state.given_settings`."""
     stops: tuple[StoredStop, ...] = ()
+    wanted_timers: Timers | None = None
+    """The timers that an operator has last asked for. `settings` has those of the map; see `state.timer_change`."""
+
+    @property
+    def intended(self) -> ClusterSettings:
+        """The settings that the cluster has once its timers have changed."""
+        return self.settings.with_timers(self.wanted_timers)
+
+    def intending(self, settings: ClusterSettings) -> StoredState:
+        """Return this state with other `intended` settings."""
+        wanted = self.wanted_timers if settings.timers == self.intended.timers else settings.timers
+        return replace(self, settings=settings.with_timers(self.settings.timers), wanted_timers=wanted)
 
 
 class Persist(NamedTuple):
@@ -154,6 +167,8 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
         kept = {number: boots for number, boots in stored.backfilled.items() if number not in persist.delta.shards}
         after = before.with_changes(persist.delta)
         stored = replace(stored, map=after, resets=stored.resets + resets, backfilled=kept)
+        if persist.delta.timers is not None:
+            stored = replace(stored, settings=stored.settings.with_timers(persist.delta.timers.current))
     if persist.backfilled:
         more = {
             number: boots | stored.backfilled.get(number, frozenset()) for number, boots in persist.backfilled.items()

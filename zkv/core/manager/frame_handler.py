@@ -142,6 +142,7 @@ class FrameHandler:
                 load = read(Load, frame)
                 roster.heartbeat(boot, load)
                 roster.record_installed(boot, header.map_version)
+                state.timers.record_installed(boot, header.map_version, state.map)
                 if boot in roster.members and header.target == self._boot:  # any other frame may be stale
                     state.clock.observe(boot, load.cluster_ms, state.now_ms)
             case wire.JOIN:

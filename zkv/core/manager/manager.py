@@ -250,6 +250,8 @@ class Manager:
         # Only a map that is known to be the newest lists every member.
         knows_members = state.recovery.is_done and (delta is not None or (is_tick and state.map.version))
         enabled = self._features.advance(state.roster.members) if knows_members else None
+        if knows_members and state.map.version:
+            delta = self._with_timers(delta)
         state.users.is_enabled = features.USERS in self._features.enabled
         state.users.allows_one_shard = features.ONE_SHARD in self._features.enabled
         state.policies.is_enabled = features.QUOTAS in self._features.enabled
@@ -274,6 +276,15 @@ class Manager:
             stops=state.stops.take_changed(),
         )
 
+    def _with_timers(self, delta: Delta | None) -> Delta | None:
+        """Add a change of the timers to this step's change of the map, if one is due and every member supports it."""
+        state = self.state
+        if features.MAP_TIMERS in self._features.enabled:
+            return state.timers.extend(delta, state.map, state.roster.awake_ms)
+        if not self._features.is_undecided(state.roster.members):
+            state.timers.log_delay()
+        return delta
+
     def _next_delta(self) -> Delta | None:
         """Return this step's change of the map. The simulator overrides this to add random changes."""
         return self._builder.next_delta(is_tick=self._beacons.is_tick_due, may_form=self._may_form)
@@ -294,6 +305,8 @@ class Manager:
                 effects += self.broadcast(broadcast.frame)
             else:
                 self._beacons.send_now()  # its header shows the new version
+            if delta.timers is not None:
+                self._beacons.send_now()  # it ends idle mode, and starts the new interval
         if persist.users is not None:
             self._beacons.send_now()  # it shows the new digest
         if persist.features is not None:

@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections import Counter
 
 from zkv.core.node.cluster_clock import ClusterClock
+from zkv.core.protocol.cached_reads import all_leases_ms
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
+from zkv.core.timers import Timers, timers_after
 
 
 class NodeContext:
@@ -20,6 +22,8 @@ class NodeContext:
         self.boot = boot
         self.settings = settings
         self.map = shard_map
+        self._abandoned = settings.timers, float("-inf")
+        """The longest timers of a timeline that this node has left, and when the leases under them have ended."""
         self.now_ms = 0.0
         self.clock = ClusterClock(settings.drift_margin)
         self.may_send_suffixes = False
@@ -30,6 +34,21 @@ class NodeContext:
         """Whether all members would remove the cause of a failure together with its job."""
         self.counters: Counter[str] = Counter()
         """How often each of the protocol's less common paths has run. The simulator uses this to measure coverage."""
+
+    def set_map(self, new: ShardMap) -> None:
+        """Replace the map, and take its timers."""
+        old = self.map
+        if (old.timers or new.timers) and not new.descends_from(old.version):
+            longest = self.longest_timers
+            self._abandoned = longest, self.now_ms + all_leases_ms(longest, self.settings.drift_margin)
+        self.settings, self.map = self.settings.with_timers(timers_after(old.timers, new.timers)), new
+
+    @property
+    def longest_timers(self) -> Timers:
+        """The timers that cover every lease which another process may still hold (SAFETY 15)."""
+        longest = self.map.timers.longest if self.map.timers else self.settings.timers
+        abandoned, until_ms = self._abandoned
+        return longest.covering(abandoned) if self.now_ms < until_ms else longest
 
     @property
     def cluster_ms(self) -> int:

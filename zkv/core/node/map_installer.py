@@ -84,7 +84,8 @@ class MapInstaller:
         if self.recovered.shards and new.timelines[-1] != old.timelines[-1]:
             self.manager_link.request_rejoin()  # a manager that has replaced its map has forgotten the offer
         state.storage.orphan_tails(shard for shard in changed if shard in self.held)
-        state.map = new
+        state.set_map(new)
+        state.peers.leases.set_duration(state.settings.lease_ms, new.version)
         if state.wal.exists:
             use_delta = old.version and is_large(len(new.members), len(new.shards))
             state.wal.add(MapChanged(delta.to_wire()) if delta and use_delta else MapInstalled(new.to_wire()))

@@ -18,11 +18,17 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed, new_tuple
+from zkv.core.timers import Timers
 
 KEY_LEASE_MS: Final = 60_000
 """The longest key lease."""
 NODE_LEASE_MS: Final = 20.0
 """The longest node lease, to which twice the setting `round_trip_ms` is added."""
+
+
+def all_leases_ms(timers: Timers, drift_margin: float) -> float:
+    """Return for how long a backup's grant can allow any process to serve, including a client that caches."""
+    return (timers.lease_ms + NODE_LEASE_MS + 2 * timers.round_trip_ms) * (1 + drift_margin)
 
 
 class NodeLease(NamedTuple):

@@ -152,10 +152,10 @@ class Fragments:
     also calls by `next_wake_ms`. `stalled_ms` overrides `STALLED_MS`.
     """
 
-    __slots__ = ("_acks", "_last_number", "_outboxes", "_reassembler", "_slow_readers", "_speeds", "_stalled_ms")
+    __slots__ = ("_acks", "_last_number", "_outboxes", "_reassembler", "_slow_readers", "_speeds", "stalled_ms")
 
     def __init__(self, stalled_ms: float = STALLED_MS) -> None:
-        self._stalled_ms = stalled_ms
+        self.stalled_ms = stalled_ms
         self._speeds = LinkSpeeds()
         self._slow_readers = SlowReaders()
         self._outboxes: dict[Address, _Outbox] = {}
@@ -286,7 +286,7 @@ class Fragments:
         fragment_bytes = self._speeds.fragment_bytes(to, now_ms, assume_slow=is_client_kind)
         if len(frame) <= fragment_bytes:  # split it anyway: an acknowledgement shows that the receiver is reading
             fragment_bytes = _divide_rounding_up(len(frame), 2)
-        timeout_ms = max(CLIENT_STALLED_MS, self._stalled_ms) if is_client_kind else self._stalled_ms
+        timeout_ms = max(CLIENT_STALLED_MS, self.stalled_ms) if is_client_kind else self.stalled_ms
         self._last_number += 1
         return _Transfer(frame, self._last_number, fragment_bytes, now_ms, timeout_ms)
 

@@ -108,9 +108,9 @@ def test_every_setting_takes_effect_or_is_explained(state, amend):
             managers.restart(amend=amend, **values)
             stored, warnings = managers.stored, managers.warnings
         if setting.name in applied:
-            assert (stored.settings, warnings) == (FIRST.amended(values), [])
+            assert (stored.intended, warnings) == (FIRST.amended(values), [])
         else:
-            assert (stored.settings, [setting.env in line for line in warnings]) == (FIRST, [True])
+            assert (stored.intended, [setting.env in line for line in warnings]) == (FIRST, [True])
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -179,3 +179,16 @@ def test_cluster_that_has_not_formed_can_wait_for_fewer_nodes():
     harness.join("A")
     settings = given(nodes=1, replicas=1).amendment()(harness.disk).settings
     assert (settings.nodes, settings.replicas) == (1, 1)
+
+
+def test_timers_that_do_not_suit_the_stored_ones_are_explained_and_none_of_them_applies():
+    before, own = ManagerHarness(suspect_ms=4000, dead_ms=8000).disk, given(dead_ms=900, lease_ms=700)
+    after = own.amendment()(before)
+    assert (after.intended, len(own.explain(after))) == (before.settings, 2)
+
+
+def test_undoing_a_start_withdraws_its_timers():
+    managers = Managers(1)
+    managers.restart(dead_ms=900)
+    undone = StatePages(managers.store.pages).amend(FIRST.to_wire())
+    assert StatePages(managers.store.pages | undone).stored.intended == FIRST

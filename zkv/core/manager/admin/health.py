@@ -189,7 +189,7 @@ class GracefulMoves:
     """Shards that moved for balance and are not active yet. They do not affect health until `timeout_ms` has passed."""
 
     def __init__(self, timeout_ms: float) -> None:
-        self._timeout_ms = timeout_ms
+        self.timeout_ms = timeout_ms
         self.since_ms: dict[int, float] = {}
 
     def begin(self, shards: Iterable[int], now_ms: float) -> None:
@@ -203,6 +203,6 @@ class GracefulMoves:
 
     def expire(self, now_ms: float) -> bool:
         """Stop tracking shards that have been inactive for too long, and return whether there were any."""
-        late = [number for number, since_ms in self.since_ms.items() if now_ms - since_ms > self._timeout_ms]
+        late = [number for number, since_ms in self.since_ms.items() if now_ms - since_ms > self.timeout_ms]
         self.end(late)
         return bool(late)

@@ -29,7 +29,7 @@ class StallReports:
     """The stalls of one cluster. Times are on the awake clock of its roster."""
 
     def __init__(self, settings: ClusterSettings, roster: Roster, log: EventLog) -> None:
-        self._settings = settings
+        self.settings = settings
         self._roster = roster
         self._log = log
         self._reported: dict[int, Sequence[Stall]] = {}
@@ -57,7 +57,7 @@ class StallReports:
         the manager's state have been slow.
         """
         waits = (Wait(stalls.FEATURES, boot) for boot in delaying_features)
-        delayed = self._timers.observe(waits, self._roster.awake_ms, stalls.limit_ms(self._settings))
+        delayed = self._timers.observe(waits, self._roster.awake_ms, stalls.limit_ms(self.settings))
         unresponsive = dict(self._unresponsive(map))
         found = [*unresponsive.items(), *self._of_members(set(unresponsive))]
         found += [(stall.peer, stall._replace(peer=0)) for stall in delayed]
@@ -75,7 +75,7 @@ class StallReports:
             for boot, (duration_ms, since_ms) in self._blocked.items()
             if roster.awake_ms - since_ms < BLOCKED_REPORT_MS and boot in members and members[boot].state != DEAD
         }
-        silent = roster.silent_for(stalls.limit_ms(self._settings) + self._settings.heartbeat_ms)
+        silent = roster.silent_for(stalls.limit_ms(self.settings) + self.settings.heartbeat_ms)
         for boot in sorted({*silent, *self._blocked}):
             shards = sum(boot in shard.replicas for shard in map.shards) if boot in silent else 0
             if boot in self._blocked:

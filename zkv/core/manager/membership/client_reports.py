@@ -35,8 +35,7 @@ class ClientReports:
     """
 
     def __init__(self, settings: ClusterSettings) -> None:
-        self._min_age_ms = float(settings.dead_ms)
-        self._gap_ms = float(settings.dead_ms)
+        self.set_timers(settings)
         self._reports: dict[int, dict[int, _Report]] = {}
         """Reports by client, then by unreachable node."""
         self.excluded: dict[int, float] = {}
@@ -44,6 +43,11 @@ class ClientReports:
         self.persistent: frozenset[int] = frozenset()
         """Nodes with a report that has persisted long enough, even if the reporting client is ignored."""
         self._damping: FlapDamping[int] = FlapDamping(EXCLUSION_MS)
+
+    def set_timers(self, settings: ClusterSettings) -> None:
+        """Judge reports by the timers in `settings`."""
+        self._min_age_ms = float(settings.dead_ms)
+        self._gap_ms = float(settings.dead_ms)
 
     def __bool__(self) -> bool:
         return bool(self._reports or self.excluded)

@@ -30,11 +30,9 @@ class FailureDetector:
     """
 
     def __init__(self, settings: ClusterSettings, now_ms: float) -> None:
-        self._heartbeat_ms = settings.heartbeat_ms
+        self.set_timers(settings)
         self.beacon_interval_ms: float = settings.heartbeat_ms
         """The current beacon interval. The manager steps at least this often."""
-        self._suspect_ms = settings.suspect_ms
-        self._dead_ms = settings.dead_ms
         self._now_ms = now_ms
         self._paused = False
         self.beacon_sent_ms: float | None = None
@@ -42,8 +40,6 @@ class FailureDetector:
         are dated to this time, because they may have waited in a local queue.
         """
         self._observed_reply_ms = 0.0
-        self._assumed_reply_ms = self._high_reply_ms = max(settings.suspect_ms / 2, settings.round_trip_ms)
-        """Each idle period starts with a high estimate, because regular heartbeats may pass for the first replies."""
         self._awaited: set[int] = set()
         """In idle mode, the nodes that have yet to reply to the last beacon."""
         self.awake_ms = 0.0
@@ -58,6 +54,14 @@ class FailureDetector:
         """By node that has sent no heartbeat yet, the extra silence that it is allowed (see `watch`)."""
         self._last_frame_ms: dict[int, float] = {}
         """Like `_heard_ms`, but only for nodes from which a frame has actually arrived."""
+
+    def set_timers(self, settings: ClusterSettings) -> None:
+        """Judge silence by the timers in `settings`."""
+        self._heartbeat_ms = settings.heartbeat_ms
+        self._suspect_ms = settings.suspect_ms
+        self._dead_ms = settings.dead_ms
+        self._assumed_reply_ms = self._high_reply_ms = max(settings.suspect_ms / 2, settings.round_trip_ms)
+        """Each idle period starts with a high estimate, because regular heartbeats may pass for the first replies."""
 
     def tick(self, now_ms: float) -> None:
         """Advance the awake clock. A gap longer than a beacon interval plus a heartbeat interval is a pause of the

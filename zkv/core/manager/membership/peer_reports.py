@@ -53,8 +53,7 @@ class PeerReports:
     """The current peer reports, and the isolations and separations that result from them."""
 
     def __init__(self, settings: ClusterSettings) -> None:
-        self._min_age_ms = float(settings.dead_ms)
-        self._gap_ms = float(settings.suspect_ms)
+        self.set_timers(settings)
         self._reports: dict[int, dict[int, _Report]] = {}
         """Reports by reporter, then by unreachable node."""
         self._isolated: dict[int, float] = {}
@@ -63,6 +62,11 @@ class PeerReports:
         self._separated: dict[tuple[int, int], float] = {}
         """By separated pair, lower boot id first, when its nodes last could not reach each other."""
         self._pair_damping: FlapDamping[tuple[int, int]] = FlapDamping(READMIT_MS)
+
+    def set_timers(self, settings: ClusterSettings) -> None:
+        """Judge reports by the timers in `settings`."""
+        self._min_age_ms = float(settings.dead_ms)
+        self._gap_ms = float(settings.suspect_ms)
 
     def __bool__(self) -> bool:
         return bool(self._reports or self._isolated)

@@ -17,7 +17,7 @@ class Probes:
     """The probe schedule, and the probes that the runtime has yet to perform."""
 
     def __init__(self, heartbeat_ms: float) -> None:
-        self._heartbeat_ms = float(heartbeat_ms)
+        self.heartbeat_ms = float(heartbeat_ms)
         self._schedule: dict[int, tuple[float, float]] = {}
         """By silent member, the time of the next probe and the probe interval."""
         self._pending: list[Probe] = []
@@ -37,11 +37,11 @@ class Probes:
             if member.state == DEAD or not is_quiet(boot):
                 self._schedule.pop(boot, None)
                 continue
-            due_ms, interval_ms = self._schedule.get(boot, (now_ms, self._heartbeat_ms))
+            due_ms, interval_ms = self._schedule.get(boot, (now_ms, self.heartbeat_ms))
             if now_ms >= due_ms:
                 self.request(member)
                 if member.state == DOWN:
-                    interval_ms = min(2 * interval_ms, max(PROBE_MAX_MS, self._heartbeat_ms))
+                    interval_ms = min(2 * interval_ms, max(PROBE_MAX_MS, self.heartbeat_ms))
                 due_ms = now_ms + interval_ms
             self._schedule[boot] = (due_ms, interval_ms)
 

@@ -162,6 +162,17 @@ class Roster:
             return self.probes.next_wake_ms
         return min(self._alarm_ms, self.collect_ms or float("inf"), self.probes.next_wake_ms)
 
+    def set_timers(self, settings: ClusterSettings) -> None:
+        """Judge the members by other timers. A silence that the former ones have allowed does not count."""
+        if settings.timers == self._settings.timers:
+            return
+        for boot, member in self.members.items():
+            if member.state == UP and self._detector.is_fresh(boot):
+                self._detector.watch(boot, RECONNECT_MS)
+        self._settings, self._cached, self.probes.heartbeat_ms = settings, None, settings.heartbeat_ms
+        for judge in (self._detector, self._peer_reports, self._client_reports):
+            judge.set_timers(settings)
+
     def tick(self, now_ms: float) -> None:
         """Advance the clocks at the start of a step."""
         self._detector.tick(now_ms)

@@ -16,7 +16,16 @@ from dataclasses import replace
 from functools import partial
 
 from zkv.core.manager.effects import StoredState
-from zkv.core.settings import AMEND_ENV, CHANGEABLE, LIVE, MIN_MEMORY_BYTES, ClusterSettings, ManagerConfig, settings_of
+from zkv.core.settings import (
+    AMEND_ENV,
+    CHANGEABLE,
+    LIVE,
+    MIN_MEMORY_BYTES,
+    TIMERS,
+    ClusterSettings,
+    ManagerConfig,
+    settings_of,
+)
 from zkv.errors import SettingError
 
 Amendment = Callable[[StoredState], StoredState]
@@ -42,7 +51,7 @@ class GivenSettings:
         self._pending = frozenset(
             name
             for name in self._pending
-            if self._values[name] not in (getattr(durable.settings, name), recorded.get(name) if name in LIVE else None)
+            if self._values[name] not in (getattr(durable.intended, name), recorded.get(name) if name in LIVE else None)
         )
 
     def explain(self, stored: StoredState) -> list[str]:
@@ -50,7 +59,7 @@ class GivenSettings:
         lines = []
         for setting in settings_of(ClusterSettings):
             name, label = setting.name, f"{setting.flag} ({setting.env})"
-            actual = getattr(stored.settings, name)
+            actual = getattr(stored.intended, name)
             if name in self._values:
                 if (value := self._values[name]) != actual:
                     lines.append(f"{label} is {value}, but the cluster has {actual}: {self._reason(name, stored)}")
@@ -60,7 +69,7 @@ class GivenSettings:
         return lines
 
     def _was_removed(self, name: str, stored: StoredState) -> bool:
-        was_given = (stored.given or {}).get(name) == getattr(stored.settings, name)
+        was_given = (stored.given or {}).get(name) == getattr(stored.intended, name)
         return self._config.amends_changes_only and name not in self._config.given and bool(was_given)
 
     def _reason(self, name: str, stored: StoredState) -> str:
@@ -90,25 +99,27 @@ class GivenSettings:
             if name == "memory_limit_bytes" and 0 < int(value) < MIN_MEMORY_BYTES:
                 return f"the limit is too small; did you mean {value}MiB?"
         try:
-            self._changed(stored.settings, name)
+            self._changed(stored.intended, name)
         except SettingError as error:
             return str(error)
         return None
 
     def _changed(self, settings: ClusterSettings, name: str) -> ClusterSettings:
         """Return `settings` with the given value of `name`. Raises SettingError."""
+        if name in TIMERS:  # they constrain each other, so all or none of them apply
+            return settings.amended({timer: self._values[timer] for timer in TIMERS if timer in self._values})
         value = self._values[name]
         return replace(settings, nodes=int(value)) if name == "nodes" else settings.amended({name: value})
 
     def _amend(self, pending: frozenset[str], stored: StoredState) -> StoredState:
         for name in sorted(pending, key=lambda name: (name == "nodes", name)):  # fewer nodes may need fewer replicas
             if self._obstacle(name, stored) is None:
-                stored = replace(stored, settings=self._changed(stored.settings, name))
+                stored = stored.intending(self._changed(stored.intended, name))
         # A value that is kept out for lack of a record is recorded too, or the next start would take it for a new one.
         kept_out = LIVE if stored.given is None and self._config.amends_changes_only else ()
         recorded = {
             name: value
             for name, value in self._values.items()
-            if name in kept_out or (name in CHANGEABLE and value == getattr(stored.settings, name))
+            if name in kept_out or (name in CHANGEABLE and value == getattr(stored.intended, name))
         }
         return replace(stored, given={**(stored.given or {}), **recorded})

@@ -131,6 +131,8 @@ class Leadership:
         self.election.is_sure = bool(manager.map.version) and (manager.recovery.is_done or manager.recovery.is_sure)
         if pages := self._pages.write(effects):
             self.election.write(pages)
+            # The standbys take changed timers from these pages, and expect renewals at that rate.
+            self.election.takeover_ms = TAKEOVER_FACTOR * manager.settings.dead_ms
         if effects:
             self._held.append((self.election.writes, manager.map, effects))
 

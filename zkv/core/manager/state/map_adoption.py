@@ -36,6 +36,7 @@ from zkv.core.protocol.wire import Header, Malformed
 from zkv.core.quotas import PolicyTable
 from zkv.core.settings import LIVE, ClusterSettings
 from zkv.core.shardmap import DEAD, MAX_ADOPTED_VERSION, ShardMap
+from zkv.core.timers import timers_after
 from zkv.core.users import UserTable
 
 
@@ -147,7 +148,7 @@ class MapAdoption:
             settings = with_live_settings(settings, state.diverged.join_of(boot))
         adopted = StoredState(
             new.cluster,
-            settings,
+            settings.with_timers(timers_after(old.timers, new.timers)),
             new,
             state.placement.text,
             state.resets,

@@ -39,6 +39,7 @@ from zkv.core.protocol import wire
 from zkv.core.quotas import PolicyTable
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
+from zkv.core.timers import MapTimers, Timers
 from zkv.core.users import NewerFormat, UserTable
 from zkv.errors import UsageError, ZkvError
 
@@ -95,9 +96,10 @@ class StatePages:
 
     def amend(self, changes: Mapping[str, Any]) -> dict[str, bytes]:
         """Change settings of the stored cluster, if there is one, and return the pages that this changes."""
-        if self.stored is None or (settings := self.stored.settings.amended(changes)) == self.stored.settings:
+        if self.stored is None or (settings := self.stored.intended.amended(changes)) == self.stored.intended:
             return {}
-        return self.write([Persist(None, settings=settings)])
+        self.stored = self.stored.intending(settings)
+        return self.write([Persist(None)])
 
     def write(self, effects: Iterable[Effect]) -> dict[str, bytes]:
         """Apply `effects`, and return the pages that they change. Raises ZkvError if versions or epochs would not
@@ -157,6 +159,10 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
         pages["cluster"]["stops"] = stored.stops
     if stored.given is not None:  # an earlier release drops this field
         pages["cluster"]["given"] = dict(stored.given)
+    if stored.wanted_timers:  # likewise
+        pages["cluster"]["wanted_timers"] = list(stored.wanted_timers)
+    if map.timers:  # an earlier release refuses the feature that this needs
+        pages["cluster"]["timers"] = [list(timers) for timers in map.timers]
     if stored.users.digest:
         pages["cluster"]["has_users"] = True
         if persist.created or persist.users is not None:
@@ -205,10 +211,11 @@ def _read(pages: Pages) -> StoredState:
     shards = [shard for first in firsts for shard in ShardMap.from_wire(body(f"shards/{first // PAGE_SHARDS}")).shards]
     members = ShardMap.from_wire(body("members")).members
     events = [OperatorEvent(*row) for name in pages if name.startswith("events/") for row in body(name)]
+    timers = MapTimers(*(Timers(*row) for row in about["timers"])) if "timers" in about else None
     return StoredState(
         about["id"],
         settings,
-        ShardMap(about["id"], about["version"], members, tuple(shards), tuple(about["line"])),
+        ShardMap(about["id"], about["version"], members, tuple(shards), tuple(about["line"]), timers),
         about["layout"],
         about["resets"],
         tuple(sorted(events, key=lambda event: event.number)[-EVENTS_KEPT:]),
@@ -222,4 +229,5 @@ def _read(pages: Pages) -> StoredState:
         _unpack_departures(about["departures"]) if "departures" in about else (),
         given=dict(about["given"]) if "given" in about else None,
         stops=tuple(StoredStop(boot, tuple(map(tuple, places))) for boot, places in about.get("stops", ())),
+        wanted_timers=Timers(*about["wanted_timers"]) if "wanted_timers" in about else None,
     )

@@ -64,6 +64,8 @@ class ManagerFrames:
         if welcome.settings != self._welcome_settings and header.map_version >= state.map.version:
             self._welcome_settings = welcome.settings
             received = ClusterSettings.from_wire(welcome.settings).to_wire()
+            if state.map.version:
+                received |= state.settings.timers._asdict()  # they change only with the map (SAFETY 15)
             old, state.settings = state.settings, state.settings.amended(received)
             if state.settings != old:
                 self.wal.needs_header = True

@@ -107,7 +107,10 @@ class PeerFrames:
 
     def _on_read_grant(self, source: Address, header: wire.Header, frame: bytes) -> None:
         leases = read(ReadGrant, frame)
-        wire.real(leases.duration_ms, 2.0 * self.state.settings.lease_ms)  # at most `lease_ms`, apart from rounding
+        most_ms = 2.0 * self.state.settings.lease_ms  # at most `lease_ms`, apart from rounding
+        if leases.duration_ms > most_ms and header.map_version != self.state.map.version:
+            return  # the sender's map may have other timers
+        wire.real(leases.duration_ms, most_ms)
         self.read_leases.on_grant(leases)
 
     def _on_read_recall(self, source: Address, header: wire.Header, frame: bytes) -> None:

@@ -34,7 +34,7 @@ class CacheNotices:
         context = self._context
         if context.now_ms >= self._until_ms:
             self._since_ms = context.now_ms
-        self._until_ms = context.now_ms + KEY_LEASE_MS + 2 * full_lease_ms(context)
+        self._until_ms = max(self._until_ms, context.now_ms + KEY_LEASE_MS + 2 * full_lease_ms(context))
 
     def is_confirmed(self, leased_until_ms: float) -> bool:
         """Return whether the grants that last at least until `leased_until_ms` are valid, and all answer notices."""
@@ -49,6 +49,7 @@ class CacheNotices:
 
     def leases_end_ms(self) -> float:
         """Return when the node leases of former primaries have ended, given that these no longer serve."""
-        context, settings = self._context, self._context.settings
-        stretch = 1 + settings.drift_margin
-        return min(context.now_ms, self._noticed_ms + settings.lease_ms * stretch) + full_lease_ms(context) * stretch
+        context, longest = self._context, self._context.longest_timers
+        stretch = 1 + context.settings.drift_margin
+        node_lease_ms = full_lease_ms(context) + 2 * (longest.round_trip_ms - context.settings.round_trip_ms)
+        return min(context.now_ms, self._noticed_ms + longest.lease_ms * stretch) + node_lease_ms * stretch

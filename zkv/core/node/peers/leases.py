@@ -52,12 +52,27 @@ class PeerLease:
 class Leases:
     """The holder's side: the grants received from all peers."""
 
-    __slots__ = ("_peers", "_token", "lease_ms")
+    __slots__ = ("_longer_since", "_peers", "_shortest_ms", "_token", "lease_ms")
 
     def __init__(self, lease_ms: float) -> None:
-        self.lease_ms = lease_ms
+        self.lease_ms = self._shortest_ms = lease_ms
+        self._longer_since = 0
+        """The map version with which `lease_ms` last grew. Older grants last only `_shortest_ms`."""
         self._peers: dict[int, PeerLease] = {}
         self._token = 0
+
+    def set_duration(self, lease_ms: float, version: int) -> None:
+        """Take the duration of leases from the map `version`.
+
+        A shorter one also applies to earlier grants, which would otherwise keep those under newer maps from counting.
+        """
+        if (excess_ms := self.lease_ms - lease_ms) > 0:
+            for lease in self._peers.values():
+                lease.expiry_ms -= excess_ms
+                lease.future_grants = [(granted, expiry_ms - excess_ms) for granted, expiry_ms in lease.future_grants]
+        elif excess_ms < 0:
+            self._longer_since = version
+        self.lease_ms, self._shortest_ms = lease_ms, min(lease_ms, self._shortest_ms)
 
     def record_request(self, peer: int, now_ms: float) -> int:
         """Record that a request is being sent to `peer`, and return its token."""
@@ -108,8 +123,9 @@ class Leases:
         lease.waiting_since_ms = min(
             (ms for ms in lease.pending.values() if ms > lease.confirmed_ms), default=float("inf")
         )
+        expiry_ms = sent_ms + self.lease_ms if grantor_version >= self._longer_since else sent_ms + self._shortest_ms
         # A grant that is not usable yet must not replace one that is.
-        lease.future_grants.append((grantor_version, sent_ms + self.lease_ms))
+        lease.future_grants.append((grantor_version, expiry_ms))
         self._apply_grants(lease, own_version)
         del lease.future_grants[:-MAX_FUTURE_GRANTS]
         return True

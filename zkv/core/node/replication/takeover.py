@@ -133,8 +133,8 @@ class Takeovers:
 
     def wait_until_ms(self, shard: int) -> float:
         """Return the time by which every lease on `shard` that depended on this node's grant has expired."""
-        settings = self.state.settings
-        return self.state.peers.grants.wait_from_ms(shard) + settings.lease_ms * (1 + settings.drift_margin)
+        settings, lease_ms = self.state.settings, self.state.longest_timers.lease_ms
+        return self.state.peers.grants.wait_from_ms(shard) + lease_ms * (1 + settings.drift_margin)
 
     def abandon(self, shard: int) -> None:
         """Abort the takeover of `shard`, because its epoch has changed again or it has another primary."""

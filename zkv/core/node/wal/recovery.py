@@ -380,11 +380,11 @@ def replay(state: NodeState, record: WalRecord, read: ReadValue, *, is_old: bool
             if record.is_last:
                 drop_tombstones_of(state.storage, record.shard)
         case MapInstalled():
-            state.map = ShardMap.from_wire(record.map)
+            state.set_map(ShardMap.from_wire(record.map))
         case MapChanged():
             delta = Delta.from_wire(record.delta)
             if delta.version > state.map.version:  # otherwise the segment header already included it
-                state.map = state.map.with_changes(delta)
+                state.set_map(state.map.with_changes(delta))
         case Positions():
             for shard, position in zip(*record, strict=True):
                 state.storage.advance_position(shard, position)

@@ -63,8 +63,8 @@ def test_status_says_which_nodes_have_applied_a_change():
 
 
 def test_amendments_are_the_given_settings_that_are_not_kept():
-    cluster = ClusterSettings(replicas=2, eviction="lru", lease_ms=500)
-    options = {"in_memory": True, "cluster": cluster, "given": frozenset(("replicas", "eviction", "lease_ms"))}
+    cluster = ClusterSettings(replicas=2, eviction="lru", tombstone_ms=500)
+    options = {"in_memory": True, "cluster": cluster, "given": frozenset(("replicas", "eviction", "tombstone_ms"))}
     assert ManagerConfig(**options).amendments == {}
     assert ManagerConfig(**options, amend=True).amendments == {"eviction": "lru", "replicas": 2}
     assert ManagerConfig(**options, amend=True, keep="eviction").amendments == {"replicas": 2}
