@@ -522,6 +522,7 @@ class SimCluster:
                 raise Violation(
                     "false-death", f"{self.by_boot[member.boot].pid} is alive, but the map lists it as dead (SAFETY 32)"
                 )
+        self.lease_checker.record_timers(new)
         for shard, learners in effect.backfilled.items():
             self.commit_checker.check_new_replicas(shard, sorted(learners))
         for shard, now in enumerate(new.shards):

@@ -48,8 +48,8 @@ class LeaseChecker:
     def __init__(self, processes: dict[int, NodeProcess], lease_ms: float, slowest: float) -> None:
         """Create a checker. `processes` maps boot ids to nodes, and `slowest` is the lowest rate of any clock."""
         self._processes = processes
-        self._longest_lease_ms = lease_ms / slowest
-        self._lease_ms = lease_ms
+        self._durations: dict[int, float] = {0: lease_ms}
+        """Map version -> the duration of leases from that map on."""
         self._slowest = slowest
         self._grants: dict[tuple[int, int], list[tuple[int, float]]] = {}
         """(grantor, holder) -> (grantor's map version, true time) of the last grant under each map version."""
@@ -67,6 +67,19 @@ class LeaseChecker:
     def record_epoch(self, shard: int, entry: Shard) -> None:
         """Record that a shard has a new epoch."""
         self._changes[shard].append((entry.epoch, entry.changed))
+
+    def record_timers(self, shard_map: ShardMap) -> None:
+        """Record the duration of leases under a durable map."""
+        lease_ms = shard_map.timers.current.lease_ms if shard_map.timers else self._durations[0]
+        if lease_ms != self._lease_ms(shard_map.version, shard_map.version):
+            self._durations[shard_map.version] = lease_ms
+
+    def _lease_ms(self, first: int, below: int) -> float:
+        """Return the longest duration of leases under map version `first`, and the later ones before `below`."""
+        if len(self._durations) == 1:
+            return self._durations[0]
+        start = max(version for version in self._durations if version <= first)
+        return max(ms for version, ms in self._durations.items() if version == start or first < version < below)
 
     def _ending_version(self, shard: int, epoch: int) -> int:
         """Return the map version that ended an epoch. A node with that map grants no more for the epoch (SAFETY 12)."""
@@ -108,8 +121,13 @@ class LeaseChecker:
         until_ms = float("inf")
         for grantor in grantors:
             grants = self._grants.get((grantor, holder), ())
-            latest_ms = next((ms for version, ms in reversed(grants) if first <= version < below), NEVER)
-            until_ms = min(until_ms, latest_ms + self._longest_lease_ms)
+            ends_ms = (
+                ms + self._lease_ms(version, below) / self._slowest
+                for version, ms in reversed(grants)
+                if first <= version < below
+            )
+            # The latest grant ends last, unless the duration has changed.
+            until_ms = min(until_ms, next(ends_ms, NEVER) if len(self._durations) == 1 else max(ends_ms, default=NEVER))
         return until_ms
 
     # --- Checks -------------------------------------------------------------------------------------------------------
@@ -127,7 +145,8 @@ class LeaseChecker:
                 )
             grants = self._grants.get((peer, process.boot), ())
             given_ms = next((ms for version, ms in reversed(grants) if version == lease.version), NEVER)
-            if process.true_ms(lease.expiry_ms) > given_ms + self._lease_ms / process.rate + ROUNDING_MS:
+            lease_ms = self._lease_ms(lease.version, core.map.version + 1)
+            if process.true_ms(lease.expiry_ms) > given_ms + lease_ms / process.rate + ROUNDING_MS:
                 raise Violation("invalid-lease", f"{process.pid} holds a lease that is longer than {peer:016x} granted")
 
     def check_served(
@@ -257,8 +276,9 @@ class LeaseChecker:
         """Return the latest possible end of a former primary's lease. Its epoch ended with map version `ended`."""
         boot, members = activation.primary.boot, activation.group.members
         until_ms = self._lease_end_ms(boot, members, activation.entry.changed, ended)
+        longest_ms = self._lease_ms(activation.entry.changed, ended) / self._slowest
         # A dead primary neither uses grants nor grants read leases.
-        return min(max(until_ms, activation.earlier_lease_ms), activation.primary.died_ms + self._longest_lease_ms)
+        return min(max(until_ms, activation.earlier_lease_ms), activation.primary.died_ms + longest_ms)
 
 
 __all__ = ["LeaseChecker"]

@@ -11,6 +11,7 @@
 - `cache_catalog`: mutations that break the safety rules of cached reads.
 - `namespace_catalog`: mutations that break the safety rules of namespaces in braces, and of quotas.
 - `missing_key_catalog`: mutations that overlook a write to a key that is missing before and after it.
+- `timer_catalog`: mutations that make a change of the timers unsafe.
 - `restore_catalog`: mutations that break the recovery from a lost or restored manager or node.
 - `stop_catalog`: mutations that break the safety rule of planned stops.
 - `full_disk_catalog`: mutations that break the safety rules of full and failed disks.
