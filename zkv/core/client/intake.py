@@ -117,14 +117,17 @@ class Intake:
             self.fail_all(ABSENT, "the endpoint belongs to a node, not to a manager")
             return
         link = self.state.links.get(header.sender)
-        if link is not None:
-            link.record_clock(wire.real(sent_ms), node_ms, self.state.now_ms)
+        if link is not None and link.pauses.accepts(
+            wire.real(sent_ms), node_ms, self.state.now_ms, self.liveness.lease_ms
+        ):
+            link.record_clock(sent_ms, node_ms, self.state.now_ms)
             link.round_trip.record(min(self.state.now_ms - sent_ms, CONTACT_MAX_MS))
 
     def _on_welcome(self, source: Address, header: wire.Header, frame: bytes) -> None:
         if source == MANAGER:
             welcome = read(Welcome, frame)
             self.liveness.on_welcome(welcome.map_endpoint)
+            self.liveness.lease_ms = wire.real(welcome.settings.get("lease_ms", 0))
             if header.map_version:
                 undecided = features.UNDECIDED in welcome.settings
                 self.state.gate.learn(features.enabled_in(welcome.settings), self.state.now_ms, undecided=undecided)

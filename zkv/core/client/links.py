@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from zkv.core.client.batches import OpQueue
 from zkv.core.client.calls import BatchAttempt, BatchKind
+from zkv.core.client.pause_detector import PauseDetector
 from zkv.core.transport.retry_policy import BACKOFF_MAX_MS
 from zkv.core.transport.rtt import RoundTrip
 
@@ -54,6 +55,7 @@ class Link:
         "latency_ms",
         "offset_ms",
         "passed_over",
+        "pauses",
         "pinged_ms",
         "queue",
         "round_trip",
@@ -69,6 +71,7 @@ class Link:
         """
         self.clock_ms = float("-inf")
         """Send time of the request that measured `offset_ms`."""
+        self.pauses = PauseDetector(CLOCK_DRIFT)
         self.hello_ms = float("-inf")
         """Send time of the last HELLO."""
         self.pinged_ms: float | None = None
@@ -105,7 +108,7 @@ class Link:
     @property
     def broken(self) -> bool:
         """Whether only HELLOs may be sent."""
-        return self.offset_ms is None or self.pinged_ms is not None
+        return self.offset_ms is None or self.pinged_ms is not None or self.pauses.is_resuming
 
     @property
     def waiting(self) -> bool:

@@ -41,6 +41,8 @@ class Liveness:
         self.pending_peers = PendingPeers()
         self.follower = Follower(self._send_map_pull, PULL_MS)
         self.map_endpoint = ""
+        self.lease_ms = 0.0
+        """The cluster's setting, once the manager has sent it."""
         self.welcomed_ms: float | None = None
         """Arrival time of the last WELCOME."""
         self._first_hello_ms: float | None = None

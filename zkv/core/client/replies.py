@@ -47,6 +47,9 @@ class ReplyHandler:
             return
         if len(versions) != len(attempt.indices):
             raise Malformed("the reply and its request differ in length")  # the attempt stays in flight and in doubt
+        if not link.pauses.accepts(attempt.sent_ms, node_ms, state.now_ms, self.liveness.lease_ms):
+            self.liveness.pull_map()  # the node may have been replaced during its pause
+            return  # the attempt times out, as if the reply were lost
         if attempt.op in operations.CACHED_READS and values is not None:
             keys = [attempt.batch.keys[index] for index in attempt.indices]
             values = state.cache.absorb(attempt.op, request, attempt.sent_ms, header.sender, keys, versions, values)
