@@ -1,13 +1,15 @@
 """The checks follow a node that sets its cluster time back, because its clock has run ahead (SAFETY 28)."""
 
 from tests.sim.test_model import Script
+from zkv.core import clock_accuracy
 from zkv.core.node.execution.trimmer import RETRY_MS
 from zkv.sim.checks.replies import Arrival
 from zkv.sim.transactions.derived_state import _latest_retry_ms
 from zkv.sim.transactions.model import VALUE
 
 
-def test_setback_excuses_only_what_began_before_it():
+def test_setback_excuses_only_what_began_before_it(monkeypatch):
+    monkeypatch.setattr(clock_accuracy, "MAX_LAG_MS", 1000.0)  # or the others would catch up with this node
     script = Script()
     sim = script.sim
     process = next(iter(sim.nodes.values()))

@@ -2,6 +2,8 @@
 
 A process that learns the time from another is behind by the delay of the reply, which it can bound only by the duration
 of the whole exchange. If it used a slow exchange, its time would later jump ahead, and keys and locks would end early.
+
+A time that another process has sent is a lower bound however late it arrives, so it can always prove a lag.
 """
 
 from __future__ import annotations
@@ -14,6 +16,15 @@ PATIENCE_MS: Final = 2000.0
 """How long a process tries for a fast exchange before it concludes that its link is slow."""
 SLOW_MS: Final = 500.0
 """An exchange that takes longer, besides the setting `round_trip_ms`, is never used."""
+MAX_LAG_MS: Final = 250.0
+"""A process that is further behind another catches up at once. The default drift margin causes less between two
+exchanges with the manager, so such a lag usually means that the machine was paused and its clocks stopped.
+"""
+
+
+def has_lost_time(own_ms: float, other_ms: float) -> bool:
+    """Return whether a process whose cluster time is `own_ms` must catch up with `other_ms` at once."""
+    return other_ms - own_ms > MAX_LAG_MS
 
 
 def is_accurate(exchange_ms: float, waited_ms: float, round_trip_ms: float) -> bool:

@@ -85,6 +85,8 @@ PLANNED_STOPS: Final = "planned-stops"
 """A node that is asked to stop sends STOP, and the manager hands its shards over."""
 MAP_TIMERS: Final = "map-timers"
 """Nodes take their timers from the shard map if it has any (`zkv.core.timers`)."""
+SHARED_TIME: Final = "shared-time"
+"""LEASE and GRANT carry cluster time, and the manager catches up with a member whose time is ahead."""
 DISK_ROOM: Final = "disk-room"
 """Nodes execute the operation SPACE, and a GRANT may have `backfill_bytes`."""
 CATCH_UP: Final = "catch-up"
@@ -125,6 +127,7 @@ SUPPORTED: Final = frozenset(
         QUOTA_TALLIES,
         REPLACEMENTS,
         RESOLVE_RELAYS,
+        SHARED_TIME,
         SHARED_WAITS,
         STREAMS,
         STREAM_FLOORS,

@@ -104,7 +104,7 @@ ENDINGS = {
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_rule_54_ids_increase_at_a_primary_whose_clock_is_behind(kv, ending):
+def test_rule_54_ids_increase_at_a_primary_whose_clock_is_behind(kv, ending, monkeypatch):
     bench = kv.bench
     last = kv.stream(max_age_s=AGE_S if ending in ("expired", "forgotten") else None).add(1)
     ENDINGS[ending](kv)
@@ -112,6 +112,7 @@ def test_rule_54_ids_increase_at_a_primary_whose_clock_is_behind(kv, ending):
     bench.advance(300)
     bench.change(s="PBDL")
     bench.node("L").state.clock._offset_ms -= 3_600_000
+    monkeypatch.setattr("zkv.core.clock_accuracy.MAX_LAG_MS", float("inf"))  # or L would catch up with its peers
     fail_over(bench, "LBD")
     later = kv.stream().add(2)
     assert later > last

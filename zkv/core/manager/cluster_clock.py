@@ -10,6 +10,9 @@ heartbeat's transit time, so the largest is the most accurate. To bound that tra
 their time was when a WELCOME of this manager arrived. The manager waits until this upper bound is close enough to the
 value (`zkv.core.clock_accuracy`), unless no living member knows the time any more.
 
+If the manager's machine is paused, its clocks may stop. The manager therefore jumps forward to the time in a heartbeat
+that is far ahead of its own.
+
 After the whole cluster has stopped, no member knows the time. The manager therefore stores an `Anchor`, which relates
 cluster time to its own clocks, and renews it whenever its wall clock is stepped. It resumes from the anchor only if no
 member can know the time, that is, if each is proven dead or reports that it does not know it. A member that is merely
@@ -96,6 +99,7 @@ class ClusterClock:
     def observe(self, boot: int, cluster_ms: int, now_ms: float) -> None:
         """Record the cluster time in a heartbeat from member `boot`; 0 means that the member does not know it."""
         if self._offset_ms is not None:
+            self._catch_up(cluster_ms, now_ms)
             return
         if not cluster_ms:
             self._without_time.add(boot)
@@ -103,6 +107,10 @@ class ClusterClock:
         if self._first_heard_ms is None:
             self._first_heard_ms = now_ms
         self._best_ms = max(self._best_ms, cluster_ms - now_ms)
+
+    def _catch_up(self, member_ms: int, now_ms: float) -> None:
+        if clock_accuracy.has_lost_time(self.at(now_ms), member_ms):
+            self._offset_ms = member_ms - now_ms
 
     def record_bound(self, cluster_ms: int, then_ms: float) -> None:
         """Record that cluster time was at most `cluster_ms` when the boot clock showed `then_ms`."""

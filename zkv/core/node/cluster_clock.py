@@ -3,8 +3,11 @@
 The node requests the time from the manager at regular intervals. The manager reads its clock after the request is sent
 and before the reply arrives, so each exchange gives a lower and an upper bound on the offset (Cristian, "Probabilistic
 clock synchronization", 1989). An offset within the bounds is left unchanged. Otherwise it moves toward the nearer
-bound, no faster than two clocks may drift apart. As a result, setting a wall clock has no effect, a sudden error at the
-manager has little effect, and cluster time advances while the manager is down.
+bound, no faster than two clocks may drift apart. As a result, setting a wall clock has no effect, and cluster time
+advances while the manager is down.
+
+A hypervisor can stop all clocks of a machine. Of two processes that are far apart, the one that is behind has therefore
+lost time. A node jumps forward to the time of the manager or of a peer, and does not follow a manager back.
 
 The reply echoes the time of its request, so the bounds hold however late it is. The time stays unknown until one
 exchange was fast enough (`zkv.core.clock_accuracy`). The initial offset is its lower bound, because a clock that is
@@ -50,11 +53,14 @@ class ClusterClock:
         "_settled_ms",
         "_synced_ms",
         "_uncertainty_ms",
+        "is_shared",
         "trouble",
     )
 
     def __init__(self, drift_margin: float) -> None:
         self._drift = drift_margin
+        self.is_shared = False
+        """Whether the feature `shared-time` is enabled."""
         self._offset_ms: float | None = None
         self._provisional_offset_ms: float | None = None
         """The lower bound that the last exchange gave, if it was too slow to set the offset."""
@@ -95,6 +101,11 @@ class ClusterClock:
         """When the next request is due if all exchanges so far were too slow, even in idle mode; else infinity."""
         return self._due_ms if self._offset_ms is None and self._first_time_ms < float("inf") else float("inf")
 
+    def catch_up(self, cluster_ms: int, now_ms: float) -> None:
+        """Jump forward to a time that another process has sent, if it proves that this node has lost time."""
+        if self._offset_ms is not None and clock_accuracy.has_lost_time(now_ms + self._offset_ms, cluster_ms):
+            self._offset_ms = cluster_ms - now_ms
+
     def record_request(self, now_ms: float) -> None:
         """Record that a time request is being sent."""
         self._due_ms = now_ms + SYNC_INTERVAL_MS
@@ -119,7 +130,13 @@ class ClusterClock:
                 if waited_ms >= clock_accuracy.PATIENCE_MS and self.trouble is None:
                     self.trouble = clock_accuracy.describe_slow_link("the manager", now_ms - sent_ms)
                 return
+        elif self._will_manager_catch_up(cluster_ms, sent_ms):
+            return
         self._adjust(cluster_ms, sent_ms, now_ms)
+
+    def _will_manager_catch_up(self, cluster_ms: int, sent_ms: float) -> bool:
+        """Return whether a reply shows that the manager has lost time, which it regains from the next heartbeat."""
+        return self.is_shared and clock_accuracy.has_lost_time(cluster_ms, self.at(sent_ms))
 
     def record_reply(self, cluster_ms: int, now_ms: float) -> None:
         """Use a reply without an echo. A `cluster_ms` of 0 means that it has no time."""

@@ -71,6 +71,12 @@ class ManagerFrames:
                 self.wal.needs_header = True
                 self.memory.apply_settings()
 
+    def catch_up(self, header: wire.Header, welcome: Welcome) -> None:
+        """Jump forward to the manager's time if this node has lost time (SAFETY 28)."""
+        # A manager with an older map may not know the present members, and may have resumed the time from a wrong date.
+        if welcome.echo is not None and header.map_version >= self.state.map.version:
+            self.state.clock.catch_up(welcome.cluster_ms, self.state.now_ms)
+
     def on_welcome(self, welcome: Welcome) -> None:
         """Take the cluster's time, features and digest of users from a WELCOME."""
         self.manager_link.record_time(self.state, welcome)
@@ -79,6 +85,7 @@ class ManagerFrames:
         self.wal.record_features(self.manager_link.features)
         digest = welcome.settings.get(users.SETTING, 0)
         self.state.users.on_manager_digest(digest if type(digest) is int else users.UNDECIDED, is_welcome=True)
+        self.state.clock.is_shared = features.SHARED_TIME in self.manager_link.features
         self.state.may_send_suffixes = features.APPEND_SUFFIX in self.manager_link.features
         self.state.may_use_job_lanes = features.JOB_LANES in self.manager_link.features
         self.state.may_store_job_causes = features.JOB_CAUSES in self.manager_link.features

@@ -1,6 +1,8 @@
 """Exchange LEASE and GRANT messages between a primary and its backups (SAFETY 11, 12).
 
 `leases` decides what a grant permits. This module decides when to request one, and answers the requests of others.
+
+Both messages carry cluster time, so a node that was paused has caught up before it has a new lease (SAFETY 28).
 """
 
 from __future__ import annotations
@@ -74,7 +76,14 @@ class LeaseRenewal:
         peers = self.state.peers
         token = peers.leases.record_request(peer, self.state.now_ms)
         message_type = CacheLease if peers.cache_notices.is_sending else Lease
-        self.state.outbox.send(peer, message_type(token, peers.stream_to(peer).committed))
+        self.state.outbox.send(peer, message_type(token, peers.stream_to(peer).committed, self._shared_time_ms()))
+
+    def _shared_time_ms(self) -> int | None:
+        return self.state.cluster_ms if self.state.clock.is_shared else None
+
+    def _record_time(self, cluster_ms: int | None) -> None:
+        if cluster_ms:
+            self.state.clock.catch_up(cluster_ms, self.state.now_ms)
 
     def _needs_grant(self, peer: int) -> bool:
         """Return whether `peer` is in a group that its current grant does not cover."""
@@ -94,23 +103,26 @@ class LeaseRenewal:
 
     def on_lease(self, source: Address, header: wire.Header, lease: Lease, spare_bytes: int | None) -> None:
         """Grant a lease to a primary, and release the batches that it reports as committed."""
-        token, committed = lease
+        token, committed, cluster_ms = lease
         state = self.state
         if header.sender in self.backup.distrusted:
             return
+        self._record_time(cluster_ms)
         self.manager_link.record_peer_activity(header.sender, state.now_ms)
         state.peers.grants.record_grant(header.sender, state.now_ms)
         synced = state.peers.synced_seq_of(state.peers.incoming.get(header.sender))
-        state.outbox.send(source, Grant(token, synced, spare_bytes, self._backfill_bytes_per_primary()))
+        grant = Grant(token, synced, spare_bytes, self._backfill_bytes_per_primary(), self._shared_time_ms())
+        state.outbox.send(source, grant)
         self.backup.release(header, committed)
 
     def on_grant(self, header: wire.Header, grant: Grant) -> None:
         """Extend the lease of this node from a backup."""
-        token, kept, spare_bytes, backfill_bytes = grant
+        token, kept, spare_bytes, backfill_bytes, cluster_ms = grant
         state = self.state
         stream = state.peers.stream_to(header.sender)
         stream.synced_seq = max(stream.synced_seq, kept)
         if state.peers.leases.record_grant(header.sender, token, header.map_version, state.map.version):
+            self._record_time(cluster_ms)
             state.peers.spare_bytes[header.sender] = spare_bytes
             state.peers.backfill_bytes[header.sender] = backfill_bytes
             state.peers.backfilled_bytes[header.sender] = 0

@@ -22,20 +22,22 @@ from zkv.core.protocol.codegen import (
     with_optional_last,
 )
 from zkv.core.protocol.messages.batches import Rows
-from zkv.core.protocol.messages.encoding import Epochs, body_of
+from zkv.core.protocol.messages.encoding import Count, Epochs, body_of
 
 _TransactionId = Annotated[bytes, FieldCodec(test=f"type({{0}}) is bytes and len({{0}}) <= {TRANSACTION_ID_BYTES}")]
 
 
-@body_of(wire.LEASE)
+@body_of(wire.LEASE, with_optional_last)
 class Lease(NamedTuple):
     """A primary's request for a lease, sent every `lease_ms` / 5. It also carries the commit point."""
 
     token: Number
     committed: Number
+    cluster_ms: Count | None = None
+    """The sender's cluster time, or 0 if it has none. It needs `shared-time`."""
 
 
-@body_of(wire.CACHE_LEASE)
+@body_of(wire.CACHE_LEASE, with_optional_last)
 class CacheLease(Lease):
     """A LEASE from a primary whose keys clients may cache. Its successor must wait for their leases (SAFETY 65)."""
 
@@ -48,7 +50,7 @@ class _Token(NamedTuple):
     token: Number
 
 
-@body_of(wire.GRANT, partial(with_optional_fields, count=2))
+@body_of(wire.GRANT, partial(with_optional_fields, count=3))
 class Grant(NamedTuple):
     """A backup's grant of a lease."""
 
@@ -59,6 +61,8 @@ class Grant(NamedTuple):
     """The requester's part of this node's room for optional data, if that is limited. It needs `quota-tallies`."""
     backfill_bytes: Number | None = None
     """What the requester may send in backfills until the next grant, if the disk limits that. It needs `disk-room`."""
+    cluster_ms: Count | None = None
+    """The sender's cluster time, or 0 if it has none. It needs `shared-time`."""
 
 
 @body_of(wire.TAIL_PULL)
