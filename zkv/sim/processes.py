@@ -85,12 +85,16 @@ class SimulatedProcess:
         self.died_ms = float("inf")
         """The true time at which the process died."""
         self.paused = False
+        self._stopped_ms: float | None = None
+        """What the clock shows while it is stopped."""
         self._step_at_ms = float("inf")
         self._wakeups = 0
         """The number of the latest scheduled step. Steps that were scheduled before it are skipped."""
 
     def now_ms(self) -> float:
         """Return the time on this process's clock."""
+        if self._stopped_ms is not None:
+            return self._stopped_ms
         return self.offset_ms + (self.sim.clock.now_ms - self.born_ms) * self.rate
 
     def true_ms(self, own_ms: float) -> float:
@@ -138,8 +142,16 @@ class SimulatedProcess:
         """Stop taking steps, as after SIGSTOP."""
         self.paused = True
 
+    def pause_machine(self) -> None:
+        """Stop taking steps and stop the clock until `resume`, as a hypervisor does."""
+        self._stopped_ms = self.now_ms()
+        self.pause()
+
     def resume(self) -> None:
         """Take steps again, as after SIGCONT."""
+        if self._stopped_ms is not None:
+            stopped_ms, self._stopped_ms = self._stopped_ms, None
+            self.offset_ms -= self.now_ms() - stopped_ms
         if self.alive and self.paused:
             self.paused = False
             self._step_at_ms = float("inf")

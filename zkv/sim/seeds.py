@@ -20,6 +20,7 @@ from zkv.runtime.system import die_with
 from zkv.sim.composition import compose, selected_parts, with_added_parts
 from zkv.sim.mutations.catalog import REQUIRED_VARIANT, mutated
 from zkv.sim.mutations.old_names import current_name
+from zkv.sim.variants import pause_run
 
 POLL_S: Final = 0.2
 """How often to check whether the run should stop."""
@@ -59,6 +60,8 @@ def run_seed(
     try:
         with mutated(mutation) if mutation else nullcontext():
             sim = compose(seed, parts).run()
+            if not parts and seed % pause_run.SEED_INTERVAL == 1:
+                sim.counters.update(pause_run.PauseRun(seed).check())
     except Exception as error:  # report the seed, whatever a core raises
         if mutation and not isinstance(error, AssertionError):
             raise RuntimeError(f"the mutation {mutation} is broken: seed {seed} raised an unexpected error") from error

@@ -18,6 +18,7 @@ from zkv.core.client import failure_outcome
 from zkv.core.client.calls import Batch
 from zkv.core.client.fast_path import FastPath as ClientFastPath
 from zkv.core.client.links import Link
+from zkv.core.client.pause_detector import PauseDetector
 from zkv.core.client.routing import Router
 from zkv.core.client.sending import Sender
 from zkv.core.dates import TimeAndDate
@@ -51,6 +52,7 @@ from zkv.core.node.replication.backfill import Backfill, Backfills
 from zkv.core.node.replication.backup import Backup
 from zkv.core.node.replication.catch_up import CatchUp
 from zkv.core.node.replication.groups import ReplicaGroup
+from zkv.core.node.replication.lease_renewal import LeaseRenewal
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.replication.takeover import Takeover, Takeovers
@@ -214,6 +216,12 @@ def rule_10_backups_drop_uncommitted_tombstones(patch: Patch) -> None:
 def rule_10_backups_wait_for_the_primary(patch: Patch) -> None:
     """A backup drops only the tombstones whose drop the primary announces."""
     patch.edit(TombstoneCollector, "_may_drop", "boot not in entry.replicas and boot not in entry.learners", "True")
+
+
+@mutation
+def rule_11_client_trusts_stopped_clock(patch: Patch) -> None:
+    """A client accepts a reply that shows that the node's clock has stopped, so that its lease may have run out."""
+    patch.set(PauseDetector, "accepts", lambda self, sent_ms, node_ms, now_ms, lease_ms: True)
 
 
 @mutation
@@ -639,6 +647,30 @@ def rule_28_time_taken_from_a_slow_exchange(patch: Patch) -> None:
 def rule_28_time_taken_from_slow_heartbeats(patch: Patch) -> None:
     """A restarted manager takes cluster time from the members' heartbeats, however late they are."""
     patch.set(ClusterClock, "_awaits_bound", lambda self, waited_ms, living: False)
+
+
+@mutation
+def rule_28_paused_node_stays_behind(patch: Patch) -> None:
+    """A node whose clock has stopped regains the lost time only at the rate of the drift margin."""
+    patch.set(NodeClock, "catch_up", lambda self, cluster_ms, now_ms: None)
+
+
+@mutation
+def rule_28_lease_renewed_without_time(patch: Patch) -> None:
+    """A node whose clock has stopped gets new leases, and stamps expiries until the manager tells it the time."""
+    patch.set(LeaseRenewal, "_record_time", lambda self, cluster_ms: None)
+
+
+@mutation
+def rule_28_paused_manager_stays_behind(patch: Patch) -> None:
+    """A manager whose clock has stopped keeps its time, and gives it to new nodes."""
+    patch.set(ClusterClock, "_catch_up", lambda self, member_ms, now_ms: None)
+
+
+@mutation
+def rule_28_nodes_follow_paused_manager(patch: Patch) -> None:
+    """Nodes set their time back when a manager replies before it has caught up."""
+    patch.set(NodeClock, "_will_manager_catch_up", lambda self, cluster_ms, sent_ms: False)
 
 
 @mutation

@@ -9,6 +9,7 @@
 - `limiter_run`: expiring counters, as rate limiters use them.
 - `load_run`: loads and imports replace live collections, and are interrupted.
 - `operated_cluster`: the operator of the runs with quotas or users.
+- `pause_run`: a separate kind of run, in which machines are paused and their clocks stop.
 - `quota_run`: quotas and eviction policies of namespaces are set, lowered and removed.
 - `standby_run`: several managers share an unreliable state store.
 - `transaction_run`: transactions and ranges.
