@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import stat
+import struct
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -25,6 +26,10 @@ BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _CANNOT_SYNC: Final = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 _CLOCK_REALTIME_COARSE: Final = 5
 _PR_SET_PDEATHSIG: Final = 1
+_SIOCGIFFLAGS: Final = 0x8913
+_SIOCGIFADDR: Final = 0x8915
+_IFF_RUNNING: Final = 0x40
+_GLOBAL_SCOPE: Final = "00"
 _TCP_LISTEN: Final = "0A"
 _PROC_READ_BYTES: Final = 8192
 
@@ -181,6 +186,24 @@ def network_id() -> str:
         return (boot := boot_id()) and f"{boot} {os.stat('/proc/thread-self/ns/net').st_ino}"
     except OSError:
         return ""
+
+
+def interface_addresses() -> list[str]:
+    """Return the IPv4 address of each connected interface, and then the global IPv6 addresses; [] if unknown."""
+    found = []
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for _, name in sorted(socket.if_nameindex()) if sys.platform == "linux" else ():
+            request = struct.pack("40s", os.fsencode(name))  # a `struct ifreq`
+            with suppress(OSError):  # the interface has no address
+                if struct.unpack_from("16xH", fcntl.ioctl(probe, _SIOCGIFFLAGS, request))[0] & _IFF_RUNNING:
+                    (packed,) = struct.unpack_from("20x4s", fcntl.ioctl(probe, _SIOCGIFADDR, request))
+                    found.append(socket.inet_ntoa(packed))
+    for address, _index, _prefix, scope, *_rest in map(
+        str.split, (_read_proc("thread-self/net/if_inet6") or "").splitlines()
+    ):
+        if scope == _GLOBAL_SCOPE:
+            found.append(socket.inet_ntop(socket.AF_INET6, bytes.fromhex(address)))
+    return found
 
 
 def is_listened_on(port: int) -> bool:

@@ -8,7 +8,6 @@ in its directory.
 from __future__ import annotations
 
 import errno
-import ipaddress
 import json
 import os
 import re
@@ -19,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -37,7 +37,7 @@ from zkv.runtime.client.discovery import address_of
 from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.logs.lines import LINE_BYTES
-from zkv.runtime.node.bind_address import OUTSIDE, OUTSIDE_IPV6
+from zkv.runtime.own_address import own_address
 from zkv.runtime.parent_process import BOOT_ID_ENV, DRAINED, random_id
 from zkv.runtime.system import all_pids, is_listened_on, signal_process, start_time_of
 from zkv.runtime.transport.addresses import route_to, stack_id
@@ -140,11 +140,12 @@ class Agent:
     def on_closed(self) -> None:
         pass  # `run` returns once the pipes are closed
 
-    def on_begin(self, directory: str, retired: list[str], address: str) -> None:
+    def on_begin(self, directory: str, retired: list[str], address: str, hosts: Sequence[str] = ()) -> None:
         """Set up the agent's directory, adopt the processes running there, and report that the machine is ready.
 
         `directory` is "" unless processes are persistent. `retired` lists the directories of discarded clusters, whose
         processes are killed and whose files are deleted. `address` is the one to listen on, or "" to detect it.
+        `hosts` names some machines of the cluster, possibly including this one.
         """
         for old_directory in map(Path, map(os.path.expanduser, retired)):
             for process in [process for run in old_directory.glob("*/run") for process in _running_in(run)]:
@@ -153,7 +154,7 @@ class Agent:
         self._persistent = bool(directory)
         own = Path(directory).expanduser().absolute() / "run" if directory else Path(tempfile.mkdtemp(prefix="zkv-"))
         own.mkdir(mode=0o700, parents=True, exist_ok=True)
-        wanted, address = address, address or _own_address()
+        wanted, address = address, address or _own_address(hosts)
         for process in _running_in(own):
             if _is_usable(process.endpoint, wanted):
                 self._processes[process.name] = process
@@ -304,25 +305,21 @@ def _is_usable(endpoint: str | None, wanted: str) -> bool:
     return True
 
 
-def _own_address() -> str:
-    """Return the address by which ssh or Slurm reaches this machine. Raises OSError."""
-    if not (node := os.environ.get("SLURMD_NODENAME")):
-        return os.environ["SSH_CONNECTION"].split()[2] if "SSH_CONNECTION" in os.environ else _outward_address()
+def _own_address(hosts: Sequence[str]) -> str:
+    """Return the address to listen on, normally the one by which ssh or Slurm reaches this machine. Raises OSError."""
+    if node := os.environ.get("SLURMD_NODENAME"):
+        name = _slurm_address(node)
+        return own_address(route_to(name).other, [name])
+    if connection := os.environ.get("SSH_CONNECTION"):
+        return own_address(connection.split()[2], hosts)
+    return own_address("127.0.0.1", hosts, is_exposed=True)
+
+
+def _slurm_address(node: str) -> str:
+    """Return the name or address by which Slurm reaches one of its nodes."""
     command = ["scontrol", "show", "node", node]
     shown = subprocess.run(command, env=local_environment(), capture_output=True, text=True, check=False).stdout
-    name = found[1] if (found := re.search(r"NodeAddr=(\S+)", shown)) else node
-    address = route_to(name).other
-    # Debian resolves a machine's own name to a loopback address.
-    is_hidden = ipaddress.ip_address(address).is_loopback and name not in (address, "localhost")
-    return _outward_address() if is_hidden else address
-
-
-def _outward_address() -> str:
-    """Return this machine's address on its default route, IPv4 if it has one. Raises OSError."""
-    try:
-        return route_to(OUTSIDE).own
-    except OSError:
-        return route_to(OUTSIDE_IPV6).own
+    return found[1] if (found := re.search(r"NodeAddr=(\S+)", shown)) else node
 
 
 def main() -> None:

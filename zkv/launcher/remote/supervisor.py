@@ -42,6 +42,8 @@ from zkv.runtime.manager.stores.sqlite import Sqlite
 from zkv.runtime.transport.secret import CLIENT, read_secrets, write_secrets
 
 MANAGERS: Final = 3
+NAMED_HOSTS: Final = 4
+"""How many hosts an agent may look up to find its own address."""
 TICK_S: Final = 1.0
 MANAGER_RETRY_S: Final = 10.0
 """How long to wait before starting another manager on a machine where one failed to start."""
@@ -283,7 +285,10 @@ class RemoteSupervisor(Supervisor):
     def on_agent_started(self, machine: AgentLink) -> None:
         """Send a new agent its configuration."""
         directory = f"{self._locations.directory}/{machine.name}" * self._backend.persistent
-        machine.pipes.send("begin", directory=directory, retired=self._locations.retired, address=machine.host.address)
+        hosts = [*dict.fromkeys(filter(None, self._locations.hosts.values()))][:NAMED_HOSTS]
+        machine.pipes.send(
+            "begin", directory=directory, retired=self._locations.retired, address=machine.host.address, hosts=hosts
+        )
 
     def on_agent_ready(self, machine: AgentLink) -> None:
         """Send a configured agent the secret, and start its processes."""

@@ -2,34 +2,27 @@
 
 Every process can reach the manager, so it can normally also reach the local address that this machine uses for the
 route to the manager. That address is the default. A cluster on one machine thus stays on loopback, and a node on
-another machine finds its address without configuration.
+another machine finds its address without configuration. `zkv.runtime.own_address` has the rule for a node on the
+manager's machine.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import logging
 import time
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from zkv.core.settings import WILDCARDS, NodeConfig, is_loopback, join_endpoint, managers_in, split_endpoint
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_s
-from zkv.runtime.transport import resolver
-from zkv.runtime.transport.addresses import Route, is_local, route_to
+from zkv.runtime.own_address import first_route, own_address
+from zkv.runtime.transport.addresses import is_local
 
 logger = logging.getLogger("zkv.node")
 
 NETWORK_S: Final = 30.0
 """How long a node waits for the network and for the manager's name to resolve. Both may still be starting up."""
 RETRY_S: Final = 0.5
-LOOKUP_S: Final = 1.0
-"""How long a slow lookup of one manager's name may delay trying the next manager."""
-OUTSIDE: Final = "192.0.2.1"
-"""An address reserved for documentation (RFC 5737), so the route to it is the default route."""
-OUTSIDE_IPV6: Final = "2001:db8::1"
-"""The IPv6 equivalent of `OUTSIDE` (RFC 3849)."""
 
 
 class NodeAddress(NamedTuple):
@@ -81,14 +74,14 @@ def choose_address(config: NodeConfig) -> NodeAddress:
         host, port = _split_reachable("advertise", config.advertise, config.manager)
         if config.bind is not None:
             return NodeAddress(config.bind, host, port)
-        own = host if is_local(host) else _route(config.manager).own
+        own = host if is_local(host) else _own_address(config)
         return NodeAddress(join_endpoint(own, port), host, port)
     if config.bind is None:
-        own = _route(config.manager).own
+        own = _own_address(config)
         return NodeAddress(join_endpoint(own, 0), own, 0)
     host, _ = split_endpoint(config.bind)
     if host in WILDCARDS:
-        own = _external_address(_route(config.manager), ipv6=host == "::")
+        own = _own_address(config, is_exposed=True, ipv6=host == "::")
         if ":" in own and host != "::":
             raise SettingError(
                 f"bind address {config.bind} is IPv4 only, but this machine reaches the manager over IPv6: "
@@ -98,32 +91,20 @@ def choose_address(config: NodeConfig) -> NodeAddress:
     return NodeAddress(config.bind, _split_reachable("bind", config.bind, config.manager)[0], 0)
 
 
-def _route(manager: str) -> Route:
-    hosts = [split_endpoint(endpoint)[0] for endpoint in managers_in(manager)]
-    for host in hosts:
-        resolver.refresh(host)
-    for host in hosts[:-1]:
-        with suppress(OSError):
-            return route_to(host, LOOKUP_S)
-    return route_to(hosts[-1], LOOKUP_S)
+def _hosts_in(manager: str) -> list[str]:
+    return [split_endpoint(endpoint)[0] for endpoint in managers_in(manager)]
 
 
-def _external_address(route: Route, *, ipv6: bool) -> str:
-    """Return the address to advertise for a wildcard bind, preferring one that is not loopback.
-
-    `ipv6` says whether the node also listens on IPv6.
-    """
-    if ipaddress.ip_address(route.own).is_loopback:
-        for outside in (OUTSIDE, OUTSIDE_IPV6) if ipv6 else (OUTSIDE,):
-            with suppress(OSError):
-                return route_to(outside).own
-    return route.own
+def _own_address(config: NodeConfig, *, is_exposed: bool = False, ipv6: bool = True) -> str:
+    hosts = _hosts_in(config.manager)
+    may_leave_loopback = config.secret or config.insecure
+    return own_address(first_route(hosts).own, hosts if may_leave_loopback else (), is_exposed=is_exposed, ipv6=ipv6)
 
 
 def _split_reachable(name: str, endpoint: str, manager: str) -> tuple[str, int]:
     """Return the host and port of the setting `name`. Raises SettingError if other processes could not reach them."""
     host, port = split_endpoint(endpoint, name)
-    if is_loopback(endpoint) and not (route := _route(manager)).is_local:
+    if is_loopback(endpoint) and not (route := first_route(_hosts_in(manager))).is_local:
         raise SettingError(
             f"{name} address {endpoint} is reachable only from this machine, but the manager is on another one: "
             f"omit it, or use {join_endpoint(route.own, port)}"

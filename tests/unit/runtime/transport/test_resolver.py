@@ -190,7 +190,7 @@ def test_link_and_side_port_follow_changed_address(dns, context, old_stays):
 
 
 def test_node_refuses_ipv4_wildcard_if_it_would_announce_ipv6(monkeypatch):
-    monkeypatch.setattr(bind_address, "route_to", lambda *_: Route("fd00::2", "fd00::1"))
+    monkeypatch.setattr(bind_address, "first_route", lambda *_: Route("fd00::2", "fd00::1"))
     where = {"name": "a", "manager": "tcp://[fd00::1]:5550"}
     assert bind_address.choose_address(NodeConfig(bind="tcp://[::]:5560", **where)).host == "fd00::2"
     with pytest.raises(SettingError):
