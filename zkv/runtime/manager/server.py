@@ -13,7 +13,6 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from socket import gethostname
 from typing import Any, Final
 
 import zmq
@@ -34,6 +33,7 @@ from zkv.runtime.manager.event_levels import level_of
 from zkv.runtime.manager.placement_file import PlacementFile
 from zkv.runtime.manager.probes import ProbeSockets
 from zkv.runtime.manager.state_ownership import ElectedOwnership, SoleOwnership, StateUnwritable, StepInput
+from zkv.runtime.own_address import own_host
 from zkv.runtime.parent_process import parent_is_gone, random_id
 from zkv.runtime.signals import Termination
 from zkv.runtime.system import clock_id
@@ -270,7 +270,7 @@ def _open_ownership(config: ManagerConfig, bound: str) -> SoleOwnership | Electe
     if config.state.startswith("sqlite:") and (directory := config.state.removeprefix("sqlite:")):
         return SoleOwnership(directory)
     host, port = split_endpoint(bound)
-    own = join_endpoint(gethostname(), port) if host in WILDCARDS else bound
+    own = join_endpoint(own_host(ipv6=host == "::"), port) if host in WILDCARDS else bound
     return ElectedOwnership(config.state, config.advertise or own, config.cluster)
 
 
