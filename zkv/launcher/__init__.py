@@ -13,6 +13,7 @@ processes          starts, signals and reaps child processes
 loop               the event loop
 backoff            restart delays
 ports              reserves the manager's port
+fixed_ports        the ports that are fixed for a firewall
 detached           runs a launcher in a process of its own
 local_cluster      `LocalCluster`, the Python interface to a detached launcher
 upgrade            rolling upgrade of a running cluster

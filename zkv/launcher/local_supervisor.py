@@ -109,7 +109,7 @@ class LocalSupervisor(Supervisor):
     def _start_node(self, name: str, traits: NodeTraits) -> Child:
         boot_id = random_id()
         command = python_command("zkv.cli.node", "--name", name, "--manager", self._manager_endpoint)
-        command += ["--bind", join_endpoint(split_endpoint(self._manager_endpoint)[0], 0), *traits.flags()]
+        command += self._node_ports.assign(name, split_endpoint(self._manager_endpoint)[0]) + traits.flags()
         command += ["--no-direct"] * self.spec.no_direct
         if self.spec.data_dir is not None:
             command += ["--data-dir", str(Path(self.spec.data_dir, name)), "--durability", self.spec.durability]

@@ -21,6 +21,7 @@ from zkv.core.placement.initial import natural_order
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError
+from zkv.launcher.fixed_ports import check_ports
 from zkv.runtime.logs.options import DEFAULT_LOGS, LogOptions
 from zkv.runtime.manager.placement_file import read_layout
 
@@ -150,6 +151,8 @@ class ClusterSpec:
     """Whether connections are encrypted and require a secret."""
     secret: str = ""
     """Absolute path of the secret file; "" to let the launcher generate one."""
+    ports: dict[str, int] = field(default_factory=dict)
+    """The other ports that are fixed (`zkv.launcher.fixed_ports`). None of them is 0."""
     no_direct: bool = False
     """Whether the nodes offer no direct connections. It is not stored."""
     remote: Remote | None = None
@@ -189,6 +192,7 @@ class ClusterSpec:
             check_web_installed()
         if not 0 <= self.port <= 65535:
             raise SettingError(f"port must be from 0 (any free one) to 65535, not {self.port}")
+        check_ports(self.ports, self.port)
         if not isinstance(self.gateway, bool):
             raise SettingError(f"gateway must be True or False, not {self.gateway!r}")
         if self.gateway_namespace is not None:
@@ -266,7 +270,8 @@ class ClusterSpec:
     def manager_flags(self) -> list[str]:
         """Return the flags of `zkv-manager` that describe the cluster."""
         placed = ["--shard-map", self.shard_map] if self.shard_map is not None else []
-        return _setting_flags({"nodes": self.nodes, "replicas": self.replicas, **self.settings}) + placed
+        ports = [f"--{name}-port={self.ports[name]}" for name in ("heartbeat", "map") if name in self.ports]
+        return _setting_flags({"nodes": self.nodes, "replicas": self.replicas, **self.settings}) + placed + ports
 
     def amend_flags(self) -> list[str]:
         """Return the further flags with which a manager applies this spec to a stored cluster.
@@ -280,10 +285,11 @@ class ClusterSpec:
         return ["--amend", "--keep", ",".join(kept), *_setting_flags(omitted)]
 
     def changes(self, previous: Mapping[str, Any]) -> bool:
-        """Return whether this start has fewer nodes, or other replicas or settings, than the `previous` one."""
+        """Return whether this start has fewer nodes, or other replicas, ports or settings, than the `previous` one."""
         given = {name: self.settings[name] for name in self.given_settings}
         has_other_size = self.nodes < previous["nodes"] or self.replicas != previous["replicas"]
-        return has_other_size or not given.items() <= previous["settings"].items()
+        has_other_ports = self.ports != previous.get("options", {}).get("ports", {})
+        return has_other_size or has_other_ports or not given.items() <= previous["settings"].items()
 
     def to_json(self) -> str:
         """Return the spec as one line of JSON."""

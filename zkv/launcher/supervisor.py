@@ -33,9 +33,11 @@ from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content, FileWriter, full_disk
 from zkv.launcher.files.logfile import last_line, logger, logging_to, message_of
 from zkv.launcher.files.rundir import FORMAT, RunDir
+from zkv.launcher.fixed_ports import NodePorts
 from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.partitions import Partitions
+from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, Process
 from zkv.launcher.services import (
     WEB_PORT,
@@ -105,6 +107,8 @@ class Supervisor(ABC):
         self._on_death: dict[str, list[Callable[[str], None]]] = {}
         self._services: dict[str, Service] = {}
         self._gateway_listener: socket.socket | None = None
+        self._web_listener: socket.socket | None = None
+        self._node_ports = NodePorts(spec.ports)
         self._changed = False
         """Whether `cluster.json` must be written again."""
         self._unrecorded = False
@@ -203,7 +207,7 @@ class Supervisor(ABC):
             # launcher that inherited SIGCHLD as ignored could not wait for its children.
             self._loop.on_signals((signal.SIGCHLD,), self._reap_all)
             self._watch_parent(parent_fd, parent_pid)
-            self._reserve_gateway_port(cleanup)
+            self._reserve_service_ports(cleanup)
             previous = self._prepare(cleanup)
             self._previous_nodes = previous
             if full := full_disk(self.spec.data_dir, self.spec.run_dir):
@@ -306,7 +310,12 @@ class Supervisor(ABC):
         """Handle a node or manager that has started listening."""
         self._changed, self._last_ready_s = True, time.monotonic()
         logger.info(f"{child.name} listens on {child.endpoint} (pid {child.pid})")
-        (self._on_manager_ready if child.name.startswith(MANAGER) else self.nodes.on_ready)(child)
+        if child.name.startswith(MANAGER):
+            self._on_manager_ready(child)
+        else:
+            assert child.endpoint is not None
+            self._node_ports.record(child.name, child.endpoint)
+            self.nodes.on_ready(child)
 
     def _poll_readiness(self) -> None:
         """Request the manager's status, to check whether every shard is served."""
@@ -408,8 +417,10 @@ class Supervisor(ABC):
                 self.spec.autoscale, self.nodes, self.manager_link, call_later=self.call_later, announce=self.announce
             ).schedule_poll()
 
-    def _reserve_gateway_port(self, cleanup: ExitStack) -> None:
-        """Take the port first, so that a start that cannot have it changes nothing."""
+    def _reserve_service_ports(self, cleanup: ExitStack) -> None:
+        """Take the ports first, so that a start that cannot have them changes nothing."""
+        if self.spec.web is not None and (port := self.spec.ports.get("web")):
+            self._web_listener = cleanup.enter_context(reserve(port, "choose another with --web-port"))
         if self.spec.gateway:
             listener, warning = reserve_for_gateway(self.spec)
             self._gateway_listener = cleanup.enter_context(listener)
@@ -437,7 +448,7 @@ class Supervisor(ABC):
             "announce": self.announce,
         }
         if self.spec.web is not None:
-            listener = reserve_usual(self.spec, WEB_PORT)
+            listener = self._web_listener or reserve_usual(self.spec, WEB_PORT)
             self._services["web"] = ListeningService(
                 "web",
                 listener,
@@ -509,6 +520,8 @@ class Supervisor(ABC):
             self._on_manager_exit(child, how)
         else:
             self._report_death(child)
+            if child.exit_status == 0:
+                self._node_ports.release(child.name)
             if self.phase == "starting" and not (self._is_resuming and any(node.up for node in self.nodes.children())):
                 self._fail_on_early_exit(child, how)
             else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -28,6 +29,7 @@ from zkv.launcher.files.backup_schedule import BackupOptions
 from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
+from zkv.launcher.fixed_ports import PORTS
 from zkv.launcher.spec import HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.logs.options import LogOptions
 from zkv.text.render import counted
@@ -66,6 +68,13 @@ class _StartCommand(ServerCommand):
             ctx.params[name] = value if was_given(ctx, name) else None
         if options.is_json and not ctx.params["detach"]:
             super().begin_log(ctx, options)
+
+
+def _port_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    for name, text in reversed(PORTS.items()):
+        described = f"{text} 0 stops fixing it.  [default: as at the last start]"
+        command = click.option(f"--{name}-port", type=click.IntRange(0, 65535), metavar="PORT", help=described)(command)
+    return command
 
 
 @click.command(
@@ -141,6 +150,7 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     show_envvar=True,
     help="The manager's port; 0 picks a free port.",
 )
+@_port_options
 @click.option("--detach", is_flag=True, help="Run in the background, and return when the cluster is ready.")
 @click.option(
     "--manager-restart/--no-manager-restart",
@@ -371,6 +381,7 @@ def start(
         nodes=nodes,
         replicas=replicas,
         port=port if was_given(context, "port") else None,
+        ports={name: number for name in PORTS if (number := settings[f"{name}_port"]) is not None},
         manager_restart=manager_restart,
         respawn=respawn,
         autoscale=False if no_autoscale else None if autoscale is None else Autoscale.parse(autoscale, **times),

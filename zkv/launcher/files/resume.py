@@ -35,6 +35,8 @@ class Options:
     nodes: int | None = None
     replicas: int | None = None
     port: int | None = None
+    ports: Mapping[str, int] = field(default_factory=dict)
+    """The `zkv.launcher.fixed_ports` that were given. 0 turns one off."""
     manager_restart: bool | None = None
     respawn: bool | None = None
     autoscale: Autoscale | Literal[False] | None = None
@@ -74,7 +76,14 @@ class Resumed:
     """Messages about the options that could not be inherited."""
 
 
-def resume(given: Options, previous: Mapping[str, Any] | None, data_dir: str | None, default_port: int) -> Resumed:
+def resume(
+    given: Options,
+    previous: Mapping[str, Any] | None,
+    data_dir: str | None,
+    default_port: int,
+    *,
+    is_remote: bool = False,
+) -> Resumed:
     """Combine the given options with those in `previous`, the result of `previous_cluster`. Raises SettingError."""
     last = dict(previous.get("options", {})) if previous else {}
     if previous and data_dir and "options" not in previous and given.shard_map is None and not given.autoscale:
@@ -93,7 +102,9 @@ def resume(given: Options, previous: Mapping[str, Any] | None, data_dir: str | N
             result.kept += [f"--{name.replace('_', '-')} {chosen}"] * (value is None)
     is_copy = bool(previous and previous.get("is_copy"))
     result.fields |= {
-        "port": _port(given, last.get("port"), default_port, result, is_copy=is_copy),
+        "port": _port(given, last.get("port"), default_port, result, is_copy=is_copy, is_remote=is_remote),
+        # A copy of a remote cluster replaces the original, behind the same firewall.
+        "ports": _fixed_ports(given, last.get("ports", {}), result, is_copy=is_copy and not is_remote),
         "shard_map": _shard_map(given, last.get("shard_map"), previous["nodes"] if previous else 0, data_dir, result),
         "autoscale": _autoscale(given, last.get("autoscale"), result),
         "web": _web(given, last.get("web"), result),
@@ -108,16 +119,28 @@ def resume(given: Options, previous: Mapping[str, Any] | None, data_dir: str | N
     return result
 
 
-def _port(given: Options, last: int | None, default: int, result: Resumed, *, is_copy: bool) -> int:
+def _port(given: Options, last: int | None, default: int, result: Resumed, *, is_copy: bool, is_remote: bool) -> int:
     if given.port is not None:
         return given.port
-    if not last or last == DEFAULT_PORT:  # the defaults of LocalCluster and of zkv-launch
+    if not last or last == (default if is_remote else DEFAULT_PORT):  # the defaults of LocalCluster and of zkv-launch
         return default
     if is_copy:
         result.notes.append(f"--port {last} is not kept, because clients of the original cluster use that port")
         return default
     result.kept.append(f"--port {last}")
     return last
+
+
+def _fixed_ports(given: Options, last: Mapping[str, int], result: Resumed, *, is_copy: bool) -> dict[str, int]:
+    ports = dict(given.ports)
+    for name in sorted(last.keys() - ports.keys()):
+        flag = f"--{name}-port {last[name]}"
+        if is_copy:
+            result.notes.append(f"{flag} is not kept, because the original cluster uses that port")
+        else:
+            result.kept.append(flag)
+            ports[name] = last[name]
+    return {name: port for name, port in ports.items() if port}
 
 
 def _shard_map(given: Options, last: str | None, members: int, data_dir: str | None, result: Resumed) -> str | None:

@@ -61,7 +61,7 @@ def build_spec(
         settings = {**memory_settings(combined.get("history_bytes", ClusterSettings().history_bytes)), **settings}
 
     # The data directory of a remote cluster has no manager's state, in which `resume` would look for a placement.
-    resumed = resume(options, previous, None if remote else data_dir, default_port)
+    resumed = resume(options, previous, None if remote else data_dir, default_port, is_remote=remote is not None)
     security = last_security if last_security and last_security.get("secure") else security_of(stored)
     stored_fields = merge_spec_fields(
         previous or security,

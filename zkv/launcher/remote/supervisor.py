@@ -426,7 +426,7 @@ class RemoteSupervisor(Supervisor):
             return
         for machine in ready:
             if (node := machine.processes.get(machine.name)) is not None and not node.start_requested:
-                where = ["--bind", join_endpoint(machine.address, 0), "--host", machine.host.name]
+                where = [*self._node_ports.assign(node.name, machine.address), "--host", machine.host.name]
                 node.start("zkv.cli.node", ["--manager", self._manager_endpoint, *where], self.spec.logs.environment())
 
     def _reconcile_managers(self, ready: Sequence[AgentLink]) -> None:

@@ -210,3 +210,12 @@ def test_fresh_start_says_that_it_ends_the_backups(tmp_path):
     built = build_spec(Options(fresh=True), run_dir=str(tmp_path), data_dir=str(tmp_path / "data"), default_port=0)
     assert built.spec.backup is None
     assert any("--backup-dir" in note for note in built.notes)
+
+
+def test_fixed_ports_are_kept_until_they_are_turned_off(tmp_path):
+    store_cluster(tmp_path)
+    first = spec_of_command(tmp_path, "--map-port 5552 --node-port 5560")
+    for path, content in spec_files(first, {}, formed=True).items():
+        path.write_bytes(content.data)
+    assert spec_of_command(tmp_path, "").ports == {"map": 5552, "node": 5560}
+    assert spec_of_command(tmp_path, "--map-port 0 --node-port 6000").ports == {"node": 6000}
