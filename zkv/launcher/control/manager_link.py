@@ -9,6 +9,7 @@ a timeout, which takes longer (SAFETY 32).
 from __future__ import annotations
 
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -22,6 +23,8 @@ __all__ = ["ManagerRequests"]
 
 # How long to wait for a reply. The request is then sent again at once: it may have been lost, or the manager restarted.
 _ATTEMPT_TIMEOUT_S: Final = 0.5
+# An attempt gets twice the time that the last one took, up to this limit, because the manager may only be slow.
+_ATTEMPT_TIMEOUT_MAX_S: Final = 16.0
 _QUEUE_LIMIT: Final = 4096
 
 
@@ -122,6 +125,7 @@ class ManagerRequests:
 
     def _send(self, link: AdminLink, request: _Request) -> bool:
         """Make one attempt at a request. Return False if no manager replied, in which case it stays queued."""
+        began_s = time.monotonic()
         try:
             result = request.send(link)
         except ManagerUnreachable:
@@ -131,6 +135,8 @@ class ManagerRequests:
             self._post(lambda: request.on_refused(reason))
         else:
             self._post(lambda: request.on_result(result))
+        finally:
+            link.set_timeout(min(max(_ATTEMPT_TIMEOUT_S, 2 * (time.monotonic() - began_s)), _ATTEMPT_TIMEOUT_MAX_S))
         with self._changed:
             self._requests.popleft()
         return True

@@ -125,6 +125,10 @@ class AdminLink:
         """The secrets with which the connection is made: none, one, or two during a rotation."""
         return self._keyring.secrets if self._keyring else ()
 
+    def set_timeout(self, timeout_s: float) -> None:
+        """Change the limit of later calls. The wait for an absent manager stays the same."""
+        self._timeout_s = timeout_s
+
     def connect(self, managers: str = "") -> None:
         """Reconnect after `close`, to the given managers or by default to the same ones."""
         self._keys = self._keyring.candidates()[0] if self._keyring else None
