@@ -11,14 +11,18 @@ from zkv import Client, LocalCluster, TooLarge
 
 # None means "as at the last start in this data directory, and otherwise the former default".
 KEPT_OPTIONS = r"python zkv\.LocalCluster: default of (port|manager_restart|respawn|web) changed from \S+ to None"
+# None waits as long as there is progress, and never less than the former default.
+START_TIMEOUT = r"python zkv\.LocalCluster: default of start_timeout_s changed from 30\.0 to None"
 ACCEPTED = {
-    "af4916d": (KEPT_OPTIONS,),
+    **dict.fromkeys(("67b0c9e3", "676ffb17", "9dc49daa", "e55a988b"), (START_TIMEOUT,)),
+    "af4916d": (KEPT_OPTIONS, START_TIMEOUT),
     "6c4b3b7": (
         # None means "look it up", and the last fallback is the old default.
         r"(flag zkv-.* --manager|python zkv\.(Async)?Client): default.* from 'tcp://127\.0\.0\.1:5550' to None",
         r"flag zkv-node --bind: default changed from 'tcp://127\.0\.0\.1:0' to None",
         r"python zkv\.LocalCluster: default of (nodes changed from 5|replicas changed from 3)\.0 to None",
         KEPT_OPTIONS,
+        START_TIMEOUT,
         # The flag takes an optional number, and still works without one.
         r"flag zkv\.sim --dumps: takes value changed from False to True",
         # The releases disagree, and the later one decides.

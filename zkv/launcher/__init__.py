@@ -5,6 +5,7 @@ supervisor         the life cycle that all launchers share: start, monitor, stop
 local_supervisor   runs the processes on this machine
 factory            chooses between the local and the remote supervisor
 nodes              adds, restarts and respawns storage nodes
+start_wait         decides how long a start waits
 resize             completes a start with other numbers of nodes or replicas
 autoscale          follows the manager's scaling advice
 partitions         simulates network partitions

@@ -105,8 +105,8 @@ def _read_reply(
         process.stdin.flush()
     except BrokenPipeError:
         raise lost from None
-    # Replaying stored data can take any time, so there is no timeout then. The launcher always replies eventually.
-    limit_s = spec.start_timeout_s + _REPLY_GRACE_S if spec.data_dir is None else None
+    # Replaying stored data can take any time, even with a timeout. The launcher always replies eventually.
+    limit_s = None if spec.start_timeout_s is None or spec.data_dir else spec.start_timeout_s + _REPLY_GRACE_S
     with selectors.DefaultSelector() as selector:  # select() fails for descriptors above 1023
         selector.register(process.stdout, selectors.EVENT_READ)
         readable = selector.select(limit_s)

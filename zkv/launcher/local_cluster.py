@@ -67,7 +67,7 @@ class LocalCluster:
         port: int | None = None,
         manager_restart: bool | None = None,
         run_dir: str | os.PathLike[str] | None = None,
-        start_timeout_s: Duration = 30.0,
+        start_timeout_s: Duration | None = None,
         respawn: bool | None = None,
         autoscale: Autoscale | tuple[int, int] | Literal[False] | None = None,
         shard_map: str | os.PathLike[str] | Literal[False] | None = None,
@@ -108,6 +108,9 @@ class LocalCluster:
         the end unless the start fails. `log_level` is "debug", "info" (the default), "warning" or "error", and
         `log_format` is "text" (the default) or "json". Both apply to all processes (docs/operating/logs.md).
 
+        The start waits as long as it makes progress. `start_timeout_s` sets a fixed limit instead, which does not
+        include the replay of stored data.
+
         `data_dir` stores the data, so that another `LocalCluster` can resume from it; without it the data is in memory
         only. If it already holds data, every option that is not given keeps its previous value, and False turns off
         `respawn`, `autoscale`, `shard_map`, `web`, `gateway` and `backup_dir`. With a `data_dir`, `durability` says
@@ -147,7 +150,7 @@ class LocalCluster:
             if data_dir == "":
                 raise SettingError("data_dir is an empty string: give a directory, or omit it")
             for name, given in (("nodes", nodes or 0), ("port", port or 0), ("start_timeout_s", start_timeout_s)):
-                if not isinstance(given, int | float):
+                if not isinstance(given, int | float | None):
                     raise SettingError(f"{name} must be a number, not {given!r}")
             if memory_limit is not None:
                 if "memory_limit_bytes" in settings:

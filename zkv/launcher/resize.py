@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from zkv.launcher.control.manager_link import ManagerRequests
 from zkv.launcher.nodes import Nodes
+from zkv.launcher.start_wait import StartWait
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.client.admin_waits import POLL_S, has_settled
 
@@ -29,19 +30,20 @@ class Resize:
         nodes: Nodes,
         manager: ManagerRequests,
         *,
-        timeout_s: float,
+        wait: StartWait,
         call_later: Callable[[float, Callable[[], None]], None],
         on_status: Callable[[Mapping[str, Any]], None],
         on_done: Callable[[str], None],
     ) -> None:
         """`on_done` is called once, with "" or with the reason why the work is unfinished.
 
-        The work may take any time, but the wait ends if it makes no progress for `timeout_s`.
+        The work may take any time, but the wait ends if it makes no progress within the limit of `wait`.
         """
         self._surplus = surplus
         self._nodes = nodes
         self._manager = manager
-        self._timeout_s = timeout_s
+        self._wait = wait
+        self._is_loading = True
         self._call_later = call_later
         self._on_status = on_status
         self._on_done = on_done
@@ -91,8 +93,11 @@ class Resize:
         return [child.name for child in self._processes if not child.up and child.name not in drained]
 
     def _watch(self) -> None:
-        if time.monotonic() - self._progress_s > self._timeout_s:
-            self._finish(f"no shard has moved for {self._timeout_s:g} s")
+        if self._is_loading and all(child.endpoint or not child.up for child in self._processes):
+            self._is_loading, self._progress_s = False, time.monotonic()
+        limit_s = self._wait.limit_s(is_loading=self._is_loading)
+        if time.monotonic() - self._progress_s > limit_s:
+            self._finish(f"no shard has moved for {limit_s:.0f} s")
         elif not self._is_done:
             self._call_later(_WATCHDOG_S, self._watch)
 

@@ -184,8 +184,8 @@ class ClusterSpec:
     """Whether the launcher and all its processes exit as soon as the launcher's parent exits."""
     ephemeral: bool = False
     """Whether the run directory is removed if the cluster stops because the launcher's parent has exited."""
-    start_timeout_s: float = 30.0
-    """Timeout for the start, until every shard is served."""
+    start_timeout_s: float | None = None
+    """Timeout for the start, until every shard is served; None to wait as long as there is progress."""
 
     def __post_init__(self) -> None:
         if self.web is not None:

@@ -51,6 +51,7 @@ from zkv.launcher.services import (
     reserve_usual,
 )
 from zkv.launcher.spec import BACKUP, MANAGER, RESIZE, ClusterSpec, NodeTraits
+from zkv.launcher.start_wait import StartWait
 from zkv.runtime.files.origin import origin_of
 from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
 from zkv.runtime.signals import hangup_means_exit
@@ -64,8 +65,10 @@ __all__ = ["Phase", "Supervisor"]
 _TERM_TIMEOUT_S: Final = 5.0
 # How long a stop waits for a manager's reply, and then for its exit. It may be paused or unreachable.
 _MANAGER_WAIT_S: Final = 2.0
-# Interval between readiness checks during the start.
+# Interval between readiness checks. It grows with the length of the start, so that it does not occupy a slow manager.
 _POLL_S: Final = 0.02
+_POLL_FRACTION: Final = 0.02
+_POLL_MAX_S: Final = 0.4
 # Interval at which deleted or unwritten files are written again.
 _REPAIR_S: Final = 1.0
 
@@ -117,8 +120,9 @@ class Supervisor(ABC):
         """Whether the phase has been "running"."""
         self._serves_nothing = False
         """Whether the manager's last status during the start had no active shard."""
-        self._last_ready_s = 0.0
-        """When a process last started listening, on the monotonic clock."""
+        self._wait = self._new_wait()
+        self._exited_early: set[str] = set()
+        """The processes that have exited during the start, or whose machines could not be reached."""
         self._members: dict[str, NodeTraits] = {}
         """The nodes of the next start, as they were before a stop began."""
         self._data_lock = None if spec.data_dir is None else DirectoryLock(Path(spec.data_dir))
@@ -168,6 +172,15 @@ class Supervisor(ABC):
     @abstractmethod
     def _durable_files(self) -> dict[Path, Content]:
         """Return the files that the next start needs. Raises OSError."""
+
+    def _new_wait(self) -> StartWait:
+        """Return the wait for a start that begins now."""
+        return StartWait(time.monotonic(), self.spec.start_timeout_s, is_resuming=self._is_resuming)
+
+    @property
+    def _slack_s(self) -> float:
+        """The further time that each stage of a stop may take."""
+        return 0.0
 
     def _stop_result(self) -> dict[str, Any]:
         """Return the fields of the reply to a stop request."""
@@ -222,7 +235,8 @@ class Supervisor(ABC):
             )
             self._poll_readiness()
             self._repair(control)
-            self._loop.call_later(self.spec.start_timeout_s, self._on_start_timeout)
+            self._wait = self._new_wait()
+            self._watch_start()
             while not self._finished():
                 self._loop.run_once()
                 self._write_cluster_file()
@@ -308,7 +322,8 @@ class Supervisor(ABC):
 
     def on_child_ready(self, child: Process) -> None:
         """Handle a node or manager that has started listening."""
-        self._changed, self._last_ready_s = True, time.monotonic()
+        self._changed = True
+        self._wait.record_ready(child.name, time.monotonic())
         logger.info(f"{child.name} listens on {child.endpoint} (pid {child.pid})")
         if child.name.startswith(MANAGER):
             self._on_manager_ready(child)
@@ -328,6 +343,7 @@ class Supervisor(ABC):
     def _check_readiness(self, status: dict[str, Any]) -> None:
         if self.phase != "starting":
             return
+        self._wait.record_status(status, time.monotonic())
         self._serves_nothing = status["health"] == "forming" or status["inactive_shards"] >= status["shards"]
         self._serves_nothing &= "stale_copies" not in status
         formed = status["health"] != "forming" and status["inactive_shards"] == 0
@@ -345,9 +361,10 @@ class Supervisor(ABC):
         )
         formed |= self.lacks_data
         # The manager may know a node whose endpoint has not been read from its pipe yet.
-        if not formed or any(child.up and child.endpoint is None for child in self.children()):
+        if not formed or self._loading() or self._replaying():
             self._progress.update(status, time.monotonic())
-            self.call_later(_POLL_S, self._poll_readiness)
+            pause_s = _POLL_FRACTION * (time.monotonic() - self._wait.began_s)
+            self.call_later(min(max(_POLL_S, pause_s), _POLL_MAX_S), self._poll_readiness)
             return
         if "doubt" in status:
             self._warnings[MANAGER] = status["doubt"]
@@ -391,7 +408,7 @@ class Supervisor(ABC):
             self.spec.surplus(self._previous_nodes),
             self.nodes,
             self.manager_link,
-            timeout_s=self.spec.start_timeout_s,
+            wait=self._wait,
             call_later=self.call_later,
             on_status=lambda status: self._progress.update_resize(status, time.monotonic()),
             on_done=self._on_resized,
@@ -463,18 +480,31 @@ class Supervisor(ABC):
                 **context,
             )
 
-    def _on_start_timeout(self) -> None:
+    def _loading(self) -> list[str]:
+        """Return the processes that do not listen yet, except for the replacements of those that have failed."""
+        silent = (child.name for child in self.children() if child.up and child.endpoint is None)
+        return [name for name in silent if name not in self._exited_early]
+
+    def _replaying(self) -> bool:
+        """Return whether a node may be replaying its WAL. It listens only afterwards, which can take any time."""
+        nodes = self.nodes.children() if self._is_resuming else ()
+        return any(node.up and node.start_requested and not node.endpoint for node in nodes)
+
+    def _watch_start(self) -> None:
+        """Give up on a start that has stalled or timed out. This repeats until the start has ended."""
         if self.phase != "starting":
             return
-        reading = [
-            child.name for child in self.nodes.children() if child.up and child.start_requested and not child.endpoint
-        ]
-        if self._is_resuming and reading:  # a node listens only after replaying its WAL, which may take long
-            logger.info(f"waiting for WAL replay on {', '.join(reading)}")
-            self._loop.call_later(self.spec.start_timeout_s, self._on_start_timeout)
-        elif self._is_resuming and (left_s := self._last_ready_s + self.spec.start_timeout_s - time.monotonic()) > 0:
-            self._loop.call_later(left_s, self._on_start_timeout)  # a node that has just replayed must still join
-        elif self._is_resuming and self._serves_nothing:
+        now_s, loading = time.monotonic(), self._loading()
+        if self._replaying() or not self.children():  # without children, the job is in Slurm's queue
+            self.call_later(_POLL_MAX_S, self._watch_start)
+        elif (left_s := self._wait.left_s(now_s, is_loading=bool(loading))) > 0:
+            self._progress.update_loading(loading, now_s)
+            self.call_later(min(left_s, _POLL_MAX_S), self._watch_start)
+        else:
+            self._on_start_timeout()
+
+    def _on_start_timeout(self) -> None:
+        if self._is_resuming and self._serves_nothing:
             self._fail_without_data()
         elif self._is_resuming:  # the other shards are usable, and only a running manager can report what is missing
             self.lacks_data = True
@@ -483,7 +513,8 @@ class Supervisor(ABC):
         else:
             lines = [last_line(self.run_dir.log(manager.name)) for manager in self._managers()[:1]]
             detail = "".join(f" ({line})" for line in lines if line)
-            self._fail(f"not every shard was served within {self.spec.start_timeout_s:g} s{detail}")
+            waited_s = self.spec.start_timeout_s or round(time.monotonic() - self._wait.began_s)
+            self._fail(f"not every shard was served within {waited_s:g} s{detail}")
 
     def _fail_without_data(self) -> None:
         advice = recovery_advice(self.spec.data_dir)
@@ -509,6 +540,9 @@ class Supervisor(ABC):
         """Handle the exit of a node or manager."""
         self._changed = True
         how = child.describe_exit()
+        if self.phase == "starting":
+            self._exited_early.add(child.name)
+            self._wait.record_exit(child.name, time.monotonic())
         if self.phase == "stopping":
             logger.log(logging.WARNING if child.exit_status else logging.INFO, "%s %s", child.name, how)
             if child.exit_status and NOT_SAVED in (last := last_line(self.run_dir.log(child.name))):
@@ -599,7 +633,7 @@ class Supervisor(ABC):
             return
         for manager in self._not_yet_asked(self._managers()):
             self._terminate(manager)
-            self._loop.call_later(_MANAGER_WAIT_S, self._stop_all_nodes)
+            self._loop.call_later(_MANAGER_WAIT_S + self._slack_s, self._stop_all_nodes)
         if not any(manager.up for manager in self._managers()):
             self._stop_all_nodes()
 
@@ -622,7 +656,7 @@ class Supervisor(ABC):
         """Ask a child to exit, and kill it if it takes too long."""
         if child.up:
             child.terminate(number)
-            self._loop.call_later(_TERM_TIMEOUT_S, lambda: self._kill_unless_saving(child))
+            self._loop.call_later(_TERM_TIMEOUT_S + self._slack_s, lambda: self._kill_unless_saving(child))
 
     def _is_saving(self, child: Process) -> bool:
         """Return whether this is a node on this machine that must rewrite its WAL before it exits."""

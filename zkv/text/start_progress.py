@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -38,6 +38,13 @@ class StartProgress:
         is_late = now_s - self._began_s >= PATIENCE_S and any(node["state"] != "up" for node in status["nodes"])
         if status["reading"] or is_late:
             self._report(describe_start(status), now_s)
+
+    def update_loading(self, names: Sequence[str], now_s: float) -> None:
+        """Consider the processes that do not listen yet."""
+        if names and now_s - self._began_s >= PATIENCE_S:
+            from zkv.core.manager.event_log import join_names
+
+            self._report(f"waiting for {join_names(list(names))} to start", now_s)
 
     def update_resize(self, status: Mapping[str, Any], now_s: float) -> None:
         """Consider the `status` of a cluster that serves, but has not reached its new size yet."""

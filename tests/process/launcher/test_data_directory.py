@@ -12,7 +12,6 @@ import threading
 from contextlib import closing, suppress
 from operator import itemgetter
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -24,11 +23,10 @@ from tests.support.wording import check_wording, raises
 from zkv import Client, LocalCluster, ShardUnavailable, ZkvError
 from zkv.cli import launch
 from zkv.errors import LaunchError, SettingError
-from zkv.launcher.factory import create_supervisor
 from zkv.launcher.files.datadir import open_data_dir, previous_cluster
 from zkv.launcher.files.last_start import LastStart, data_dir_to_resume
 from zkv.launcher.files.rundir import RunDir
-from zkv.launcher.spec import ClusterSpec, NodeTraits
+from zkv.launcher.spec import ClusterSpec
 from zkv.runtime.wal.segments import WalDamaged
 from zkv.runtime.wal.writer import WalWriter
 
@@ -162,20 +160,6 @@ def test_remaining_shards_are_served_after_disk_loss(tmp_path: Path) -> None:
         found = kv.mget(keys, return_exceptions=True)
     assert found.count(1) > 5
     assert sum(isinstance(result, ShardUnavailable) for result in found) > 5
-
-
-def test_start_timeout_of_a_resumed_cluster_counts_from_the_last_replay(tmp_path: Path) -> None:
-    spec = ClusterSpec(run_dir=str(tmp_path), nodes=1, replicas=1, data_dir=str(tmp_path / "data"), start_timeout_s=600)
-    supervisor = create_supervisor(spec, on_ready=Mock(), say=Mock())
-    supervisor._previous_nodes, supervisor._serves_nothing = {"server1": NodeTraits()}, True
-    supervisor.nodes, supervisor._fail_without_data = Mock(children=list), Mock()
-    with closing(supervisor._loop):
-        supervisor.on_child_ready(SimpleNamespace(name="server1", endpoint="tcp://127.0.0.1:1", pid=None))
-        supervisor._on_start_timeout()
-        assert not supervisor._fail_without_data.called
-        supervisor._last_ready_s -= 600
-        supervisor._on_start_timeout()
-        assert supervisor._fail_without_data.called
 
 
 def test_overflow_to_disk_stores_more_than_memory_limit(tmp_path: Path) -> None:

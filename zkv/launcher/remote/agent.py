@@ -207,12 +207,12 @@ class Agent:
                 self._terminated.add(name)
             self._processes[name].signal(number)
 
-    def on_end(self) -> None:
-        """Terminate all processes, and kill those that remain after `EXIT_TIMEOUT_S`. The agent then exits."""
+    def on_end(self, slack_s: float = 0.0) -> None:
+        """Terminate all processes, and kill those that remain after `EXIT_TIMEOUT_S + slack_s`. Then exit."""
         self._is_stopping = True
         for process in self._processes.values():
             process.terminate()
-        self._loop.call_later(EXIT_TIMEOUT_S, self._kill)
+        self._loop.call_later(EXIT_TIMEOUT_S + slack_s, self._kill)
 
     def _kill(self) -> None:
         for process in self._processes.values():

@@ -104,11 +104,11 @@ class AgentLink:
         """Whether the agent can start processes."""
         return bool(self.address) and not self.is_closing
 
-    def release(self) -> None:
-        """Stop all processes of the agent, and release the machine."""
+    def release(self, slack_s: float = 0.0) -> None:
+        """Stop all processes of the agent, and release the machine. `slack_s` is further time for a slow one."""
         self.is_closing = True
-        self.pipes.send("end")
-        self._loop.call_later(EXIT_TIMEOUT_S + 1 if self.address else 0, self.pipes.close)
+        self.pipes.send("end", slack_s=slack_s)
+        self._loop.call_later(EXIT_TIMEOUT_S + slack_s + 1 if self.address else 0, self.pipes.close)
 
     def hand_over(self, other: AgentLink) -> None:
         """Move the processes that are waiting to start to `other`, and release this machine."""

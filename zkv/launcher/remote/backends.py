@@ -23,7 +23,6 @@ from zkv.launcher.remote import slurm
 from zkv.launcher.remote.hostfile import Host, read_hosts
 from zkv.launcher.spec import Remote
 
-SSH_OPTIONS: Final = ("BatchMode=yes", "ConnectTimeout=8", "ServerAliveInterval=2", "ServerAliveCountMax=5")
 EXCLUDE_S: Final = 30.0
 """How long a machine of a job is excluded after an agent has failed on it."""
 JOB_POLL_S: Final = 10.0
@@ -39,6 +38,8 @@ class Backend(ABC):
 
     persistent = False
     """Whether processes outlive their agent."""
+    dead_s = 0.0
+    """The silence after which the cluster declares a node down."""
 
     def __init__(self, remote: Remote, program: str) -> None:
         self._remote = remote
@@ -114,9 +115,15 @@ class Ssh(Backend):
         if previous and previous not in self._failed_s:
             hosts.setdefault(previous, Host(previous))  # keep an unlisted host for as long as it responds
         host = hosts.get(previous) or hosts[min(hosts, key=taken.__getitem__)]
-        options = [*self._remote.options, *(f"-o{option}" for option in SSH_OPTIONS)]
+        options = [*self._remote.options, *(f"-o{option}" for option in _ssh_options(self.dead_s))]
         login = ["-l", host.user] * bool(host.user) + ["-p", host.port] * bool(host.port)
         return host, ["ssh", "-T", *options, *login, host.name, shlex.join(["exec", *self._agent_command(host)])]
+
+
+def _ssh_options(dead_s: float) -> list[str]:
+    """Return the options with which ssh gives up on a silent host, later than the cluster does."""
+    connect_s, probes = min(max(8, round(5 * dead_s)), 60), max(5, round(dead_s))
+    return ["BatchMode=yes", f"ConnectTimeout={connect_s}", "ServerAliveInterval=2", f"ServerAliveCountMax={probes}"]
 
 
 class Allocation(Backend):

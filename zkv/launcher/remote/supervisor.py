@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,6 +36,7 @@ from zkv.launcher.remote.agent_link import AgentLink, RemoteProcess
 from zkv.launcher.remote.backends import create_backend
 from zkv.launcher.remote.data_locations import DataLocations
 from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
+from zkv.launcher.start_wait import LOAD_S, StartWait
 from zkv.launcher.supervisor import Supervisor
 from zkv.runtime.files.origin import is_copied
 from zkv.runtime.manager.stores.interface import execute_request
@@ -48,9 +50,11 @@ TICK_S: Final = 1.0
 MANAGER_RETRY_S: Final = 10.0
 """How long to wait before starting another manager on a machine where one failed to start."""
 MISSED_PINGS_LIMIT: Final = 20
-"""An agent that has missed more than this many pings counts as unresponsive."""
+"""An agent that has missed more than this many pings counts as unresponsive, unless the machines are slow."""
 STOP_TIMEOUT_S: Final = 5.0
 """How long a stop waits for machines that do not respond."""
+SLACK_LIMIT_S: Final = 12.0
+"""On slow machines, each of the two stages of a stop gets up to this much more time."""
 
 
 class RemoteSupervisor(Supervisor):
@@ -62,6 +66,7 @@ class RemoteSupervisor(Supervisor):
         assert spec.data_dir is not None
         self._remote, self._data_dir = spec.remote, Path(spec.data_dir)
         self._backend = create_backend(spec.remote)
+        self._backend.dead_s = self._dead_s
         self._machines: list[AgentLink] = []
         self._manager_processes: dict[str, RemoteProcess] = {}
         self._ports: dict[str, int] = {}
@@ -71,8 +76,6 @@ class RemoteSupervisor(Supervisor):
         self._unreached: set[str] = set()
         """Nodes that may still be running, although their machine is unreachable."""
         self._secret = ""
-        self._arrived_s = time.monotonic()
-        """The time at which the last machine became ready, from which the start timeout is measured."""
         self._unconfirmed_deaths: dict[tuple[int, int], RemoteProcess] = {}
         """(network stack, port) -> a node that was lost with its agent, and whose death is not proven yet."""
         self._abandoned_hosts: set[str] = set()
@@ -155,6 +158,7 @@ class RemoteSupervisor(Supervisor):
 
         def start_nodes() -> None:
             if self.phase == "starting":
+                self._wait = self._new_wait()  # the time in Slurm's queue does not count
                 self.nodes.start_all(previous)
 
         self.announce(f"requesting machines ({self._remote.on})")
@@ -170,16 +174,20 @@ class RemoteSupervisor(Supervisor):
             last = last_line(self.run_dir.remote_output("engine", self.spec.logs))
             self.announce(f"{last}: `squeue --me` shows why, Ctrl-C cancels")
 
-    def _on_start_timeout(self) -> None:
-        """Measure the start timeout from the arrival of the last machine."""
-        if self.phase != "starting":
-            return
-        if not self.nodes.children():
-            self._arrived_s = time.monotonic()
-        if (left_s := self._arrived_s + self.spec.start_timeout_s - time.monotonic()) > 0:
-            self.call_later(left_s, self._on_start_timeout)
-        else:
-            super()._on_start_timeout()
+    @cached_property
+    def _dead_s(self) -> float:
+        return self.spec.cluster_settings().dead_ms / 1000
+
+    def _new_wait(self) -> StartWait:
+        # The managers wait for the last leader and then for the last nodes, whose timers may have been longer.
+        last = previous_cluster(str(self._data_dir)) if self._is_resuming else None
+        last_ms = last["settings"].get("dead_ms", 0) if last else 0
+        timers_s = 3 * max(self._dead_s, last_ms / 1000)
+        return StartWait(time.monotonic(), self.spec.start_timeout_s, is_resuming=self._is_resuming, timers_s=timers_s)
+
+    @property
+    def _slack_s(self) -> float:
+        return min(self._wait.process_start_s, SLACK_LIMIT_S)
 
     def _enter_running(self) -> None:
         super()._enter_running()
@@ -196,13 +204,13 @@ class RemoteSupervisor(Supervisor):
         # A failed start must not stop the processes that it found running, so disconnect first.
         if self._reattaching:
             self._disconnect_all()
-        self._loop.call_later(STOP_TIMEOUT_S, self._disconnect_all)
+        self._loop.call_later(STOP_TIMEOUT_S + 2 * self._slack_s, self._disconnect_all)
         super().stop(reason, announce=announce)
 
     def _stop_all_nodes(self) -> None:
         super()._stop_all_nodes()
         for machine in [machine for machine in self._machines if not machine.is_closing]:
-            machine.release()
+            machine.release(self._slack_s)
 
     def _disconnect_all(self) -> None:
         for machine in self._machines:
@@ -292,7 +300,7 @@ class RemoteSupervisor(Supervisor):
 
     def on_agent_ready(self, machine: AgentLink) -> None:
         """Send a configured agent the secret, and start its processes."""
-        self._arrived_s = time.monotonic()
+        self._wait.record_ready(f"agent of {machine.name}", time.monotonic())
         self._backend.record_success(machine.host.name)
         if self._swap_if_occupied(machine):
             return
@@ -340,10 +348,18 @@ class RemoteSupervisor(Supervisor):
             machine.pipes.send(
                 "ping", ports=[port for stack, port in self._unconfirmed_deaths if stack == machine.stack]
             )
-            if machine.missed_pings > MISSED_PINGS_LIMIT and (
+            if machine.missed_pings > self._pings_limit(machine) and (
                 self._backend.persistent or 2 * responsive > len(self._machines)
             ):
                 self._drop_unresponsive(machine)
+
+    def _pings_limit(self, machine: AgentLink) -> float:
+        """Return how many pings an agent may miss. It answers none before Python has loaded it."""
+        if machine.address:
+            return max(MISSED_PINGS_LIMIT, 2 * self._dead_s / TICK_S)
+        # ssh exits if its host is silent, but srun does not.
+        load_s = LOAD_S if self._backend.persistent else 5 * self._wait.process_start_s
+        return max(MISSED_PINGS_LIMIT, load_s / TICK_S)
 
     def _drop_unresponsive(self, machine: AgentLink) -> None:
         """Disconnect from an unresponsive agent.
