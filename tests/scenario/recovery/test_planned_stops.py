@@ -8,6 +8,7 @@ from zkv.core.derived_timers import HANDOVER_MAX_MS, HANDOVER_MS
 from zkv.core.manager.membership.roster import DRAIN_NOTICE_MS
 from zkv.core.manager.shards import planned_stops
 from zkv.core.manager.shards.planned_stops import RETURN_MS
+from zkv.core.node.planned_stop import ELECTION_FACTOR
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Join, encode
 from zkv.text.next_steps import next_steps
@@ -81,6 +82,23 @@ def test_node_exits_soon_without_a_manager_and_at_once_without_the_feature():
     cluster.nodes["server2"].core.manager_link.features -= {features.PLANNED_STOPS}
     cluster.terminate("server2", within_ms=20)
     cluster.terminate("server1", within_ms=1100)
+
+
+@pytest.mark.parametrize("is_elected", [True, False])
+def test_node_that_stops_with_the_leader_serves_until_the_next_one_or_a_deadline(is_elected):
+    cluster = Stoppable(nodes=3)
+    cluster.supervised = False
+    cluster.put(client := cluster.client(), OLD)
+    cluster.crash_manager()
+    core = cluster.nodes["server1"].core
+    core.planned_stop.begin(awaits_leader=True)
+    cluster.nodes["server1"].terminate()
+    cluster.advance(HANDOVER_MS)
+    cluster.put(client, NEW, timeout_ms=200)
+    if is_elected:
+        cluster.replace_manager(cluster.durable)
+    assert cluster.until(lambda: "server1" not in cluster.alive(), ELECTION_FACTOR * core.state.settings.dead_ms + 100)
+    assert core.planned_stop.is_confirmed == is_elected
 
 
 def test_rule_72_nodes_that_stop_together_stay_in_sync():

@@ -55,6 +55,9 @@ class ManagerChanged(NamedTuple):
 class StopRequested(NamedTuple):
     """The process has been asked to stop. The runtime continues to step until `Node.planned_stop.may_exit`."""
 
+    awaits_leader: bool = False
+    """Whether a standby is expected to take over if the manager is silent."""
+
 
 class DirectChanged(NamedTuple):
     """The direct connection to a peer has become usable, or has been closed (`zkv.core.transport.direct`)."""

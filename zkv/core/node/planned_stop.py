@@ -3,6 +3,9 @@
 The node repeats STOP until the manager replies that other nodes serve all shards that they can take. It continues to
 serve meanwhile, and it confirms the new epochs, so no takeover waits for its leases. If the manager is silent or too
 slow, the node exits anyway, which is as safe as a crash.
+
+A shutdown signals all processes of an ssh session at once, so the leader may exit together with the node. Such a node
+serves until a standby has taken over.
 """
 
 from __future__ import annotations
@@ -19,6 +22,9 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import Stop
 
+ELECTION_FACTOR: Final = 3
+ELECTION_LIMIT_MS: Final = 45_000.0
+"""A node awaits a leader for this multiple of `dead_ms`, up to a limit that ends before systemd would kill it."""
 REPEAT_MS: Final = 25.0
 """Interval at which STOP is sent."""
 
@@ -34,16 +40,20 @@ class PlannedStop:
         self.is_confirmed = False
         """Whether the manager has replied that the handover is complete."""
         self._until_ms = -inf
+        self._awaits_leader = False
         self._send_ms = -inf
         self._acknowledged: dict[int, int] = {}
         """Shard -> the position up to which writes may have been acknowledged before their commit (SAFETY 27)."""
 
-    def begin(self) -> None:
+    def begin(self, *, awaits_leader: bool) -> None:
         """Start the handover. From now on, the node acknowledges a write only after its commit."""
         state = self.state
         if state.is_stopping:
             return
         state.is_stopping, self._until_ms = True, state.now_ms + handover_ms(state.settings)
+        self._awaits_leader = awaits_leader
+        if awaits_leader:
+            self._until_ms += min(ELECTION_FACTOR * state.settings.dead_ms, ELECTION_LIMIT_MS)
         if self.read_leases.early_ack_ms > -inf:
             self._acknowledged = {shard: state.storage.store.positions[shard] for shard in self.primary.term_start}
         state.timer.request()
@@ -55,7 +65,8 @@ class PlannedStop:
         if not state.is_stopping:
             return False
         is_possible = features.PLANNED_STOPS in link.features and state.boot in state.map.members
-        return self.is_confirmed or not is_possible or link.is_cut_off(state.now_ms) or state.now_ms >= self._until_ms
+        lacks_manager = link.is_cut_off(state.now_ms) and not self._awaits_leader
+        return self.is_confirmed or not is_possible or lacks_manager or state.now_ms >= self._until_ms
 
     def has_unreplicated_writes(self) -> bool:
         """Return whether this node may have the only copy of a write that it has acknowledged early."""

@@ -471,9 +471,10 @@ class NodeServer:
         self._socket_retry_ms = now_ms() + SOCKET_RETRY_MS
         logger.warning("cannot %s: %s", what, error)
 
-    def hand_over(self) -> None:
+    def hand_over(self, *, has_launcher: bool) -> None:
         """Serve until other nodes have taken over this node's shards, or the core gives up on that (SAFETY 72)."""
-        self.step(0, StopRequested())
+        # Without a launcher, SIGTERM may be part of a stop of all managers.
+        self.step(0, StopRequested(awaits_leader=has_launcher and len(self.links.leaders.known) > 1))
         while not self.core.planned_stop.may_exit:
             self.step(self.core.next_wake_ms - now_ms())
         if not self.core.planned_stop.is_confirmed:
@@ -576,7 +577,7 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                 server.save()  # first, because a rewrite leaves out the shards that have been handed over
             finally:
                 if not stops_with_cluster:
-                    server.hand_over()
+                    server.hand_over(has_launcher=config.ready_fd is not None)
             if server.maintenance is not None:
                 server.maintenance.finish()
             logger.info("%s stopping", config.name)
