@@ -7,6 +7,7 @@ import os
 import re
 import signal
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -18,6 +19,7 @@ from tests.support.machine_trial import HOSTS, Trial, inject_slurm_faults, injec
 from tests.support.services import Site, missing, until
 from tests.support.wording import check_wording
 from zkv.launcher.remote.slurm import job_state
+from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = pytest.mark.process
 on_ssh, on_slurm = (pytest.mark.parametrize("site", [daemon], indirect=True) for daemon in ("sshd", "slurmd"))
@@ -73,6 +75,58 @@ def test_over_ssh_a_cluster_outlives_its_launcher_and_keeps_its_data(site: Site)
     site.run("zkv-launch start --on ssh:hosts --detach && zkv-admin drain server1")
     until(lambda: len(site.pids("alpha")) == 1, "the drained machine is released")
     assert site.run("zkv-client get key2 --raw") == "value2"
+    site.run("zkv-launch stop")
+
+
+@on_ssh
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", [HOSTS[:3]], ids=["three hosts"])
+def test_ssh_cluster_started_on_one_of_its_hosts_keeps_its_ports_and_takes_new_timers(site: Site) -> None:
+    site.run(
+        f"printf 'alpha\\nbeta\\ngamma\\n' > hosts; sed -i s/{site.network.address_of('alpha')}$/127.0.1.1/ ssh_config"
+    )
+    ports = "--heartbeat-port 5551 --map-port 5552 --node-port 5560 --direct-port 5561"
+    for count, flags in enumerate((f"{ports} --dead-ms 4000", "--dead-ms 5000"), start=1):
+        with site.network.entered("alpha"):
+            site.run(f"zkv-launch start --on ssh:hosts --detach {flags}")
+        assert site.run("zkv-client incr starts --timeout 30") == f"starts, {count}\n"
+        for host in site.hosts:
+            with site.network.entered(host):
+                listening = {line.split()[3] for line in site.run("ss -Hltn 'sport != 22'").splitlines()}
+            assert listening == {f"{site.network.address_of(host)}:{port}" for port in (5550, 5551, 5552, 5560, 5561)}
+        cluster = Trial(site).run_dir.read()
+        with AdminLink(cluster["manager"]["endpoint"], 30.0, secret=cluster["secret"]) as link:
+            assert link.settings().dead_ms == int(flags.split()[-1])
+        site.run("zkv-launch stop")
+        wait_until_idle(site)
+
+
+@on_ssh
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", [HOSTS[:3]], ids=["three hosts"])
+def test_node_hands_over_when_the_leaders_host_shuts_down(site: Site) -> None:
+    wait_until_idle(site)
+    daemons = {pid for host in site.hosts for pid in site.pids(host)}
+    site.run("printf 'alpha\\nbeta\\ngamma\\n' > hosts")
+    site.run("zkv-launch start --on ssh:hosts --detach --node-port 5560 --suspect-ms 3000 --dead-ms 6000")
+    trial = Trial(site)
+
+    def end_session(node: dict[str, Any]) -> None:
+        site.run("mv key.pub closed")  # a host that shuts down admits no login
+        for pid in set(site.pids(node["host"])) - daemons:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+                os.kill(pid, signal.SIGHUP)
+        assert gone(node["pid"])
+        (log,) = site.home.glob(f"*/.zkv/clusters/*/{node['name']}/run/{node['name']}.log")
+        assert "no manager has confirmed" not in log.read_text()
+        site.run("mv closed key.pub")
+
+    with trial.under_load():
+        leader = trial.health()["leader"]
+        beside = next(manager["name"] for manager in trial.status()["managers"] if manager["endpoint"] == leader)
+        trial.strike("shutdown", beside.replace("manager", "server"), end_session, 3)
+    assert (trial.figures["lost"], trial.figures["errors"]) == (0, [])
     site.run("zkv-launch stop")
 
 
