@@ -22,6 +22,7 @@ from zkv.launcher.files.datadir import open_data_dir, spec_files
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.last_start import record_of_start
 from zkv.launcher.files.logfile import last_line, logger
+from zkv.launcher.fixed_ports import OF_NODES, port_flags
 from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, Process, python_command
 from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
@@ -109,8 +110,8 @@ class LocalSupervisor(Supervisor):
     def _start_node(self, name: str, traits: NodeTraits) -> Child:
         boot_id = random_id()
         command = python_command("zkv.cli.node", "--name", name, "--manager", self._manager_endpoint)
-        command += self._node_ports.assign(name, split_endpoint(self._manager_endpoint)[0]) + traits.flags()
-        command += ["--no-direct"] * self.spec.no_direct
+        command += ["--bind", join_endpoint(split_endpoint(self._manager_endpoint)[0], 0), *traits.flags()]
+        command += ["--no-direct"] * self.spec.no_direct + port_flags(self.spec.ports, *OF_NODES)
         if self.spec.data_dir is not None:
             command += ["--data-dir", str(Path(self.spec.data_dir, name)), "--durability", self.spec.durability]
         try:

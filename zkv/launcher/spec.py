@@ -21,7 +21,7 @@ from zkv.core.placement.initial import natural_order
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError
-from zkv.launcher.fixed_ports import check_ports
+from zkv.launcher.fixed_ports import OF_MANAGERS, FixedPorts, check_ports, port_flags
 from zkv.runtime.logs.options import DEFAULT_LOGS, LogOptions
 from zkv.runtime.manager.placement_file import read_layout
 
@@ -151,8 +151,8 @@ class ClusterSpec:
     """Whether connections are encrypted and require a secret."""
     secret: str = ""
     """Absolute path of the secret file; "" to let the launcher generate one."""
-    ports: dict[str, int] = field(default_factory=dict)
-    """The other ports that are fixed (`zkv.launcher.fixed_ports`). None of them is 0."""
+    ports: FixedPorts = field(default_factory=dict)
+    """The other ports that are fixed (`zkv.launcher.fixed_ports`). None of them is 0 or empty."""
     no_direct: bool = False
     """Whether the nodes offer no direct connections. It is not stored."""
     remote: Remote | None = None
@@ -192,7 +192,7 @@ class ClusterSpec:
             check_web_installed()
         if not 0 <= self.port <= 65535:
             raise SettingError(f"port must be from 0 (any free one) to 65535, not {self.port}")
-        check_ports(self.ports, self.port)
+        check_ports({"port": self.port, **self.ports})
         if not isinstance(self.gateway, bool):
             raise SettingError(f"gateway must be True or False, not {self.gateway!r}")
         if self.gateway_namespace is not None:
@@ -270,7 +270,7 @@ class ClusterSpec:
     def manager_flags(self) -> list[str]:
         """Return the flags of `zkv-manager` that describe the cluster."""
         placed = ["--shard-map", self.shard_map] if self.shard_map is not None else []
-        ports = [f"--{name}-port={self.ports[name]}" for name in ("heartbeat", "map") if name in self.ports]
+        ports = port_flags(self.ports, *OF_MANAGERS)
         return _setting_flags({"nodes": self.nodes, "replicas": self.replicas, **self.settings}) + placed + ports
 
     def amend_flags(self) -> list[str]:

@@ -33,7 +33,6 @@ from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content, FileWriter, full_disk
 from zkv.launcher.files.logfile import last_line, logger, logging_to, message_of
 from zkv.launcher.files.rundir import FORMAT, RunDir
-from zkv.launcher.fixed_ports import NodePorts
 from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.partitions import Partitions
@@ -111,7 +110,6 @@ class Supervisor(ABC):
         self._services: dict[str, Service] = {}
         self._gateway_listener: socket.socket | None = None
         self._web_listener: socket.socket | None = None
-        self._node_ports = NodePorts(spec.ports)
         self._changed = False
         """Whether `cluster.json` must be written again."""
         self._unrecorded = False
@@ -325,12 +323,7 @@ class Supervisor(ABC):
         self._changed = True
         self._wait.record_ready(child.name, time.monotonic())
         logger.info(f"{child.name} listens on {child.endpoint} (pid {child.pid})")
-        if child.name.startswith(MANAGER):
-            self._on_manager_ready(child)
-        else:
-            assert child.endpoint is not None
-            self._node_ports.record(child.name, child.endpoint)
-            self.nodes.on_ready(child)
+        (self._on_manager_ready if child.name.startswith(MANAGER) else self.nodes.on_ready)(child)
 
     def _poll_readiness(self) -> None:
         """Request the manager's status, to check whether every shard is served."""
@@ -436,8 +429,8 @@ class Supervisor(ABC):
 
     def _reserve_service_ports(self, cleanup: ExitStack) -> None:
         """Take the ports first, so that a start that cannot have them changes nothing."""
-        if self.spec.web is not None and (port := self.spec.ports.get("web")):
-            self._web_listener = cleanup.enter_context(reserve(port, "choose another with --web-port"))
+        if self.spec.web is not None and (port := self.spec.ports.get("web_port")):
+            self._web_listener = cleanup.enter_context(reserve(int(port), "choose another with --web-port"))
         if self.spec.gateway:
             listener, warning = reserve_for_gateway(self.spec)
             self._gateway_listener = cleanup.enter_context(listener)
@@ -554,8 +547,6 @@ class Supervisor(ABC):
             self._on_manager_exit(child, how)
         else:
             self._report_death(child)
-            if child.exit_status == 0:
-                self._node_ports.release(child.name)
             if self.phase == "starting" and not (self._is_resuming and any(node.up for node in self.nodes.children())):
                 self._fail_on_early_exit(child, how)
             else:

@@ -85,7 +85,7 @@ def test_ssh_cluster_started_on_one_of_its_hosts_keeps_its_ports_and_takes_new_t
     site.run(
         f"printf 'alpha\\nbeta\\ngamma\\n' > hosts; sed -i s/{site.network.address_of('alpha')}$/127.0.1.1/ ssh_config"
     )
-    ports = "--heartbeat-port 5551 --map-port 5552 --node-port 5560 --direct-port 5561"
+    ports = "--heartbeat-port 5551 --map-port 5552 --port-range 5560-5579"
     for count, flags in enumerate((f"{ports} --dead-ms 4000", "--dead-ms 5000"), start=1):
         with site.network.entered("alpha"):
             site.run(f"zkv-launch start --on ssh:hosts --detach {flags}")
@@ -108,7 +108,7 @@ def test_node_hands_over_when_the_leaders_host_shuts_down(site: Site) -> None:
     wait_until_idle(site)
     daemons = {pid for host in site.hosts for pid in site.pids(host)}
     site.run("printf 'alpha\\nbeta\\ngamma\\n' > hosts")
-    site.run("zkv-launch start --on ssh:hosts --detach --node-port 5560 --suspect-ms 3000 --dead-ms 6000")
+    site.run("zkv-launch start --on ssh:hosts --detach --port-range 5560-5561 --suspect-ms 3000 --dead-ms 6000")
     trial = Trial(site)
 
     def end_session(node: dict[str, Any]) -> None:

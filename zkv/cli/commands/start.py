@@ -29,7 +29,7 @@ from zkv.launcher.files.backup_schedule import BackupOptions
 from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
-from zkv.launcher.fixed_ports import PORTS
+from zkv.launcher.fixed_ports import PORT_OPTIONS
 from zkv.launcher.spec import HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.logs.options import LogOptions
 from zkv.text.render import counted
@@ -70,11 +70,10 @@ class _StartCommand(ServerCommand):
             super().begin_log(ctx, options)
 
 
-def _port_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    for name, text in reversed(PORTS.items()):
-        described = f"{text} 0 stops fixing it.  [default: as at the last start]"
-        command = click.option(f"--{name}-port", type=click.IntRange(0, 65535), metavar="PORT", help=described)(command)
-    return command
+def _port_option(flag: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    return click.option(
+        flag, type=click.IntRange(0, 65535), metavar="PORT", help=f"{text}  [default: as at the last start, or 0]"
+    )
 
 
 @click.command(
@@ -150,7 +149,13 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     show_envvar=True,
     help="The manager's port; 0 picks a free port.",
 )
-@_port_options
+@_port_option("--heartbeat-port", "The manager's port for heartbeats; 0 picks a free port.")
+@_port_option("--map-port", "The manager's port for shard maps; 0 picks a free port.")
+@click.option(
+    "--port-range",
+    metavar="FIRST-LAST",
+    help="Ports of which each node takes the first two that are free; '' allows any.  [default: as at the last start]",
+)
 @click.option("--detach", is_flag=True, help="Run in the background, and return when the cluster is ready.")
 @click.option(
     "--manager-restart/--no-manager-restart",
@@ -264,6 +269,7 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
 )
 @click.option("--restore", is_flag=True, help="Start from a copy or backup of a run or data directory.")
 @click.option("--web/--no-web", default=None, help="Also start zkv-web, which serves a live page and metrics.")
+@_port_option("--web-port", "The port of --web; 0 picks a free one, normally 8550.")
 @click.option("--allow-changes", is_flag=True, help="Like --web, and allow the page to edit keys.")
 @click.option(
     "--allow-faults",
@@ -381,7 +387,7 @@ def start(
         nodes=nodes,
         replicas=replicas,
         port=port if was_given(context, "port") else None,
-        ports={name: number for name in PORTS if (number := settings[f"{name}_port"]) is not None},
+        ports={name: settings[name] for name in PORT_OPTIONS if settings[name] is not None},
         manager_restart=manager_restart,
         respawn=respawn,
         autoscale=False if no_autoscale else None if autoscale is None else Autoscale.parse(autoscale, **times),

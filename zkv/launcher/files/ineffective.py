@@ -26,10 +26,8 @@ def ineffective_options(given: Options, spec: ClusterSpec, *, has_data_dir: bool
 
         if settings.timeout_limit_ms < 1000 * DEFAULT_TIMEOUT_S:
             yield f"--timeout-limit-ms makes clients fail unless they lower their timeout of {DEFAULT_TIMEOUT_S:g} s"
-    if given.ports.get("web") and spec.web is None:
+    if given.ports.get("web_port") and spec.web is None:
         yield "--web-port has no effect without --web"
-    if given.ports.get("direct") and spec.no_direct:
-        yield "--direct-port has no effect with --no-direct"
     if spec.autoscale is None:
         for name in given.autoscale_times or ():
             yield f"--autoscale-{name.removesuffix('_s')} has no effect without --autoscale"

@@ -18,6 +18,7 @@ from zkv.core.locations import GATEWAY_NAMESPACE
 from zkv.core.settings import DEFAULT_MANAGER, split_endpoint
 from zkv.errors import SettingError, ZkvError
 from zkv.launcher.files.backup_schedule import BackupOptions, resume_backups
+from zkv.launcher.fixed_ports import FixedPorts, port_flags
 from zkv.launcher.spec import MANAGER, Autoscale, check_web_installed, nodes_of_shard_map
 from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.logs.options import DEFAULT_LOGS
@@ -35,8 +36,8 @@ class Options:
     nodes: int | None = None
     replicas: int | None = None
     port: int | None = None
-    ports: Mapping[str, int] = field(default_factory=dict)
-    """The `zkv.launcher.fixed_ports` that were given. 0 turns one off."""
+    ports: FixedPorts = field(default_factory=dict)
+    """The `zkv.launcher.fixed_ports` that were given. 0 or "" turns one off."""
     manager_restart: bool | None = None
     respawn: bool | None = None
     autoscale: Autoscale | Literal[False] | None = None
@@ -131,12 +132,12 @@ def _port(given: Options, last: int | None, default: int, result: Resumed, *, is
     return last
 
 
-def _fixed_ports(given: Options, last: Mapping[str, int], result: Resumed, *, is_copy: bool) -> dict[str, int]:
+def _fixed_ports(given: Options, last: FixedPorts, result: Resumed, *, is_copy: bool) -> FixedPorts:
     ports = dict(given.ports)
     for name in sorted(last.keys() - ports.keys()):
-        flag = f"--{name}-port {last[name]}"
+        flag = " ".join(port_flags(last, name))
         if is_copy:
-            result.notes.append(f"{flag} is not kept, because the original cluster uses that port")
+            result.notes.append(f"{flag} is not kept, because the original cluster listens there")
         else:
             result.kept.append(flag)
             ports[name] = last[name]

@@ -30,6 +30,7 @@ from zkv.launcher.files.datadir import LOCATIONS_FILE, delete, open_data_dir, pr
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.logfile import last_line, logger
 from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.fixed_ports import OF_NODES, port_flags
 from zkv.launcher.processes import Process
 from zkv.launcher.remote.agent import STORE_SOCKET
 from zkv.launcher.remote.agent_link import AgentLink, RemoteProcess
@@ -257,7 +258,7 @@ class RemoteSupervisor(Supervisor):
             (machine for machine in self._machines if machine.name == name and machine.is_ready), None
         ) or self._request_machine(name)
         arguments = ["--name", name, *traits._replace(zone=machine.host.zone or traits.zone).flags()]
-        arguments += ["--no-direct"] * self.spec.no_direct
+        arguments += ["--no-direct"] * self.spec.no_direct + port_flags(self.spec.ports, *OF_NODES)
         if self._remote.directory:
             arguments += [
                 "--data-dir",
@@ -442,7 +443,7 @@ class RemoteSupervisor(Supervisor):
             return
         for machine in ready:
             if (node := machine.processes.get(machine.name)) is not None and not node.start_requested:
-                where = [*self._node_ports.assign(node.name, machine.address), "--host", machine.host.name]
+                where = ["--bind", join_endpoint(machine.address, 0), "--host", machine.host.name]
                 node.start("zkv.cli.node", ["--manager", self._manager_endpoint, *where], self.spec.logs.environment())
 
     def _reconcile_managers(self, ready: Sequence[AgentLink]) -> None:

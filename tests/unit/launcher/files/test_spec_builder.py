@@ -214,8 +214,8 @@ def test_fresh_start_says_that_it_ends_the_backups(tmp_path):
 
 def test_fixed_ports_are_kept_until_they_are_turned_off(tmp_path):
     store_cluster(tmp_path)
-    first = spec_of_command(tmp_path, "--map-port 5552 --node-port 5560")
+    first = spec_of_command(tmp_path, "--map-port 5552 --port-range 5560-5579")
     for path, content in spec_files(first, {}, formed=True).items():
         path.write_bytes(content.data)
-    assert spec_of_command(tmp_path, "").ports == {"map": 5552, "node": 5560}
-    assert spec_of_command(tmp_path, "--map-port 0 --node-port 6000").ports == {"node": 6000}
+    assert spec_of_command(tmp_path, "").ports == {"map_port": 5552, "port_range": "5560-5579"}
+    assert spec_of_command(tmp_path, "--map-port 0 --port-range=").ports == {}
