@@ -58,7 +58,8 @@ def systemd(guests):
 def ssh(guests):
     """Run the manual's command for hosts with a firewall. The launcher runs outside the guests."""
     Path("hosts").write_text("".join(f"ada@{name}\n" for name in guests), encoding="utf-8")
-    command = re.search(r"zkv (start --on ssh:hosts .*-port \d+)", MANUAL.replace("\\\n", ""))[1].split()
+    command = re.search(r"zkv (start --on ssh:hosts.*)", MANUAL)[1].split()
+    command += re.search(r"add `(--heartbeat-port[^`]*)`", MANUAL)[1].split()
     command += [f"--{name.replace('_', '-')}={value}" for name, value in SETTINGS.items()]
     zkv(*command, "--durability=disk", f"--secret={IMAGE / 'cluster.secret'}", f"--options={' '.join(SSH_OPTIONS)}")
     yield re.search(r"ZKV_MANAGER='?([^'\n]+)", zkv("launch", "env"))[1]
