@@ -63,9 +63,10 @@ def paused(cluster, directory, *names):
 
 
 def test_rule_11_idle_client_gets_no_old_value_from_a_primary_that_resumes(cluster, tmp_path):
-    with cluster.client(timeout_s=30) as reader, cluster.client(timeout_s=30) as writer:
+    with cluster.client(timeout_s=30, subscribe=False) as reader, cluster.client(timeout_s=30) as writer:
         primary = writer.put("key", "old").server
-        assert reader.get("key") == "old"
+        for _ in range(500):  # this opens the direct connection, on which a request overtakes the new map
+            assert reader.get("key") == "old"
         with paused(cluster, tmp_path, primary) as resume:
             writer.put("key", "new")
             resume.start()

@@ -13,6 +13,7 @@ sending             sends attempts, times them out and retries them
 direct_choice       decides which attempts take the direct connection
 setbacks            records of the attempts that are repeated, for the log
 links               the state of the link to one node
+pause_detector      notices that the clock of a node has stopped
 fast_path           sends a single operation when nothing else is in flight
 fast_batches        does the same for a call with a few operations
 gathering           runs the single operations of many coroutines as one call
