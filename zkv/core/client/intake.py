@@ -127,7 +127,7 @@ class Intake:
         if source == MANAGER:
             welcome = read(Welcome, frame)
             self.liveness.on_welcome(welcome.map_endpoint)
-            self.liveness.lease_ms = wire.real(welcome.settings.get("lease_ms", 0))
+            self.liveness.welcome_lease_ms = wire.real(welcome.settings.get("lease_ms", 0))
             if header.map_version:
                 undecided = features.UNDECIDED in welcome.settings
                 self.state.gate.learn(features.enabled_in(welcome.settings), self.state.now_ms, undecided=undecided)

@@ -41,8 +41,8 @@ class Liveness:
         self.pending_peers = PendingPeers()
         self.follower = Follower(self._send_map_pull, PULL_MS)
         self.map_endpoint = ""
-        self.lease_ms = 0.0
-        """The cluster's setting, once the manager has sent it."""
+        self.welcome_lease_ms = 0.0
+        """The setting `lease_ms` in the last WELCOME."""
         self.welcomed_ms: float | None = None
         """Arrival time of the last WELCOME."""
         self._first_hello_ms: float | None = None
@@ -100,6 +100,12 @@ class Liveness:
         self.welcomed_ms = now_ms
 
     # --- nodes -----------------------------------------------------------------------------------------------------
+
+    @property
+    def lease_ms(self) -> float:
+        """The longest lease that a node may hold. A running client learns of changed timers only from the map."""
+        timers = self.state.map.timers
+        return self.welcome_lease_ms if timers is None else timers.longest.lease_ms
 
     def ping(self, boot: int, link: Link) -> None:
         """Send a HELLO to a node, to check that it is running and to read its clock."""

@@ -257,6 +257,7 @@ class ClusterState:
         self.durations.record_delta(delta, self.now_ms)
         if delta.timers is not None:
             self.settings = self._stored_settings = self.settings.with_timers(delta.timers.current)
+            self.stops.settings = self.settings
             self.timers.follow(map)
             self._set_timers(self.settings.with_timers(self.timers.lenient))
 

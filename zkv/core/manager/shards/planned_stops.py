@@ -58,8 +58,8 @@ class PlannedStops:
     def __init__(
         self, stored: tuple[StoredStop, ...], roster: Roster, log: EventLog, settings: ClusterSettings
     ) -> None:
-        self._listen_ms = handover_ms(settings) / 2
-        """The longest time for which a handover waits to hear from all other members."""
+        self.settings = settings
+        """They have the timers of the map, by which a stopping node sets its deadline."""
         self._roster = roster
         self._log = log
         self._stored = stored
@@ -94,7 +94,8 @@ class PlannedStops:
             return {}
         since_ms, others = max(stop.since_ms for stop in asking.values()), fresh - self._stops.keys()
         heard = {boot for boot in others if roster.was_heard_after(boot, since_ms)}
-        is_due = roster.awake_ms - since_ms >= (GATHER_MS if heard == others else self._listen_ms)
+        listen_ms = handover_ms(self.settings) / 2  # the longest wait to hear from all other members
+        is_due = roster.awake_ms - since_ms >= (GATHER_MS if heard == others else listen_ms)
         for stop in asking.values():
             stop.is_asking = False
         if not is_due:
