@@ -50,7 +50,7 @@ from zkv.core.dates import is_notable
 from zkv.core.key_names import name_of
 from zkv.dump.tally import WriteTally
 from zkv.errors import AccessDenied, ManagerUnreachable, OutOfMemory, Unavailable, UsageError, ZkvError
-from zkv.text.dates import SEE_TROUBLESHOOTING, describe_offset
+from zkv.text.dates import SEE_TROUBLESHOOTING, describe_loaded_offset, describe_offset
 from zkv.text.key_lines import Key, is_quoted, parse_key
 from zkv.text.render import as_json, byte_count, counted
 
@@ -346,6 +346,8 @@ def _preview(
     from zkv.dump.preview import preview
 
     now = _read_now(manager, timeout_s, dump.contents)
+    if is_notable(now.offset_s):
+        echo(f"Warning: {describe_loaded_offset(now.offset_s)}", err=True)
     if dump.contents.has_streams:
         _warn_of_stream_ages(now)
     with Client(manager, timeout_s=timeout_s) as kv, _key_bar("compared", quiet) as show:
@@ -439,6 +441,8 @@ class _Now(NamedTuple):
 
     cluster_ms: int
     origin_ms: int
+    offset_s: int = 0
+    """How far cluster time is ahead of this machine's date, if the dump may have times to convert."""
 
 
 def _read_now(manager: str, timeout_s: float, contents: DumpSummary) -> _Now:
@@ -452,7 +456,7 @@ def _read_now(manager: str, timeout_s: float, contents: DumpSummary) -> _Now:
     if not now.cluster_ms:
         why = "check `zkv status`"
         raise Unavailable(f"the manager at {manager} has not learned the cluster time in {timeout_s:g} s: {why}")
-    return _Now(now.cluster_ms, origin_time(contents.head, now, cluster))
+    return _Now(now.cluster_ms, origin_time(contents.head, now, cluster), now.offset_s)
 
 
 def _warn_of_stream_ages(now: _Now) -> None:

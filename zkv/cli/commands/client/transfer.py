@@ -274,12 +274,16 @@ def _check_options(reading: ReadOptions, is_url: bool, options: dict[str, Any]) 
 def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int]:
     """Return the cluster's settings and the date. A newly started manager must first learn the time from the nodes."""
     from zkv.cli.common.dump_context import read_time
+    from zkv.core.dates import is_notable
     from zkv.runtime.client.admin_link import AdminLink
+    from zkv.text.dates import describe_loaded_offset
 
     with AdminLink(context.location.managers, timeout_s=min(context.timeout_s, 60.0)) as link:
         settings, now = link.settings(), read_time(link, context.timeout_s)
     if not now.cluster_ms:
         raise Unavailable(f"the manager has not learned the cluster time in {context.timeout_s:g} s")
+    if is_notable(now.offset_s):
+        echo(f"Warning: {describe_loaded_offset(now.offset_s)}", err=True)
     return settings, now.to_date(now.cluster_ms)
 
 
