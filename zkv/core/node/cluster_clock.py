@@ -106,6 +106,12 @@ class ClusterClock:
         if self._offset_ms is not None and clock_accuracy.has_lost_time(now_ms + self._offset_ms, cluster_ms):
             self._offset_ms = cluster_ms - now_ms
 
+    def forget(self, now_ms: float) -> None:
+        """Make the time unknown until the manager answers a new request."""
+        self._offset_ms = self._provisional_offset_ms = None
+        self._due_ms = self._echoed_ms = now_ms
+        self._first_time_ms = float("inf")
+
     def record_request(self, now_ms: float) -> None:
         """Record that a time request is being sent."""
         self._due_ms = now_ms + SYNC_INTERVAL_MS

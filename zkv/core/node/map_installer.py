@@ -81,6 +81,9 @@ class MapInstaller:
         changed = [s for s in candidates if old.shards[s] != new.shards[s]] if old.shards else everything
         if old.version and not new.follows(old):
             self._leave_timeline(new)
+        if state.boot not in new.members and not new.descends_from(old.version):
+            # Its time may come from a restored manager's wrong date, and the members would jump to it (SAFETY 28).
+            state.clock.forget(state.now_ms)
         if self.recovered.shards and new.timelines[-1] != old.timelines[-1]:
             self.manager_link.request_rejoin()  # a manager that has replaced its map has forgotten the offer
         state.storage.orphan_tails(shard for shard in changed if shard in self.held)
