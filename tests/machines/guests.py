@@ -37,7 +37,8 @@ class Guest:
         options = (
             f"-accel {'kvm' if os.access('/dev/kvm', os.W_OK) else 'tcg'} -nodefaults -display none -m 768 "
             "-cpu qemu64,+rdrand "  # without a source of randomness, the boot waits for entropy
-            f"-drive file={name}.disk,if=virtio -rtc base={date:%FT%T} -monitor unix:{name}.monitor,server=on,wait=off "
+            f"-drive file={name}.disk,if=virtio,cache=unsafe -rtc base={date:%FT%T} "
+            f"-monitor unix:{name}.monitor,server=on,wait=off "
             f"-chardev file,id=log,path={name}.log,append=on -serial chardev:log "
             f"-netdev tap,id=net,ifname={name},script=no,downscript=no "
             f"-device virtio-net-pci,netdev=net,romfile=,mac=02:00:00:00:01:{ord(name[0]):x}"

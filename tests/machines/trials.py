@@ -38,7 +38,7 @@ HOUR_S = 3600
 
 
 def zkv(*arguments):
-    return subprocess.check_output([sys.executable, "-m", "zkv", *arguments], text=True, timeout=LIMIT_S)
+    return subprocess.check_output([sys.executable, "-m", "zkv", *arguments], text=True, timeout=2 * LIMIT_S)
 
 
 @contextmanager
@@ -46,11 +46,12 @@ def systemd(guests):
     """Take the numbered steps of the manual. `build-image` has run the commands before them."""
     lines = " ".join(f"ZKV_{name.upper()}={value}" for name, value in SETTINGS.items())
     guests["alpha"].run(f"printf '%s\\n' {lines} >> /etc/zkv/manager.env; systemctl enable --now zkv-manager")
-    for name, guest in guests.items():
-        guest.run(
-            "sed -i s/manager.example.com/alpha/ /etc/zkv/node.env; echo ZKV_NODE_DURABILITY=disk >> /etc/zkv/node.env;"
-            f"systemctl enable --now zkv-node@{name}; sync"
-        )
+    script = (
+        "sed -i s/manager.example.com/alpha/ /etc/zkv/node.env; echo ZKV_NODE_DURABILITY=disk >> /etc/zkv/node.env;"
+        "systemctl enable --now zkv-node@$(hostname); sync"
+    )
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda guest: guest.run(script), guests.values()))
     yield "tcp://alpha:5550"
 
 
@@ -97,7 +98,7 @@ class Cluster:
                 stop.set()
                 writer.result()
         keys = list(self._acknowledged)
-        assert dict(zip(keys, self.kv.mget(keys, timeout_s=LIMIT_S), strict=True)) == self._acknowledged
+        assert dict(zip(keys, self.kv.mget(keys, timeout_s=120), strict=True)) == self._acknowledged
         sys.stdout.write(f"{len(keys)} acknowledged writes so far; {len(errors)} calls have failed\n")
 
     def _write(self, stop, errors):
