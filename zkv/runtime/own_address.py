@@ -44,6 +44,11 @@ def own_host(*, ipv6: bool) -> str:
     return own_address(name, (), is_exposed=True, ipv6=ipv6) if _means_loopback(name) else name
 
 
+def is_own_loopback_name(host: str) -> bool:
+    """Return whether a name leads to loopback on this machine, but probably not on others."""
+    return not _means_loopback(host) and any(_means_loopback(route.other) for route in _routes([host]))
+
+
 def first_route(hosts: Sequence[str]) -> Route:
     """Return the route to the first of the `hosts` that has one. Raises OSError."""
     return next(_routes(hosts), None) or route_to(hosts[-1], LOOKUP_S)

@@ -67,6 +67,11 @@ def test_wildcard_advertises_an_external_address_of_its_family(routes):
     assert of_node(["alpha"], bind="tcp://[::]:5560") == "fd00::1"
 
 
+def test_node_that_advertises_its_own_name_also_listens_where_that_name_leads_locally():
+    config = NodeConfig("server1", "tcp://beta:5550", secret="file", advertise="tcp://alpha:5560")
+    assert choose_address(config) == ("tcp://0.0.0.0:5560", "alpha", 5560)
+
+
 def test_node_stays_on_loopback_without_a_secret_or_a_network(monkeypatch):
     assert of_node(["alpha"], secret=None) == LOOPBACK
     monkeypatch.setattr(own_address, "interface_addresses", list)

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from zkv.core.settings import WILDCARDS, NodeConfig, is_loopback, join_endpoint, managers_in, split_endpoint
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_s
-from zkv.runtime.own_address import first_route, own_address
+from zkv.runtime.own_address import first_route, is_own_loopback_name, own_address
 from zkv.runtime.transport.addresses import is_local
 
 logger = logging.getLogger("zkv.node")
@@ -75,6 +75,8 @@ def choose_address(config: NodeConfig) -> NodeAddress:
         if config.bind is not None:
             return NodeAddress(config.bind, host, port)
         own = host if is_local(host) else _own_address(config)
+        if config.secret and is_own_loopback_name(host):
+            own = "::" if ":" in own else "0.0.0.0"  # local peers connect over loopback, and the others do not
         return NodeAddress(join_endpoint(own, port), host, port)
     if config.bind is None:
         own = _own_address(config)

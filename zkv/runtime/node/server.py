@@ -404,7 +404,7 @@ class NodeServer:
                     raise AccessDenied(f"{self.core.name} cannot join the cluster: {why}")
                 logger.error("%s", why)
             elif why is not None and address == MANAGER:  # the node waits forever, so point out a possible mistake
-                where = "; to accept remote nodes, it must be started with --bind tcp://ADDRESS:PORT" * (
+                where = "; to accept remote nodes, it must be started with --bind tcp://0.0.0.0:PORT" * (
                     not is_loopback(self.links.leaders.current)
                 )
                 logger.warning("no manager at %s (%s): waiting for it%s", self.links.managers, why, where)
