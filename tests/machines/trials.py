@@ -102,7 +102,7 @@ class Cluster:
         sys.stdout.write(f"{len(keys)} acknowledged writes so far; {len(errors)} calls have failed\n")
 
     def _write(self, stop, errors):
-        while not stop.wait(0.1):
+        while not stop.wait(0.2):
             number = next(self._numbers)
             try:
                 self.kv.put(f"key{number}", number, ttl_s=2 * HOUR_S if number % 2 else None)

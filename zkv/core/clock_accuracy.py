@@ -36,5 +36,5 @@ def describe_slow_link(peer: str, exchange_ms: float) -> str:
     """Return the warning of a process whose exchanges with `peer` stay too slow."""
     return (
         f"a round trip to {peer} takes {exchange_ms:.0f} ms, which is too slow to learn cluster time; nodes without "
-        "that time refuse the calls that need it: repair the link, or create the cluster with a higher --round-trip-ms"
+        "that time refuse the calls that need it: repair the link, or restart the manager with a higher --round-trip-ms"
     )
