@@ -233,8 +233,9 @@ class BaseConnection:
         time_ms = now_ms()
         while self._probe_results:
             peer, diagnosis, when_ms = self._probe_results.popleft()
-            if isinstance(diagnosis.why, Full) and self.links.is_connected(peer):
-                diagnosis = Diagnosis()  # the peer has refused only the probe
+            is_node_absent = peer != MANAGER and diagnosis.why and not isinstance(diagnosis.why, Denial)
+            if (is_node_absent or isinstance(diagnosis.why, Full)) and self.links.is_connected(peer):
+                diagnosis = Diagnosis()  # the peer is full or slow, and has failed only the probe
             if time_ms - when_ms <= FRESH_MS:
                 core.on_probe_result(peer, diagnosis.why)
                 diagnoses.append((peer, diagnosis))

@@ -188,7 +188,7 @@ def _check_protocol(connection: socket.socket, endpoint: str, keyring: Keyring |
 
 def _greets(endpoint: str) -> bool:
     with suppress(OSError), address_selection.open_connection(endpoint) as connection:
-        connection.settimeout(GREETING_S)
+        connection.settimeout(CONNECT_S)  # this peer has already been too slow for `GREETING_S`
         return connection.recv(1) == GREETING
     return False
 

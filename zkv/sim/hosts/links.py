@@ -65,6 +65,9 @@ class SimLinks:
     def is_open(self, address: int) -> bool:
         return True
 
+    def is_connected(self, address: int) -> bool:
+        return False  # this is asked only after a failed probe, and simulated probes fail only at dead processes
+
     def subscribe(self, endpoint: str) -> None:
         self._endpoint.subscribed = True
 
