@@ -1,7 +1,6 @@
 """Tests that the adapters either apply or reject their frameworks' settings."""
 
 import asyncio
-import ctypes
 import os
 import signal
 from datetime import timedelta
@@ -20,6 +19,7 @@ from tests.process.client.conftest import (
 )
 from tests.process.integrations.support import django_site, flask_cache, log_in, passes, visit, with_async_client
 from tests.process.support import STEADY
+from tests.support.forks import fork_without_hooks
 from zkv import LocalCluster, UsageError
 from zkv.integrations.cachelib import ZkvCache
 from zkv.integrations.clients import client_at, close_all
@@ -227,7 +227,7 @@ def test_dogpile_mutex_held_during_a_fork_in_c_is_usable_by_the_child(url, kv):
     mutex = region_at(url).backend.get_mutex("page")
     assert mutex.acquire()
     kv.flush("")  # as if it had expired
-    if not (child := ctypes.PyDLL(None).fork()):
+    if not (child := fork_without_hooks()):
         status = 1
         try:
             signal.alarm(30)  # stops a hanging child

@@ -15,13 +15,14 @@ from tests.support import webservers
 
 CLUSTER_NODES = 1
 PRELUDE = """
-import asyncio, ctypes, os, sys, traceback
+import asyncio, os, sys, traceback
 import zkv
+from tests.support.forks import fork_without_hooks
 from zkv.runtime.client.admin_link import AdminLink
 manager, silent = sys.argv[1:]
 
 def in_c_fork(work):
-    pid = ctypes.PyDLL(None).fork()  # runs no hook of os.register_at_fork
+    pid = fork_without_hooks()
     if not pid:
         import signal
         signal.alarm(40)

@@ -16,12 +16,11 @@ elif MODE == "eventlet":
     eventlet.monkey_patch()
 
 import asyncio  # noqa: E402
-import ctypes  # noqa: E402
 import os  # noqa: E402
 import threading  # noqa: E402
-import time  # noqa: E402
 from datetime import UTC, datetime, timedelta  # noqa: E402
 
+from tests.support.forks import fork_without_hooks  # noqa: E402
 from zkv import AsyncClient, Client, TimedOut, UsageError  # noqa: E402
 from zkv.client.recipes import lock_lease  # noqa: E402
 
@@ -38,13 +37,6 @@ def raises(kind, function, *arguments):
     return False
 
 
-def fork_in_c():
-    """Fork without Python's hooks. No other thread may have requested the GIL, or the child would wait for it."""
-    sys.setswitchinterval(1000)
-    time.sleep(0.02)  # let GIL requests that use the previous interval expire
-    return ctypes.PyDLL(None).fork()
-
-
 def wait_for_child(child):
     assert os.waitpid(child, 0)[1] == 0
 
@@ -54,7 +46,7 @@ def fork():
     jobs.put_many(["parent's", "child's"])
     with kv.lock("job", LONG) as lock, jobs.take() as job:
         token, stored = lock.token, kv.entry("zkv:lock:job")
-        if child := fork_in_c():
+        if child := fork_without_hooks():
             wait_for_child(child)
             assert (lock.held, lock.token, kv.entry("zkv:lock:job")) == (True, token, stored)
             assert jobs.counts() == {"ready": 0, "delayed": 0, "taken": 1, "dead": 0}
@@ -74,7 +66,7 @@ def fork():
 
     @kv.cached(LONG, name="forking")
     def forking():
-        if not (child := fork_in_c()):
+        if not (child := fork_without_hooks()):
             return "child"
         wait_for_child(child)
         return "parent"
@@ -84,7 +76,7 @@ def fork():
     assert [entry.value for entry in kv.scan("zkv:cached:") if ":claim" not in entry.key] == ["parent"]
     jobs.put("handed over")
     job = jobs.take()
-    if not (child := fork_in_c()):
+    if not (child := fork_without_hooks()):
         os._exit(jobs.done(job) - 1)
     wait_for_child(child)
 
