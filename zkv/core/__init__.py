@@ -14,6 +14,8 @@ core's `step` and sends the frames that it returns: `zkv.runtime` does so on Zer
     operations   the table of operations; start here to add one
     shardmap     the shard map, its deltas and the key hash
     settings     every setting, with its bounds and help text
+    setting_fields  how a setting is declared and checked
+    endpoints    parsing of endpoints and port ranges
     derived_timers  timeouts that grow with the cluster's timers
     timers       the settings for heartbeats and leases, which change only with the shard map
     limits       fixed limits on the resources that one peer can use

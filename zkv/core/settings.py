@@ -13,21 +13,32 @@ for example on the lease duration.
 
 from __future__ import annotations
 
-import math
 import re
 import zlib
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import MISSING, dataclass, field, fields, replace
-from functools import lru_cache
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
+from zkv.core.endpoints import (
+    DEFAULT_MANAGER,
+    WILDCARDS,
+    check_connectable,
+    check_managers,
+    is_loopback,
+    join_endpoint,
+    managers_in,
+    ports_in,
+    split_endpoint,
+)
 from zkv.core.locations import parse_location
+from zkv.core.setting_fields import Setting, check_bounds, format_number, setting, settings_of
 from zkv.core.timers import Timers
 from zkv.errors import SettingError, holds_secret
 
 __all__ = [
     "BOOT_ID_LOW",
     "DEFAULT_MANAGER",
+    "WILDCARDS",
     "ClusterSettings",
     "ManagerConfig",
     "NodeConfig",
@@ -35,14 +46,15 @@ __all__ = [
     "SettingError",
     "check_connectable",
     "check_managers",
+    "format_number",
     "managers_in",
+    "ports_in",
     "is_loopback",
     "join_endpoint",
     "settings_of",
     "split_endpoint",
 ]
 
-DEFAULT_MANAGER: Final = "tcp://127.0.0.1:5550"
 MAX_KEY_BYTES: Final = 64 * 2**10
 MAX_VALUE_BYTES: Final = 64 * 2**20
 """Upper bounds of `key_limit_bytes` and `value_limit_bytes`.
@@ -53,143 +65,10 @@ BOOT_ID_LOW: Final = 2**32
 BOOT_ID_HIGH: Final = 2**63 - 1
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-WILDCARDS: Final = frozenset({"*", "0.0.0.0", "::"})
-# Maps a field's annotation, as written below, to the type that parses it.
-_KINDS: Final[dict[str, type]] = {
-    "int": int,
-    "int | None": int,
-    "float": float,
-    "str": str,
-    "str | None": str,
-    "bool": bool,
-}
-
-
-class Setting(NamedTuple):
-    """The metadata of one setting; see `settings_of`."""
-
-    name: str
-    """The field name, such as `lease_ms`."""
-    kind: type
-    """int, float, str or bool."""
-    default: Any
-    """The default value, or `...` if the setting is required."""
-    optional: bool
-    """Whether None is a valid value."""
-    help: str
-    unit: str
-    low: float | None
-    high: float | None
-    env: str | None
-    """The environment variable. None for settings that identify one process, which child processes must not inherit."""
-    choices: tuple[str, ...]
-    """The allowed values of a string setting; empty if any value is allowed."""
-    flag: str
-    """The command-line flag, such as `--lease-ms`."""
-
-    def check(self, value: object) -> None:
-        """Raise SettingError unless `value` has the right type and lies within the bounds."""
-        if value is None and self.optional:
-            return
-        # isinstance() would accept a bool as an int, but `--shards true` is a mistake.
-        if type(value) is not self.kind and not (self.kind is float and type(value) is int):
-            raise SettingError(f"{self.name} must be {_TYPE_NAMES[self.kind]}, not {value!r}")
-        if self.choices and value not in self.choices:
-            raise SettingError(f"{self.name} must be one of {', '.join(self.choices)}, not {value!r}")
-        if isinstance(value, int | float) and self.kind is not bool:
-            if not math.isfinite(value):
-                raise SettingError(f"{self.name} must be a finite number, not {value}")
-            if self.low is not None and value < self.low:
-                raise SettingError(
-                    f"{self.name} is {value} but must be at least {format_number(self.low)} {self.unit}".rstrip()
-                )
-            if self.high is not None and value > self.high:
-                raise SettingError(
-                    f"{self.name} is {value} but must be at most {format_number(self.high)} {self.unit}".rstrip()
-                )
-
-
-_TYPE_NAMES: Final[dict[type, str]] = {int: "an integer", float: "a number", str: "a string", bool: "true or false"}
-
-
-def format_number(value: float) -> str:
-    return str(int(value)) if value == int(value) else str(value)
-
-
-def _setting(
-    help: str,
-    default: Any = MISSING,
-    *,
-    unit: str = "",
-    low: float | None = None,
-    high: float | None = None,
-    env: str | None = "",
-    choices: tuple[str, ...] = (),
-    flag: str = "",
-) -> Any:
-    """Return a dataclass field with the metadata of a setting.
-
-    `env` and `flag` are derived from the field name unless given. With `env=None` there is no environment variable.
-    """
-    metadata = {"help": help, "unit": unit, "low": low, "high": high, "env": env, "choices": choices, "flag": flag}
-    return field(default=default, metadata=metadata)
 
 
 def _port(help: str, env: str) -> Any:
-    return _setting(help, 0, low=0, high=65535, env=env)
-
-
-def settings_of(cls: type) -> Iterator[Setting]:
-    """Yield the settings of the dataclass `cls` in order, skipping fields without metadata."""
-    for entry in fields(cls):
-        meta = entry.metadata
-        if "help" not in meta:
-            continue
-        kind = str(entry.type)
-        yield Setting(
-            name=entry.name,
-            kind=_KINDS[kind],
-            default=... if entry.default is MISSING else entry.default,
-            optional=kind.endswith("None"),
-            help=meta["help"],
-            unit=meta["unit"],
-            low=meta["low"],
-            high=meta["high"],
-            env="ZKV_" + entry.name.upper() if meta["env"] == "" else meta["env"],
-            choices=meta["choices"],
-            flag=meta["flag"] or "--" + entry.name.replace("_", "-"),
-        )
-
-
-def split_endpoint(endpoint: str, name: str = "the endpoint") -> tuple[str, int]:
-    """Split `tcp://HOST:PORT` into host and port. Port 0 means any free port.
-
-    Raises SettingError, whose message refers to the endpoint as `name`.
-    """
-    scheme, _, rest = endpoint.partition("://")
-    host, _, port = rest.rpartition(":")
-    if scheme != "tcp" or not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
-        raise SettingError(f"{name} is {endpoint!r} but must be tcp://HOST:PORT, for example {DEFAULT_MANAGER}")
-    return host.removeprefix("[").removesuffix("]"), int(port)
-
-
-def join_endpoint(host: str, port: int) -> str:
-    """Return the endpoint `tcp://HOST:PORT`; the inverse of `split_endpoint`."""
-    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
-
-
-def ports_in(port_range: str) -> range:
-    """Return the ports from FIRST to LAST in the text `FIRST-LAST`. Raises SettingError."""
-    found = re.fullmatch(r"([0-9]{1,5})-([0-9]{1,5})", port_range)
-    if not (found and 0 < int(found[1]) <= int(found[2]) <= 65535):
-        raise SettingError(f"port_range is {port_range!r} but must be FIRST-LAST, for example 5560-5579")
-    return range(int(found[1]), int(found[2]) + 1)
-
-
-@lru_cache(maxsize=8192)  # the manager calls this for every member on each JOIN
-def is_loopback(endpoint: str) -> bool:
-    """Return whether `endpoint` is a loopback address, which other machines cannot reach."""
-    return re.fullmatch(r"tcp://(127(\.\d+){3}|localhost|\[::1\]):\d+", endpoint) is not None
+    return setting(help, 0, low=0, high=65535, env=env)
 
 
 class _Constraint(NamedTuple):
@@ -276,12 +155,10 @@ CONSTRAINTS: Final = (
 class ClusterSettings:
     """Settings that all members of a cluster share. They are set when it is created, and the manager stores them."""
 
-    nodes: int = _setting("Number of nodes that must join before the cluster forms.", 5, low=1, high=4096)
-    replicas: int = _setting("Number of replicas of each shard, including its primary.", 3, low=1, high=16)
-    shards: int = _setting(
-        "Number of shards that keys are hashed to. Cannot be changed later.", 1024, low=1, high=65536
-    )
-    scatter_width: int = _setting(
+    nodes: int = setting("Number of nodes that must join before the cluster forms.", 5, low=1, high=4096)
+    replicas: int = setting("Number of replicas of each shard, including its primary.", 3, low=1, high=16)
+    shards: int = setting("Number of shards that keys are hashed to. Cannot be changed later.", 1024, low=1, high=65536)
+    scatter_width: int = setting(
         (
             "Number of distinct peers that a primary replicates to. A higher value spreads the work after a failure; "
             "a lower value gives fuller replication batches."
@@ -290,10 +167,10 @@ class ClusterSettings:
         low=0,
         high=4096,
     )
-    heartbeat_ms: int = _setting(
+    heartbeat_ms: int = setting(
         "Interval between heartbeats. An idle cluster sends them less often.", 100, unit="ms", low=5, high=60_000
     )
-    round_trip_ms: int = _setting(
+    round_trip_ms: int = setting(
         (
             "Longest round-trip time between two members, including the manager; 0 means negligible. The other timing "
             "settings are validated against it, and the leases of cached reads are longer by twice this value."
@@ -303,16 +180,16 @@ class ClusterSettings:
         low=0,
         high=60_000,
     )
-    suspect_ms: int = _setting(
+    suspect_ms: int = setting(
         "Time without a heartbeat after which a node is suspected.", 400, unit="ms", low=11, high=600_000
     )
-    dead_ms: int = _setting(
+    dead_ms: int = setting(
         "Time without a heartbeat after which a node is declared down.", 800, unit="ms", low=12, high=600_000
     )
-    lease_ms: int = _setting(
+    lease_ms: int = setting(
         "How long a primary may serve on one lease from its backups.", 600, unit="ms", low=15, high=600_000
     )
-    drift_margin: float = _setting(
+    drift_margin: float = setting(
         (
             "Maximum difference between the rates of two clocks, as a fraction: 0.1 is 10 percent. This includes the "
             "clocks of clients that use cached reads."
@@ -321,17 +198,17 @@ class ClusterSettings:
         low=0.0,
         high=1.0,
     )
-    session_ttl_ms: int = _setting(
+    session_ttl_ms: int = setting(
         "How long replicas remember a client's writes in order to deduplicate retries.",
         300_000,
         unit="ms",
         low=1000,
         high=86_400_000,
     )
-    tombstone_ms: int = _setting(
+    tombstone_ms: int = setting(
         "Minimum time for which the version of a deleted key is kept.", 60_000, unit="ms", low=0, high=86_400_000
     )
-    timeout_limit_ms: int = _setting(
+    timeout_limit_ms: int = setting(
         "Longest timeout that a request may have. Nodes refuse a request only at twice this value, to allow for the "
         "client's estimate of their clocks. The Python client allows at most 120 s in any case.",
         120_000,
@@ -339,18 +216,18 @@ class ClusterSettings:
         low=100,
         high=3_600_000,
     )
-    key_limit_bytes: int = _setting(
+    key_limit_bytes: int = setting(
         "Maximum size of a key, encoded as UTF-8. The key's namespace counts too.",
         4096,
         unit="bytes",
         low=16,
         high=MAX_KEY_BYTES,
     )
-    value_limit_bytes: int = _setting(
+    value_limit_bytes: int = setting(
         "Maximum size of a value, as encoded for the wire.", 16 * 2**20, unit="bytes", low=1024, high=MAX_VALUE_BYTES
     )
 
-    ack: str = _setting(
+    ack: str = setting(
         (
             "When a write is acknowledged. all: once all in-sync replicas have it; primary: once the primary has it, "
             "so a crash of the primary can lose it. Each request can override this."
@@ -358,17 +235,17 @@ class ClusterSettings:
         "all",
         choices=("all", "primary"),
     )
-    min_in_sync: int = _setting(
+    min_in_sync: int = setting(
         "Number of in-sync replicas that a shard needs to accept and acknowledge writes.", 1, low=1, high=16
     )
-    fill_bytes_per_s: int = _setting(
+    fill_bytes_per_s: int = setting(
         "Maximum rate at which a node sends backfill data. A node that is busy with clients uses only part of it.",
         64 * 2**20,
         unit="bytes",
         low=64 * 1024,
         high=2**40,
     )
-    on_loss: str = _setting(
+    on_loss: str = setting(
         (
             "What happens to a shard when all its replicas are proven dead. keep: it stays unavailable; reset: it is "
             "recreated empty after the grace period, even if a disk has its data, unless that node is starting."
@@ -376,7 +253,7 @@ class ClusterSettings:
         "keep",
         choices=("keep", "reset"),
     )
-    loss_grace_s: float = _setting(
+    loss_grace_s: float = setting(
         "How long a lost shard stays unavailable before it is reset; at least 5 s if a disk has its data.",
         10.0,
         unit="s",
@@ -384,7 +261,7 @@ class ClusterSettings:
         high=86_400,
         flag="--loss-grace",
     )
-    memory_limit_bytes: int = _setting(
+    memory_limit_bytes: int = setting(
         "Memory limit for the entries of each node; 0 means no limit. A node can override it.",
         0,
         unit="bytes",
@@ -393,7 +270,7 @@ class ClusterSettings:
         env="ZKV_MEMORY_LIMIT",
         flag="--memory-limit",
     )
-    eviction: str = _setting(
+    eviction: str = setting(
         (
             "What a node does at its memory limit. none: refuse the write; lru: evict the least recently used entries; "
             "ttl: evict the entries that expire soonest. This also applies to a namespace at its quota, unless the "
@@ -402,7 +279,7 @@ class ClusterSettings:
         "none",
         choices=("none", "lru", "ttl"),
     )
-    overflow: str = _setting(
+    overflow: str = setting(
         (
             "Where values go beyond the memory limit. none: nowhere; disk: nodes with a data directory keep the least "
             "recently used values on disk only. Keys, and values of up to 256 bytes, always stay in memory."
@@ -410,7 +287,7 @@ class ClusterSettings:
         "none",
         choices=("none", "disk"),
     )
-    history_bytes: int = _setting(
+    history_bytes: int = setting(
         "Size of each node's history of recent writes, from which watches resume after a failure.",
         16 * 2**20,
         unit="bytes",
@@ -418,7 +295,7 @@ class ClusterSettings:
         high=2**40,
         flag="--watch-history",
     )
-    oldest_client: str = _setting(
+    oldest_client: str = setting(
         (
             "Oldest release of the clients that scan or watch the keys of collections. With 0.1, all clients before "
             "0.3 see a collection as the tuple (kind, length); see docs/operating/upgrading.md."
@@ -432,7 +309,7 @@ class ClusterSettings:
 
     def check(self) -> None:
         """Raise SettingError if a bound or a constraint is violated."""
-        _check_bounds(self)
+        check_bounds(self)
         for constraint in CONSTRAINTS:
             if not constraint.holds(self):
                 values = ", ".join(f"{name} is {format_number(getattr(self, name))}" for name in constraint.names)
@@ -512,15 +389,15 @@ def _refuse_secret_text(path: str | None) -> None:
 class NodeConfig:
     """Settings of one storage node, given when it starts."""
 
-    name: str = _setting("Name of the node, unique in the cluster, for example server1.", env="ZKV_NODE_NAME")
-    manager: str = _setting(
+    name: str = setting("Name of the node, unique in the cluster, for example server1.", env="ZKV_NODE_NAME")
+    manager: str = setting(
         (
             "Manager endpoint, or several separated by commas. If not given, `zkv-node` finds it like the other "
             "commands (see docs/guide/commands.md)."
         ),
         DEFAULT_MANAGER,
     )
-    bind: str | None = _setting(
+    bind: str | None = setting(
         (
             "Endpoint to listen on; port 0 selects a free port. Defaults to the local address that is used to reach "
             "the manager."
@@ -528,7 +405,7 @@ class NodeConfig:
         None,
         env="ZKV_NODE_BIND",
     )
-    advertise: str | None = _setting(
+    advertise: str | None = setting(
         (
             "Endpoint that clients and peers connect to, if it differs from the bound one, for example behind a port "
             "forwarder or NAT."
@@ -536,7 +413,7 @@ class NodeConfig:
         None,
         env="ZKV_NODE_ADVERTISE",
     )
-    zone: str = _setting(
+    zone: str = setting(
         (
             "Failure domain of the node, such as a rack or a building. Replicas are spread over zones; nodes without a "
             "zone count as one zone. Under Slurm, defaults to the leaf switch."
@@ -544,7 +421,7 @@ class NodeConfig:
         "",
         env="ZKV_NODE_ZONE",
     )
-    host: str | None = _setting(
+    host: str | None = setting(
         (
             "Machine that the node runs on. Replicas of a shard are placed on different hosts if there are enough. "
             "Defaults to the Slurm node name, or else the hostname."
@@ -552,14 +429,14 @@ class NodeConfig:
         None,
         env="ZKV_NODE_HOST",
     )
-    weight: float = _setting(
+    weight: float = setting(
         "Share of the shards that the node holds, relative to other nodes.",
         1.0,
         low=0.01,
         high=1000,
         env="ZKV_NODE_WEIGHT",
     )
-    memory_limit_bytes: int | None = _setting(
+    memory_limit_bytes: int | None = setting(
         "Memory limit for this node's entries; 0 means no limit. Defaults to the cluster's setting.",
         None,
         unit="bytes",
@@ -568,7 +445,7 @@ class NodeConfig:
         env="ZKV_NODE_MEMORY_LIMIT",
         flag="--memory-limit",
     )
-    data_dir: str | None = _setting(
+    data_dir: str | None = setting(
         (
             "Directory in which the node stores its data across restarts. Without it, the data is lost when the "
             "process exits."
@@ -576,7 +453,7 @@ class NodeConfig:
         None,
         env="ZKV_NODE_DATA_DIR",
     )
-    durability: str = _setting(
+    durability: str = setting(
         (
             "What an acknowledged write survives, given a data directory. process: a crash of all processes (a power "
             "failure can lose the last second); disk: a simultaneous power failure of all machines."
@@ -586,17 +463,17 @@ class NodeConfig:
         env="ZKV_NODE_DURABILITY",
     )
     direct_port: int = _port("Port for direct connections; 0 selects a free port.", "ZKV_NODE_DIRECT_PORT")
-    port_range: str | None = _setting(
+    port_range: str | None = setting(
         "Ports such as 5560-5579, of which the node takes the first free one for each port that is not given.",
         None,
         env="ZKV_NODE_PORT_RANGE",
     )
-    no_direct: bool = _setting(
+    no_direct: bool = setting(
         "Do not offer direct connections, which speed up small calls and need a second port.", False
     )
-    secret: str | None = _setting(_SECRET, None, env=SECRET_ENV)
-    insecure: bool = _setting(_INSECURE, False)
-    ready_fd: int | None = _setting(
+    secret: str | None = setting(_SECRET, None, env=SECRET_ENV)
+    insecure: bool = setting(_INSECURE, False)
+    ready_fd: int | None = setting(
         "Inherited pipe to which the node writes its endpoint, as one line, once it is listening.",
         None,
         low=0,
@@ -614,7 +491,7 @@ class NodeConfig:
 
     def check(self) -> None:
         """Raise SettingError if a setting is out of bounds or malformed."""
-        _check_bounds(self)
+        check_bounds(self)
         if not _NAME.fullmatch(self.name):
             raise SettingError(
                 f"name is {self.name!r} but must be 1 to 64 letters, digits, dots, dashes and underscores"
@@ -635,14 +512,14 @@ class NodeConfig:
 class ManagerConfig:
     """Settings of the manager, given when it starts. Without `amend`, `cluster` applies only to a new cluster."""
 
-    bind: str = _setting("Endpoint to listen on; port 0 selects a free port.", DEFAULT_MANAGER, env="ZKV_MANAGER_BIND")
+    bind: str = setting("Endpoint to listen on; port 0 selects a free port.", DEFAULT_MANAGER, env="ZKV_MANAGER_BIND")
     heartbeat_port: int = _port(
         "Port on which the manager receives heartbeats; 0 selects a free port.", "ZKV_MANAGER_HEARTBEAT_PORT"
     )
     map_port: int = _port(
         "Port on which the manager publishes the shard map; 0 selects a free port.", "ZKV_MANAGER_MAP_PORT"
     )
-    advertise: str | None = _setting(
+    advertise: str | None = setting(
         (
             "Endpoint at which other processes reach this manager, if there are several. Defaults to the bound "
             "endpoint, with this machine's hostname in place of 0.0.0.0."
@@ -650,7 +527,7 @@ class ManagerConfig:
         None,
         env="ZKV_MANAGER_ADVERTISE",
     )
-    state: str | None = _setting(
+    state: str | None = setting(
         (
             "State store: sqlite:DIRECTORY for a single manager, or etcd://HOST:PORT,HOST:PORT/NAME (etcds:// for TLS) "
             "for several managers that elect a leader."
@@ -658,15 +535,15 @@ class ManagerConfig:
         None,
         env="ZKV_MANAGER_STATE",
     )
-    state_dir: str | None = _setting(
+    state_dir: str | None = setting(
         "Directory for the manager's state; short for --state sqlite:DIRECTORY.", None, env="ZKV_MANAGER_STATE_DIR"
     )
-    in_memory: bool = _setting(
+    in_memory: bool = setting(
         "Keep the state in memory only. The next manager must recover it from the nodes.",
         False,
         env="ZKV_MANAGER_IN_MEMORY",
     )
-    founding: bool = _setting(
+    founding: bool = setting(
         (
             "If the state is empty, create a new cluster even if nodes of another cluster connect. Without this flag, "
             "the manager assumes that its state was lost and adopts their cluster."
@@ -674,7 +551,7 @@ class ManagerConfig:
         False,
         env=None,
     )
-    amend: bool = _setting(
+    amend: bool = setting(
         "If the state holds a cluster, apply the settings given here to it. These settings can be changed: "
         + ", ".join(sorted(CHANGEABLE))
         + ". The variable can stay set: unlike the flag, it replaces a value of `zkv admin set` only when the given "
@@ -682,27 +559,27 @@ class ManagerConfig:
         False,
         env=AMEND_ENV,
     )
-    keep: str = _setting(
+    keep: str = setting(
         "Names of settings, separated by commas, whose stored values --amend keeps even if new values are given.",
         "",
         env=None,
     )
-    shard_map: str | None = _setting(
+    shard_map: str | None = setting(
         (
             "JSON file that assigns shards to nodes; reloaded when it changes. Without it, the manager places the "
             "shards itself."
         ),
         None,
     )
-    listen_fd: int | None = _setting(
+    listen_fd: int | None = setting(
         "Inherited socket that already listens on the endpoint, and stays open while the manager restarts.",
         None,
         low=0,
         env=None,
     )
-    secret: str | None = _setting(_SECRET, None, env=SECRET_ENV)
-    insecure: bool = _setting(_INSECURE, False)
-    ready_fd: int | None = _setting(
+    secret: str | None = setting(_SECRET, None, env=SECRET_ENV)
+    insecure: bool = setting(_INSECURE, False)
+    ready_fd: int | None = setting(
         "Inherited pipe to which the manager writes its endpoint, as one line, once it is listening.",
         None,
         low=0,
@@ -726,7 +603,7 @@ class ManagerConfig:
 
     def check(self) -> None:
         """Raise SettingError if a setting is out of bounds or malformed."""
-        _check_bounds(self)
+        check_bounds(self)
         split_endpoint(self.bind, "bind")
         if self.in_memory and self.state_dir is not None:
             raise SettingError(f"state_dir ({self.state_dir}) cannot be combined with in_memory: give only one of them")
@@ -738,27 +615,3 @@ class ManagerConfig:
             check_connectable("advertise", self.advertise)
         if self.keep and not CHANGEABLE.issuperset(self.keep.split(",")):
             raise SettingError(f"keep is {self.keep!r} but must list some of {', '.join(sorted(CHANGEABLE))}")
-
-
-def _check_bounds(config: ClusterSettings | NodeConfig | ManagerConfig) -> None:
-    for entry in settings_of(type(config)):
-        entry.check(getattr(config, entry.name))
-
-
-def check_connectable(name: str, endpoint: str) -> None:
-    """Raise SettingError unless `endpoint`, the value of the setting `name`, has a specific host and port."""
-    host, port = split_endpoint(endpoint, name)
-    if port == 0 or host in WILDCARDS:
-        raise SettingError(f"{name} is {endpoint}, which cannot be connected to: give a specific host and port")
-
-
-def managers_in(text: str) -> list[str]:
-    """Split `tcp://A:1,tcp://B:2` or `tcp://A:1,B:2` into distinct endpoints, without validating them."""
-    first, *others = map(str.strip, text.split(","))
-    return list(dict.fromkeys([first, *(address if "://" in address else f"tcp://{address}" for address in others)]))
-
-
-def check_managers(text: str) -> None:
-    """Raise SettingError unless `text` lists one or more valid manager endpoints."""
-    for endpoint in managers_in(text):
-        check_connectable("manager", endpoint)
