@@ -147,6 +147,7 @@ class BaseConnection:
         """
         self._probe_results: deque[tuple[int, Diagnosis, float]] = deque()
         """Results of finished probes, as (peer, diagnosis, time)."""
+        self._probing: set[int] = set()
         if seed is not None and seed.map.version:
             self.core.inherit(seed)
         _connections.add(self)
@@ -272,10 +273,14 @@ class BaseConnection:
             core.fail_all(DENIED, reason)
 
     def _start_probe(self, peer: int, endpoint: str) -> None:
+        if peer in self._probing and self.links.is_connected(peer):
+            return  # the peer is slow, and further handshakes would make it slower
+        self._probing.add(peer)
         start_probe(endpoint, self.links.keyring, partial(self._on_probe_result, peer))
 
     def _on_probe_result(self, peer: int, diagnosis: Diagnosis) -> None:
         """Queue a probe result for the next step. This runs in the probe's thread."""
+        self._probing.discard(peer)
         self._probe_results.append((peer, diagnosis, now_ms()))
         self.request_step()
 
