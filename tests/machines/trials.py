@@ -109,6 +109,8 @@ class Cluster:
                 self._acknowledged[f"key{number}"] = number
             except ZkvError as error:
                 errors.append(f"{time.strftime('%T')} {error!r}")
+                if len(errors) <= 10:
+                    sys.stdout.write(f"{errors[-1]}\n")
 
     def _wait_for_writes(self):
         wanted = len(self._acknowledged) + 20
