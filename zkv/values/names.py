@@ -1,11 +1,12 @@
 """Name classes in stored data, and find them again. A stored name never causes an import.
 
 `__main__` stands for whichever script is running, so one script can read what another has stored if both define the
-class.
+class. A script also reads what a process has stored that imported it as a module, as `zkv worker` does.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import Any, Final
 
@@ -48,10 +49,19 @@ def _look_up(name: str) -> Any:
     Search only the dicts of modules and classes, because a `__getattr__` might trigger an import.
     """
     module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
+    found: Any = sys.modules.get(module) or _script_called(module)
     for part in path.split("."):
         found = getattr(found, "__dict__", {}).get(part)
     return found
+
+
+def _script_called(module: str) -> object:
+    """Return the running script if other programs import it under this name, and otherwise None."""
+    script = sys.modules.get(SCRIPT)
+    if spec := getattr(script, "__spec__", None):  # python -m
+        return script if spec.name == module else None
+    path = os.path.abspath(getattr(script, "__file__", None) or "")
+    return script if path.endswith(os.path.join(os.sep, *module.split(".")) + ".py") else None
 
 
 def display_name(name: str) -> str:
