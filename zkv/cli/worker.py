@@ -24,8 +24,8 @@ Examples:
   zkv worker shop.billing:charge --stream orders --group billing
 
 A job is completed when the function returns. If the function raises an exception, exceeds the time limit or
-crashes, the attempt fails, and the worker continues. It also waits through outages of the cluster. In the
-module, `Client()` and `AsyncClient()` use the worker's cluster, namespace and secret.
+crashes, the attempt fails, and the worker continues in a new process. It also waits through outages of the
+cluster. In the module, `Client()` and `AsyncClient()` use the worker's cluster, namespace and secret.
 
 The first SIGTERM or Ctrl-C lets the running jobs finish. The second kills them and gives them back.
 
@@ -85,6 +85,11 @@ def _cluster_url(context: ClientContext) -> str:
     "time_limit_s",
     type=Time(min=0, min_open=True, finite=True),
     help="An attempt that takes longer is stopped, and fails.  [default: none]",
+)
+@click.option(
+    "--max-jobs",
+    type=click.IntRange(min=1),
+    help="Replace a process after this many jobs, for applications that leak memory.  [default: no limit]",
 )
 @click.option(
     "--hide",

@@ -12,10 +12,14 @@ from typing import Any, Final
 CRASHED: Final = "ProcessDied"
 TIMED_OUT: Final = "TimeLimitExceeded"
 STACK_SIGNAL: Final = signal.SIGUSR2
-"""Makes a child write its stack and die, even while it runs C code."""
+"""Makes a child write its stack, even while it runs C code, and then interrupt a job that is overdue."""
 FRAMES_AT_EACH_END: Final = 6
 FRAME_BYTES: Final = 300
 """With these two limits, a cause fits into `CAUSE_BYTES`."""
+
+
+class TimeLimitExceeded(BaseException):
+    """Raised in a job at its time limit. It is no `Exception`, so that a loop that retries after errors ends too."""
 
 
 def crash_cause(status: int, stack: Sequence[FrameSummary]) -> bytes:
@@ -25,7 +29,12 @@ def crash_cause(status: int, stack: Sequence[FrameSummary]) -> bytes:
 
 def time_limit_cause(limit_s: float, stack: Sequence[FrameSummary]) -> bytes:
     """Return the cause for a job that was stopped at its time limit."""
-    return _cause(TIMED_OUT, f"the job took more than {limit_s:g} s", stack)
+    return _cause(TIMED_OUT, time_limit_message(limit_s), stack)
+
+
+def time_limit_message(limit_s: float) -> str:
+    """Return the message of that cause."""
+    return f"the job took more than {limit_s:g} s"
 
 
 def describe_exit(status: int) -> str:
@@ -37,8 +46,8 @@ def describe_exit(status: int) -> str:
 
 
 def stack_of_dump(dump: str) -> list[FrameSummary]:
-    """Return the frames that `faulthandler` has written, the outermost first."""
-    frames = re.findall(r'(?m)^  File "(.*)", line (\d+) in (.*)$', dump)
+    """Return the frames that `faulthandler` has written last, the outermost first."""
+    frames = re.findall(r'(?m)^  File "(.*)", line (\d+) in (.*)$', dump.rpartition("most recent call first")[2])
     return [FrameSummary(file, int(line), function) for file, line, function in reversed(frames)]
 
 

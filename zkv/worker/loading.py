@@ -5,15 +5,23 @@ from __future__ import annotations
 import importlib
 import inspect
 import os
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from difflib import get_close_matches
-from traceback import extract_tb
+from traceback import extract_tb, format_exception
+from types import ModuleType
 from typing import Any
 
 from zkv.errors import TimedOut, Unavailable, UsageError
 
 Function = Callable[..., Any]
+
+
+class ImportFailed(UsageError):
+    """The module exists, but its import has raised an exception."""
+
+    traceback = ""
 
 
 def load(target: str) -> Any:
@@ -24,7 +32,7 @@ def load(target: str) -> Any:
     except (Unavailable, TimedOut) as error:
         raise Unavailable(f"cannot import {module!r}: {error}") from None
     except (Exception, SystemExit) as error:  # noqa: BLE001 - a module can raise anything
-        raise UsageError(f"cannot import {module!r}: {_describe(module, error)}") from None
+        raise _import_error(module, error) from None
     origin = getattr(found, "__file__", None) or module
     for name in path.split("."):
         if not hasattr(found, name):
@@ -34,12 +42,28 @@ def load(target: str) -> Any:
     return found
 
 
-def _describe(module: str, error: BaseException) -> str:
+def _import_error(module: str, error: BaseException) -> UsageError:
     if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
-        return f"no such module in {os.getcwd()} or among the installed packages"
+        return UsageError(f"cannot import {module!r}: no such module in {os.getcwd()} or among the installed packages")
     statements = [frame for frame in extract_tb(error.__traceback__) if frame.name == "<module>"]
     place = f" ({statements[-1].filename}, line {statements[-1].lineno})" if statements else ""
-    return f"{type(error).__name__}: {error}{place}"
+    frames = error.__traceback__
+    while frames and frames.tb_frame.f_code.co_name != "<module>":  # leave out the worker and importlib
+        frames = frames.tb_next
+    failure = ImportFailed(f"cannot import {module!r}: {type(error).__name__}: {error}{place}")
+    failure.traceback = "".join(format_exception(type(error), error, frames))
+    return failure
+
+
+def adopt_as_script(target: str) -> None:
+    """Make the members of an imported function's module those of `__main__` too.
+
+    If that module adds jobs when it is run as a script, their values name its classes in this way.
+    """
+    script, module = ModuleType("__main__"), importlib.import_module(target.partition(":")[0])
+    vars(script).update(vars(module))
+    vars(script).update({name: value for name, value in vars(sys.modules["__main__"]).items() if name.startswith("__")})
+    sys.modules["__main__"] = script
 
 
 def load_function(target: str) -> Function:

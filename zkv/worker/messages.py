@@ -28,6 +28,8 @@ class Run(NamedTuple):
 
     number: int
     job: PortableJob
+    deadline_s: float
+    """When the time limit ends, on the clock of `now_s`."""
 
 
 class Overdue(NamedTuple):

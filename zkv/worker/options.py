@@ -26,6 +26,7 @@ class WorkerOptions:
     time_limit_s: float | None
     burst: bool
     logs: LogOptions
+    max_jobs: int | None = None
 
     def blocking_queue(self, kv: Client, source: JobSource) -> WorkQueue | Group:
         """Return the queue or group of a source, without a request."""

@@ -1,115 +1,189 @@
-"""Choose the child that runs a job, and replace children that have died.
+"""Choose the child that runs a job, and replace children in which a job has failed.
 
-Each job of a plain function has a child to itself. The jobs of an async function share one child. Those that must run
-alone get further children, which start when they are first needed.
+Each job of a plain function has a child to itself, and the jobs of an async function share one. A child exits before
+its successor starts, because the module may listen on a port. Only if long jobs keep a shared child from exiting, or
+from running a job alone, do further children start beside it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from zkv.errors import LaunchError, Unavailable, UsageError
+from zkv.errors import UsageError
 from zkv.runtime.clock import now_s
+from zkv.worker.floods import ReplacementBudget
+from zkv.worker.members import DRAIN_S, Member
 from zkv.worker.options import WorkerOptions
 from zkv.worker.process import Child
+from zkv.worker.starting import IMPORT_S, RESTART_S, START_ERRORS, start_child, start_once
 
-RESTART_S: Final = 0.5
-"""The shortest time between two starts of a child. It doubles after each start that fails."""
-STARTS: Final = 5
-"""The worker gives up if this many starts of a child fail in a row, unless an outage is the reason."""
-IMPORT_S: Final = 600.0
 MAX_PROCESSES: Final = 256
-ISOLATED_PROCESSES: Final = 4
-"""The number of async jobs that can run alone at the same time."""
+MAX_SHARED_PROCESSES: Final = 5
+CHECK_S: Final = 0.1
+BESIDE_RETRY_S: Final = 30.0
+"""The time between attempts to start a child beside a shared one."""
+ALONE_WAIT_S: Final = 600.0
+"""When a job has waited this long to run alone, the busy children get no more jobs."""
 
 log: Final = logging.getLogger("zkv.worker")
 
 
-class _RestartingChild:
-    """A child and its successors."""
-
-    def __init__(self, options: WorkerOptions, url: str) -> None:
-        self._options, self._url = options, url
-        self._starting = asyncio.Lock()
-        self._started_s = -math.inf
-        self.current: Child | None = None
-
-    async def get(self, *, is_first: bool = False) -> Child:
-        """Return a child that accepts jobs. An error in the worker's first import is not retried."""
-        async with self._starting:
-            failures = 0
-            while self.current is None or not self.current.accepts_jobs:
-                try:
-                    await self._replace(RESTART_S * 2 ** min(failures, STARTS - 1))
-                except (UsageError, LaunchError, Unavailable) as error:
-                    failures += 1
-                    is_final = failures >= STARTS or (is_first and isinstance(error, UsageError))
-                    if is_final and not isinstance(error, Unavailable):
-                        raise
-                    log.warning("%s; trying again", error)
-            return self.current
-
-    async def _replace(self, interval_s: float) -> None:
-        if self.current is not None:
-            await asyncio.shield(self.current.ended)
-        await asyncio.sleep(max(0, self._started_s + interval_s - now_s()))
-        self.current, self._started_s = Child(self._options, self._url), now_s()
-        try:
-            async with asyncio.timeout(IMPORT_S):
-                await self.current.wait_loaded()
-        except TimeoutError:
-            raise LaunchError(f"cannot import {self._options.function!r} within {IMPORT_S:g} s") from None
-        finally:
-            if not self.current.accepts_jobs:
-                self.current.kill()
-
-
 class Pool:
-    """The children of a worker."""
+    """The children of a worker. `on_error` is called if a child that is needed cannot start."""
 
-    def __init__(self, options: WorkerOptions, url: str) -> None:
-        self._options, self._url = options, url
-        self._members = [_RestartingChild(options, url)]
-        self._idle = asyncio.LifoQueue[_RestartingChild]()
-        self.is_shared = False
-        """Whether the first member runs many jobs at once."""
+    def __init__(self, options: WorkerOptions, url: str, on_error: Callable[[BaseException], None]) -> None:
+        self._options, self._url, self._on_error = options, url, on_error
+        self._is_shared, self._size = False, options.concurrency
+        self._members: list[Member] = []
+        self._keepers: set[asyncio.Task[None]] = set()
+        """Each of these tasks has a member, or is starting one."""
+        self._error: BaseException | None = None
+        self._budget = ReplacementBudget()
+        self._next_review: asyncio.TimerHandle | None = None
+        self._changed = asyncio.Event()
+        self._turns = {alone: asyncio.Lock() for alone in (False, True)}
+        self._waiting = Counter[bool]()
+        """The number of jobs that wait for a member, by whether they must run alone."""
 
     async def start(self) -> None:
         """Start the children. The first shows whether the function can be imported, and whether it is async."""
-        concurrency = self._options.concurrency
-        self.is_shared = (await self._members[0].get(is_first=True)).is_async and concurrency > 1
-        if not self.is_shared and concurrency > MAX_PROCESSES:
-            raise UsageError(f"concurrency must be at most {MAX_PROCESSES} for a plain function, not {concurrency}")
-        count = ISOLATED_PROCESSES if self.is_shared else concurrency - 1
-        others = [_RestartingChild(self._options, self._url) for _ in range(count)]
-        self._members += others
-        for member in others if self.is_shared else self._members:
-            self._idle.put_nowait(member)
-        if not self.is_shared:
-            for result in await asyncio.gather(*(member.get() for member in others), return_exceptions=True):
-                if isinstance(result, BaseException):
-                    raise result
 
-    @asynccontextmanager
-    async def child(self, *, alone: bool) -> AsyncIterator[Child]:
-        """Provide a child for one job. With `alone`, it runs no other job meanwhile."""
-        if self.is_shared and not alone:
-            yield await self._members[0].get()
-            return
-        member = await self._idle.get()
-        try:
-            yield await member.get()
-        finally:
-            self._idle.put_nowait(member)
+        async def start_member(*, is_first: bool = False) -> None:
+            self._add(await start_child(self._options, self._url, is_first=is_first))
+
+        await start_member(is_first=True)
+        if self._members[0].child.is_async and self._size > 1:
+            self._is_shared, self._size = True, 1
+        if self._size > MAX_PROCESSES:
+            raise UsageError(f"concurrency must be at most {MAX_PROCESSES} for a plain function, not {self._size}")
+        for result in await asyncio.gather(*(start_member() for _ in range(1, self._size)), return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+        self._keepers = {asyncio.create_task(self._keep(member)) for member in self._members}
 
     async def close(self) -> None:
         """End all children."""
-        children = [member.current for member in self._members if member.current is not None]
-        for child in children:
-            child.close()
-        await asyncio.gather(*(child.ended for child in children))
+        for keeper in self._keepers:
+            keeper.cancel()
+        for member in self._members:
+            member.close()
+        await asyncio.gather(*self._keepers, *(member.child.ended for member in self._members), return_exceptions=True)
+
+    # --- choosing a member --------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def member(self, *, alone: bool) -> AsyncIterator[Member]:
+        """Provide a member for one job, which must start at once. With `alone`, it is idle and has had no failure."""
+        member = await self._wait_for_member(alone=alone)
+        failures = member.failures
+        try:
+            yield member
+        finally:
+            if member.failures > failures and now_s() >= self._budget.next_s:
+                member.drain()
+            self._review()
+
+    async def _wait_for_member(self, *, alone: bool) -> Member:
+        began_s = now_s()
+        self._waiting[alone] += 1
+        try:
+            async with self._turns[alone]:
+                while (member := self._choose(alone=alone)) is None:
+                    if self._error is not None:
+                        raise self._error
+                    self._make_room(now_s() - began_s, alone=alone)
+                    self._changed.clear()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(CHECK_S):
+                            await self._changed.wait()
+                return member
+        finally:
+            self._waiting[alone] -= 1
+
+    def _choose(self, *, alone: bool) -> Member | None:
+        is_idle_reserved = self._waiting[True] and not any(member.is_exclusive for member in self._members)
+        for member in self._members:
+            if member.running_jobs:
+                fits = self._is_shared and not alone and not member.is_draining
+            else:
+                fits = not member.failures if alone else not is_idle_reserved
+            if fits and member.is_open:
+                return member
+        return None
+
+    def _make_room(self, waited_s: float, *, alone: bool) -> None:
+        """Work towards a member for a job that none can take."""
+        if alone:
+            for member in self._members:
+                member.drain()
+                member.is_retired |= waited_s >= ALONE_WAIT_S and len(self._members) == 1
+            self._review()
+        occupied = sum(member.running_jobs > 0 and (alone or not member.is_open) for member in self._members)
+        if self._is_shared and waited_s >= DRAIN_S and occupied == len(self._keepers) < MAX_SHARED_PROCESSES:
+            self._keepers.add(asyncio.create_task(self._keep(None)))
+
+    # --- replacing members --------------------------------------------------------------------------------------------
+
+    def _review(self) -> None:
+        """Close the idle members that must be replaced or are surplus, and wake the waiting jobs."""
+        wait_s = 0 if self._waiting[True] else self._budget.next_s - now_s()
+        for member in reversed(self._members):
+            if member.running_jobs or not member.child.accepts_jobs:
+                continue
+            if member.is_retired or (member.failures and wait_s <= 0) or self._has_surplus():
+                member.close()
+            elif member.failures:
+                if self._next_review is not None:
+                    self._next_review.cancel()
+                self._next_review = asyncio.get_running_loop().call_later(max(wait_s, CHECK_S), self._review)
+        self._changed.set()
+
+    def _has_surplus(self) -> bool:
+        return self._is_shared and not self._waiting.total() and sum(member.is_open for member in self._members) > 1
+
+    def _add(self, child: Child) -> Member:
+        self._members.append(member := Member(child, self._options))
+        self._review()
+        return member
+
+    async def _keep(self, member: Member | None) -> None:
+        """Replace a member whenever it ends, for as long as the pool needs it. None starts a further member."""
+        try:
+            member = member or await self._start_member()
+            while True:
+                if member is not None:
+                    await asyncio.shield(member.child.ended)
+                    self._members.remove(member)
+                if len(self._keepers) - sum(other.is_retired for other in self._members) > self._size:
+                    return
+                member = await self._replace(member)
+        except START_ERRORS as error:
+            self._error = error
+            self._on_error(error)
+        finally:
+            self._keepers.discard(asyncio.current_task())
+
+    async def _replace(self, former: Member | None) -> Member | None:
+        exit_s = now_s() - former.drained_s if former and former.failures and former.child.was_closed else None
+        if former and not former.started_jobs:
+            await asyncio.sleep(RESTART_S)
+        if (member := await self._start_member()) and exit_s is not None:
+            self._budget.spend(exit_s + member.child.import_s, self._size, now_s())
+        return member
+
+    async def _start_member(self) -> Member | None:
+        """Return a new member. If it cannot start beside the shared ones, wait for one of them, and return None."""
+        if not (self._is_shared and self._members):
+            return self._add(await start_child(self._options, self._url, patience_s=IMPORT_S))
+        others = [member.child.ended for member in self._members]
+        try:
+            return self._add(await start_once(self._options, self._url))
+        except START_ERRORS as error:
+            log.warning("some jobs must wait for the running ones, because a second process %s", error)
+        await asyncio.wait(others, timeout=BESIDE_RETRY_S, return_when=asyncio.FIRST_COMPLETED)
+        return None

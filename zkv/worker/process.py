@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import signal
 import socket
@@ -22,13 +23,14 @@ from typing import Final
 from zkv.client.recipes.queues import Job
 from zkv.client.recipes.queues.delegation import PortableJob
 from zkv.errors import LaunchError
+from zkv.runtime.clock import now_s
 from zkv.runtime.system import anonymous_file
 from zkv.worker.failures import STACK_SIGNAL, crash_cause, describe_exit, stack_of_dump, time_limit_cause
 from zkv.worker.messages import Finished, Loaded, Overdue, Run, encode, receive
 from zkv.worker.options import WorkerOptions
 
 GRACE_S: Final = 3.0
-"""How long a child may take to end a cancelled job, to write its stack, or to exit."""
+"""How long a child may take to end a job after its time limit, or to exit."""
 DUMP_BYTES: Final = 2**17
 _GUARD: Final = """\
 import os, signal  # the guard of a process of zkv worker
@@ -45,7 +47,7 @@ class _RunningJob:
     outcome: asyncio.Future[Finished | None]
     overdue_cause: bytes = b""
     exceeded_limit_s: float | None = None
-    """Set if the child is being killed because this job has not ended in time."""
+    """Set if this job has not ended in time."""
 
 
 class Child:
@@ -59,7 +61,11 @@ class Child:
         self._must_end = asyncio.Event()
         self._loaded: asyncio.Future[Loaded | Exception] = self._loop.create_future()
         self._has_timed_out = False
+        self._started_s = now_s()
+        self.import_s = 0.0
+        """How long the child has taken to become ready."""
         self.is_async = False
+        self.was_closed = False
         self.accepts_jobs = False
         self.ended = asyncio.create_task(self._live())
 
@@ -76,10 +82,10 @@ class Child:
         assert self.accepts_jobs
         number = next(self._numbers)
         running = self._running[number] = _RunningJob(self._loop.create_future())
-        self._writer.write(encode(Run(number, PortableJob.of(job))))
-        if (limit_s := self._options.time_limit_s) is not None:
-            timer = self._loop.call_later(limit_s + (GRACE_S if self.is_async else 0), self._time_out, running)
-            running.outcome.add_done_callback(lambda _: timer.cancel())
+        limit_s = self._options.time_limit_s
+        self._writer.write(encode(Run(number, PortableJob.of(job), now_s() + (limit_s or math.inf))))
+        if limit_s is not None:  # an async child first cancels the job by itself
+            self._time_out_later(limit_s + (GRACE_S if self.is_async else 0), running)
         try:
             return await asyncio.shield(running.outcome)
         except asyncio.CancelledError:
@@ -93,12 +99,13 @@ class Child:
         self._must_end.set()
 
     def close(self) -> None:
-        """Let an idle child exit by itself, so that its `atexit` functions run. Kill any other."""
-        if self.accepts_jobs and not self._running:
+        """Let an idle child exit by itself, so that its `atexit` functions run. Kill a busy one."""
+        if self._running:
+            self.kill()
+        elif self.accepts_jobs:
+            self.was_closed = True
             self._writer.close()
             self._kill_after_grace()
-        else:
-            self.kill()
 
     def _kill_after_grace(self) -> None:
         self.accepts_jobs = False
@@ -109,12 +116,22 @@ class Child:
             log.warning("killing process %d, which has not exited within %g s", self._process.pid, GRACE_S)
             self.kill()
 
+    def _time_out_later(self, delay_s: float, running: _RunningJob) -> None:
+        timer = self._loop.call_later(delay_s, self._time_out, running)
+        running.outcome.add_done_callback(lambda _: timer.cancel())
+
     def _time_out(self, running: _RunningJob) -> None:
-        if self.accepts_jobs and not running.outcome.done():
-            self._has_timed_out, running.exceeded_limit_s = True, self._options.time_limit_s
-            self._kill_after_grace()
-            with suppress(ProcessLookupError):
-                os.kill(self._process.pid, STACK_SIGNAL)
+        """Interrupt a job, or kill the child if the job was already interrupted or cancelled."""
+        if not self.accepts_jobs or running.outcome.done():
+            return
+        if running.overdue_cause or running.exceeded_limit_s is not None:
+            self._has_timed_out = True
+            self.kill()
+            return
+        running.exceeded_limit_s = self._options.time_limit_s
+        self._time_out_later(GRACE_S, running)
+        with suppress(ProcessLookupError):
+            os.kill(self._process.pid, STACK_SIGNAL)
 
     async def _live(self) -> None:
         try:
@@ -167,6 +184,7 @@ class Child:
             else:
                 if isinstance(message, Loaded):
                     self.is_async, self.accepts_jobs = message.is_async, not self._must_end.is_set()
+                    self.import_s = now_s() - self._started_s
                 self._loaded.set_result(message)
         self._kill_after_grace()
 

@@ -10,8 +10,8 @@ import asyncio
 import logging
 import math
 import signal
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack, ExitStack, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from zkv.client import AsyncClient
@@ -24,6 +24,9 @@ from zkv.errors import LaunchError, LockLost, OutOfMemory, TimedOut, Unavailable
 from zkv.runtime.clock import now_s
 from zkv.runtime.signals import hangup_means_exit
 from zkv.worker.failures import CRASHED
+from zkv.worker.floods import OwnErrors, signature_of
+from zkv.worker.logs import log_with_traceback
+from zkv.worker.members import Member
 from zkv.worker.messages import Finished
 from zkv.worker.options import WorkerOptions
 from zkv.worker.pool import Pool
@@ -52,6 +55,7 @@ class Supervisor:
         """The tasks that hold a job."""
         self._waiting: set[asyncio.Task[None]] = set()
         """The holders whose jobs wait for a child."""
+        self._own_errors = OwnErrors()
         self._may_exit = asyncio.Event()
         self._signalled_s = math.inf
         self._error: BaseException | None = None
@@ -83,7 +87,7 @@ class Supervisor:
         self._queues: dict[JobSource, AsyncWorkQueue | AsyncGroup] = {
             source: options.async_queue(kv, source) for source in options.sources
         }
-        self._pool = Pool(options, url)
+        self._pool = Pool(options, url, self._fail)
         resources.push_async_callback(self._pool.close)
         await self._pool.start()
         for source in options.sources:
@@ -104,10 +108,13 @@ class Supervisor:
         self._holders.discard(task)
         self._waiting.discard(task)
         if not task.cancelled() and (error := task.exception()):
-            self._error = self._error or error
-            self._stop()
+            self._fail(error)
         if not self._tasks:
             self._may_exit.set()
+
+    def _fail(self, error: BaseException) -> None:
+        self._error = self._error or error
+        self._stop()
 
     def _on_signal(self) -> None:
         if self._signalled_s == math.inf:
@@ -185,30 +192,46 @@ class Supervisor:
         self._busy_until_s = max(self._busy_until_s, now_s() + retry_in_s)
 
     async def _run_in_child(self, source: JobSource, job: Job) -> Finished:
-        queue, alone = self._queues[source], job.error is not None and job.error.type == CRASHED
-        try:
-            while (finished := await self._run_once(job, alone=alone)) is None:
-                with suppress(*_TEMPORARY):
-                    if not await queue.extend(job):
-                        raise LockLost("its process has died, and it was already completed or taken by another worker")
-                log.warning("job %s of the %s runs again alone: a process with several jobs has ended", job.id, source)
-                alone = True
-        except (UsageError, LaunchError):  # no child can start, which is not the fault of this job
-            await queue.release(job, attempted=False)
-            raise
+        """Run a job until it has an outcome for which no other job can be to blame."""
+        alone = job.error is not None and job.error.type == CRASHED
+        async with self._member_for(source, job, alone=alone) as first:
+            earlier, is_doubtful = await first.run(job, alone=alone)
+        if earlier is not None and (not is_doubtful or earlier.cause in self._own_errors):
+            return earlier
+        reason = "its process has had an earlier failure" if earlier else "a process with several jobs has ended"
+        finished = None
+        while finished is None:
+            with suppress(*_TEMPORARY):
+                if not await self._queues[source].extend(job):
+                    raise LockLost(f"{reason}, and it was already completed or taken by another worker")
+            async with self._member_for(source, job, alone=True) as member:
+                if earlier and earlier.cause in self._own_errors:  # another job has shown that meanwhile
+                    return earlier
+                log.warning("job %s of the %s runs again alone: %s", job.id, source, reason)
+                finished, _ = await member.run(job, alone=True)
+                if earlier and finished and signature_of(finished.cause) == signature_of(earlier.cause):
+                    self._own_errors.add(finished.cause)
+                else:
+                    first.is_retired = True
         return finished
 
-    async def _run_once(self, job: Job, *, alone: bool) -> Finished | None:
+    @asynccontextmanager
+    async def _member_for(self, source: JobSource, job: Job, *, alone: bool) -> AsyncIterator[Member]:
         task = asyncio.current_task()
         assert task is not None
         self._waiting.add(task)
-        async with self._pool.child(alone=alone) as child:
-            self._waiting.remove(task)
-            return await child.run(job)
+        try:
+            async with self._pool.member(alone=alone) as member:
+                self._waiting.remove(task)
+                yield member
+        except (UsageError, LaunchError):  # no child can start, which is not the fault of this job
+            self._waiting.discard(task)
+            await self._queues[source].release(job, attempted=False)
+            raise
 
     def _log_failure(self, source: JobSource, job: Job, error: JobError) -> None:
         text = f"job {job.id} of the {source} failed in attempt {job.tries} of {self._options.tries}: {error}"
-        log.handle(log.makeRecord(log.name, logging.ERROR, "", 0, text, (), None, sinfo=error.traceback.rstrip()))
+        log_with_traceback(text, error.traceback)
 
 
 def _cancel(tasks: set[asyncio.Task[None]]) -> None:

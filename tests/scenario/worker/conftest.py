@@ -11,7 +11,7 @@ import pytest
 from zkv.client.recipes.queues.job import JobSource
 from zkv.runtime.logs.options import LogOptions
 from zkv.sim.hosts.substitutes import MANAGER_ADDRESS
-from zkv.worker import pool, supervisor
+from zkv.worker import pool, starting, supervisor
 from zkv.worker.messages import Finished, Loaded, encode, receive
 from zkv.worker.options import WorkerOptions
 from zkv.worker.process import Child
@@ -48,12 +48,15 @@ class SimulatedChild(Child):
     async def _run_process(self, stack_fd):
         streams = asyncio.gather(self._read(self._replies), self._receive_jobs())
         errors = self._worker.import_errors
+        self._worker.alive.add(self)
+        await asyncio.sleep(self._worker.import_s)
         self.send(errors.pop() if errors else Loaded(self._worker.is_async))
         await self._must_end.wait()
         await asyncio.sleep(self._worker.exit_s)
         self._requests.feed_eof()
         self._replies.feed_eof()
         await streams
+        self._worker.alive.remove(self)
         return -signal.SIGKILL
 
     async def _receive_jobs(self):
@@ -81,14 +84,17 @@ class Worker:
         self.calls = asyncio.Queue()
         self.import_errors = []
         """The errors with which the next children fail to start."""
+        self.alive = set()
+        self.import_s = 0.0
         self.exit_s = 0.0
         """How long a killed child takes to end."""
         self._handlers, loop = {}, asyncio.get_running_loop()
         loop.add_signal_handler, loop.remove_signal_handler = self._handlers.__setitem__, self._handlers.pop
         monkeypatch.setattr(supervisor, "signal", SimpleNamespace(**vars(signal) | {"signal": lambda *_: None}))
         monkeypatch.setattr(supervisor, "AsyncClient", lambda _: part.new_client())
-        monkeypatch.setattr(pool, "Child", partial(SimulatedChild, self))
-        monkeypatch.setattr(pool, "RESTART_S", 0.01)
+        monkeypatch.setattr(starting, "Child", partial(SimulatedChild, self))
+        for module in (pool, starting):
+            monkeypatch.setattr(module, "RESTART_S", 0.01)
         self.ended = loop.create_task(supervisor.Supervisor(replace(OPTIONS, **options), lambda: MANAGER_ADDRESS).run())
 
     async def next_call(self):

@@ -10,7 +10,7 @@ from zkv.client.recipes.queues.job import JobSource
 from zkv.errors import LaunchError, Unavailable, UsageError
 from zkv.worker.failures import CRASHED, TIMED_OUT, time_limit_cause
 from zkv.worker.messages import Overdue
-from zkv.worker.pool import STARTS
+from zkv.worker.starting import STARTS
 from zkv.worker.supervisor import SAME_SIGNAL_S
 
 FAILURE = b"KeyError\0'price'\0"

@@ -19,17 +19,22 @@ def start_logging(options: LogOptions) -> None:
     """Configure logging for the rest of this process. The default options leave an existing configuration alone."""
     if logging.root.handlers and options == DEFAULT_LOGS:
         return
-    handler = logging.StreamHandler()
-    handler.setFormatter(JsonFormatter() if options.is_json else TextFormatter())
     own = logging.getLogger("zkv")
     own.setLevel(options.level.upper())
     # Below WARNING, other libraries log URLs and payloads, which hold the web page's token and users' values.
-    logging.basicConfig(level=max(own.level, logging.WARNING), handlers=[handler], force=True)
+    logging.basicConfig(level=max(own.level, logging.WARNING), handlers=[stderr_handler(options)], force=True)
     logging.raiseExceptions = False  # the report of a failed write would go to the same log, unformatted
     logging.captureWarnings(True)
     sys.excepthook = lambda _, error, __: _log_uncaught("the process has failed", error)
     threading.excepthook = lambda failure: _log_uncaught("a thread has failed", failure.exc_value)
     sys.unraisablehook = lambda failure: _log_uncaught("an exception was ignored", failure.exc_value)
+
+
+def stderr_handler(options: LogOptions) -> logging.Handler:
+    """Return a handler that writes to stderr in the chosen format."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(JsonFormatter() if options.is_json else TextFormatter())
+    return handler
 
 
 def remove_library_handlers() -> None:

@@ -3,6 +3,7 @@
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -48,3 +49,15 @@ def start(tmp_path):
         with worker:
             worker.kill()
         sys.stderr.write(worker.log[-4000:])
+
+
+@pytest.fixture
+def kv(cluster):
+    with cluster.client(timeout_s=WAIT_S) as client:
+        client.flush()
+        yield client
+
+
+@pytest.fixture
+def work(cluster, start):
+    return partial(start, cluster.manager)

@@ -4,7 +4,6 @@ import json
 import os
 import signal
 from fractions import Fraction
-from functools import partial
 
 import pytest
 
@@ -16,18 +15,6 @@ pytestmark = pytest.mark.process
 CLUSTER_NODES = 1
 EMPTY = {"ready": 0, "delayed": 0, "taken": 0, "dead": 0}
 both_kinds = pytest.mark.parametrize("function", ["jobs:plain", "jobs:awaiting --concurrency 20"])
-
-
-@pytest.fixture
-def kv(cluster):
-    with cluster.client(timeout_s=WAIT_S) as client:
-        client.flush()
-        yield client
-
-
-@pytest.fixture
-def work(cluster, start):
-    return partial(start, cluster.manager)
 
 
 def errors_of(kv):
@@ -118,10 +105,10 @@ def test_job_that_cancels_all_tasks_fails_alone(kv, work):
     assert (list(errors_of(kv)), kv.queue("q").counts()) == (["cancel all"], EMPTY | {"dead": 1})
 
 
-def test_log_has_the_modules_messages_and_the_kill_of_a_child_that_does_not_exit(kv, work):
+def test_log_has_all_modules_messages_and_the_kill_of_a_child_that_does_not_exit(kv, work):
     kv.queue("q").put_many(["log", "leave thread"])
     log = work("jobs:plain --queue q --burst").finish()
-    assert [text in log for text in ("message of jobs", "message of library", "killing")] == [True, False, True]
+    assert [text in log for text in ("message of jobs", "message of library", "killing")] == [True, True, True]
 
 
 def test_burst_waits_for_its_retries_but_not_for_delayed_jobs(kv, work):
@@ -173,12 +160,10 @@ def test_large_values_and_those_of_a_codec_reach_the_function(kv, work):
         ("jobs:kv", "Client"),
         ("jobs:generator", "yield"),
         ("jobs:two_arguments", "'other'"),
-        ("broken:plain", "broken.py, line 1"),
         ("jobs:plain --group g", "--stream"),
     ],
 )
-def test_mistake_is_reported_before_a_job_is_taken(arguments, named, kv, work, tmp_path):
-    (tmp_path / "broken.py").write_text("import missing")
+def test_mistake_is_reported_before_a_job_is_taken(arguments, named, kv, work):
     kv.queue("q").put(1, id="one")
     log = work(f"{arguments} --queue q").finish(2)
     assert (named in log, "Traceback" in log, kv.queue("q").get("one").tries) == (True, False, 0)

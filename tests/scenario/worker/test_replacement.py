@@ -1,0 +1,160 @@
+"""A failure does not outlive its job, and many failures do not starve the good jobs."""
+
+import asyncio
+
+import pytest
+
+from tests.scenario.worker.test_supervisor import FAILURE, on_cluster, put, status
+from zkv.worker.failures import time_limit_cause
+from zkv.worker.floods import FREE_REPLACEMENTS, TIME_SHARE, ReplacementBudget
+from zkv.worker.loading import ImportFailed
+from zkv.worker.starting import STARTS
+
+INHERITED = b"InterfaceError\0the connection is closed\0"
+all_kinds = pytest.mark.parametrize(("is_async", "concurrency"), [(False, 1), (False, 3), (True, 1), (True, 8)])
+
+
+async def serve(worker, cause_for):
+    """Answer all calls until the burst ends, and return them."""
+    calls = []
+
+    async def answer():
+        while True:
+            calls.append(call := await worker.calls.get())
+            await asyncio.sleep(0.001)
+            call.finish(cause_for(call))
+
+    answering = asyncio.create_task(answer())
+    await asyncio.wait_for(worker.ended, 30)
+    answering.cancel()
+    return calls
+
+
+async def dead(part):
+    return sorted(job.value for job in await part.kv.queue("jobs").dead())
+
+
+@all_kinds
+@on_cluster
+async def test_child_is_replaced_after_a_failure_even_if_no_job_follows(part, start_worker, is_async, concurrency):
+    await put(part, "a")
+    worker = start_worker(part, is_async=is_async, concurrency=concurrency, tries=1)
+    call, before = await worker.next_call(), len(worker.alive)
+    call.finish(FAILURE)
+    await asyncio.sleep(0.1)
+    assert (call.child in worker.alive, len(worker.alive)) == (False, before)
+
+
+@all_kinds
+@on_cluster
+async def test_flood_of_failures_needs_few_children_and_repeats_few_jobs(part, start_worker, is_async, concurrency):
+    await part.kv.queue("jobs").put_many(range(101))
+    worker = start_worker(part, is_async=is_async, concurrency=concurrency, tries=1, burst=True)
+    worker.import_s = 0.2
+    calls = await serve(worker, lambda call: FAILURE * (call.job.value < 100))
+    processes = 1 if is_async else concurrency
+    assert await dead(part) == list(range(100))
+    assert len({call.child for call in calls}) <= 2 * FREE_REPLACEMENTS * processes
+    assert len(calls) <= 101 + processes
+
+
+@all_kinds
+@on_cluster
+async def test_flood_of_jobs_that_spoil_their_child_fails_no_other(part, start_worker, is_async, concurrency):
+    def cause_for(call):
+        if call.child in spoilt:
+            return INHERITED
+        if call.job.value % 3:
+            return b""
+        spoilt.add(call.child)
+        return FAILURE
+
+    await part.kv.queue("jobs").put_many(range(90))
+    worker, spoilt = start_worker(part, is_async=is_async, concurrency=concurrency, tries=1, burst=True), set()
+    worker.import_s = 0.05
+    await serve(worker, cause_for)
+    assert await dead(part) == list(range(0, 90, 3))
+
+
+async def fail_beside_a_long_job(part, start_worker, cause=FAILURE):
+    await put(part, "long", "bad")
+    worker = start_worker(part, is_async=True, concurrency=4, tries=1)
+    long, bad = await worker.next_call(), await worker.next_call()
+    bad.finish(cause)
+    await put(part, "later")
+    return worker, long
+
+
+@on_cluster
+async def test_shared_child_is_drained_and_exits_before_its_successor_starts(part, start_worker):
+    worker, long = await fail_beside_a_long_job(part, start_worker)
+    await asyncio.sleep(0.5)
+    assert (worker.calls.empty(), worker.alive) == (True, {long.child})
+    long.finish()
+    assert {(await worker.next_call()).child} == worker.alive != {long.child}
+
+
+@on_cluster
+async def test_long_job_postpones_the_replacement_until_a_later_job_suffers(part, start_worker):
+    worker, long = await fail_beside_a_long_job(part, start_worker)
+    later = await worker.next_call()
+    later.finish(INHERITED)
+    again = await worker.next_call()
+    again.finish()
+    await put(part, "last")
+    assert later.child is long.child is not again.child is (await worker.next_call()).child
+    long.finish()
+    await asyncio.sleep(0.1)
+    assert (await dead(part), worker.alive) == (["bad"], {again.child})
+
+
+@on_cluster
+async def test_jobs_continue_beside_a_long_one_if_no_second_child_can_start(part, start_worker):
+    worker, long = await fail_beside_a_long_job(part, start_worker)
+    worker.import_errors.append(ImportFailed("Address already in use"))
+    (await worker.next_call()).finish(INHERITED)
+    await asyncio.sleep(2.5)
+    await put(part, "last")
+    last = await worker.next_call()
+    assert (last.job.id, last.child, worker.import_errors) == ("last", long.child, [])
+    last.finish()
+    long.finish()
+    (await worker.next_call()).finish()
+    await worker.stop()
+    assert await dead(part) == ["bad"]
+
+
+@on_cluster
+async def test_shared_child_gets_no_job_after_a_time_limit(part, start_worker):
+    worker, long = await fail_beside_a_long_job(part, start_worker, time_limit_cause(1, []))
+    assert (await worker.next_call()).child is not long.child
+    assert long.child in worker.alive
+
+
+@all_kinds
+@on_cluster
+async def test_no_child_gets_more_than_max_jobs(part, start_worker, is_async, concurrency):
+    await part.kv.queue("jobs").put_many(range(20))
+    worker = start_worker(part, is_async=is_async, concurrency=concurrency, max_jobs=3, burst=True)
+    children = [call.child for call in await serve(worker, lambda _: b"")]
+    assert (len(children), max(map(children.count, children))) == (20, 3)
+
+
+@on_cluster
+async def test_replacement_waits_for_a_database_that_its_import_needs(part, start_worker):
+    await put(part, "a")
+    worker = start_worker(part)
+    call = await worker.next_call()
+    worker.import_errors += [ImportFailed("connection refused")] * 2 * STARTS
+    call.finish(INHERITED)
+    (await worker.next_call()).finish()
+    await worker.stop()
+    assert await status(part, "a") is None
+
+
+def test_budget_allows_some_replacements_at_once_and_then_its_share_of_the_time():
+    budget, ends_s = ReplacementBudget(), [0]
+    for _ in range(100):
+        ends_s.append(max(ends_s[-1], budget.next_s) + 1)
+        budget.spend(1, 1, ends_s[-1])
+    assert (ends_s[FREE_REPLACEMENTS], ends_s[-1] - ends_s[-2]) == (FREE_REPLACEMENTS, 1 / TIME_SHARE)

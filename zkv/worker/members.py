@@ -1,0 +1,88 @@
+"""Record what has happened in a child, which determines the jobs that it may still get."""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+from zkv.client.recipes.queues import Job
+from zkv.client.recipes.queues.causes import error_of
+from zkv.client.recipes.queues.delegation import ClaimState
+from zkv.runtime.clock import now_s
+from zkv.worker.failures import TIMED_OUT
+from zkv.worker.messages import Finished
+from zkv.worker.options import WorkerOptions
+from zkv.worker.process import Child
+
+DRAIN_S: Final = 2.0
+"""How long jobs wait for a shared child to finish its running jobs."""
+DRAIN_INTERVAL_S: Final = 10 * DRAIN_S
+"""A child with a long job would otherwise be drained in vain all the time."""
+
+
+class Outcome(NamedTuple):
+    """How one run of a job has ended."""
+
+    finished: Finished | None
+    """None if the child has died, and another job may be to blame."""
+    is_doubtful: bool = False
+    """Whether the job has failed, possibly because of an earlier failure in its child."""
+
+
+class Member:
+    """A child of the pool."""
+
+    def __init__(self, child: Child, options: WorkerOptions) -> None:
+        self.child, self._options = child, options
+        self.running_jobs = self.started_jobs = self.failures = 0
+        self.is_exclusive = False
+        """Whether its job must run alone."""
+        self.is_retired = False
+        """Whether it gets no more jobs."""
+        self.drained_s = -math.inf
+        """When it last began to drain, or was closed without draining."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it can get another job, unless it is draining."""
+        return self.child.accepts_jobs and not (self.is_retired or self.is_exclusive)
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether it gets no further jobs for the moment, so that it becomes idle."""
+        return now_s() < self.drained_s + DRAIN_S
+
+    def drain(self) -> None:
+        """Begin to drain, unless that was tried recently."""
+        if self.running_jobs and now_s() >= self.drained_s + DRAIN_INTERVAL_S:
+            self.drained_s = now_s()
+
+    def close(self) -> None:
+        """Let the child exit."""
+        if not self.is_draining:
+            self.drained_s = now_s()
+        self.child.close()
+
+    async def run(self, job: Job, *, alone: bool) -> Outcome:
+        """Run a job.
+
+        The failure of a neighbour casts doubt only on a job's last attempt, because any other is repeated anyway.
+        """
+        if not self.running_jobs:
+            self.drained_s = -math.inf
+        earlier_failures, self.is_exclusive = self.failures, alone
+        self.running_jobs += 1
+        self.started_jobs += 1
+        self.is_retired |= self.started_jobs == self._options.max_jobs
+        try:
+            finished = await self.child.run(job)
+        finally:
+            self.running_jobs -= 1
+            self.is_exclusive = False
+        if finished is None or (error := error_of(finished.cause)) is None:
+            return Outcome(finished)
+        if job.tries >= self._options.tries:
+            earlier_failures = self.failures
+        self.failures += 1
+        self.is_retired |= error.type == TIMED_OUT  # a thread of the job may still hang
+        return Outcome(finished, is_doubtful=earlier_failures > 0 and finished.claim == ClaimState())
