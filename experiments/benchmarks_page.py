@@ -253,9 +253,10 @@ def celery() -> str:
 
 
 def workers() -> str:
-    (alone,), (beside,) = (lines_of("workers", reader=has_reader) for has_reader in (False, True))
-    rows = [[side, number(per_s), number(beside["per_s"][side])] for side, per_s in alone["per_s"].items()]
-    return table([f"jobs per second, RQ {alone['rq']}", "alone", "beside a client that reads"], rows)
+    conditions = {"alone": (False, False), "beside a client that reads": (True, False), "a tenth fail": (False, True)}
+    lines = [lines_of("workers", reader=reader, failures=failures)[0] for reader, failures in conditions.values()]
+    rows = [[side, *(number(line["per_s"][side]) for line in lines)] for side in lines[0]["per_s"]]
+    return table([f"jobs per second, RQ {lines[0]['rq']}", *conditions], rows)
 
 
 def contention() -> str:

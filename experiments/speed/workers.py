@@ -1,7 +1,8 @@
-"""Run empty jobs with `zkv worker` on three replicas, in turn with RQ's SimpleWorker on one Redis server.
+"""Run empty jobs with `zkv worker` on three replicas, in turn with RQ's workers on one Redis server.
 
 A turn fills a queue and runs a worker in burst mode. It lasts from the start of the first job to the start of the last,
-so it does not include the start of the worker. Each side also runs beside a client that reads a key every 5 ms.
+so it does not include the start of the worker. Each side also runs beside a client that reads a key every 5 ms, and
+with jobs of which every tenth fails. No job is retried.
 """
 
 from __future__ import annotations
@@ -32,8 +33,10 @@ READ_EVERY_S: Final = 0.005
 MODULE: Final = """\
 import time
 
-def stamp(is_timed):
-    if is_timed:
+def stamp(value):
+    if value == "fails":
+        raise KeyError(value)
+    if value == "timed":
         with open("times", "a") as file:
             print(time.monotonic(), file=file)
 
@@ -45,8 +48,8 @@ async def awaiting(job):
 """
 
 
-def values_of(jobs: int) -> list[bool]:
-    return [True, *[False] * (jobs - 2), True]
+def values_of(jobs: int, has_failures: bool) -> list[str]:
+    return ["timed", *("fails" if has_failures and number % 10 == 0 else "" for number in range(jobs - 2)), "timed"]
 
 
 def jobs_per_s(children: Children, arguments: str, jobs: int, read: Callable[[str], object] | None) -> float:
@@ -64,29 +67,30 @@ def jobs_per_s(children: Children, arguments: str, jobs: int, read: Callable[[st
     return (jobs - 1) / (last_s - first_s)
 
 
-def zkv_turn(children: Children, kv: Client, arguments: str, jobs: int, has_reader: bool) -> float:
-    kv.queue("jobs").put_many(values_of(jobs))
-    command = f"zkv worker empty_jobs:{arguments} --queue jobs --manager {kv.manager}"
+def zkv_turn(children: Children, kv: Client, arguments: str, jobs: int, has_reader: bool, has_failures: bool) -> float:
+    kv.flush()
+    kv.queue("jobs").put_many(values := values_of(jobs, has_failures))
+    command = f"zkv worker empty_jobs:{arguments} --queue jobs --tries 1 --manager {kv.manager}"
     rate = jobs_per_s(children, command, jobs, kv.get if has_reader else None)
-    if any(kv.queue("jobs").counts().values()):
+    if sum(kv.queue("jobs").counts().values()) != values.count("fails"):
         raise click.ClickException("zkv worker has left jobs in the queue")
     return rate
 
 
-def rq_turn(children: Children, url: str, jobs: int, has_reader: bool) -> float:
+def rq_turn(children: Children, url: str, kind: str, jobs: int, has_reader: bool, has_failures: bool) -> float:
     """Like zkv, RQ neither stores a result nor logs a job that succeeds."""
     with redis.Redis.from_url(url) as link:
         queue = rq.Queue("jobs", connection=link)
         queue.enqueue_many(
-            [queue.prepare_data("empty_jobs.stamp", (value,), result_ttl=0) for value in values_of(jobs)]
+            [queue.prepare_data("empty_jobs.stamp", (value,), result_ttl=0) for value in values_of(jobs, has_failures)]
         )
-        command = f"rq.cli worker jobs --url {url} --worker-class rq.SimpleWorker --quiet"
+        command = f"rq.cli worker jobs --url {url} --worker-class rq.{kind} --quiet"
         return jobs_per_s(children, command, jobs, link.get if has_reader else None)
 
 
 @experiment(__doc__)
 @click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True, help="Turns of each side.")
-@click.option("--jobs", type=click.IntRange(min=10), default=500, show_default=True, help="Jobs in a turn.")
+@click.option("--jobs", type=click.IntRange(min=10), default=1000, show_default=True, help="Jobs in a turn.")
 def main(rounds: int, jobs: int) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
@@ -94,17 +98,25 @@ def main(rounds: int, jobs: int) -> None:
         (children.directory / "empty_jobs.py").write_text(MODULE)
         url = f"redis://{HOST}:{redis_servers.start_redis(children)}"
         sides = {
-            "RQ's SimpleWorker": partial(rq_turn, children, url, jobs),
+            "RQ's SimpleWorker": partial(rq_turn, children, url, "SimpleWorker", jobs),
+            "RQ's forking worker": partial(rq_turn, children, url, "Worker", max(10, jobs // 5)),
             "zkv, 1 process": partial(zkv_turn, children, kv, "plain", jobs),
             "zkv, 4 processes": partial(zkv_turn, children, kv, "plain --concurrency 4", jobs),
             "zkv, 100 async tasks": partial(zkv_turn, children, kv, "awaiting --concurrency 100", 5 * jobs),
         }
-        for has_reader in (False, True):
-            runs = [{name: turn(has_reader) for name, turn in sides.items()} for _ in range(rounds)]
+        for has_reader, has_failures in ((False, False), (True, False), (False, True)):
+            runs = [{name: turn(has_reader, has_failures) for name, turn in sides.items()} for _ in range(rounds)]
             per_s = {name: round(statistics.median(run[name] for run in runs)) for name in sides}
-            click.echo(f"jobs per second, {'beside a reader' if has_reader else 'alone'}: {per_s}")
+            click.echo(f"jobs per second, {has_reader=}, {has_failures=}: {per_s}")
             record(
-                "workers", key=("reader",), reader=has_reader, rq=version("rq"), rounds=rounds, jobs=jobs, per_s=per_s
+                "workers",
+                key=("reader", "failures"),
+                reader=has_reader,
+                failures=has_failures,
+                rq=version("rq"),
+                rounds=rounds,
+                jobs=jobs,
+                per_s=per_s,
             )
 
 
