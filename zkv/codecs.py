@@ -2,9 +2,10 @@
 
 A client that is opened with `Client(codec=…)` passes such values to the codec, including those nested in lists and
 dicts. It also offers the codec instances of subclasses of containers, dates, times, Decimal, complex and UUID, such as
-an OrderedDict, and pydantic models. If the codec raises an exception for one of these, the value is stored as it would
-be without a codec. All other values are stored as usual and can be read by any client. A value that a codec has encoded
-can be read only by clients with the same codec.
+an OrderedDict, as well as pydantic models, paths, IP addresses, patterns, deques, fractions and time zones, and
+dataclasses with an attribute that zkv cannot encode. If the codec raises an exception for one of these, the value is
+stored as it would be without a codec. All other values are stored as usual and can be read by any client. A value that
+a codec has encoded can be read only by clients with the same codec, except for the fields of such a dataclass.
 
 Because a codec does not see every value, it is not suitable for encryption or compression. For those, open the client
 with `raw=True` and store bytes that you have encoded yourself.
@@ -21,18 +22,17 @@ class Codec(Protocol):
     An exception in either method becomes the cause of a `ZkvError`. For example, a codec for pandas DataFrames can
     encode with `value.to_parquet()` and decode with `pandas.read_parquet(io.BytesIO(data))`.
 
-    >>> from fractions import Fraction
-    >>> class Fractions:
+    >>> class Ranges:
     ...     def encode(self, value):
-    ...         if not isinstance(value, Fraction):
-    ...             raise TypeError("not a Fraction")
-    ...         return str(value).encode()
+    ...         if not isinstance(value, range):
+    ...             raise TypeError("not a range")
+    ...         return b"%d %d %d" % (value.start, value.stop, value.step)
     ...     def decode(self, data):
-    ...         return Fraction(data.decode())
-    >>> with Client(cluster.manager, codec=Fractions()) as client:
-    ...     put = client.put("parts", {"ada": Fraction(1, 3), "alan": 0.5})
+    ...         return range(*map(int, data.split()))
+    >>> with Client(cluster.manager, codec=Ranges()) as client:
+    ...     put = client.put("parts", {"ada": range(1, 3), "alan": 3})
     ...     client.get("parts")
-    {'ada': Fraction(1, 3), 'alan': 0.5}
+    {'ada': range(1, 3), 'alan': 3}
     """
 
     def encode(self, value: Any, /) -> bytes:

@@ -151,6 +151,8 @@ class Steps:
 class _Unencoded:
     """A codec for values that the wire carries as they are."""
 
+    comparable = None
+
     def encode(self, value):
         return value
 

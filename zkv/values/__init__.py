@@ -18,6 +18,9 @@ returns bytes. Both encodings represent bytes identically on the wire.
     codes       the extension type codes
     forms       how each supported type is packed: sets, dates, Decimal, UUID and so on
     classes     enums, named tuples and dataclasses
+    attributes  finds and restores the state of an object beyond its fields
+    whole       decides which attributes are stored
+    losses      warns of a value that does not come back whole
     names       finds the class that a value names
     evolution   the rules for a class whose fields have changed
     models      pydantic models
@@ -48,11 +51,15 @@ class Encoding(NamedTuple):
     decode: Callable[..., Any]
     """(wire, default=None) -> value"""
     decode_column: Callable[..., list[Any]]
+    comparable: Encoding | None = None
+    """The variant for values that nodes compare by their bytes, if it differs."""
 
 
 def encoding_of(typed: Typed) -> Encoding:
     """Return the `Encoding` that uses `typed`."""
-    return Encoding(typed.encode, typed.encode_column, typed.decode, typed.decode_column)
+    variant = typed.comparable()
+    comparable = Encoding(variant.encode, variant.encode_column, variant.decode, variant.decode_column)
+    return Encoding(typed.encode, typed.encode_column, typed.decode, typed.decode_column, comparable)
 
 
 TYPED: Final = encoding_of(Typed())

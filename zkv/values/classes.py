@@ -14,9 +14,10 @@ from enum import Enum, Flag
 from typing import Any, NamedTuple
 
 from zkv.errors import UsageError, ZkvError
-from zkv.values.evolution import check_change
+from zkv.values.attributes import OBJECT, PREFIX, UNREADABLE, AttributeFinder, attribute_finder, restore_attributes
+from zkv.values.evolution import check_change, warn_of_renaming
 from zkv.values.models import state
-from zkv.values.models.field_types import field_type_of
+from zkv.values.models.field_types import field_type_of, standard_type
 from zkv.values.names import class_of, display_name, is_findable, stored_name
 
 
@@ -27,6 +28,7 @@ class RecordLayout(NamedTuple):
     """`MODULE:CLASS FIELD FIELD …`"""
     values: Callable[[Any], Sequence[Any]]
     """Returns the values of an instance's fields, in order."""
+    attributes: AttributeFinder | None
 
 
 def record_of(kind: type) -> RecordLayout | None:
@@ -39,7 +41,7 @@ def record_of(kind: type) -> RecordLayout | None:
         return None
     head = " ".join((stored_name(kind), *fields))
     if issubclass(kind, tuple):
-        return RecordLayout(head, tuple)
+        return RecordLayout(head, tuple, attribute_finder(kind, fields))
 
     def values(value: Any) -> Sequence[Any]:
         try:
@@ -49,7 +51,7 @@ def record_of(kind: type) -> RecordLayout | None:
                 f"cannot store a {display_name(stored_name(kind))} with a missing field: {error}"
             ) from None
 
-    return RecordLayout(head, values)
+    return RecordLayout(head, values, attribute_finder(kind, fields))
 
 
 def record_from(head: str, values: Sequence[Any]) -> Any:
@@ -58,15 +60,39 @@ def record_from(head: str, values: Sequence[Any]) -> Any:
     Raise ZkvError if no class has that name, or if the values do not fit it.
     """
     name, *fields = head.split(" ")
-    kind = class_of(name)
+    kind = standard_type(name) or class_of(name)
     known = _fields_of(kind)
+    if known == tuple(fields) and len(fields) == len(values):
+        return _instance(kind, fields, values)
+    stored = dict(zip(fields, values, strict=True))
+    attributes = _take_attributes(kind, stored) if state.PRIVATE in stored else {}
     if known is None:
-        return _other_record_from(kind, name, dict(zip(fields, values, strict=True)))
-    if fields != list(known) or len(fields) != len(values):
-        values = _adapted(kind, known, dict(zip(fields, values, strict=True)))
+        record = _other_record_from(kind, name, stored)
+    else:
+        record = _instance(kind, known, _adapted(kind, known, stored), attributes.get(OBJECT))
+    restore_attributes(record, attributes)
+    return record
+
+
+def _take_attributes(kind: type, stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a record. Add those that have become fields of the class to `stored` instead."""
+    private = stored[state.PRIVATE]
+    attributes = {name.removeprefix(PREFIX): private[name] for name in private if name.startswith(PREFIX)}
+    for name in state.field_names(kind) if state.is_model(kind) else _fields_of(kind) or ():
+        if attributes.get(name, UNREADABLE) is not UNREADABLE:
+            stored.setdefault(name, attributes.pop(name))
+    return attributes
+
+
+def _instance(kind: type, known: Sequence[str], values: Sequence[Any], from_codec: Any = None) -> Any:
+    """Return a named tuple or dataclass with these fields. Its other state is that of `from_codec`, if that fits."""
+    fits = type(from_codec) is kind
     if issubclass(kind, tuple):
-        return tuple.__new__(kind, values)
-    record = object.__new__(kind)
+        items = tuple.__new__(kind, values)
+        if fits and kind.__dictoffset__:
+            vars(items).update(vars(from_codec))
+        return items
+    record = from_codec if fits else object.__new__(kind)
     for field, value in zip(known, values, strict=True):
         object.__setattr__(record, field, value)  # also works for a frozen dataclass
     return record
@@ -98,6 +124,7 @@ def _adapted(kind: type, known: Sequence[str], stored: dict[str, Any]) -> list[A
     values: dict[str, Any] = {}
     factories = {name: _default_factory(kind, name, values) for name in known if name not in stored}
     check_change(kind, stored, known, [name for name, factory in factories.items() if factory is None])
+    warn_of_renaming(kind, stored.keys() - {*known, *state.SPECIAL_FIELDS}, factories)
     for name in known:
         factory = factories.get(name)
         values[name] = stored[name] if factory is None else factory()

@@ -4,12 +4,15 @@ messages."""
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from msgpack import ExtType
 
 from zkv.core.protocol import collections
 from zkv.errors import ProtocolError, UsageError, WrongType
+
+if TYPE_CHECKING:
+    from zkv.codecs import Codec
 
 Wire: TypeAlias = bytes | str | int | float | bool | ExtType
 """The wire form of a value."""
@@ -45,6 +48,16 @@ CODE_CODEC: Final = 16
 """Bytes produced by the codec of `Client(codec=…)`."""
 CODE_COLLECTION: Final = collections.CODE_COLLECTION
 """The header of a collection, which only nodes create."""
+
+
+def encoded_by(codec: Codec, value: Any) -> ExtType:
+    """Return the extension that holds the codec's bytes. Raise UsageError if the codec rejects the value."""
+    try:
+        return ExtType(CODE_CODEC, codec.encode(value))
+    except Exception as error:
+        raise UsageError(
+            f"the codec cannot encode a value of type {name_of(type(value))}: {type(error).__name__}: {error}"
+        ) from error
 
 
 def not_a_value(data: bytes) -> WrongType:

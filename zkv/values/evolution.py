@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from zkv.errors import ZkvError
 from zkv.values.codes import name_of
+from zkv.values.losses import warn_once
 
 _NEEDS_ALL_FIELDS: Final = ContextVar("needs_all_fields", default=False)
 
@@ -33,4 +34,15 @@ def check_change(kind: type, stored: Collection[str], known: Collection[str], re
         raise ZkvError(
             f"cannot decode a {name_of(kind)} with the fields {', '.join(stored)}: the class now has "
             f"{', '.join(known)}; give {', '.join(lacking)} a default, or read it with the old class"
+        )
+
+
+def warn_of_renaming(kind: type, ignored: Collection[str], defaulted: Collection[str]) -> None:
+    """Warn if the class both ignores a stored field and gives another its default, as it does after a renaming."""
+    if ignored and defaulted:
+        warn_once(
+            kind,
+            "renaming",
+            f"a {name_of(kind)} is read without its stored {', '.join(sorted(ignored))}, and with the default of "
+            f"{', '.join(defaulted)}: if you have renamed a field, restore its name to get its value",
         )

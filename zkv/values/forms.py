@@ -16,6 +16,7 @@ from msgpack import ExtType, Timestamp
 from zkv.errors import ZkvError
 from zkv.values import classes, codes
 from zkv.values.arrays import array_to_wire, is_numpy
+from zkv.values.attributes import AttributeFinder, attribute_finder
 from zkv.values.models.field_types import Wrapped
 from zkv.values.names import is_findable
 
@@ -52,6 +53,8 @@ class Form(NamedTuple):
     """Returns what MessagePack should pack in place of a value, or None if this value cannot be stored."""
     columns: Callable[[Any], Iterable[Iterable[Any]]] | None = None
     """Returns the groups of items in a container, which are packed too. None if the type is not a container."""
+    attributes: AttributeFinder | None = None
+    """Returns the state of a value that `pack` omits. None if the type has no such state."""
 
 
 def _marked(code: int) -> Form:
@@ -195,7 +198,7 @@ def _form_of(kind: type) -> Form | None:
         return Form(lambda value: ExtType(codes.CODE_MEMBER, to_text(value).encode())) if is_findable(kind) else None
     for base, make in _PLAIN.items():
         if issubclass(kind, base):
-            return Form(make)
+            return Form(make, attributes=attribute_finder(kind, ()))
     atom = _BY_NAME.get((kind.__module__, kind.__qualname__))
     # While freezegun is active, the module has a subclass under the type's name.
     if atom is not None and kind in getattr(getattr(sys.modules.get(atom.module), atom.name, None), "__mro__", ()):
@@ -205,7 +208,7 @@ def _form_of(kind: type) -> Form | None:
     if record is None:
         return None
     marker, values = ExtType(codes.CODE_RECORD, record.head.encode()), record.values
-    return Form(lambda value: [marker, *values(value)], lambda value: (values(value),))
+    return Form(lambda value: [marker, *values(value)], lambda value: (values(value),), record.attributes)
 
 
 FORMS: Final = FormTable(_form_of)

@@ -6,7 +6,7 @@ the value. A value that does not equal its base value, such as a pandas Timestam
 Subclasses of `str`, `bytes`, `int` and `float` are always stored as their base type. A codec is required for subclasses
 of numpy arrays, and for a hashable subclass of `dict`, `list` or `set` that is used in a dict key or a set member.
 
-The forms of pydantic's classes are here too, so that a program whose codec stores them keeps its encoding.
+The forms of models and of their field types are here too, so that a program whose codec stores them keeps its encoding.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final
 
+from zkv.errors import UsageError
+from zkv.values.attributes import attribute_finder
 from zkv.values.forms import FORMS, Form, FormTable, packed_record
 from zkv.values.models import field_types, state
 
@@ -57,23 +59,27 @@ def _base_form(kind: type) -> Form | None:
     for base in kind.__mro__[1:]:
         name = f"{base.__module__}.{base.__qualname__}"
         if name in _COPIES and (form := FORMS[base]) is not None:
-            return _form_via_base(base, name, form)
+            return _form_via_base(base, name, form)._replace(attributes=attribute_finder(kind, vars(base)))
     return None
 
 
 def _pydantic_form(kind: type) -> Form | None:
-    """Return the form of a model, or of one of pydantic's own field types, which may also occur in a dataclass."""
+    """Return the form of a model, or of a field type such as a path, which may also occur outside a model."""
     if state.is_model(kind):
         return Form(
-            lambda model: packed_record(*state.record_of(model)), lambda model: (state.fields_of(model).values(),)
+            lambda model: packed_record(*state.record_of(model)),
+            lambda model: (state.fields_of(model).values(),),
+            attribute_finder(kind, state.field_names(kind)),
         )
-    if any(base.__module__.startswith("pydantic") for base in kind.__mro__) and field_types.field_type_of(kind):
+    if field_types.field_type_of(kind):
         return Form(_pack_field_type, lambda value: (_pack_field_type(value)[1:],))
     return None
 
 
 def _pack_field_type(value: Any) -> list[Any]:
     record = field_types.wrapped(value)
+    if record.head.startswith("zoneinfo:") and value.key is None:
+        raise UsageError("cannot store a ZoneInfo that has no key: create it from the name of its zone")
     return packed_record(record.head, [record.content])
 
 

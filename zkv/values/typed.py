@@ -13,7 +13,7 @@ from msgpack import ExtType
 from zkv.core.columns import types_in
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import ProtocolError, TooLarge, UsageError, WrongType, ZkvError
-from zkv.values import classes
+from zkv.values import attributes, classes
 from zkv.values.arrays import array_from_wire
 from zkv.values.codes import (
     CODE_ARRAY,
@@ -28,6 +28,7 @@ from zkv.values.codes import (
     DEPTH_LIMIT,
     Wire,
     decoding_error,
+    encoded_by,
     name_of,
     not_a_value,
     short,
@@ -38,6 +39,7 @@ from zkv.values.keys import utf8_length
 from zkv.values.models.state import PRIVATE
 from zkv.values.names import is_findable
 from zkv.values.subclasses import BASE_FORMS, loses_hash
+from zkv.values.whole import COMPARED, OnAttributes, encode_whole, omit_attributes
 
 if TYPE_CHECKING:
     from zkv.codecs import Codec
@@ -58,24 +60,38 @@ class _Marker(NamedTuple):
 _MARKERS: Final = {CODE_TUPLE: _Marker(tuple), CODE_SET: _Marker(set), CODE_FROZENSET: _Marker(frozenset)}
 
 
+class _HasAttributes(Exception):
+    """Leaves the fast path, which keeps no state, for `encode_whole`."""
+
+
+def _leave_fast_path(*_: Any) -> None:
+    raise _HasAttributes
+
+
 class Typed:
     """An encoder and decoder of typed values.
 
     `codec` handles types that have no built-in encoding. `record_from` and `member_from` build the instances of an
-    application's own classes.
+    application's own classes. `on_attributes` replaces the rules of `zkv.values.whole`.
     """
 
-    __slots__ = ("_codec", "_member_from", "_record_from")
+    __slots__ = ("_codec", "_member_from", "_on_attributes", "_record_from")
 
     def __init__(
         self,
         codec: Codec | None = None,
         record_from: Callable[[str, Sequence[Any]], Any] = classes.record_from,
         member_from: Callable[[str], Any] = classes.member_from,
+        on_attributes: OnAttributes = _leave_fast_path,
     ) -> None:
         self._codec = codec
         self._record_from = record_from
         self._member_from = member_from
+        self._on_attributes = on_attributes
+
+    def comparable(self) -> Typed:
+        """Return a variant that omits attributes with a warning, so that the bytes depend only on the fields."""
+        return Typed(self._codec, self._record_from, self._member_from, partial(omit_attributes, COMPARED))
 
     # --- encoding -----------------------------------------------------------------------------------------------------
 
@@ -99,15 +115,16 @@ class Typed:
         if value is None:
             return NONE
         form = FORMS[kind] or (BASE_FORMS[kind] if self._codec is None else None)
-        if form is not None and form.columns is not None:
-            extension = ExtType(CODE_PACKED, self._pack(value))
-        else:
-            extension = self._pack_default(value)
-            if type(extension) is not ExtType:
+        try:
+            if form is not None and form.columns is not None:
+                extension = ExtType(CODE_PACKED, self._pack(value))
+            elif type(extension := self._pack_default(value)) is not ExtType:
                 # This is the base value of a subclass. For a tuple or a set, it is a list that begins with a marker.
                 if type(extension) not in (list, dict):
                     return self.encode(extension, limit_bytes)
                 extension = ExtType(CODE_PACKED, self._packed(extension))
+        except _HasAttributes:
+            return encode_whole(_encode_with, value, limit_bytes, self._codec)
         return check_size(extension, len(extension.data), limit_bytes)
 
     def encode_column(self, values: Sequence[Any], limit_bytes: int = MAX_VALUE_BYTES) -> list[Wire]:
@@ -139,15 +156,18 @@ class Typed:
         With strict_types, the packer calls this for every non-native type.
         """
         form = FORMS[type(value)]
-        packed = None if form is None else form.pack(value)
-        return self._pack_other(value) if packed is None else packed
+        if form is None or (packed := form.pack(value)) is None:
+            return self._pack_other(value)
+        if form.attributes is not None and (found := form.attributes(value)):
+            return self._on_attributes(value, found, packed)
+        return packed
 
     def _pack_other(self, value: Any) -> Any:
         """Return what to pack for a value without a form: the codec's bytes, or else its base value."""
         codec_error = None
         if self._codec is not None:
             try:
-                return _encoded_by(self._codec, value)
+                return encoded_by(self._codec, value)
             except UsageError as error:
                 codec_error = error
         form = BASE_FORMS[type(value)]
@@ -157,6 +177,8 @@ class Typed:
             raise codec_error or _unsupported(value)
         if form.columns is not None and codec_error is not None:
             self._check_nested(value, as_base=True)  # the first check left this container to the codec
+        if form.attributes is not None and (found := form.attributes(value)):
+            return self._on_attributes(value, found, packed)
         return packed
 
     def _check_nested(self, value: Any, *, as_base: bool) -> None:
@@ -255,14 +277,16 @@ class Typed:
         return self._record_from(" ".join((name, *values)), list(values.values()))
 
     def _from_fields(self, name: str, fields: Iterable[tuple[str, Any]], skipped: list[str]) -> dict[str, Any]:
-        """Decode the fields of a record. Add those to `skipped` that fail, and that the class called `name` lacks."""
+        """Decode the fields of a record. Add those to `skipped` that fail, and that the class `name` does not need."""
         values = {}
         for field, item in fields:
             try:
                 is_nested = field == PRIVATE
                 values[field] = self._from_fields(name, item, skipped) if is_nested else self._from_tree(item, skipped)
             except ZkvError:
-                if not classes.ignores_field(name, field):
+                if field.startswith(attributes.PREFIX):
+                    values[field] = attributes.UNREADABLE
+                elif not classes.ignores_field(name, field):
                     raise
                 skipped.append(field)
         return values
@@ -306,13 +330,8 @@ class Typed:
             ) from error
 
 
-def _encoded_by(codec: Codec, value: Any) -> ExtType:
-    try:
-        return ExtType(CODE_CODEC, codec.encode(value))
-    except Exception as error:
-        raise UsageError(
-            f"the codec cannot encode a value of type {name_of(type(value))}: {type(error).__name__}: {error}"
-        ) from error
+def _encode_with(value: Any, limit_bytes: int, codec: Codec | None, on_attributes: OnAttributes) -> Wire:
+    return Typed(codec, on_attributes=on_attributes).encode(value, limit_bytes)
 
 
 def _check_hashable(keys: list[Any]) -> None:

@@ -14,10 +14,12 @@ import pytest
 
 from tests.process.client.front_ends import FrontEnd, quick_tiers_use
 from tests.process.support import STEADY
-from tests.unit.values.test_models import ACCOUNT
+from tests.unit.values.test_attributes import Item, having
+from tests.unit.values.test_models import ACCOUNT, Box
 from tests.unit.values.test_types import BERLIN, Color, Point, Topic, User
 from zkv import Client, LocalCluster, PutResult, TooLarge, UsageError, WrongType, ZkvError
 from zkv.codecs import PickleCodec
+from zkv.values import losses
 
 pytestmark = pytest.mark.process
 
@@ -65,6 +67,28 @@ def test_models_work_in_structures_and_cached_functions(cluster: LocalCluster) -
         calls = []
         echo = kv.cached(ttl_s=600, name="echo")(lambda account: calls.append(account) or account)
         assert [echo(ACCOUNT)] == [echo(ACCOUNT)] == calls
+
+
+def test_cached_function_returns_what_it_has_computed(cluster: LocalCluster) -> None:
+    losses._REPORTED.clear()
+    build = Box[int].model_construct
+    with cluster.client(namespace="computed", timeout_s=30) as kv:
+        for number, result in enumerate([having(Item(), tax=20), build(item="many"), Item([build(item="5")])]):
+            only_once = kv.cached(600, name=f"result{number}")([result].pop)
+            assert vars(only_once()) == vars(only_once()) == vars(result)
+        incomplete = kv.cached(600, name="incomplete")(build)
+        with pytest.warns(RuntimeWarning, match="item"):
+            assert vars(incomplete()) == vars(incomplete()) == {}
+
+
+def test_deque_finds_an_item_whatever_its_attributes(cluster: LocalCluster) -> None:
+    losses._REPORTED.clear()
+    with cluster.client(namespace="compared", timeout_s=30) as kv:
+        items = kv.deque("items")
+        with pytest.warns(RuntimeWarning, match="note"):
+            items.extend([Item(), having(Item(), note=1)])
+        kv.transact(lambda tx: tx.deque("items").append(having(Item(), note=2)))
+        assert items.count(Item()) == items.count(having(Item(), note=3)) == 3
 
 
 def test_new_field_survives_old_worker_and_is_not_defaulted_in_cache(cluster: LocalCluster, monkeypatch) -> None:

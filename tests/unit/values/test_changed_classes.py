@@ -2,7 +2,7 @@
 
 import re
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
@@ -10,6 +10,7 @@ from zkv import ZkvError
 from zkv.codecs import PickleCodec
 from zkv.values import TYPED, Typed
 from zkv.values.evolution import decode_without_defaults
+from zkv.values.models.state import encode_as_computed
 
 IMPORTS = """
 import enum, pathlib, typing, pydantic.dataclasses
@@ -177,3 +178,61 @@ def test_model_has_fixed_bytes(deploy):
         b"\x01\x91\xa1n\x81\xa1x\x03\x81\xa5_seen\x02\xad<class 'int'>",
     )
     assert decode(stored) == mail
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_only_a_renamed_field_warns_and_only_once(deploy, kind, recwarn):
+    stored = encode(deploy(f"{MODEL} to: str; size: int = 1")(to="ada"))
+    for fields in ("to: str", "to: str; size: int; language: str = 'en'"):
+        deploy(f"{kind} {fields}")
+        decode(stored)
+    deploy(f"{MODEL} size: int; target: str = Field('', validation_alias='to')")
+    decode(stored)
+    assert not recwarn
+    deploy(f"{kind} to: str; length: int = 0")
+    with pytest.warns(RuntimeWarning, match="size.*length") as caught:
+        assert decode(stored).length == decode(stored).length == 0
+    assert len(caught) == 1
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_attribute_has_fixed_bytes_and_can_become_a_field(deploy, kind):
+    mail = deploy(f"{DATACLASS} to: str")("ada")
+    mail.size = 3
+    stored = encode(mail)
+    assert stored == (1, b"\x93\xc7\x15\x06post:Mail to *private\xa3ada\x81\xa5.size\x03")
+    assert deploy(f"{kind} to: str; size: int")(to="ada", size=3) == decode(stored)
+
+
+def test_object_of_a_codec_has_fixed_bytes_and_gets_new_fields(deploy):
+    mail = deploy(f"{DATACLASS} to: str")("ada")
+    mail.pages = range(3)
+    stored = Typed(SimpleNamespace(encode=lambda _: b"x")).encode(mail)
+    assert stored == (1, b"\x93\xc7\x15\x06post:Mail to *private\xa3ada\x81\xa8.*object\xd4\x10x")
+    stored = Typed(PickleCodec()).encode(mail)
+    deploy(f"{DATACLASS} to: str; copies: list = field(default_factory=list)")
+    assert vars(Typed(PickleCodec()).decode(stored)) == {"to": "ada", "pages": range(3), "copies": []}
+
+
+def test_unchecked_field_has_fixed_bytes_and_the_others_are_checked(deploy):
+    mail = deploy(f"{MODEL} to: str; n: int").model_construct(to=1, n=2)
+    stored = encode_as_computed(encode, mail)
+    assert stored == (1, b"\x94\xc7\x17\x06post:Mail to n *private\x01\x02\x81\xaa*unchecked\x91\xa2to")
+    assert decode(stored) == mail
+    deploy(f"{MODEL} to: str; n: str")
+    with pytest.raises(ZkvError, match="field n"):
+        decode(stored)
+
+
+SPEED = "class Speed(enum.Enum): FAST = 1\n"
+
+
+@pytest.mark.parametrize(
+    "reader", [f"{DATACLASS} to: str", f"{SPEED}{KINDS[1]} to: str", f"{SPEED}{DATACLASS} to: str; speed = lambda _: 1"]
+)
+def test_attribute_without_its_class_or_a_place_is_skipped_with_a_warning(deploy, reader):
+    mail = deploy(f"{SPEED}{DATACLASS} to: str")("ada")
+    mail.speed = sys.modules["post"].Speed.FAST
+    stored = encode(mail)
+    with pytest.warns(RuntimeWarning, match="speed"):
+        assert deploy(reader)(to="ada") == decode(stored)

@@ -196,3 +196,22 @@ def test_pydantic_is_not_imported():
         f"e.decode({TYPED.encode(ACCOUNT)!r}); sys.exit(any('pydantic' in name for name in sys.modules))"
     )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [Path("a"), IPv4Address(1), Fraction(1, 3), deque([Path("a")], 2), re.compile("a"), ZoneInfo("UTC")],
+    ids=repr,
+)
+def test_field_type_works_outside_a_model(value):
+    for outer in (value, {"a": [value]}, Point(value), Box(item=Point(value))):
+        read = TYPED.decode(TYPED.encode(outer))
+        assert digest_of_value(read) == digest_of_value(outer)
+        assert repr(read) == repr(outer)
+    assert Typed(PickleCodec()).encode(value).code == CODE_CODEC
+
+
+def test_reader_need_not_have_imported_a_standard_field_type(monkeypatch):
+    stored = TYPED.encode(Fraction(1, 3))
+    monkeypatch.delitem(sys.modules, "fractions")
+    assert repr(TYPED.decode(stored)) == "Fraction(1, 3)"

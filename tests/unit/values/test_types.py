@@ -25,7 +25,7 @@ from zkv.codecs import PickleCodec
 from zkv.errors import ProtocolError, TooLarge, UsageError, WrongType, ZkvError
 from zkv.values import DEPTH_LIMIT, RAW, TYPED, Typed, check_keys
 
-encode, encode_column, decode, decode_column = TYPED
+encode, encode_column, decode, decode_column = TYPED[:4]
 
 
 class Color(Enum):

@@ -19,8 +19,8 @@ from zkv.errors import ProtocolError, TooLarge, UsageError, WrongType, ZkvError
 from zkv.values import DEPTH_LIMIT, RAW, TYPED, Encoding, check_keys
 from zkv.values.codes import CODE_CODEC, CODE_COLLECTION, CODE_MEMBER, CODE_RECORD
 
-encode, encode_column, decode, decode_column = TYPED
-encode_raw, encode_raw_column, decode_raw, decode_raw_column = RAW
+encode, encode_column, decode, decode_column = TYPED[:4]
+encode_raw, encode_raw_column, decode_raw, decode_raw_column = RAW[:4]
 
 integers = st.integers(-(2**63), 2**64 - 1)
 # No NaN: it is not equal to itself.
@@ -104,7 +104,8 @@ def test_nan_round_trips() -> None:
     [
         (object(), "object"),
         (memoryview(b"x"), "memoryview"),
-        (collections.deque([1]), "deque"),
+        (collections.deque([range(1)]), "range"),
+        (collections.ChainMap(), "ChainMap"),
         (ExtType(1, b"\xc0"), "ExtType"),
         (msgpack.Timestamp(1), "Timestamp"),
         ("\ud800", "surrogate"),

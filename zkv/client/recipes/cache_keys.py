@@ -27,14 +27,28 @@ from typing import Any, Final
 
 from zkv.core.protocol import wire
 from zkv.errors import UsageError
-from zkv.values import TYPED
-from zkv.values.models.field_types import Wrapped
+from zkv.values import Typed
+from zkv.values.models.field_types import Wrapped, is_standard, wrapped
 from zkv.values.models.state import is_model, record_of
 
 _SCRIPTS: Final = ("__main__", "__mp_main__")
 _STANDARD_MODULES: Final = frozenset(("builtins", "datetime", "decimal", "uuid", "numpy"))
 _DEFINITIONS: Final[dict[str, bytes]] = {}
 """Function name -> fingerprint of the first function that this process cached under it."""
+
+
+class _DetailEncoder(Typed):
+    """Rejects paths and the like outside a model, because stored keys describe such details by their `repr`."""
+
+    def _pack_other(self, value: Any) -> Any:
+        if is_standard(type(value)):
+            raise UsageError("this detail has no encoding")
+        return super()._pack_other(value)
+
+
+# Attributes are details, so neither encoding has them.
+_FIELDS: Final = Typed(on_attributes=lambda value, attributes, packed: packed)
+_DETAILS: Final = _DetailEncoder(on_attributes=lambda value, attributes, packed: packed)
 
 
 def digest_of_arguments(arguments: Mapping[str, Any]) -> str:
@@ -53,10 +67,12 @@ def _digest(data: bytes) -> str:
 
 def _canonical(value: Any) -> bytes:
     """Return bytes that identify the value in any process."""
+    if is_standard(type(value)):
+        value = wrapped(value)
     if isinstance(value, Wrapped):
         return wire.pack([value.head, _canonical(value.content)])
     if is_model(type(value)):
-        TYPED.encode(value)  # rejects a model that contains itself
+        _FIELDS.encode(value)  # rejects a model that contains itself
         head, values = record_of(value)
         return wire.pack([head, _canonical(values)])
     if isinstance(value, dict):
@@ -66,7 +82,7 @@ def _canonical(value: Any) -> bytes:
     elif isinstance(value, list | tuple):
         parts = list(map(_canonical, value))
     else:
-        parts = [wire.pack(TYPED.encode(value))]
+        parts = [wire.pack(_FIELDS.encode(value))]
     details = _details(value)
     if isinstance(value, dict) and not isinstance(value, OrderedDict) and len(value) > 1:
         details.append("ordered")  # an entry without this mark may hold the result for any order of the items
@@ -79,7 +95,7 @@ def _details(value: Any) -> list[Any]:
     details: list[Any] = []
     if isinstance(value, Enum):
         return details
-    if is_model(kind):
+    if is_model(kind) or is_standard(kind):
         return [_canonical(value)]
     if isinstance(value, datetime | time):
         zone = value.tzinfo
@@ -129,7 +145,7 @@ def _describe(value: Any) -> bytes:
     if isinstance(value, set | frozenset):
         return wire.pack(sorted(map(_describe, value)))
     try:
-        return wire.pack([type(value).__qualname__, TYPED.encode(value)])
+        return wire.pack([type(value).__qualname__, _DETAILS.encode(value)])
     except UsageError:
         return re.sub(r" at 0x[0-9a-f]+", "", repr(value)).encode(errors="backslashreplace")
 

@@ -5,6 +5,7 @@ The record names the class, so a value keeps its type in a union or in a field o
 
 from __future__ import annotations
 
+import importlib
 import re
 from collections import deque
 from collections.abc import Callable
@@ -50,6 +51,7 @@ _TYPES: Final = {
     "re:Pattern": FieldType(PARTS, lambda x: [x.pattern, x.flags], lambda _, parts: _pattern(*parts)),
     "pydantic.networks:NameEmail": FieldType(PARTS, lambda x: [x.name, x.email], lambda kind, parts: kind(*parts)),
 }
+_STANDARD: Final = frozenset(name for name in _TYPES if not name.startswith("pydantic"))
 _URL_BASES: Final = ("pydantic.networks:_BaseUrl", "pydantic.networks:_BaseMultiHostUrl")
 _SECRET_BASES: Final = ("pydantic.types:Secret", "pydantic.types:SecretStr", "pydantic.types:SecretBytes")
 _SCALARS: Final = frozenset((str, bytes, int, float, bool, type(None)))
@@ -64,6 +66,20 @@ def field_type_of(kind: type) -> FieldType | None:
         if stored_name(base) in _URL_BASES + _SECRET_BASES and is_findable(kind):
             return _inherited_from(base)
     return None
+
+
+def is_standard(kind: type) -> bool:
+    """Return whether `kind` is one of the listed types of the standard library."""
+    return field_type_of(kind) is not None and _public_name(kind) in _STANDARD
+
+
+def standard_type(name: str) -> type | None:
+    """Return the listed type of the standard library with this stored name, which the reader need not have imported."""
+    if name not in _STANDARD:
+        return None
+    module, _, path = name.partition(":")
+    kind: type = getattr(importlib.import_module(module), path)
+    return kind
 
 
 def _inherited_from(base: Any) -> FieldType:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Callable
+from contextvars import ContextVar, copy_context
 from enum import Enum
 from typing import Any, Final
 
 from zkv.errors import UsageError, ZkvError
 from zkv.values.codes import name_of
-from zkv.values.evolution import check_change
+from zkv.values.evolution import check_change, warn_of_renaming
 from zkv.values.models.field_types import wrapped
 from zkv.values.models.validation import validators_of
 from zkv.values.names import SCRIPT, is_findable, stored_name
@@ -23,6 +25,21 @@ EXTRA: Final = "*extra"
 PRIVATE: Final = "*private"
 ARGUMENTS: Final = "*arguments"
 SPECIAL_FIELDS: Final = (UNSET, EXTRA, PRIVATE, ARGUMENTS)
+UNCHECKED: Final = "*unchecked"
+"""The entry of `*private` that lists the fields which a reader must not validate."""
+
+_KEEPS_INVALID: Final = ContextVar("keeps_invalid", default=False)
+
+
+class IncompleteModel(UsageError):
+    """A model lacks a field, as one from `model_construct` may."""
+
+
+def encode_as_computed(encode: Callable[[Any], Any], value: Any) -> Any:
+    """Return `encode(value)`, but keep the fields of models that validation would reject or convert as they are."""
+    context = copy_context()
+    context.run(_KEEPS_INVALID.set, True)
+    return context.run(encode, value)
 
 
 def is_model(kind: Any) -> bool:
@@ -35,6 +52,11 @@ def is_model(kind: Any) -> bool:
     )
 
 
+def field_names(kind: Any) -> list[str]:
+    """Return the names of the fields that a model class declares."""
+    return list(kind.model_fields)
+
+
 def fields_of(model: Any) -> dict[str, Any]:
     """Return the fields of the model's record. Raise UsageError if the model lacks one."""
     kind = type(model)
@@ -42,7 +64,7 @@ def fields_of(model: Any) -> dict[str, Any]:
     try:
         fields = {name: state["__dict__"][name] for name in kind.model_fields}
     except KeyError as error:
-        raise UsageError(f"cannot store a {name_of(kind)} with a missing field: {error}") from None
+        raise IncompleteModel(f"cannot store a {name_of(kind)} with a missing field: {error}") from None
     special = {
         UNSET: [name for name in fields if name not in state["__pydantic_fields_set__"]],
         EXTRA: state["__pydantic_extra__"],
@@ -55,12 +77,28 @@ def fields_of(model: Any) -> dict[str, Any]:
 
 def record_of(model: Any) -> tuple[str, list[Any]]:
     """Return the head and the values of the model's record. Raise UsageError if a reader would reject it."""
-    kind, fields = type(model), fields_of(model)
-    try:
-        _validated(kind, vars(model), fields.get(UNSET, ()))
-    except ValueError as error:
-        raise UsageError(f"cannot store a {name_of(kind)}: {error}") from None
+    kind: type = type(model)
+    fields = fields_of(model)
+    unset = fields.get(UNSET, ())
+    if not _KEEPS_INVALID.get():
+        try:
+            _validated(kind, vars(model), unset)
+        except ValueError as error:
+            raise UsageError(f"cannot store a {name_of(kind)}: {error}") from None
+    elif unchecked := [name for name in validators_of(kind) if name not in unset and not _is_valid(model, name)]:
+        fields[PRIVATE] = fields.get(PRIVATE, {}) | {UNCHECKED: unchecked}
     return " ".join((stored_name(_origin(kind)), *fields)), list(fields.values())
+
+
+def _is_valid(model: Any, name: str) -> bool:
+    """Return whether validation leaves the field as it is."""
+    kind: type = type(model)
+    value = vars(model)[name]
+    try:
+        valid = validators_of(kind)[name](value)
+        return valid is value or (type(valid) is type(value) and bool(valid == value))
+    except ValueError:
+        return False
 
 
 def model_from(kind: Any, stored: dict[str, Any]) -> Any:
@@ -72,7 +110,7 @@ def model_from(kind: Any, stored: dict[str, Any]) -> Any:
     if stored.keys() != kind.model_fields.keys():
         stored, extra = _matched(kind, stored, extra)
     try:
-        values = _with_defaults(kind, _validated(kind, stored, unset))
+        values = _with_defaults(kind, _validated(kind, stored, unset, private.get(UNCHECKED, ())))
     except ValueError as error:
         raise ZkvError(f"cannot decode a {name_of(kind)}: {error}; read it with the class that stored it") from None
     extra = extra if kind.model_config.get("extra") == "allow" else None
@@ -119,10 +157,11 @@ def _matched(kind: Any, stored: dict[str, Any], extra: dict[str, Any]) -> tuple[
             if name not in found and alias in rest:
                 found[name] = rest.pop(alias)
     check_change(kind, stored, fields, [name for name in fields if name not in found and fields[name].is_required()])
+    warn_of_renaming(kind, rest.keys() & stored.keys(), [name for name in fields if name not in found])
     return found, rest
 
 
-def _validated(kind: Any, values: dict[str, Any], unset: Any) -> dict[str, Any]:
+def _validated(kind: Any, values: dict[str, Any], unset: Any, unchecked: Any = ()) -> dict[str, Any]:
     """Return the values as the types of their fields. Raise ValueError, without the value, if one is invalid.
 
     pydantic does not validate defaults, so an unset field may hold anything, as in `limit: int = None`. It is converted
@@ -130,7 +169,7 @@ def _validated(kind: Any, values: dict[str, Any], unset: Any) -> dict[str, Any]:
     """
     valid = dict(values)
     for name, validate in validators_of(kind).items():
-        if name in values and (name not in unset or type(values[name]) is dict):
+        if name in values and name not in unchecked and (name not in unset or type(values[name]) is dict):
             try:
                 valid[name] = validate(values[name])
             except sys.modules["pydantic_core"].ValidationError as error:

@@ -1,0 +1,147 @@
+"""An object comes back with the state beyond its fields, or zkv warns."""
+
+import threading
+from collections import namedtuple
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Generic, TypeVar
+
+import pytest
+from pydantic import BaseModel
+
+from zkv.codecs import PickleCodec
+from zkv.text.opaque_values import DISPLAY_ENCODING
+from zkv.values import TYPED, Typed, losses, whole
+
+T = TypeVar("T")
+PICKLING = Typed(PickleCodec())
+
+
+@dataclass
+class Item(Generic[T]):
+    content: T = 1
+
+    @cached_property
+    def size(self):
+        return 1
+
+
+class Slots:
+    __slots__ = ("empty", "note")
+
+
+@dataclass(frozen=True, slots=True)
+class Frozen(Slots):
+    content: int = 1
+
+
+class Row(namedtuple("Row", "content", defaults=[1])):
+    pass
+
+
+class Model(BaseModel, extra="allow"):
+    content: int = 1
+    _seen: int = 2
+
+
+class Discreet(Item):
+    def __getstate__(self):
+        return vars(self) | {"note": "withheld"}
+
+
+@pytest.fixture(autouse=True)
+def no_unexpected_warning(caplog):
+    losses._REPORTED.clear()
+    yield
+    assert not caplog.get_records("call")
+
+
+def having(value, **attributes):
+    for name, attribute in attributes.items():
+        object.__setattr__(value, name, attribute)
+    return value
+
+
+def read_back(value, typed=TYPED):
+    return typed.decode(typed.encode(value))
+
+
+@pytest.mark.parametrize("typed", [TYPED, PICKLING])
+@pytest.mark.parametrize("kind", [Item, Frozen, Row, Model])
+def test_attributes_come_back_and_are_not_displayed(kind, typed):
+    value = having(kind(), note=[having(Item(), home=Path("sesame"))])
+    for read in read_back([value, value], typed):
+        assert (read, read.note[0].home) == (value, Path("sesame"))
+    assert DISPLAY_ENCODING.decode(TYPED.encode(value)) == {"content": 1}
+
+
+def test_cached_property_and_type_arguments_do_not_change_the_bytes():
+    used = Item[int]()
+    assert used.size == 1
+    assert TYPED.encode(used) == TYPED.encode(Item())
+
+
+@pytest.mark.parametrize("typed", [TYPED, PICKLING])
+@pytest.mark.parametrize("kind", [Item, Row, Model])
+def test_unsupported_attribute_is_omitted_with_one_warning(kind, typed):
+    value = having(kind(), note=2, guard=threading.Lock())
+    with pytest.warns(RuntimeWarning, match="attributes guard,") as caught:
+        assert read_back(value, typed).note == read_back(value, typed).note == 2
+    assert len(caught) == 1
+
+
+def test_warning_is_logged_if_warnings_are_errors(caplog):
+    assert read_back(having(Item(), note=object())) == Item()
+    assert len(caplog.records) == 1
+    caplog.clear()
+
+
+@pytest.mark.parametrize("kind", [Item, Row])
+@pytest.mark.parametrize("other", [TYPED, Typed(SimpleNamespace(decode=repr))])
+def test_codec_keeps_the_object_and_other_readers_get_its_fields(kind, other):
+    stored = PICKLING.encode(having(kind(), note=range(3)))
+    assert PICKLING.decode(stored).note == range(3)
+    with pytest.warns(RuntimeWarning, match="codec"):
+        assert other.decode(stored) == kind()
+
+
+def test_state_that_a_class_withholds_is_not_stored():
+    value = having(Discreet(), note="sesame")
+    assert read_back(value, PICKLING).note == "withheld"
+    with pytest.warns(RuntimeWarning, match="note"):
+        assert b"sesame" not in TYPED.encode(value).data + PICKLING.encode(value).data
+
+
+@pytest.mark.parametrize("typed", [TYPED, PICKLING])
+def test_references_to_a_parent_are_omitted(typed):
+    root = Item([])
+    root.content += [having(Item(), parent=root, note=2) for _ in range(1000)]
+    with pytest.warns(RuntimeWarning, match="parent"):
+        assert vars(read_back(root, typed).content[-1]) == {"content": 1, "note": 2}
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_long_chain_is_omitted(step):
+    chain = [Item()]
+    for _ in range(1000):
+        chain.append(having(Item(), previous=chain[-1]))
+    with pytest.warns(RuntimeWarning, match="chain"):
+        assert read_back(chain[::step]) == chain
+
+
+@pytest.mark.parametrize(("field_bytes", "note_bytes", "copies"), [(0, 2000, 1), (600, 600, 1), (0, 600, 5)])
+def test_attributes_do_not_make_a_value_too_large(monkeypatch, field_bytes, note_bytes, copies):
+    monkeypatch.setattr(whole, "LIMIT_BYTES", 1000)
+    with pytest.warns(RuntimeWarning, match="large"):
+        stored = TYPED.encode([having(Item(bytes(field_bytes)), note=bytes(note_bytes))] * copies)
+    assert stored == TYPED.encode([Item(bytes(field_bytes))] * copies)
+
+
+@pytest.mark.parametrize("base", [str, int, dict, list, tuple])
+def test_subclass_with_attributes_is_stored_as_its_base_with_a_warning(base):
+    kind = type("Sub", (base,), {})
+    assert read_back(kind()) == base()
+    with pytest.warns(RuntimeWarning, match="note"):
+        assert read_back(having(kind(), note=2)) == base()

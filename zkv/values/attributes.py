@@ -1,0 +1,79 @@
+"""Find and restore an object's *attributes*: what its `__dict__` and its slots hold besides its fields.
+
+A record keeps them in its map `*private`, whose unknown entries zkv 0.5 neither reads nor displays.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import cached_property
+from types import MemberDescriptorType
+from typing import Any, Final
+
+from zkv.values.codes import name_of
+from zkv.values.losses import warn_once
+
+PREFIX: Final = "."
+"""Distinguishes the stored name of an attribute from the private attributes that a model declares."""
+OBJECT: Final = "*object"
+"""The name of a further attribute, which holds the whole object as the writer's codec has encoded it."""
+UNREADABLE: Final = object()
+"""Stands for a stored attribute that this process cannot decode."""
+
+AttributeFinder = Callable[[Any], dict[str, Any]]
+
+
+def attribute_finder(kind: type, fields: Iterable[str]) -> AttributeFinder | None:
+    """Return a function that returns the attributes of an instance, or None if instances have no room for any.
+
+    It omits the result of a `cached_property`, which the reader computes again, and names such as `__orig_class__`.
+    """
+    members = {name: member for base in reversed(kind.__mro__) for name, member in vars(base).items()}
+    omitted = {*fields, *(name for name, member in members.items() if issubclass(type(member), cached_property))}
+
+    def is_attribute(name: object) -> bool:
+        return name not in omitted and type(name) is str and not name[:2] == name[-2:] == "__"
+
+    slots = {name: member for name, member in members.items() if _is_slot(member) and is_attribute(name)}
+    has_dict = bool(kind.__dictoffset__)
+
+    def find(value: Any) -> dict[str, Any]:
+        state = value.__dict__ if has_dict else {}
+        if not slots and omitted.issuperset(state):
+            return {}
+        found = {name: item for name, item in list(state.items()) if is_attribute(name)}
+        for name, slot in slots.items():
+            with suppress(AttributeError):  # the slot is empty
+                found[name] = slot.__get__(value)
+        return found
+
+    return find if has_dict or slots else None
+
+
+def restore_attributes(record: Any, attributes: dict[str, Any]) -> None:
+    """Set the attributes without calling the application's code or hiding a method. Warn of those that remain."""
+    kind, lost = type(record), []
+    for name, value in attributes.items():
+        member: Any = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+        has_place = _is_slot(member) or (kind.__dictoffset__ and not hasattr(type(member), "__get__"))
+        if name == OBJECT:
+            if type(value) is not kind:
+                lost.append("that a codec has stored")
+        elif value is UNREADABLE or not has_place:
+            lost.append(name)
+        elif _is_slot(member):
+            member.__set__(record, value)
+        else:
+            vars(record)[name] = value
+    if lost:
+        warn_once(
+            kind,
+            "read",
+            f"a {name_of(kind)} is read without the attributes {', '.join(lost)}: "
+            "read it with the classes and the codec that stored it",
+        )
+
+
+def _is_slot(member: object) -> bool:
+    return type(member) is MemberDescriptorType and "__slots__" in vars(member.__objclass__)

@@ -1,0 +1,163 @@
+"""Encode a value whose objects have attributes (see `zkv.values.attributes`), and decide which of them are stored.
+
+Invariant: an attribute never makes the encoding fail. Each is first encoded on trial. If that fails, the object is
+offered to the codec, and otherwise the attribute is omitted with a warning. The fields are stored in either case, so
+that a reader without the codec still gets them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from msgpack import ExtType
+
+from zkv.core.settings import ClusterSettings
+from zkv.errors import TooLarge, UsageError
+from zkv.values.attributes import OBJECT, PREFIX
+from zkv.values.codes import CODE_RECORD, Wire, encoded_by, name_of
+from zkv.values.forms import packed_record
+from zkv.values.losses import warn_once
+from zkv.values.models.state import PRIVATE
+
+if TYPE_CHECKING:
+    from zkv.codecs import Codec
+
+LIMIT_BYTES: Final = ClusterSettings().value_limit_bytes
+"""A larger value is stored without attributes. The encoder knows only the default of the cluster's limit."""
+LEVELS_LIMIT: Final = 8
+"""The length of the longest chain of attributes that is stored, as in `node.next.next`."""
+
+OnAttributes = Callable[[Any, dict[str, Any], Any], Any]
+"""Takes an object, its attributes and what would be packed without them, and returns what to pack."""
+_Encode = Callable[[Any, int, "Codec | None", OnAttributes], Wire]
+
+_UNSUPPORTED: Final = "they hold an unsupported type: use a cached_property, or a codec that accepts the object"
+_OWN_STATE: Final = "the class defines how it is pickled: make them fields, or use a codec that accepts the object"
+_CYCLIC: Final = "they form a cycle or a long chain: set them again after reading"
+_SUBCLASS: Final = "it is converted to its base type: use a dataclass"
+_LARGE: Final = "the value would be too large: store them separately"
+COMPARED: Final = "the items of a deque are compared by their fields: make them fields"
+
+
+def encode_whole(encode: _Encode, value: Any, limit_bytes: int, codec: Codec | None) -> Wire:
+    """Return the wire form of `value`, with all attributes that can be stored."""
+    with suppress(UsageError):  # if the fields have caused it, it is raised again below
+        return encode(value, min(limit_bytes, LIMIT_BYTES), codec, _Pass(encode, codec, {}).pack)
+    return encode(value, limit_bytes, codec, partial(omit_attributes, _LARGE))
+
+
+def omit_attributes(reason: str, value: Any, names: Iterable[str], packed: Any) -> Any:
+    """Warn that the attributes are not stored, and return `packed`."""
+    kind = type(value)
+    warn_once(kind, "store", f"a {name_of(kind)} is stored without the attributes {', '.join(names)}, because {reason}")
+    return packed
+
+
+class _Verdict(NamedTuple):
+    """The result of an attribute's trial."""
+
+    attribute: Any
+    """Keeps its `id` from being reused."""
+    obstacle: str = ""
+    """The reason why it cannot be stored, if there is one."""
+    own_bytes: int = 0
+    """Its size without the attributes that it contains."""
+    levels: int = 0
+
+
+class _TrialFailed(Exception):
+    """Ends the trial of an attribute that contains an object which cannot be stored whole. Its text is the obstacle."""
+
+
+class _Pass:
+    """One run of the encoder: over the value itself at level 0, and over an attribute on trial at the other levels."""
+
+    def __init__(self, encode: _Encode, codec: Codec | None, verdicts: dict[int, _Verdict], level: int = 0) -> None:
+        self._encode, self._codec, self._verdicts, self._level = encode, codec, verdicts, level
+        self._added_bytes = 0
+        self._added_levels = 0
+
+    def pack(self, value: Any, attributes: dict[str, Any], packed: Any) -> Any:
+        """Return `packed` with the attributes that can be stored."""
+        kind: type = type(value)
+        if not _is_record(packed):
+            return self._omit(_SUBCLASS, value, attributes, packed)
+        kept, obstacles = {}, {}
+        for name, attribute in attributes.items():
+            verdict = _Verdict(attribute, _OWN_STATE) if _defines_pickling(kind) else self._verdict(attribute)
+            if verdict.obstacle:
+                obstacles[name] = verdict.obstacle
+            else:
+                kept[PREFIX + name] = attribute
+                self._count(verdict.own_bytes, verdict.levels)
+        # A cycle alone is not offered to the codec, which would store a whole tree once for each of its nodes.
+        if {_UNSUPPORTED, _OWN_STATE} & set(obstacles.values()) and (encoded := self._offer(value)):
+            kept[PREFIX + OBJECT] = encoded
+            self._count(len(encoded.data), 0)
+        elif obstacles:
+            self._omit("; or ".join(sorted(set(obstacles.values()))), value, obstacles, packed)
+        return _with_private(packed, kept) if kept else packed
+
+    def _verdict(self, attribute: Any) -> _Verdict:
+        key = id(attribute)
+        if key not in self._verdicts:
+            self._verdicts[key] = _Verdict(attribute, _CYCLIC)  # applies if its own trial meets it again
+            if self._level < LEVELS_LIMIT:
+                self._verdicts[key] = _Pass(self._encode, None, self._verdicts, self._level + 1)._try(attribute)
+        return self._verdicts[key]
+
+    def _try(self, attribute: Any) -> _Verdict:
+        try:
+            wire = self._encode(attribute, LIMIT_BYTES, None, self.pack)
+        except _TrialFailed as failure:
+            return _Verdict(attribute, str(failure))
+        except TooLarge:
+            return _Verdict(attribute, _LARGE)
+        except UsageError:
+            return _Verdict(attribute, _UNSUPPORTED)
+        if self._added_levels >= LEVELS_LIMIT:
+            return _Verdict(attribute, _CYCLIC)
+        data = wire.data if isinstance(wire, ExtType) else wire
+        size_bytes = len(data) if isinstance(data, str | bytes) else 1
+        return _Verdict(attribute, own_bytes=size_bytes - self._added_bytes, levels=self._added_levels + 1)
+
+    def _offer(self, value: Any) -> ExtType | None:
+        try:
+            return None if self._codec is None else encoded_by(self._codec, value)
+        except UsageError:
+            return None
+
+    def _omit(self, reason: str, value: Any, names: Iterable[str], packed: Any) -> Any:
+        if self._level:
+            raise _TrialFailed(reason)
+        return omit_attributes(reason, value, names, packed)
+
+    def _count(self, size_bytes: int, levels: int) -> None:
+        """Raise TooLarge early, because the copies of an attribute that many objects share could fill the memory."""
+        self._added_bytes += size_bytes
+        self._added_levels = max(self._added_levels, levels)
+        if self._added_bytes > LIMIT_BYTES:
+            raise TooLarge(f"the attributes have more than {LIMIT_BYTES} bytes")
+
+
+@lru_cache(maxsize=1024)
+def _defines_pickling(kind: type) -> bool:
+    """Return whether the class chooses which state leaves the process, for example to withhold a password."""
+    methods = (getattr(kind, name) for name in ("__getstate__", "__reduce__", "__reduce_ex__"))
+    packages = {(getattr(method, "__module__", None) or "builtins").partition(".")[0] for method in methods}
+    return not packages <= {"builtins", "dataclasses", "pydantic"}
+
+
+def _is_record(packed: Any) -> bool:
+    return type(packed) is list and bool(packed) and type(packed[0]) is ExtType and packed[0].code == CODE_RECORD
+
+
+def _with_private(packed: list[Any], entries: dict[str, Any]) -> list[Any]:
+    """Return the record with further entries in its map `*private`."""
+    name, *fields = packed[0].data.decode().split(" ")
+    stored = dict(zip(fields, packed[1:], strict=True))
+    stored[PRIVATE] = stored.get(PRIVATE, {}) | entries
+    return packed_record(" ".join((name, *stored)), stored.values())
