@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import cached_property
 from types import MemberDescriptorType
 from typing import Any, Final
 
@@ -30,7 +29,7 @@ def attribute_finder(kind: type, fields: Iterable[str]) -> AttributeFinder | Non
     It omits the result of a `cached_property`, which the reader computes again, and names such as `__orig_class__`.
     """
     members = {name: member for base in reversed(kind.__mro__) for name, member in vars(base).items()}
-    omitted = {*fields, *(name for name, member in members.items() if issubclass(type(member), cached_property))}
+    omitted = {*fields, *(name for name, member in members.items() if _is_cached_property(member))}
 
     def is_attribute(name: object) -> bool:
         return name not in omitted and type(name) is str and not name[:2] == name[-2:] == "__"
@@ -73,6 +72,11 @@ def restore_attributes(record: Any, attributes: dict[str, Any]) -> None:
             f"a {name_of(kind)} is read without the attributes {', '.join(lost)}: "
             "read it with the classes and the codec that stored it",
         )
+
+
+def _is_cached_property(member: object) -> bool:
+    """Return whether a member of a class works like `functools.cached_property`, as those of frameworks do."""
+    return hasattr(type(member), "__get__") and not (hasattr(type(member), "__set__") or callable(member))
 
 
 def _is_slot(member: object) -> bool:

@@ -37,6 +37,7 @@ _Encode = Callable[[Any, int, "Codec | None", OnAttributes], Wire]
 _UNSUPPORTED: Final = "they hold an unsupported type: use a cached_property, or a codec that accepts the object"
 _OWN_STATE: Final = "the class defines how it is pickled: make them fields, or use a codec that accepts the object"
 _CYCLIC: Final = "they form a cycle or a long chain: set them again after reading"
+_HASH: Final = "a hash differs between processes: use a cached_property"
 _SUBCLASS: Final = "it is converted to its base type: use a dataclass"
 _LARGE: Final = "the value would be too large: store them separately"
 COMPARED: Final = "the items of a deque are compared by their fields: make them fields"
@@ -88,7 +89,9 @@ class _Pass:
         kept, obstacles = {}, {}
         for name, attribute in attributes.items():
             verdict = _Verdict(attribute, _OWN_STATE) if _defines_pickling(kind) else self._verdict(attribute)
-            if verdict.obstacle:
+            if _is_hash_of(value, attribute):
+                obstacles[name] = _HASH
+            elif verdict.obstacle:
                 obstacles[name] = verdict.obstacle
             else:
                 kept[PREFIX + name] = attribute
@@ -116,7 +119,7 @@ class _Pass:
             return _Verdict(attribute, str(failure))
         except TooLarge:
             return _Verdict(attribute, _LARGE)
-        except UsageError:
+        except Exception:  # noqa: BLE001 - a lazy container runs the application's code
             return _Verdict(attribute, _UNSUPPORTED)
         if self._added_levels >= LEVELS_LIMIT:
             return _Verdict(attribute, _CYCLIC)
@@ -149,6 +152,13 @@ def _defines_pickling(kind: type) -> bool:
     methods = (getattr(kind, name) for name in ("__getstate__", "__reduce__", "__reduce_ex__"))
     packages = {(getattr(method, "__module__", None) or "builtins").partition(".")[0] for method in methods}
     return not packages <= {"builtins", "dataclasses", "pydantic"}
+
+
+def _is_hash_of(value: Any, attribute: Any) -> bool:
+    """Return whether an attribute memoises the object's hash. A small number is rather an id that serves as one."""
+    with suppress(Exception):
+        return type(attribute) is int and abs(attribute) >= 2**32 and hash(value) == attribute
+    return False
 
 
 def _is_record(packed: Any) -> bool:

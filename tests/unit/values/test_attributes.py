@@ -145,3 +145,21 @@ def test_subclass_with_attributes_is_stored_as_its_base_with_a_warning(base):
     assert read_back(kind()) == base()
     with pytest.warns(RuntimeWarning, match="note"):
         assert read_back(having(kind(), note=2)) == base()
+
+
+class Key(Item):
+    def __hash__(self):
+        return vars(self).setdefault("note", 2**40)
+
+
+class Lazy(dict):
+    def items(self):
+        raise RuntimeError("not loaded")
+
+    __iter__ = keys = items
+
+
+@pytest.mark.parametrize("value", [having(Key(), note=2**40), having(Item(), note=Lazy(a=1))], ids=["hash", "lazy"])
+def test_memoised_hash_and_attribute_that_raises_are_omitted(value):
+    with pytest.warns(RuntimeWarning, match="note"):
+        assert not hasattr(read_back(value), "note")
