@@ -9,8 +9,8 @@ Invariants:
 - The supervisor completes a job only after a child has reported that the function has returned.
 - The death of a child counts against a job only if that job was alone in it. Other jobs run again, each alone.
 - A child in which a job has failed is replaced. That is postponed during a flood of failures, and while the child has
-  long async jobs. If a later job fails there, it runs again alone in another child, unless its error is known to occur
-  without an earlier failure.
+  long async jobs. If a job's last attempt fails there, it runs again alone in another child, unless its error is known
+  to occur without an earlier failure.
 - No child outlives the supervisor.
 
 options      what the command line has asked for

@@ -137,12 +137,12 @@ def main(channel_fd: int, stack_fd: int) -> None:
     channel.sendall(encode(Loaded(isinstance(kv, AsyncClient))))
     if isinstance(kv, Client):
         serve_plain(channel, function, kv, options)
-        return
-    try:
+    else:
         _event_loop().run_until_complete(serve_async(channel, function, kv, options))
-    except BaseException as error:  # noqa: BLE001 - `sys.exit` in a job's own task ends the loop
-        exit_with(error)
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    try:
+        main(*map(int, sys.argv[1:]))
+    except BaseException as error:  # noqa: BLE001 - `sys.exit` in a job's own task ends the event loop
+        exit_with(error)

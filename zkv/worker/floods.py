@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from zkv.client.recipes.queues.causes import error_of
 
@@ -14,6 +13,8 @@ FREE_REPLACEMENTS: Final = 5
 TIME_SHARE: Final = 0.2
 """Further replacements may take this share of its time."""
 KNOWN_ERRORS: Final = 256
+VARYING_MESSAGES: Final = 4
+"""After this many own errors from one place, and no other, the message evidently depends on the job."""
 
 
 class ReplacementBudget:
@@ -34,18 +35,33 @@ class OwnErrors:
     """The errors that jobs have repeated alone in a child without failures, and that therefore need no other cause."""
 
     def __init__(self) -> None:
-        self._signatures: deque[tuple[str, ...]] = deque(maxlen=KNOWN_ERRORS)
+        self._is_own: dict[_Signature, bool] = {}
 
-    def add(self, cause: bytes) -> None:
-        """Record the cause of such a failure."""
-        if cause not in self:
-            self._signatures.append(signature_of(cause))
+    def record(self, cause: bytes, cause_alone: bytes) -> bool:
+        """Record how a job has failed after another, and how it has ended alone. Return whether that is the same."""
+        if len(self._is_own) >= KNOWN_ERRORS:
+            self._is_own.clear()
+        signature = _signature_of(cause)
+        self._is_own[signature] = bool(cause_alone) and signature == _signature_of(cause_alone)
+        return self._is_own[signature]
 
     def __contains__(self, cause: bytes) -> bool:
-        return signature_of(cause) in self._signatures
+        signature = _signature_of(cause)
+        if signature in self._is_own:
+            return self._is_own[signature]
+        verdicts = [is_own for known, is_own in self._is_own.items() if known.place == signature.place]
+        return len(verdicts) >= VARYING_MESSAGES and all(verdicts)
 
 
-def signature_of(cause: bytes) -> tuple[str, ...]:
-    """Return the type of an error and the places in its traceback. Its message usually differs from job to job."""
+class _Signature(NamedTuple):
+    place: tuple[str, ...]
+    """The type of an error, and the lines in its traceback."""
+    wording: str
+    """Its message without numbers and quoted text. A database driver raises all errors at one place."""
+
+
+def _signature_of(cause: bytes) -> _Signature:
     error = error_of(cause)
-    return () if error is None else (error.type, *re.findall(r'File ".*", line \d+', error.traceback))
+    assert error is not None
+    lines = re.findall(r'File ".*", line \d+', error.traceback)
+    return _Signature((error.type, *lines), re.sub(r"""'[^']*'|"[^"]*"|(?<!\S)\S*\d\S*""", "", error.message))

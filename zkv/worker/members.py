@@ -18,6 +18,10 @@ DRAIN_S: Final = 2.0
 """How long jobs wait for a shared child to finish its running jobs."""
 DRAIN_INTERVAL_S: Final = 10 * DRAIN_S
 """A child with a long job would otherwise be drained in vain all the time."""
+SUSPICIOUS_STREAK: Final = 2
+"""After this many failures in a row, the child itself may be broken."""
+NEEDED_S: Final = 600.0
+"""A child is retired if it has kept jobs from running alone for this long."""
 
 
 class Outcome(NamedTuple):
@@ -34,7 +38,8 @@ class Member:
 
     def __init__(self, child: Child, options: WorkerOptions) -> None:
         self.child, self._options = child, options
-        self.running_jobs = self.started_jobs = self.failures = 0
+        self.running_jobs = self.started_jobs = self.failures = self._streak = 0
+        self._needed_s = math.inf
         self.is_exclusive = False
         """Whether its job must run alone."""
         self.is_retired = False
@@ -52,10 +57,20 @@ class Member:
         """Whether it gets no further jobs for the moment, so that it becomes idle."""
         return now_s() < self.drained_s + DRAIN_S
 
+    @property
+    def stays_busy(self) -> bool:
+        """Whether it has jobs, and keeps getting more."""
+        return self.running_jobs > 0 and self.is_open and not self.is_draining
+
     def drain(self) -> None:
         """Begin to drain, unless that was tried recently."""
         if self.running_jobs and now_s() >= self.drained_s + DRAIN_INTERVAL_S:
             self.drained_s = now_s()
+
+    def insist(self) -> None:
+        """Record that a job cannot run alone unless this child becomes idle."""
+        self._needed_s = min(self._needed_s, now_s())
+        self.is_retired |= now_s() >= self._needed_s + NEEDED_S
 
     def close(self) -> None:
         """Let the child exit."""
@@ -66,11 +81,11 @@ class Member:
     async def run(self, job: Job, *, alone: bool) -> Outcome:
         """Run a job.
 
-        The failure of a neighbour casts doubt only on a job's last attempt, because any other is repeated anyway.
+        A single earlier failure casts doubt only on a job's last attempt, because any other is repeated anyway.
         """
         if not self.running_jobs:
-            self.drained_s = -math.inf
-        earlier_failures, self.is_exclusive = self.failures, alone
+            self.drained_s, self._needed_s = -math.inf, math.inf
+        is_doubtful, self.is_exclusive = self._streak >= SUSPICIOUS_STREAK, alone
         self.running_jobs += 1
         self.started_jobs += 1
         self.is_retired |= self.started_jobs == self._options.max_jobs
@@ -80,9 +95,10 @@ class Member:
             self.running_jobs -= 1
             self.is_exclusive = False
         if finished is None or (error := error_of(finished.cause)) is None:
+            self._streak = 0
             return Outcome(finished)
-        if job.tries >= self._options.tries:
-            earlier_failures = self.failures
+        is_doubtful |= self.failures > 0 and job.tries >= self._options.tries
+        self._streak += 1
         self.failures += 1
         self.is_retired |= error.type == TIMED_OUT  # a thread of the job may still hang
-        return Outcome(finished, is_doubtful=earlier_failures > 0 and finished.claim == ClaimState())
+        return Outcome(finished, is_doubtful and finished.claim == ClaimState())

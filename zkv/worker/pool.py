@@ -27,10 +27,12 @@ MAX_SHARED_PROCESSES: Final = 5
 CHECK_S: Final = 0.1
 BESIDE_RETRY_S: Final = 30.0
 """The time between attempts to start a child beside a shared one."""
-ALONE_WAIT_S: Final = 600.0
-"""When a job has waited this long to run alone, the busy children get no more jobs."""
 
 log: Final = logging.getLogger("zkv.worker")
+
+
+class NoRoom(Exception):
+    """A job cannot run alone for now, because the shared child has long jobs, and no other can start beside it."""
 
 
 class Pool:
@@ -43,6 +45,8 @@ class Pool:
         self._keepers: set[asyncio.Task[None]] = set()
         """Each of these tasks has a member, or is starting one."""
         self._error: BaseException | None = None
+        self._is_blocked = False
+        """Whether a child has just failed to start beside a shared one."""
         self._budget = ReplacementBudget()
         self._next_review: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()
@@ -63,6 +67,7 @@ class Pool:
             raise UsageError(f"concurrency must be at most {MAX_PROCESSES} for a plain function, not {self._size}")
         for result in await asyncio.gather(*(start_member() for _ in range(1, self._size)), return_exceptions=True):
             if isinstance(result, BaseException):
+                log.warning("the module works in only one process: a port needs SO_REUSEPORT, or --concurrency 1")
                 raise result
         self._keepers = {asyncio.create_task(self._keep(member)) for member in self._members}
 
@@ -77,9 +82,12 @@ class Pool:
     # --- choosing a member --------------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def member(self, *, alone: bool) -> AsyncIterator[Member]:
-        """Provide a member for one job, which must start at once. With `alone`, it is idle and has had no failure."""
-        member = await self._wait_for_member(alone=alone)
+    async def member(self, *, alone: bool, must_wait: bool) -> AsyncIterator[Member]:
+        """Provide a member for one job, which must start at once. With `alone`, it is idle and has had no failure.
+
+        Raises NoRoom, unless the job `must_wait`.
+        """
+        member = await self._wait_for_member(alone=alone, must_wait=must_wait)
         failures = member.failures
         try:
             yield member
@@ -88,7 +96,7 @@ class Pool:
                 member.drain()
             self._review()
 
-    async def _wait_for_member(self, *, alone: bool) -> Member:
+    async def _wait_for_member(self, *, alone: bool, must_wait: bool) -> Member:
         began_s = now_s()
         self._waiting[alone] += 1
         try:
@@ -97,6 +105,8 @@ class Pool:
                     if self._error is not None:
                         raise self._error
                     self._make_room(now_s() - began_s, alone=alone)
+                    if self._is_blocked and not must_wait and all(other.stays_busy for other in self._members):
+                        raise NoRoom
                     self._changed.clear()
                     with suppress(TimeoutError):
                         async with asyncio.timeout(CHECK_S):
@@ -121,7 +131,8 @@ class Pool:
         if alone:
             for member in self._members:
                 member.drain()
-                member.is_retired |= waited_s >= ALONE_WAIT_S and len(self._members) == 1
+                if self._is_blocked:
+                    member.insist()
             self._review()
         occupied = sum(member.running_jobs > 0 and (alone or not member.is_open) for member in self._members)
         if self._is_shared and waited_s >= DRAIN_S and occupied == len(self._keepers) < MAX_SHARED_PROCESSES:
@@ -185,5 +196,7 @@ class Pool:
             return self._add(await start_once(self._options, self._url))
         except START_ERRORS as error:
             log.warning("some jobs must wait for the running ones, because a second process %s", error)
+        self._is_blocked = True
         await asyncio.wait(others, timeout=BESIDE_RETRY_S, return_when=asyncio.FIRST_COMPLETED)
+        self._is_blocked = False
         return None

@@ -47,7 +47,9 @@ class _RunningJob:
     outcome: asyncio.Future[Finished | None]
     overdue_cause: bytes = b""
     exceeded_limit_s: float | None = None
-    """Set if this job has not ended in time."""
+    """Set if this job has not ended in time, and no neighbour can have blocked it."""
+    was_interrupted: bool = False
+    had_neighbours: bool = False
 
 
 class Child:
@@ -82,6 +84,8 @@ class Child:
         assert self.accepts_jobs
         number = next(self._numbers)
         running = self._running[number] = _RunningJob(self._loop.create_future())
+        if len(self._running) > 1:  # only the oldest of the others can have been alone
+            running.had_neighbours = next(iter(self._running.values())).had_neighbours = True
         limit_s = self._options.time_limit_s
         self._writer.write(encode(Run(number, PortableJob.of(job), now_s() + (limit_s or math.inf))))
         if limit_s is not None:  # an async child first cancels the job by itself
@@ -124,11 +128,13 @@ class Child:
         """Interrupt a job, or kill the child if the job was already interrupted or cancelled."""
         if not self.accepts_jobs or running.outcome.done():
             return
-        if running.overdue_cause or running.exceeded_limit_s is not None:
+        if running.overdue_cause or running.was_interrupted:
             self._has_timed_out = True
             self.kill()
             return
-        running.exceeded_limit_s = self._options.time_limit_s
+        running.was_interrupted = True
+        if not running.had_neighbours:
+            running.exceeded_limit_s = self._options.time_limit_s
         self._time_out_later(GRACE_S, running)
         with suppress(ProcessLookupError):
             os.kill(self._process.pid, STACK_SIGNAL)

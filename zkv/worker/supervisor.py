@@ -24,12 +24,12 @@ from zkv.errors import LaunchError, LockLost, OutOfMemory, TimedOut, Unavailable
 from zkv.runtime.clock import now_s
 from zkv.runtime.signals import hangup_means_exit
 from zkv.worker.failures import CRASHED
-from zkv.worker.floods import OwnErrors, signature_of
+from zkv.worker.floods import OwnErrors
 from zkv.worker.logs import log_with_traceback
 from zkv.worker.members import Member
 from zkv.worker.messages import Finished
 from zkv.worker.options import WorkerOptions
-from zkv.worker.pool import Pool
+from zkv.worker.pool import NoRoom, Pool
 from zkv.worker.slots import Slots
 
 RETRY_S: Final = 0.5
@@ -38,6 +38,8 @@ SAME_SIGNAL_S: Final = 0.1
 """Signals this close together count as one. A wrapper may forward a signal that its whole group has received."""
 GIVE_BACK_S: Final = 5.0
 """How long the worker tries to give jobs back after the second signal."""
+NO_ROOM_S: Final = 15.0
+"""The delay of a job that is released because it cannot run again alone."""
 _TEMPORARY: Final = Unavailable, TimedOut, OutOfMemory
 
 T = TypeVar("T")
@@ -57,6 +59,7 @@ class Supervisor:
         """The holders whose jobs wait for a child."""
         self._own_errors = OwnErrors()
         self._may_exit = asyncio.Event()
+        self._is_stopping = False
         self._signalled_s = math.inf
         self._error: BaseException | None = None
         self._busy_until_s = -math.inf
@@ -128,6 +131,7 @@ class Supervisor:
 
     def _stop(self) -> None:
         """Take no more jobs, and give back those that are not running."""
+        self._is_stopping = True
         _cancel((self._tasks - self._holders) | self._waiting)
 
     async def _stop_when_empty(self) -> None:
@@ -187,6 +191,9 @@ class Supervisor:
                         retry_in_s = backoff_s if job.tries < self._options.tries else 0.0
                     else:
                         log.debug("job %s of the %s has succeeded", job.id, source)
+        except NoRoom:
+            log.warning("job %s of the %s has failed after another, and runs again later", job.id, source)
+            retry_in_s = NO_ROOM_S
         except (LockLost, *_TEMPORARY) as error:
             log.warning("cannot record the outcome of job %s of the %s: %s", job.id, source, error)
         self._busy_until_s = max(self._busy_until_s, now_s() + retry_in_s)
@@ -204,29 +211,34 @@ class Supervisor:
             with suppress(*_TEMPORARY):
                 if not await self._queues[source].extend(job):
                     raise LockLost(f"{reason}, and it was already completed or taken by another worker")
-            async with self._member_for(source, job, alone=True) as member:
+            async with self._member_for(source, job, alone=True, must_wait=earlier is None) as member:
                 if earlier and earlier.cause in self._own_errors:  # another job has shown that meanwhile
                     return earlier
                 log.warning("job %s of the %s runs again alone: %s", job.id, source, reason)
                 finished, _ = await member.run(job, alone=True)
-                if earlier and finished and signature_of(finished.cause) == signature_of(earlier.cause):
-                    self._own_errors.add(finished.cause)
-                else:
+                if earlier and finished and not self._own_errors.record(earlier.cause, finished.cause):
                     first.is_retired = True
         return finished
 
     @asynccontextmanager
-    async def _member_for(self, source: JobSource, job: Job, *, alone: bool) -> AsyncIterator[Member]:
+    async def _member_for(
+        self, source: JobSource, job: Job, *, alone: bool, must_wait: bool = True
+    ) -> AsyncIterator[Member]:
+        """Like `Pool.member`. A job that gets no member is given back without using an attempt."""
         task = asyncio.current_task()
         assert task is not None
+        if self._is_stopping:
+            task.cancel()
+            await asyncio.sleep(0)
         self._waiting.add(task)
         try:
-            async with self._pool.member(alone=alone) as member:
+            async with self._pool.member(alone=alone, must_wait=must_wait) as member:
                 self._waiting.remove(task)
                 yield member
-        except (UsageError, LaunchError):  # no child can start, which is not the fault of this job
+        except (UsageError, LaunchError, NoRoom) as error:
             self._waiting.discard(task)
-            await self._queues[source].release(job, attempted=False)
+            delay_s = NO_ROOM_S if isinstance(error, NoRoom) else 0
+            await self._queues[source].release(job, delay_s=delay_s, attempted=False)
             raise
 
     def _log_failure(self, source: JobSource, job: Job, error: JobError) -> None:

@@ -1,16 +1,18 @@
 """A failure does not outlive its job, and many failures do not starve the good jobs."""
 
 import asyncio
+import itertools
 
 import pytest
 
 from tests.scenario.worker.test_supervisor import FAILURE, on_cluster, put, status
 from zkv.worker.failures import time_limit_cause
-from zkv.worker.floods import FREE_REPLACEMENTS, TIME_SHARE, ReplacementBudget
+from zkv.worker.floods import FREE_REPLACEMENTS, TIME_SHARE, VARYING_MESSAGES, OwnErrors, ReplacementBudget
 from zkv.worker.loading import ImportFailed
 from zkv.worker.starting import STARTS
 
-INHERITED = b"InterfaceError\0the connection is closed\0"
+INHERITED = b"KeyError\0the transaction is aborted\0"
+"""Only its message differs from that of `FAILURE`."""
 all_kinds = pytest.mark.parametrize(("is_async", "concurrency"), [(False, 1), (False, 3), (True, 1), (True, 8)])
 
 
@@ -112,16 +114,41 @@ async def test_long_job_postpones_the_replacement_until_a_later_job_suffers(part
 async def test_jobs_continue_beside_a_long_one_if_no_second_child_can_start(part, start_worker):
     worker, long = await fail_beside_a_long_job(part, start_worker)
     worker.import_errors.append(ImportFailed("Address already in use"))
-    (await worker.next_call()).finish(INHERITED)
-    await asyncio.sleep(2.5)
-    await put(part, "last")
+    await put(part, "second", "third", "last")
+    for _ in range(3):
+        (await worker.next_call()).finish(INHERITED)
     last = await worker.next_call()
     assert (last.job.id, last.child, worker.import_errors) == ("last", long.child, [])
-    last.finish()
-    long.finish()
-    (await worker.next_call()).finish()
-    await worker.stop()
-    assert await dead(part) == ["bad"]
+    assert await status(part, "later") == ("delayed", 0, None)
+
+
+@on_cluster
+async def test_stopping_worker_gives_a_job_back_instead_of_running_it_again(part, start_worker):
+    worker, long = await fail_beside_a_long_job(part, start_worker)
+    worker.send_signal()
+    long.finish(INHERITED)
+    await asyncio.wait_for(worker.ended, 5)
+    assert await status(part, "long") == ("ready", 0, None)
+
+
+@on_cluster
+async def test_failures_that_do_not_recur_need_few_children(part, start_worker):
+    await part.kv.queue("jobs").put_many(range(100))
+    worker, numbers = start_worker(part, burst=True), itertools.count()
+    worker.import_s = 0.2
+    calls = await serve(worker, lambda call: FAILURE * (next(numbers) % 4 == 0 and call.job.tries == 1))
+    assert len({call.child for call in calls}) <= 2 * FREE_REPLACEMENTS
+
+
+def test_place_with_varying_messages_is_trusted_until_one_is_inherited():
+    errors = OwnErrors()
+    *known, new = [b"KeyError\0no user " + b"a" * length for length in range(VARYING_MESSAGES + 1)]
+    for cause in known:
+        assert cause not in errors
+        errors.record(cause, cause)
+    assert new in errors
+    errors.record(INHERITED, b"")
+    assert [cause in errors for cause in (known[0], new, INHERITED)] == [True, False, False]
 
 
 @on_cluster

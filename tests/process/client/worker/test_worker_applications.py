@@ -54,12 +54,10 @@ def test_job_that_breaks_a_connection_fails_alone_although_the_module_has_a_port
     ],
     ids=["system call", "call of zkv", "hidden async", "blocked loop"],
 )
-def test_time_limit_ends_the_blocks_of_a_job_that_retries_after_errors(hang, function, run, kv):
+def test_time_limit_ends_the_blocks_of_a_job_that_retries_after_errors(hang, function, run, tmp_path):
     module = f"""
         import asyncio, contextlib, os, zkv
         kv = zkv.Client()
-        lock = kv.lock("account", ttl_s=600)
-        lock.acquire()
 
         async def hang(job=None):
             try:
@@ -67,13 +65,12 @@ def test_time_limit_ends_the_blocks_of_a_job_that_retries_after_errors(hang, fun
                     with contextlib.suppress(Exception):
                         {hang}
             finally:
-                lock.release()
-                kv.put("released", True)
+                os.mkdir("cleaned")
 
         run = {function}
     """
     errors, _ = run(module, [1], "--time-limit 2")
-    assert (errors, kv.get("released")) == ({1: "TimeLimitExceeded"}, True)
+    assert (errors, (tmp_path / "cleaned").exists()) == ({1: "TimeLimitExceeded"}, True)
 
 
 @pytest.mark.parametrize("kind", ["def", "async def"])
@@ -88,6 +85,19 @@ def test_handler_of_the_application_gets_the_exception_and_is_flushed(kind, run,
     """
     _, log = run(module, [1])
     assert [text.count('raise KeyError("price")') for text in (log, (tmp_path / "app.log").read_text())] == [1, 1]
+
+
+def test_exception_hook_of_an_error_tracker_gets_the_exception(run, tmp_path):
+    module = """
+        import os, sys
+        previous = sys.excepthook
+        sys.excepthook = lambda *info: (os.mkdir(info[0].__name__), previous(*info), sys.exit(1))
+
+        def run(job):
+            raise KeyError
+    """
+    errors, log = run(module, [1])
+    assert (errors, log.count("Traceback"), (tmp_path / "KeyError").exists()) == ({1: "KeyError"}, 1, True)
 
 
 def test_failed_import_shows_its_traceback(run):
