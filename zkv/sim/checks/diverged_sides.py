@@ -11,6 +11,7 @@ from collections.abc import Collection
 from zkv.checkers.violations import Violation
 from zkv.core.manager.effects import StoredState
 from zkv.core.protocol import wire
+from zkv.core.shardmap import DEAD
 from zkv.sim.checks.kept_copies import complete_copies
 from zkv.sim.checks.liveness import HEAL_MS, STABLE_MS
 from zkv.sim.cluster import SimCluster
@@ -48,6 +49,10 @@ def _start_side(sim: SimCluster, names: Collection[str], stored: StoredState | N
         status = side.manager.core.status()
         if status["health"] == "healthy":
             return [_first_position(side, shard, copies) for shard in range(sim.settings.shards)]
+        if side.manager.core.recovery.is_stuck or status["awaited"]:
+            members = side.manager.core.roster.members.values()
+            gone = [member.boot for member in members if member.state != DEAD and not side.by_boot[member.boot].alive]
+            side.send_admin("declare-dead", boots=gone)
         if status["lost_shards"]:
             side.send_admin("adopt" if status.get("stale_copies") else "reset")
     raise Violation("unavailable", f"the side of {sorted(names)} does not recover from diverged maps: {status}")
