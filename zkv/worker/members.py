@@ -38,7 +38,9 @@ class Member:
 
     def __init__(self, child: Child, options: WorkerOptions) -> None:
         self.child, self._options = child, options
-        self.running_jobs = self.started_jobs = self.failures = self._streak = 0
+        self.running_jobs = self.started_jobs = self.failures = 0
+        self.streak = 0
+        """The failures since the last success."""
         self._needed_s = math.inf
         self.is_exclusive = False
         """Whether its job must run alone."""
@@ -85,7 +87,7 @@ class Member:
         """
         if not self.running_jobs:
             self.drained_s, self._needed_s = -math.inf, math.inf
-        is_doubtful, self.is_exclusive = self._streak >= SUSPICIOUS_STREAK, alone
+        is_doubtful, self.is_exclusive = self.streak >= SUSPICIOUS_STREAK, alone
         self.running_jobs += 1
         self.started_jobs += 1
         self.is_retired |= self.started_jobs == self._options.max_jobs
@@ -95,10 +97,10 @@ class Member:
             self.running_jobs -= 1
             self.is_exclusive = False
         if finished is None or (error := error_of(finished.cause)) is None:
-            self._streak = 0
+            self.streak = 0
             return Outcome(finished)
         is_doubtful |= self.failures > 0 and job.tries >= self._options.tries
-        self._streak += 1
+        self.streak += 1
         self.failures += 1
         self.is_retired |= error.type == TIMED_OUT  # a thread of the job may still hang
         return Outcome(finished, is_doubtful and finished.claim == ClaimState())

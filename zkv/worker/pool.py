@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from zkv.errors import UsageError
@@ -51,7 +51,7 @@ class Pool:
         self._next_review: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()
         self._turns = {alone: asyncio.Lock() for alone in (False, True)}
-        self._waiting = Counter[bool]()
+        self._waiting = Counter({False: 0, True: 0})
         """The number of jobs that wait for a member, by whether they must run alone."""
 
     async def start(self) -> None:
@@ -81,20 +81,26 @@ class Pool:
 
     # --- choosing a member --------------------------------------------------------------------------------------------
 
-    @asynccontextmanager
-    async def member(self, *, alone: bool, must_wait: bool) -> AsyncIterator[Member]:
-        """Provide a member for one job, which must start at once. With `alone`, it is idle and has had no failure.
+    async def acquire(self, *, alone: bool, must_wait: bool) -> Member:
+        """Return a member for one job, which must start at once. With `alone`, it is idle and has had no failure.
 
         Raises NoRoom, unless the job `must_wait`.
         """
-        member = await self._wait_for_member(alone=alone, must_wait=must_wait)
-        failures = member.failures
-        try:
-            yield member
-        finally:
-            if member.failures > failures and now_s() >= self._budget.next_s:
-                member.drain()
+        member = None if self._waiting[alone] else self._choose(alone=alone)
+        return member or await self._wait_for_member(alone=alone, must_wait=must_wait)
+
+    def release(self, member: Member) -> None:
+        """Take a member back after a job."""
+        if member.streak and now_s() >= self._budget.next_s:
+            member.drain()
+        if member.failures or member.is_retired or len(self._members) > self._size:
             self._review()
+        self._changed.set()
+
+    def retire(self, member: Member) -> None:
+        """Give a member no more jobs."""
+        member.is_retired = True
+        self._review()
 
     async def _wait_for_member(self, *, alone: bool, must_wait: bool) -> Member:
         began_s = now_s()

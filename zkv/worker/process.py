@@ -51,6 +51,10 @@ class _RunningJob:
     was_interrupted: bool = False
     had_neighbours: bool = False
 
+    def end(self, finished: Finished | None) -> None:
+        if not self.outcome.cancelled():
+            self.outcome.set_result(finished)
+
 
 class Child:
     """One process that runs jobs. It starts when the object is created."""
@@ -91,7 +95,7 @@ class Child:
         if limit_s is not None:  # an async child first cancels the job by itself
             self._time_out_later(limit_s + (GRACE_S if self.is_async else 0), running)
         try:
-            return await asyncio.shield(running.outcome)
+            return await running.outcome
         except asyncio.CancelledError:
             self.kill()
             await asyncio.shield(self.ended)
@@ -184,7 +188,7 @@ class Child:
         while (message := await receive(reader)) is not None:
             if isinstance(message, Finished):
                 running = self._running.pop(message.number)
-                running.outcome.set_result(message._replace(cause=running.overdue_cause or message.cause))
+                running.end(message._replace(cause=running.overdue_cause) if running.overdue_cause else message)
             elif isinstance(message, Overdue):
                 self._running[message.number].overdue_cause = message.cause
             else:
@@ -204,4 +208,4 @@ class Child:
                     cause = time_limit_cause(running.exceeded_limit_s, stack)
                 elif not self._has_timed_out:
                     cause = crash_cause(status, stack)
-            running.outcome.set_result(Finished(number, cause) if cause else None)
+            running.end(Finished(number, cause) if cause else None)

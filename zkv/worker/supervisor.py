@@ -10,8 +10,8 @@ import asyncio
 import logging
 import math
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Any, Final, TypeVar
 
 from zkv.client import AsyncClient
@@ -109,7 +109,6 @@ class Supervisor:
     def _on_task_end(self, task: asyncio.Task[None]) -> None:
         self._tasks.remove(task)
         self._holders.discard(task)
-        self._waiting.discard(task)
         if not task.cancelled() and (error := task.exception()):
             self._fail(error)
         if not self._tasks:
@@ -201,30 +200,37 @@ class Supervisor:
     async def _run_in_child(self, source: JobSource, job: Job) -> Finished:
         """Run a job until it has an outcome for which no other job can be to blame."""
         alone = job.error is not None and job.error.type == CRASHED
-        async with self._member_for(source, job, alone=alone) as first:
+        first = await self._member_for(source, job, alone=alone)
+        try:
             earlier, is_doubtful = await first.run(job, alone=alone)
+        finally:
+            self._pool.release(first)
         if earlier is not None and (not is_doubtful or earlier.cause in self._own_errors):
             return earlier
+        return await self._run_again(source, job, first, earlier)
+
+    async def _run_again(self, source: JobSource, job: Job, first: Member, earlier: Finished | None) -> Finished:
+        """Run a job alone that has failed in the member `first`, or whose outcome was lost with it."""
         reason = "its process has had an earlier failure" if earlier else "a process with several jobs has ended"
         finished = None
         while finished is None:
             with suppress(*_TEMPORARY):
                 if not await self._queues[source].extend(job):
                     raise LockLost(f"{reason}, and it was already completed or taken by another worker")
-            async with self._member_for(source, job, alone=True, must_wait=earlier is None) as member:
+            member = await self._member_for(source, job, alone=True, must_wait=earlier is None)
+            try:
                 if earlier and earlier.cause in self._own_errors:  # another job has shown that meanwhile
                     return earlier
                 log.warning("job %s of the %s runs again alone: %s", job.id, source, reason)
                 finished, _ = await member.run(job, alone=True)
                 if earlier and finished and not self._own_errors.record(earlier.cause, finished.cause):
-                    first.is_retired = True
+                    self._pool.retire(first)
+            finally:
+                self._pool.release(member)
         return finished
 
-    @asynccontextmanager
-    async def _member_for(
-        self, source: JobSource, job: Job, *, alone: bool, must_wait: bool = True
-    ) -> AsyncIterator[Member]:
-        """Like `Pool.member`. A job that gets no member is given back without using an attempt."""
+    async def _member_for(self, source: JobSource, job: Job, *, alone: bool, must_wait: bool = True) -> Member:
+        """Like `Pool.acquire`. A job that gets no member is given back without using an attempt."""
         task = asyncio.current_task()
         assert task is not None
         if self._is_stopping:
@@ -232,14 +238,14 @@ class Supervisor:
             await asyncio.sleep(0)
         self._waiting.add(task)
         try:
-            async with self._pool.member(alone=alone, must_wait=must_wait) as member:
-                self._waiting.remove(task)
-                yield member
+            return await self._pool.acquire(alone=alone, must_wait=must_wait)
         except (UsageError, LaunchError, NoRoom) as error:
-            self._waiting.discard(task)
+            self._waiting.remove(task)  # a stop must not interrupt the release
             delay_s = NO_ROOM_S if isinstance(error, NoRoom) else 0
             await self._queues[source].release(job, delay_s=delay_s, attempted=False)
             raise
+        finally:
+            self._waiting.discard(task)
 
     def _log_failure(self, source: JobSource, job: Job, error: JobError) -> None:
         text = f"job {job.id} of the {source} failed in attempt {job.tries} of {self._options.tries}: {error}"
