@@ -42,7 +42,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "cached_reads": [("speed/cached_reads.py", 400)],
     "gateway": [("gateway/speed.py --rounds 3", 400)],
     "celery": [("frameworks/celery_tasks.py --part speed --rounds 3", 200)],
-    "workers": [("speed/workers.py", 400)],
+    "workers": [("speed/workers.py", 900)],
     "libraries": [("gateway/libraries.py", 600)],
     "contention": [
         ("speed/contention.py --part callers --workload worker --workload lock --callers 32 --callers 512", 400),
