@@ -11,7 +11,6 @@ that are added or deleted during the scan may or may not be returned.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import chain, compress, repeat, zip_longest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
@@ -31,6 +30,7 @@ from zkv.core.protocol import messages, wire
 from zkv.core.protocol.stand_ins import with_headers
 from zkv.core.shardmap import ShardMap, scan_hash_of, shard_of, shards_of
 from zkv.errors import ProtocolError, Unavailable, UsageError
+from zkv.runtime.randomness import SYSTEM_RANDOM
 from zkv.values import Encoding
 
 if TYPE_CHECKING:
@@ -263,7 +263,7 @@ class Scan:
         """The shards for the next multi-shard requests, or None for all shards."""
         self.position: Position | None = None
         """The shards that remain to be scanned page by page, in order. None during the multi-shard phase."""
-        self.scan_id = random.getrandbits(SCAN_ID_BITS)
+        self.scan_id = SYSTEM_RANDOM.getrandbits(SCAN_ID_BITS)
         self._cluster = 0
         """The id of the cluster being scanned, or 0 before the first request."""
 
@@ -281,7 +281,7 @@ class Scan:
         self._cluster = shard_map.cluster
         if self.position == {} and self._later:
             self.prefix, self.position, self.unscanned = self._later.pop(), None, None
-            self.scan_id = random.getrandbits(SCAN_ID_BITS)
+            self.scan_id = SYSTEM_RANDOM.getrandbits(SCAN_ID_BITS)
         if self.position is None:
             shard = only_shard(None if self.stored else namespace, self.prefix, len(shard_map.shards))
             if shard is not None:
@@ -457,7 +457,7 @@ def _large_shard_steps(
     namespace.
     """
     ids, hashes = width // SHARD_PLACES, -(-(2**64) // width)  # for each offset
-    scan_id = offset % ids if offset else random.getrandbits(SCAN_ID_BITS) % ids or 1
+    scan_id = offset % ids if offset else SYSTEM_RANDOM.getrandbits(SCAN_ID_BITS) % ids or 1
     ignored = scan_id if is_one_shard(client.namespace) else 0
     found: list[StoredKey] = []
     place, requests = offset and (offset - ignored) * hashes, 0

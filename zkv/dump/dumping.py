@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +15,7 @@ from zkv.dump.ephemeral import list_ephemeral
 from zkv.dump.format import Entries, Head, Sink
 from zkv.dump.snapshots import ATTEMPTS, CONCURRENT_SHARDS, Dumped, SnapshotWriter
 from zkv.runtime.clock import now_ms
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 if TYPE_CHECKING:
     from zkv.client import Client
@@ -64,7 +64,7 @@ def dump_procedure(
     namespace: str | None = None,
     timeout_s: Duration | None = None,
     clock: Callable[[], float] = now_ms,
-    new_scan_id: Callable[[int], int] = random.getrandbits,
+    new_scan_id: Callable[[int], int] = SYSTEM_RANDOM.getrandbits,
     concurrency: int = CONCURRENT_SHARDS,
     narrow: Callable[[Entries], Entries] | None = None,
 ) -> Generator[Step, Any, Dumped]:

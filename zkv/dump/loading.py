@@ -6,7 +6,6 @@ once, so `Spool` copies it to a temporary file.
 
 from __future__ import annotations
 
-import random
 import tempfile
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -53,6 +52,7 @@ from zkv.dump.tally import WriteCounts, WriteTally, main_error
 from zkv.dump.times import origin_time
 from zkv.errors import ProtocolError, TooLarge, ZkvError
 from zkv.runtime import clock
+from zkv.runtime.randomness import SYSTEM_RANDOM
 from zkv.runtime.system import wall_us
 
 if TYPE_CHECKING:
@@ -241,7 +241,7 @@ def ephemeral_keys(kv: Client) -> frozenset[str | bytes]:
 
     def steps() -> Generator[Step, Any, list[dict[str | bytes, bool]]]:
         shard_map: ShardMap = yield FetchMap(None)
-        return (yield from list_ephemeral(kv.manager, len(shard_map.shards), None, random.getrandbits))
+        return (yield from list_ephemeral(kv.manager, len(shard_map.shards), None, SYSTEM_RANDOM.getrandbits))
 
     return frozenset(key for keys in kv._run(steps()) for key, exists in keys.items() if exists)
 

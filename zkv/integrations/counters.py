@@ -6,7 +6,6 @@ An application may be upgraded before its cluster, whose nodes then support neit
 
 from __future__ import annotations
 
-import random
 import time
 from math import inf
 from typing import Any, Final
@@ -15,6 +14,7 @@ from zkv.client import AsyncClient, Client
 from zkv.errors import TimedOut, TooLarge, Unsupported, WrongType
 from zkv.integrations.clients import is_counter
 from zkv.runtime.clock import now_ms
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 BACKOFF_S: Final = 0.01
 """The longest delay after a compare-and-swap that lost against another writer."""
@@ -44,7 +44,7 @@ def _incr_by_cas(kv: Client, key: str, by: float) -> Any:
         ttl_s = None if left_s == inf else max(left_s - (now_ms() - asked_ms) / 1000, 0.001)
         if kv.cas(key, total, version=entry.version, ttl_s=ttl_s):
             return total
-        time.sleep(random.uniform(0, BACKOFF_S))
+        time.sleep(SYSTEM_RANDOM.uniform(0, BACKOFF_S))
     raise TimedOut(
         f"could not add to {key!r} within {kv.timeout_s:g} s, because other clients kept changing it: "
         "upgrade the cluster, so that its nodes can do this in one step"

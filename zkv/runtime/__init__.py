@@ -11,6 +11,7 @@ The cores make all protocol decisions, and this package does their I/O. `zkv.sim
     logs/           the levels and formats of logs
     clock           the monotonic clock for leases and deadlines
     timers          asyncio timers that fire even while a test has frozen the time
+    randomness      random numbers that do not depend on the seed of the program
     signals         SIGTERM and SIGINT as a pollable event
     descriptors     file descriptor limits
     eventlet_poll   `select.poll` for programs that eventlet has patched

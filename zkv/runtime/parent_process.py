@@ -13,10 +13,10 @@ The logger `zkv.lifecycle` writes them at every log level.
 from __future__ import annotations
 
 import os
-import random
 from typing import Final
 
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 PARENT_PID_ENV: Final = "ZKV_PARENT_PID"
 """The launcher's process id. It is set only in the environment of a launcher's children."""
@@ -56,7 +56,7 @@ def new_boot_id() -> int:
 
 def random_id() -> int:
     """Return a random id for a process, a cluster or a request."""
-    return random.SystemRandom().randrange(BOOT_ID_LOW, BOOT_ID_HIGH)
+    return SYSTEM_RANDOM.randrange(BOOT_ID_LOW, BOOT_ID_HIGH)
 
 
 def parent_is_gone() -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import getpass
-import random
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,6 +13,7 @@ from zkv.core.key_names import shortened
 from zkv.core.text import one_line
 from zkv.dump.tally import WriteTally
 from zkv.errors import AccessDenied, ZkvError
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 TIMEOUT_S: Final = 5.0
 """Upper limit on the time for which the report delays the end of the command."""
@@ -44,7 +44,7 @@ def _report(manager: str, timeout_s: float, **fields: object) -> None:
 
     try:
         with AdminLink(manager, timeout_s=min(timeout_s, TIMEOUT_S)) as link:
-            link.ask("record", request=random.getrandbits(53), account=_account(), **fields)
+            link.ask("record", request=SYSTEM_RANDOM.getrandbits(53), account=_account(), **fields)
     except (ZkvError, OSError) as error:
         is_earlier_release = isinstance(error, AccessDenied) or str(error).startswith("unknown command")
         if not is_earlier_release:

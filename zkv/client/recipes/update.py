@@ -6,7 +6,6 @@ transaction that locks the key first, so that the processes take turns too (SAFE
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Generator
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
@@ -29,6 +28,7 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import Unsupported, UsageError
 from zkv.runtime.client.debug_log import debug
 from zkv.runtime.clock import now_ms
+from zkv.runtime.randomness import SYSTEM_RANDOM
 from zkv.values import Encoding
 from zkv.values.codes import short
 
@@ -143,7 +143,7 @@ class _Update:
                 coordinator.conflicts += 1
                 debug("retrying an update after conflict %s", coordinator.conflicts)
                 self._shared.hot_keys.add([self._stored])
-                yield Pause(min(random.uniform(0, backoff_ms) / 1000, coordinator.left_s()))
+                yield Pause(min(SYSTEM_RANDOM.uniform(0, backoff_ms) / 1000, coordinator.left_s()))
             coordinator.declare([self._stored])
             return (yield from coordinator.run(self._run_locked)).result
         finally:

@@ -52,6 +52,7 @@ from zkv.errors import (
     ZkvError,
 )
 from zkv.runtime.client.debug_log import debug
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 OPTIMISTIC_ATTEMPTS: Final = 2
 GROUP_ATTEMPTS: Final = 3
@@ -60,8 +61,6 @@ FIRST_BACKOFF_MS: Final = 1.0
 MAX_BACKOFF_MS: Final = 32.0
 """After a conflict, the client sleeps for a random time up to the backoff, which doubles between these bounds."""
 ID_BYTES: Final = 16
-_SYSTEM_RANDOM: Final = random.SystemRandom()
-"""Ids must differ between processes even if they seed the `random` module alike."""
 
 EXTRA_TIME: Final[ContextVar[Callable[[int, int], float] | None]] = ContextVar("zkv extra time", default=None)
 """The milliseconds by which a transaction may exceed its timeout, given the work and the size of its largest run."""
@@ -87,7 +86,7 @@ class Coordinator:
     """What the current run has read of the writes of commit groups."""
 
     def __init__(
-        self, client: Committer, limit_ms: float, rng: random.Random = _SYSTEM_RANDOM, *, waits: bool = True
+        self, client: Committer, limit_ms: float, rng: random.Random = SYSTEM_RANDOM, *, waits: bool = True
     ) -> None:
         """Unless it `waits`, the transaction raises TimedOut as soon as it meets another one or a silent node."""
         self._client, self._shared = client, client._shared_state()
@@ -408,7 +407,7 @@ def execute_atomically(
     limit_ms: float,
     *,
     waits: bool = True,
-    rng: random.Random = _SYSTEM_RANDOM,
+    rng: random.Random = SYSTEM_RANDOM,
     watched: WatchedKeys = UNWATCHED,
 ) -> Generator[Step, Any, Committed]:
     """Execute the operations of `plans` as one transaction of `client`. `Coordinator` explains the options."""

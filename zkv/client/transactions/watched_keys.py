@@ -28,8 +28,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import ConditionFailed, ZkvError
-
-_SYSTEM_RANDOM: Final = random.SystemRandom()
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 
 class WatchedKey(NamedTuple):
@@ -58,7 +57,7 @@ class WatchedKeyChanged(ConditionFailed):
 
 
 def observe(
-    client: Committer, keys: Iterable[StoredKey], timeout_s: float, rng: random.Random = _SYSTEM_RANDOM
+    client: Committer, keys: Iterable[StoredKey], timeout_s: float, rng: random.Random = SYSTEM_RANDOM
 ) -> Generator[Step, Any, list[WatchedKey]]:
     """Return the present state of stored keys, which a later transaction can require."""
     shared, footprint = client._shared_state(), Footprint()

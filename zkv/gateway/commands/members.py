@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -10,6 +9,7 @@ from zkv.gateway import limits
 from zkv.gateway.data import INT_MAX, bulk, integer
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.resp.replies import CommandError, Pairs, Reply
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 
 def text_of(member: Any) -> bytes:
@@ -71,9 +71,9 @@ class Choice(NamedTuple):
         """Return items that are chosen uniformly."""
         count = 1 if self.wanted is None else self.wanted
         return (
-            random.choices(items, k=-count)
+            SYSTEM_RANDOM.choices(items, k=-count)
             if count < 0 and items
-            else random.sample(items, min(abs(count), len(items)))
+            else SYSTEM_RANDOM.sample(items, min(abs(count), len(items)))
         )
 
     def reply(self, rows: Sequence[Sequence[Reply]]) -> Reply:

@@ -6,7 +6,6 @@ Redis clients see the str keys, and the bytes keys that are not UTF-8. They cann
 from __future__ import annotations
 
 import asyncio
-import random
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -28,6 +27,7 @@ from zkv.gateway.plans import Action, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 _BYTES_KEYS: Final = 2**52
 """The cursor at which the bytes keys begin. Those of `keys_page` are lower, so the sum is exact in JavaScript."""
@@ -186,11 +186,11 @@ def dbsize(session: Session) -> Plan:
 @command("randomkey", "noscript", "no_multi", keys=NO_KEYS)
 def randomkey(session: Session) -> Plan:
     async def run() -> Reply:
-        for cursor in (random.randrange(_BYTES_KEYS), 0):
+        for cursor in (SYSTEM_RANDOM.randrange(_BYTES_KEYS), 0):
             while True:
                 names, cursor = await _page(session.database.client, cursor, limit=100)
                 if names:
-                    return random.choice(names)
+                    return SYSTEM_RANDOM.choice(names)
                 if not cursor:
                     break
         return None

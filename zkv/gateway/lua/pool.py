@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 import socket
 import subprocess
 import sys
@@ -25,6 +24,7 @@ from zkv.gateway.accounts import Account
 from zkv.gateway.lua import child
 from zkv.gateway.lua.values import from_lua
 from zkv.gateway.resp.replies import CommandError, Reply
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 _INHERITED: Final = "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"
 """The variables that Python may need in order to start. A child gets no others, because they may hold secrets."""
@@ -92,7 +92,7 @@ class Interpreter:
         self, digest: bytes, keys: Sequence[bytes], arguments: Sequence[bytes], serve: Callable[..., Awaitable[Any]]
     ) -> Reply:
         """Run a script that has been compiled, and return its reply. `serve` answers its requests."""
-        start = ["run", digest, keys, arguments, random.getrandbits(31), limits.SCRIPT_REPLY_DEPTH]
+        start = ["run", digest, keys, arguments, SYSTEM_RANDOM.getrandbits(31), limits.SCRIPT_REPLY_DEPTH]
         message = await self._exchange(start, limits.SCRIPT_S)
         while self.is_busy:
             message = await self._exchange(await serve(*message))

@@ -33,6 +33,7 @@ from zkv.errors import Unavailable, UsageError
 from zkv.runtime.client.debug_log import debug, log_failovers, log_setbacks
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import EXHAUSTED_ERRNOS
+from zkv.runtime.randomness import SYSTEM_RANDOM
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.diagnose import Diagnosis, Full, start_probe
 from zkv.runtime.transport.links import Links
@@ -115,10 +116,9 @@ class BaseConnection:
         self.links = links or Links(
             sockets.process_context(), manager, Keyring(secret, role) if secret else None, detect_breaks=True
         )
-        random_source = random.SystemRandom()
         self.core = self.core_class(
-            random_source.randrange(2**32, 2**63),
-            random.Random(random_source.randrange(2**63)),
+            SYSTEM_RANDOM.randrange(2**32, 2**63),
+            random.Random(SYSTEM_RANDOM.randrange(2**63)),
             hedging=hedging,
             sticky=sticky,
             cache_bytes=cache_bytes,

@@ -156,7 +156,7 @@ def _run(actions: Actions, procedure: Procedure[SeenScan]) -> Procedure[SeenScan
     outcome: Any = None
     while actions.sim.clock.now_ms < until_ms:
         patch = Patch()
-        patch.set(client_scans, "random", actions.rng)
+        patch.set(client_scans, "SYSTEM_RANDOM", actions.rng)
         patch.set(client_scans, "LARGE_SHARD_KEYS", 1)
         try:
             step = resume(outcome)
