@@ -51,3 +51,9 @@ def test_vague_name_is_found_in_each_kind_of_binding(code):
 
 def test_no_banner_has_doubled_dashes():
     assert [(str(path), banner) for path, text in sources() for banner in DOUBLED_BANNER.findall(text)] == []
+
+
+def test_package_does_not_use_the_global_random_generator():
+    use = re.compile(r"(?<![\w.])random\.[a-z]\w+|^ *from random import .*\b[a-z]", re.MULTILINE)
+    found = [f"{path}: {name}" for path, text in sources() if path.parts[0] == "zkv" for name in use.findall(text)]
+    assert found == [], "programs seed it; use zkv.runtime.randomness"

@@ -21,7 +21,6 @@ have been removed.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
@@ -29,6 +28,7 @@ from typing import Any, Final
 
 from zkv.client.plans import FullClient, Pause, Step
 from zkv.client.recipes.forks import PerProcess
+from zkv.client.recipes.lock_callers import Caller, Ending
 from zkv.client.recipes.lock_line import LockLine
 from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.lock_stamp import LockStamp
@@ -38,6 +38,7 @@ from zkv.client.results import Entry
 from zkv.core.durations import Duration, seconds
 from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
 from zkv.runtime.clock import now_s
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 MAX_POLL_S: Final = 0.1
 """The longest delay between two attempts to acquire a lock."""
@@ -83,10 +84,6 @@ class LockLease:
     @property
     def _state(self) -> LockState:
         return self._states.get()
-
-    def _caller(self) -> Any:
-        """Return the calling thread or task."""
-        raise NotImplementedError
 
     def _take_steps(self, line: LockLine, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
         """Acquire the lock in the cluster. Wait in its line, and then poll until it is free or has expired."""
@@ -143,7 +140,7 @@ class LockLease:
                     continue
             if read_first and left_s > 0:
                 pause_s = min(max(MIN_POLL_S, POLL_SHARE * (now_s() - changed_s)), MAX_POLL_S)
-                yield Pause(max(0.0, min(pause_s * random.uniform(0.5, 1.0), deadline - now_s())))
+                yield Pause(max(0.0, min(pause_s * SYSTEM_RANDOM.uniform(0.5, 1.0), deadline - now_s())))
             # Alternate, because a client that always reads first loses the race against clients that write at once.
             read_first = not read_first or self._state.in_doubt
 
@@ -190,8 +187,11 @@ class LockLease:
             if written and (yield self._state.key.read(timeout_s)) is None:  # it was released meanwhile
                 yield from self._stamp.delete(written, timeout_s)
 
-    def _renew_steps(self) -> Generator[Step, Any, None]:
-        self._check_taken()
+    def _renew_steps(self, caller: Caller, exclusion: Ending | None) -> Generator[Step, Any, None]:
+        token = self._taken_token(caller, exclusion)
+        self._state.attempts.forget(caller)
+        if owner := self._state.local_owner:
+            owner.knows_expiry = False
         while True:
             until_s = self._prepare_write(now_s())
             renewed = yield self._state.key.write(self._state.version)
@@ -199,10 +199,12 @@ class LockLease:
                 self._state.version, self._state.until_s = renewed, until_s
                 yield from self._write_stamp()
                 return
-            yield from self._refresh_version()
+            yield from self._refresh_version(caller, token)
 
-    def _release_steps(self) -> Generator[Step, Any, None]:
-        self._check_taken()
+    def _release_steps(self, caller: Caller, exclusion: Ending | None) -> Generator[Step, Any, None]:
+        token, owner = self._taken_token(caller, exclusion), self._state.local_owner
+        if self._state.claim_of(caller):
+            self._state.attempts.record(caller, Ending.RELEASED)
         in_doubt, stamp_version = False, self._state.stamp_version
         try:
             while True:
@@ -216,21 +218,26 @@ class LockLease:
                     in_doubt = True
                     continue
                 if not in_doubt:
-                    yield from self._refresh_version()
-                elif self._state.key.is_ours(entry := (yield self._state.key.read())):
+                    yield from self._refresh_version(caller, token)
+                elif self._state.key.is_ours(entry := (yield self._state.key.read())) and self._state.token == token:
                     self._state.version = entry.version
                 else:
                     break
-            self._state.token = None
+            if self._state.token == token:  # otherwise the lock had expired, and the next caller has it already
+                self._state.token = None
             yield from self._stamp.delete(stamp_version, self._stamp_timeout_s)
-            self._state.release_locally()
+            if self._state.local_owner is owner:
+                self._state.release_locally()
         except ZkvError as error:
-            if in_doubt or error.outcome_unknown:
+            if (in_doubt or error.outcome_unknown) and self._state.token == token:
                 self._state.until_s = 0.0  # another client may have the lock by now
+            if owner is not None and not isinstance(error, LockLost):
+                owner.knows_expiry = True
             raise
         except BaseException:
-            self._abandon()
-            self._state.release_locally()
+            if self._state.local_owner is owner:
+                self._abandon()
+                self._state.release_locally()
             raise
 
     # --- recovery from interrupts and lost replies --------------------------------------------------------------------
@@ -247,34 +254,53 @@ class LockLease:
         """Run the cleanup steps, either immediately or in a separate task."""
         raise NotImplementedError
 
-    def _refresh_version(self) -> Generator[Step, Any, None]:
+    def _refresh_version(self, caller: Caller, token: int) -> Generator[Step, Any, None]:
         """Read the lock after a version mismatch, and adopt its version. Raise LockLost if this owner no longer has it.
 
         The lock is still held if the mismatch comes from an earlier write of this owner whose reply was lost.
         """
         entry = yield self._state.key.read()
+        if self._state.token not in (token, None):
+            raise self._displaced_error()
         if not self._state.key.is_ours(entry):
-            self._mark_lost()
+            self._state.token = None
+            self._notice_loss(caller)
             reason = "it was released, or the cluster was restarted without its data or from a backup"
             if entry is not None:
                 reason = f"another client acquired it after its ttl_s of {self.ttl_s:g} s, or its key was deleted"
             raise LockLost(f"the lock {self.name!r} is no longer held: {reason}")
         self._state.version = entry.version
 
-    def _mark_lost(self) -> None:
-        """Record that the lock is no longer held.
+    def _notice_loss(self, caller: Caller) -> None:
+        """Let others use this object if the caller, which is about to learn that the lock is lost, has acquired it.
 
-        The thread or task that acquired it remains the local owner until it notices the loss itself. Otherwise another
-        one could acquire the lock through this object, and the first would believe that it still held it.
+        That thread or task remains the local owner until it notices the loss itself. Otherwise another one could
+        acquire the lock through this object, and the first would believe that it still held it.
         """
-        self._state.token = None
-        if self._state.local_owner is self._caller():
+        claim = self._state.claim_of(caller)
+        if claim is not None and claim not in self._state.acquiring:
+            self._state.attempts.record(caller, Ending.FAILED)
             self._state.release_locally()
 
-    def _check_taken(self) -> None:
-        if self._state.token is None:
-            self._mark_lost()
+    def _displaced_error(self) -> LockLost:
+        return LockLost(
+            f"the lock {self.name!r} is no longer held: another caller that shares this object took it over"
+        )
+
+    def _taken_token(self, caller: Caller, exclusion: Ending | None) -> int:
+        """Return the token of the lock that the caller wants to renew or release. Raises UsageError and LockLost."""
+        if exclusion is Ending.DISPLACED:
+            self._state.attempts.record(caller, Ending.FAILED)
+            raise self._displaced_error()
+        if (token := self._state.token) is None:
+            self._notice_loss(caller)
             raise UsageError(f"the lock {self.name!r} is not held: acquire() it first")
+        if exclusion is not None:
+            raise UsageError(
+                f"the lock {self.name!r} is not held by this thread or task: acquire() it first. If the holder has "
+                "handed it over, first assign the holder's token to `lock.token`"
+            )
+        return token
 
 
 def _cleanup_steps(key: LockRecord, stamp: LockStamp) -> Generator[Step, Any, None]:

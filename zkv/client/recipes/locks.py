@@ -25,15 +25,14 @@ then recognizes it as its own.
 
 from __future__ import annotations
 
-import random
-import sys
-import threading
 from collections.abc import Generator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
+from zkv.client.contention.key_queues import Ticket
 from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Step, bind_operations, operation
 from zkv.client.recipes.blocks import WithBlock, tracked_exit
+from zkv.client.recipes.lock_callers import Caller, Claim, Ending, current_task, current_thread
 from zkv.client.recipes.lock_lease import MAX_POLL_S, LockLease
 from zkv.client.recipes.lock_line import LockLine
 from zkv.client.recipes.lock_state import HolderTurn
@@ -42,6 +41,7 @@ from zkv.client.results import MaybeNone
 from zkv.core.durations import Duration, seconds
 from zkv.errors import TimedOut, UsageError, ZkvError
 from zkv.runtime.clock import now_s
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 if TYPE_CHECKING:
     from asyncio import Task
@@ -60,39 +60,43 @@ class LockOperations(LockLease):
         """The fencing token, which is greater than that of every previous holder.
 
         It is None before the lock is acquired, and after it has been released or found to be lost. It stays set when
-        the time to live runs out, so use `held` to check whether the lock is still valid.
+        the time to live runs out, so use `held` to check whether the lock is still valid. A thread or task that
+        assigns the holder's token to it becomes the holder.
 
         >>> with kv.lock("report") as lock:
         ...     lock.token > 0
         True
         """
-        return self._state.token
+        return None if self._state.exclusion(self._caller()) else self._state.token
 
     @token.setter
     def token(self, token: int | None) -> None:
+        if token is not None and token == self._state.token:
+            self._state.hand_to(self._caller())
         self._state.token = token
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._client, self.name, self.ttl_s)
 
-    def _has_exited(self, holder: Any) -> bool:
-        """Return whether the given thread or task has finished."""
+    def _caller(self) -> Caller:
+        """Return the calling thread or task."""
         raise NotImplementedError
 
     @property
     def held(self) -> bool:
         """True if the lock has been acquired and its time to live has not run out by this process's clock.
 
-        Reading this property sends no request.
+        It is false for a thread or task whose own `acquire` has failed, even if another one holds the lock through the
+        same object. Reading this property sends no request.
 
         >>> lock = kv.lock("report")
         >>> lock.held, lock.token
         (False, None)
         """
-        return self.token is not None and now_s() < self._state.until_s
+        return self._state.is_held_by(self._caller())
 
     def __repr__(self) -> str:
-        state = f"held, token {self.token}" if self.held else "not held"
+        state = f"held, token {self._state.token}" if self._state.is_valid else "not held"
         return f"<{type(self).__name__} {self.name!r}: {state}>"
 
     @operation
@@ -112,7 +116,9 @@ class LockOperations(LockLease):
         Traceback (most recent call last):
         zkv.errors.TimedOut: could not acquire the lock 'report' within 0 s
         """
-        return self._acquire_steps(checked_wait_s(seconds(timeout_s), self._client.timeout_s))
+        caller = self._caller()  # the steps may run in another task, or be cancelled before they start
+        self._state.attempts.record(caller, Ending.FAILED)
+        return self._acquire_steps(caller, checked_wait_s(seconds(timeout_s), self._client.timeout_s))
 
     @operation
     def renew(self) -> Generator[Step, Any, None]:
@@ -123,7 +129,8 @@ class LockOperations(LockLease):
         >>> with kv.lock("report", ttl_s=5) as lock:
         ...     lock.renew()  # call this periodically during long work
         """
-        return self._renew_steps()
+        caller = self._caller()
+        return self._renew_steps(caller, self._state.exclusion(caller))
 
     @operation
     def release(self) -> Generator[Step, Any, None]:
@@ -137,64 +144,62 @@ class LockOperations(LockLease):
         >>> kv.lock("report").acquire(timeout_s=0) > token
         True
         """
-        return self._release_steps()
-
-    def _acquire_steps(self, limit_s: float) -> Generator[Step, Any, int]:
-        deadline, pause_s = now_s() + limit_s, POLL_S
         caller = self._caller()
-        self._state.end_interrupted_block()
-        if self.held and (self._state.local_owner in (None, caller) or self._has_exited(self._state.local_owner)):
-            raise UsageError(
-                f"the lock {self.name!r} is already held through this object: its holder must release() it first. "
-                "Tasks that share the object should use acquire(timeout_s=...) instead of asyncio.wait_for"
-            )
+        return self._release_steps(caller, self._state.exclusion(caller))
+
+    def _acquire_steps(self, caller: Caller, limit_s: float) -> Generator[Step, Any, int]:
+        deadline, state, claim = now_s() + limit_s, self._state, Claim(caller, self._caller())
+        state.end_interrupted_block()
+        if (owner := state.local_owner) is not None and claim.repeats(owner) and state.is_valid:
+            raise UsageError(f"the lock {self.name!r} is already held by this thread or task: release() it first")
         ticket = self._client._shared_state().queues.new_ticket()
         line = LockLine(self._client, self.name, ticket, deadline)
         try:
             try:
+                state.begin_acquiring(claim)
                 if not (ticket.try_take((), (line.lock_key,)) or (yield from ticket.wait(lambda _: 1000 * deadline))):
                     ticket.release()  # it still makes one attempt, because the holder may have expired
-                while not self._claim_locally(caller):
-                    ticket.renew()
-                    left_s = deadline - now_s()
-                    if left_s <= 0:
-                        reason = "another thread or task that shares this object has not released it"
-                        raise TimedOut(
-                            f"could not acquire the lock {self.name!r} within {limit_s:g} s: {reason}",
-                            outcome_unknown=False,
-                        )
-                    yield Pause(min(pause_s * random.uniform(0.5, 1.0), left_s))
-                    pause_s = min(2 * pause_s, MAX_POLL_S)
-                    self._state.end_interrupted_block()
+                yield from self._wait_for_object(claim, ticket, deadline, limit_s)
                 token = yield from self._take_steps(line, deadline, limit_s)
                 ticket.renew(1000 * self.ttl_s)
-                self._state.turn = HolderTurn(ticket, line, now_s())
+                state.turn = HolderTurn(ticket, line, now_s())
                 yield from line.leave()
+                claim.knows_expiry = False
+                state.attempts.forget(caller)
+                state.acquiring.discard(claim)
                 return token
-            except ZkvError:
-                if self._state.local_owner is caller:
-                    self._state.release_locally()
+            except ZkvError as error:
+                state.attempts.record(error, Ending.FAILED)
+                if state.local_owner is claim:
+                    state.release_locally()
                 yield from line.leave()
                 raise
         except BaseException as error:  # includes GeneratorExit, which means that the caller was interrupted
             ticket.release()
             line.abandon()
-            if not isinstance(error, ZkvError) and self._state.local_owner is caller:
+            if not isinstance(error, ZkvError) and state.local_owner is claim:
                 self._abandon()
-                self._state.release_locally()
+                state.release_locally()
+            state.attempts.record(caller, Ending.FAILED)
+            state.acquiring.discard(claim)
             raise
 
-    def _claim_locally(self, caller: Any) -> bool:
-        """Make `caller` the local owner unless another thread or task is.
-
-        Return whether `caller` is now the local owner.
-        """
-        with self._state.guard:
-            holder = self._state.local_owner
-            free = holder in (None, caller) or (self._has_exited(holder) and not self.held)
-            if free:
-                self._state.local_owner = caller
-            return free
+    def _wait_for_object(
+        self, claim: Claim, ticket: Ticket, deadline: float, limit_s: float
+    ) -> Generator[Step, Any, None]:
+        """Wait until no other thread or task holds or is acquiring the lock through this object."""
+        pause_s = POLL_S
+        while not self._state.claim_locally(claim):
+            ticket.renew()
+            left_s = deadline - now_s()
+            if left_s <= 0:
+                reason = "another thread or task that shares this object has not released it"
+                raise TimedOut(
+                    f"could not acquire the lock {self.name!r} within {limit_s:g} s: {reason}", outcome_unknown=False
+                )
+            yield Pause(min(pause_s * SYSTEM_RANDOM.uniform(0.5, 1.0), left_s))
+            pause_s = min(2 * pause_s, MAX_POLL_S)
+            self._state.end_interrupted_block()
 
 
 class Lock(LockOperations, Blocking):
@@ -205,15 +210,8 @@ class Lock(LockOperations, Blocking):
     (True, True)
     """
 
-    def _caller(self) -> Any:
-        # Under eventlet, `current_thread` is the same for all greenlets that `spawn_n` has started.
-        greenlet = sys.modules.get("greenlet")
-        if greenlet is not None and (current := greenlet.getcurrent()).parent is not None:
-            return current
-        return threading.current_thread()
-
-    def _has_exited(self, holder: Any) -> bool:
-        return bool(holder.dead if hasattr(holder, "dead") else not holder.is_alive())
+    def _caller(self) -> Caller:
+        return current_thread()
 
     def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
         self._client._run(steps)
@@ -229,7 +227,8 @@ class Lock(LockOperations, Blocking):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            if self.token is not None:
+            if self._state.token is not None:
+                self._state.hand_to(self._caller())  # a framework may enter and leave the block in different threads
                 self.release()
         except ZkvError:
             if kind is None:  # otherwise let the block's own exception propagate
@@ -264,13 +263,8 @@ class AsyncLock(LockOperations, Awaiting):
     _cleanup_task: Task[None] | None = None
     """The task that releases the lock on behalf of a cancelled task."""
 
-    def _caller(self) -> Task[Any] | None:
-        from asyncio import current_task  # imported late, because blocking programs do not need asyncio
-
+    def _caller(self) -> Caller:
         return current_task()
-
-    def _has_exited(self, holder: Task[Any]) -> bool:
-        return holder.done()
 
     async def _run(self, plan: Any) -> Any:
         """Run a plan and return its result. On cancellation, wait for the lock to be released before raising."""
@@ -279,6 +273,8 @@ class AsyncLock(LockOperations, Awaiting):
         try:
             return await self._client._run(plan)
         except CancelledError as error:
+            if self._state.claim_of(self._caller()) is None and self._state.attempts.of_caller(self._caller()):
+                self._state.attempts.record(error, Ending.FAILED)  # `wait_for` makes it the cause of its TimeoutError
             cancellation, cleanup, self._cleanup_task = error, self._cleanup_task, None
             if cleanup is None:
                 raise
@@ -298,7 +294,8 @@ class AsyncLock(LockOperations, Awaiting):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            if self.token is not None:
+            if self._state.token is not None:
+                self._state.hand_to(self._caller())
                 with self._client._cleanups.in_progress():
                     await self.release()
         except ZkvError:

@@ -49,8 +49,6 @@ def simulated(seed: int, hosts: list[Host]) -> Iterator[Patch]:
         if gc.isenabled():  # the finalizers of clients and watches send frames, so they must not run at arbitrary times
             stack.callback(gc.enable)
             gc.disable()
-        stack.callback(random.setstate, random.getstate())
-        random.seed(rng.random())
         stack.callback(patch.undo)
         patch.set(os, "urandom", rng.randbytes)
         patch.set(random, "_urandom", rng.randbytes)

@@ -153,6 +153,26 @@ class Locks:
         await asyncio.gather(*tasks)
         expect(events == sorted(events) or lock.ttl_s < 1, f"tasks have got a lock in the order {events}")
 
+    async def give_up(self) -> None:
+        """Let tasks share an object under `wait_for`. The cleanup of one that gives up must leave the holder alone."""
+        part = self._part
+        lock = part.kv.lock(part.unique(), 600)
+        holders: list[int] = []
+
+        async def work() -> None:
+            try:
+                holders.append(await asyncio.wait_for(lock.acquire(), self._rng.choice((0.0, part.moment_s(), 1.0))))
+                await asyncio.sleep(0.03)
+                self._require(holders == [lock.token], f"the holders of one lock object have the tokens {holders}")
+                holders.clear()
+            except (TimeoutError, *FAILURES):
+                await asyncio.sleep(part.moment_s())
+            if lock.held:
+                with suppress(LockLost, *FAILURES):
+                    await lock.release()
+
+        await asyncio.gather(*(work() for _ in range(4)))
+
     async def cancel(self) -> None:
         """Cancel a `with` block at any point. The lock must then be free."""
         part, name = self._part, self._part.unique()

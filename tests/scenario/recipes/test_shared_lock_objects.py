@@ -1,0 +1,139 @@
+"""Tasks that share a lock object exclude each other, and only a handover lets one release the lock of another."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from tests.scenario.recipes.interference import intercepted, lose_reply, on_one_node
+from zkv import LockLost, TimedOut, UsageError
+from zkv.core.operations import DELETE_IF_VERSION
+
+
+async def in_another_task(method, *arguments):
+    async def call():
+        return await method(*arguments)
+
+    return await asyncio.create_task(call())
+
+
+async def assert_excluded(lock):
+    assert (lock.held, lock.token) == (False, None)
+    for method in (lock.renew, lock.release):
+        with pytest.raises(UsageError):
+            await method()
+
+
+@on_one_node
+async def test_tasks_take_turns_under_wait_for_even_if_the_lock_expires(part):
+    async def work(lock, number):
+        await asyncio.wait_for(lock.acquire(10), 10)
+        events.append(number)
+        await asyncio.sleep(0.1)
+        events.append(number)
+        await asyncio.wait_for(lock.release(), 10)
+
+    for ttl_s in (60, 0.01):
+        lock, events = part.kv.lock("report", ttl_s), []
+        await asyncio.gather(*(work(lock, number) for number in range(4)))
+        assert events[::2] == events[1::2]
+
+
+@on_one_node
+async def test_task_that_has_given_up_cannot_free_the_lock(part):
+    lock = part.kv.lock("report", 60)
+    token = await lock.acquire()
+
+    async def give_up(attempt):
+        with pytest.raises((TimedOut, TimeoutError)):
+            await attempt()
+        await assert_excluded(lock)
+
+    await in_another_task(give_up, lambda: lock.acquire(0.1))
+    await in_another_task(give_up, lambda: asyncio.wait_for(lock.acquire(), 0.1))
+    await in_another_task(give_up, lambda: asyncio.wait_for(lock.acquire(), 0))
+    assert (lock.held, lock.token) == (True, token)
+    await lock.renew()
+
+
+@on_one_node
+async def test_task_that_handles_the_failure_of_its_subtask_cannot_free_the_lock(part):
+    lock = part.kv.lock("report", 60)
+    await in_another_task(lock.acquire)
+    for acquire_s, wait_s in ((0.1, 5), (5, 0.1)):
+        with suppress(TimedOut, TimeoutError):
+            try:
+                await asyncio.wait_for(in_another_task(lock.acquire, acquire_s), wait_s)
+            finally:
+                await assert_excluded(lock)
+
+
+@on_one_node
+async def test_later_lock_is_safe_from_a_slow_cleanup_but_can_be_handed_over(part):
+    lock, foreign = (part.kv.lock("report", 60) for _ in range(2))
+    await foreign.acquire()
+    try:
+        await lock.acquire(0)
+    except TimedOut:
+        await foreign.release()
+        await in_another_task(lock.acquire)
+        await assert_excluded(lock)
+    assert not lock.held
+    await lock.renew()
+    assert lock.held
+    await lock.release()
+    await foreign.acquire(0)
+
+
+@on_one_node
+async def test_token_hands_the_lock_to_a_task_that_has_failed(part):
+    lock = part.kv.lock("report", 60)
+    token = await in_another_task(lock.acquire)
+    with pytest.raises(TimedOut):
+        await lock.acquire(0)
+    lock.token = token
+    assert lock.held
+    await lock.release()
+
+
+@on_one_node
+async def test_former_holder_does_not_hold_the_lock_of_the_next_waiter(part):
+    lock = part.kv.lock("report", 60)
+    async with lock:
+        waiter = asyncio.create_task(in_another_task(lock.acquire))
+        await asyncio.sleep(0.01)
+    await waiter
+    assert not lock.held
+
+
+@on_one_node
+async def test_holder_can_start_a_task_that_waits_for_its_lock(part):
+    lock = part.kv.lock("report", 60)
+    token = await lock.acquire()
+    waiter = asyncio.create_task(lock.acquire())
+    await asyncio.sleep(0.01)
+    await lock.release()
+    assert await waiter == lock.token > token
+    await lock.release()
+
+
+@on_one_node
+async def test_holder_that_has_seen_its_lock_expire_no_longer_blocks_the_object(part):
+    lock = part.kv.lock("report", 0.1)
+    await lock.acquire()
+    with pytest.raises(TimedOut):
+        await in_another_task(lock.acquire, 0.5)
+    assert not lock.held
+    await in_another_task(lock.acquire)
+    with pytest.raises(LockLost):
+        await lock.release()
+    await assert_excluded(lock)
+
+
+@on_one_node
+async def test_failed_release_does_not_block_the_object_for_ever(part):
+    lock = part.kv.lock("report", 0.5)
+    token = await lock.acquire()
+    with intercepted(part.kv, DELETE_IF_VERSION, after=lose_reply), pytest.raises(TimedOut):
+        await lock.release()
+    assert await in_another_task(lock.acquire, 2) > token
