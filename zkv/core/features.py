@@ -77,6 +77,8 @@ TABLE_ORDER: Final = "table-order"
 """Nodes honour `wire.ANY_ORDER` in a scan."""
 STREAM_FLOORS: Final = "stream-floors"
 """Primaries remember the ids of ended streams by namespace (`zkv.core.node.collections.stream_ends`)."""
+FOLLOWED_STREAMS: Final = "followed-streams"
+"""Nodes execute `stream.follow` (`zkv.core.node.storage.followed_streams`)."""
 DIRECT_OUTCOMES: Final = "direct-outcomes"
 """Nodes accept RESOLVE on a direct connection, and a RESOLVE may name several participants."""
 INLINE_COLLECTIONS: Final = "inline-collections"
@@ -104,6 +106,7 @@ SUPPORTED: Final = frozenset(
         DISK_ROOM,
         DRAFTS,
         FLUSH_POSITIONS,
+        FOLLOWED_STREAMS,
         FULL_COLLECTIONS,
         GATEWAY_CALLS,
         GROUPS,

@@ -317,6 +317,7 @@ VERBS: Final = {
     "sorted.remove_members": Verb(SORTED_SET, CHANGES, _SELECTION, _FULL),
     "sorted.pop": Verb(SORTED_SET, POPS, (_COUNT, _is_flag), _FULL),
     "stream.read": Verb(STREAM, READS, (_is_id, _optional(_is_id), _COUNT, _is_flag), _STREAMS),
+    "stream.follow": Verb(STREAM, READS, (_is_id, _COUNT, _between(0, 2**64 - 1)), features.FOLLOWED_STREAMS),
     "stream.has_after": Verb(STREAM, READS, (_is_id,), _STREAMS),
     "stream.add": Verb(
         STREAM, GROWS, (_many(_row(_is_new_id, _is_value), BRIEF_ITEMS), _optional(_COUNT), _MS), _STREAMS

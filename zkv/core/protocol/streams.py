@@ -91,3 +91,31 @@ class StreamPage(NamedTuple):
     """These five are those of the `StreamState`."""
     now_ms: int
     """The cluster time of the read, or 0 if the primary does not know it yet."""
+
+
+class EndedStream(NamedTuple):
+    """A stream that has had entries and no longer exists. Of two with one name, the later is the greater."""
+
+    version: int
+    """The version of its last state."""
+    anchor: bytes
+    last: bytes
+
+
+NONE_ENDED: Final = EndedStream(0, b"", ZERO_ID)
+
+
+class Lineage(NamedTuple):
+    """Which streams a name has had. `stream.follow` returns it with a page (SAFETY 54)."""
+
+    since: int
+    """The position of the shard from which the primary knows of every stream of this name."""
+    anchor: bytes
+    """Identifies the present stream. It is empty if there is none."""
+    ended: EndedStream
+    """The latest one that is known to have ended."""
+
+    @property
+    def mark(self) -> int:
+        """A number that changes if a missing stream may have come and gone."""
+        return max(self.since, self.ended.version)

@@ -26,6 +26,7 @@ from zkv.core.protocol.streams import (
     STATE,
     STREAM_ID_BYTES,
     ZERO_ID,
+    Lineage,
     StreamPage,
     StreamState,
     pack_id,
@@ -142,6 +143,16 @@ def read(stream: Collection, after: bytes, before: bytes | None, limit: int, rev
     has_more = len(suffixes) > len(values)
     stream.is_partial = has_more and len(ids) < limit
     return StreamPage(ids, values, has_more, *state[:4], state.max_age_ms, stream.fixed_ms or stream.state.cluster_ms)
+
+
+def follow(stream: Collection, after: bytes, limit: int, mark: int) -> tuple[StreamPage, Lineage]:
+    """Return a page of the first `limit` entries after an id, and the lineage of the stream's name.
+
+    `mark` is that of the last lineage that the caller has seen. Only a wait for a missing stream compares it.
+    """
+    present = stream.prefix if stream.exists else b""
+    lineage = ended_streams.lineage_of(stream.state, stream.shard, stream.name, present)
+    return read(stream, after, None, limit, False), lineage
 
 
 def has_after(stream: Collection, after: bytes, before: bytes | None = None) -> bool:

@@ -126,7 +126,10 @@ class GarbageCollector:
         """Note these streams of each shard, before their states are deleted (SAFETY 54)."""
         if shards := list(anchors):
             values = [ended_streams.record_with(self.state, shard, anchors[shard]) for shard in shards]
+            old_versions = {shard: ended_streams.record_version(self.state, shard) for shard in shards}
             self._write(shards, list(map(ended_streams_key, shards)), values)
+            for shard in shards:
+                ended_streams.note_for_followers(self.state, shard, anchors[shard], old_versions[shard])
 
     def _write(
         self, shards: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes | None], mark: int = 0

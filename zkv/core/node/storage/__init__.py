@@ -35,6 +35,7 @@ What a write leaves behind:
 
 - `unfinished`: the collections that loads are building aside.
 - `dropped_tombstones`: how recently a key may have been deleted, after its tombstone is gone.
+- `followed_streams`: the last stream that has ended under each name that has followers.
 - `tails`: the entries that are not yet known to be committed.
 - `sessions`: the stored results of each client's writes, which make retries idempotent.
 - `watch_history`: the recent writes from which watch events are taken.

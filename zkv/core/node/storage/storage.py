@@ -19,6 +19,7 @@ from zkv.core.keys import INTERNAL_PREFIXES, any_special
 from zkv.core.node.context import NodeContext
 from zkv.core.node.entries import StoredEntry, is_tombstone, version_of
 from zkv.core.node.storage.debts import Debts
+from zkv.core.node.storage.followed_streams import FollowedStreams
 from zkv.core.node.storage.kept_entries import KeptEntries
 from zkv.core.node.storage.member_ranges import bounds_of, find_ranges
 from zkv.core.node.storage.overflow import Overflow
@@ -76,6 +77,7 @@ class Storage:
         """The shards whose tables may have entries that their primaries lack."""
         self.tombstones = Tombstones(settings.tombstone_ms)
         self.debts = Debts(timer)
+        self.followed_streams = FollowedStreams()
         self.history = History(settings.history_bytes)
         self.overflow = Overflow(self.store)
         self.chains = Chains(self.store)
