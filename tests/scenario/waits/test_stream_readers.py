@@ -16,6 +16,7 @@ LAST = pack_id(3, 0)
 READERS = {
     "read": ["stream.read", LAST, None, 10, False],
     "read below an entry": ["stream.read", pack_id(1, 0), pack_id(2, 0), 10, True],
+    "follow": ["stream.follow", LAST, 10, 0],
     "has_after": ["stream.has_after", LAST],
 }
 ADD = "stream.add", [(b"", "new")], None, 0

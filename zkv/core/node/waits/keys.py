@@ -27,8 +27,8 @@ from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import Op
 
 LATE_MS: Final = 1000.0
-"""A call is not evaluated if its client had no poll for this long after the change. A follower takes the result for the
-first change, but a stream may have vanished and been forgotten by then (SAFETY 54).
+"""A call is not evaluated if its client had no poll for this long after the change. A follower of zkv 0.5 takes the
+result for the first change, but a stream may have vanished and been forgotten by then (SAFETY 54).
 """
 CALL_WORK: Final = 64
 READ_WORK: Final = 16
@@ -46,7 +46,7 @@ def is_deleted_after(tombstone: StoredEntry, version: int) -> bool:
 
 
 def _is_reader(call: bytes | None) -> bool:
-    return call is not None and read_call(call)[0] in ("stream.read", "stream.has_after")
+    return call is not None and read_call(call)[0] in ("stream.read", "stream.follow", "stream.has_after")
 
 
 class KeyInterests:
@@ -107,6 +107,8 @@ class KeyInterests:
         if version or call is None:
             return False
         verb, *arguments = read_call(call)
+        if verb == "stream.follow":
+            return bool(ended_streams.lineage_of(self.state, shard, key).mark != arguments[-1])
         return bool(verb == "stream.read" and ended_streams.end_of(self.state, shard, key)[0] > arguments[0])
 
     def _has_nothing_to_read(self, shard: int, key: Key, version: int, call: bytes) -> bool:
@@ -121,8 +123,9 @@ class KeyInterests:
             or not _is_reader(call)
         ):
             return False
-        _, after, *others = read_call(call)
-        return not streams.has_after(Collection(self.state, shard, header), after, *others[:1])
+        verb, after, *others = read_call(call)
+        before = others[0] if verb == "stream.read" else None
+        return not streams.has_after(Collection(self.state, shard, header), after, before)
 
     def _evaluate(self, shard: int, key: Key, call: bytes) -> bytes | None:
         steps = self._steps
