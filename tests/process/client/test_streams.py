@@ -235,3 +235,30 @@ def test_close_ends_the_wait_of_another_task(cluster, kv):
             return await asyncio.wait_for(waiting, 60)
 
     assert asyncio.run(main()) == "ended"
+
+
+def test_async_follower_starts_although_it_is_not_awaited(cluster, kv):
+    async def main():
+        async with AsyncClient(cluster.manager, namespace=kv.namespace, timeout_s=30) as client:
+            own, other = client.stream("own").follow(), client.stream("other").follow()
+            await client.stream("own").add(1)
+            await other._starter
+            assert other._seen.lineage is not None  # even the first call of a client leaves a note
+            kv.stream("other").add(2)
+            return [await own.poll(WAIT_S), await other.poll(WAIT_S)]
+
+    assert values(asyncio.run(main())) == [1, 2]
+
+
+def test_async_follower_reports_that_it_could_not_start(cluster, kv):
+    async def main():
+        async with AsyncClient(cluster.manager, namespace=kv.namespace, timeout_s=30) as client:
+            await client.put("s", 1)
+            follower = client.stream("s").follow()
+            await follower._starter
+            await client.delete("s")
+            await client.stream("s").add("missed")
+            await follower.poll(0)
+
+    with pytest.raises(WrongType):
+        asyncio.run(main())

@@ -112,6 +112,18 @@ def test_followers_see_no_silent_gap_or_repetition_during_a_copy(kv, tools, monk
     assert values == list(range(1151, 1201))
 
 
+def test_follower_learns_that_a_copy_has_replaced_an_entry_that_it_has_not_read(kv, tools):
+    stream = kv.stream("s")
+    stream.add("copied")
+    tools[0]()
+    follower = stream.follow()
+    stream.add("missed")
+    tools[1]()
+    stream.add("next")
+    with pytest.raises(EntriesLost):
+        follower.poll(30)
+
+
 def test_writer_during_a_copy_adds_to_the_old_stream_and_then_to_the_new_one(kv, tools, monkeypatch):
     add_numbers(kv.stream("s"), range(1, 1201))
     tools[0]()

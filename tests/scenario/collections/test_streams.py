@@ -39,6 +39,9 @@ class Reader(Runner, CollectionCalls):
             plan.timeout_s = plan.timeout_s or self.timeout_s
         return super()._run(plan)
 
+    def _knows_feature(self, name):
+        return self.core.state.gate.has(name)
+
     def stream(self, name=C, **options):
         return Stream(self, name, **options)
 
@@ -275,6 +278,7 @@ def test_rule_54_follower_does_not_take_an_outage_for_a_time_without_entries(kv)
     kv.crowd()
     assert kv.poll(follower, 1.4) is None
     kv.bench.heal(outage)
+    fail_over(kv.bench)  # the next primary has no note of the stream
     kv.stream().add("next")
     assert isinstance(kv.poll(follower), EntriesLost)
 
@@ -295,14 +299,14 @@ def test_waiting_follower_continues_although_its_shard_forgets_other_streams(kv)
     assert kv.poll(follower, 1) == "next"
 
 
-@pytest.mark.parametrize(("max_age_s", "is_certain"), [(None, False), (60, True)])
-def test_follower_that_paused_for_less_than_the_maximum_age_continues(kv, max_age_s, is_certain):
+@pytest.mark.parametrize("max_age_s", [None, 60])
+def test_follower_that_paused_continues_although_its_shard_forgets_other_streams(kv, max_age_s):
     follower = kv.stream(max_age_s=max_age_s)._follower(FollowerOperations, None, from_start=False)
     assert kv.poll(follower) is None
     kv.crowd()
     kv.bench.advance(1100)
     kv.stream().add("next")
-    assert (kv.poll(follower, 1) == "next") == is_certain
+    assert kv.poll(follower, 1) == "next"
 
 
 def test_follower_that_paused_learns_that_a_young_stream_was_deleted_and_forgotten(kv):

@@ -1,6 +1,6 @@
 """Follow a stream: deliver each of its entries once and in order, or report that some are lost (SAFETY 54).
 
-A follower keeps only its *position*, the id up to which it has delivered entries. It reads the page after that, and
+A follower keeps its *position*, the id up to which it has delivered entries. It reads the page after that, and
 then waits for the stream to change. The result of that wait is the next page. Followers of one process with the same
 position make the same wait, which is sent once. The calls of a consumer group's workers do not end the wait.
 
@@ -12,21 +12,24 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from zkv.client.collections.base import checked_wait_s
-from zkv.client.collections.calls import versioned_call_plan
+from zkv.client.collections.calls import CollectionCalls, versioned_call_plan
 from zkv.client.generics import Generic
-from zkv.client.plans import Awaiting, Blocking, Pause, Procedure, Step, bind_operations, operation
+from zkv.client.plans import Awaiting, Blocking, FetchMap, Pause, Procedure, Step, bind_operations, operation
 from zkv.client.polling.interests import Alarm, Change, wait_for
 from zkv.client.results import StoredKey, V
 from zkv.client.streams.ids import StreamEntry, StreamId, id_text
+from zkv.client.streams.losses import View, loss_at_start, loss_between
+from zkv.core import features
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
 from zkv.core.protocol.collections import BRIEF_ITEMS
-from zkv.core.protocol.streams import ZERO_ID, StreamPage, unpack_id
+from zkv.core.protocol.streams import ZERO_ID, EndedStream, Lineage, StreamPage
 from zkv.errors import ClosedError, EntriesLost, TimedOut, Unavailable, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 
@@ -41,19 +44,15 @@ READ_S: Final = 2.0
 """The timeout of a read after the first, which is repeated through an outage."""
 BACKOFF_S: Final = 0.05
 MAX_BACKOFF_S: Final = 1.0
-GAP_S: Final = 1.0
-"""A wait that begins this soon after the last page counts as its continuation, as does one within the maximum age.
-Clocks may also differ by this much."""
+STARTING: Final[set[weakref.ref[AsyncFollower]]] = set()
+"""The asyncio followers that have not started yet. A client starts its own before it adds an entry to their stream."""
 
 
-class _Seen(NamedTuple):
-    """The last page that a follower has accepted."""
-
-    page: StreamPage
-    version: int
-    observed_s: float
-    confirmed_s: float
-    """Until when the stream is known to have stayed as the page describes it."""
+def _view_of(call: Sequence[Any], result: Any, version: int, observed_s: float) -> View:
+    if call[0] == "stream.read":
+        return View(StreamPage(*result), None, version, observed_s, observed_s)
+    page, (since, anchor, ended) = result
+    return View(StreamPage(*page), Lineage(since, anchor, EndedStream(*ended)), version, observed_s, observed_s)
 
 
 class _Waiter:
@@ -65,18 +64,18 @@ class _Waiter:
 class FollowerOperations(Generic[V]):
     """The implementation that `Follower` and `AsyncFollower` share."""
 
-    def __init__(
-        self, owner: CollectionOwner, key: StoredKey, after: bytes | None, *, from_start: bool, max_age_ms: int = 0
-    ) -> None:
+    def __init__(self, owner: CollectionOwner, key: StoredKey, after: bytes | None, *, from_start: bool) -> None:
         self._owner, self._key = owner, key
         self._position = after
         """None until a follower without `after` has started."""
         self._from_start = from_start
-        self._max_age_ms = max_age_ms
-        """That of the stream when it last had one. No entry can be added and expire within a shorter time."""
-        self._has_history = after is not None
-        """Whether the caller knows an entry at or before the position."""
-        self._seen: _Seen | None = None
+        self._delivered = after or ZERO_ID
+        """The last id that the caller has left behind. The position may be ahead of it, at an id of no entry."""
+        self._highest = ZERO_ID
+        """The highest last id that the stream was seen with. `after` may be ahead of it."""
+        self._seen: View | None = None
+        self._start_error: ZkvError | None = None
+        """Why a start in the background has failed, until the caller is told."""
         self._is_in_doubt = False
         """Whether the next page must be read instead of waited for."""
         self._ready: deque[tuple[bytes, Any]] = deque()
@@ -102,6 +101,9 @@ class FollowerOperations(Generic[V]):
     @cast("signatures.Poll", operation)
     def poll(self, timeout_s: Duration | None = None) -> Generator[Step, Any, StreamEntry[V] | None]:
         """Return the next entry, or None if none arrives within `timeout_s` seconds. By default, wait indefinitely.
+
+        `poll(0)` asks the stream's primary, so it finds every entry that was added before the call. The result is also
+        None if the primary does not answer within two seconds.
 
         Raises EntriesLost if entries were removed before they were read, and ClosedError after `close`.
 
@@ -135,13 +137,26 @@ class FollowerOperations(Generic[V]):
         return self._next_steps(inf)
 
     def _begin_steps(self) -> Procedure[None]:
+        """Look at the stream for the first time, so that the follower learns of all that happens to it from now on."""
+        if self._position is None:
+            yield from self._locate_steps()
+        elif self._seen is None:
+            with suppress(ZkvError):  # the first poll reads again, and waits through an outage or raises the error
+                view = yield from self._read_steps(0, READ_S)
+                if self._seen is None and self._waiter() is None:
+                    self._accept(view)
+
+    def _locate_steps(self) -> Procedure[None]:
         """Fix the position of a follower without `after`."""
         if self._position is None:
-            result, version = yield versioned_call_plan(self._key, ("stream.read", ZERO_ID, None, 0, False))
-            page = StreamPage(*result)
+            if (error := self._start_error) is not None:
+                self._start_error = None
+                raise error
+            view = yield from self._read_steps(0, None)
             if self._position is None:  # another task may have been faster
-                page = page._replace(has_more=page.has_more and self._from_start)
-                self._seen = _Seen(page, version, now_s(), now_s())
+                page = view.page._replace(has_more=view.page.has_more and self._from_start)
+                self._seen, self._highest = view._replace(page=page), page.last
+                self._delivered = page.last if view.has_begun and not self._from_start else ZERO_ID
                 self._position = page.trimmed if self._from_start else page.last
 
     def _next_steps(self, until_s: float) -> Procedure[StreamEntry | None]:
@@ -153,7 +168,7 @@ class FollowerOperations(Generic[V]):
             waiter = _Waiter()
             self._waiter = weakref.ref(waiter)
             if not self._closed:
-                yield from self._begin_steps()
+                yield from self._locate_steps()
                 yield from self._fill_steps(until_s)
         finally:
             waiter = None
@@ -163,8 +178,8 @@ class FollowerOperations(Generic[V]):
         """Deliver the next entry that has been fetched. One that cannot be decoded raises its error once."""
         if self._closed or not self._ready or self._waiter() is not None:
             return None
-        self._has_history = True
         self._position, value = self._ready.popleft()
+        self._delivered = self._position
         try:
             return StreamEntry(id_text(self._position), self._owner._codec.decode(value))
         except ZkvError as error:
@@ -174,12 +189,14 @@ class FollowerOperations(Generic[V]):
     # --- fetching -----------------------------------------------------------------------------------------------------
 
     def _fill_steps(self, until_s: float) -> Procedure[None]:
-        """Fetch pages until there is an entry, through any outage. Try once even if `until_s` has passed."""
+        """Fetch pages until there is an entry, through any outage. Ask the primary even if `until_s` has passed."""
         backoff_s = BACKOFF_S
         while not (self._ready or self._closed):
             try:
-                yield from self._fetch_steps(until_s - now_s())
+                is_current = yield from self._fetch_steps(until_s - now_s())
                 backoff_s = BACKOFF_S
+                if not is_current:
+                    continue
             except (Unavailable, TimedOut):
                 self._is_in_doubt = True
                 yield Pause(max(0.0, min(backoff_s, until_s - now_s())))
@@ -187,81 +204,60 @@ class FollowerOperations(Generic[V]):
             if now_s() >= until_s:
                 return
 
-    def _fetch_steps(self, left_s: float) -> Procedure[None]:
-        """Wait for the next page, or read it if waiting cannot tell."""
-        seen, call = self._seen, ("stream.read", self._position, None, BRIEF_ITEMS, False)
-        is_continuous = False
-        if seen is not None:
-            self._max_age_ms = seen.page.max_age_ms or self._max_age_ms
-            is_continuous = not seen.page.has_more and now_s() - seen.confirmed_s < max(GAP_S, self._max_age_ms / 1000)
-        was_missing = seen is not None and not seen.version and not self._is_in_doubt
-        if seen is not None and not self._is_in_doubt and left_s > 0 and (is_continuous or seen.version):
+    def _fetch_steps(self, left_s: float) -> Procedure[bool]:
+        """Wait for the next page, or read it if waiting cannot tell. Return False if a newer one may have existed."""
+        seen = self._seen
+        if seen is not None and not self._is_in_doubt and left_s > 0:
+            call = self._call_for(BRIEF_ITEMS)
             version = seen.version - seen.page.has_more  # the wait for an older version ends at once, but is shared
             client, wait_s, began_s = cast("WaitingClient", self._owner), min(left_s, WAIT_S), now_s()
             (change,) = yield from wait_for(client, [Change(self._key, version, call)], wait_s, self._alarm)
             if self._closed:
-                return
+                return True
             if change is None:
                 self._seen = seen._replace(confirmed_s=began_s + wait_s)
-                return
+                return True
             if change.is_known:
-                self._accept(StreamPage(*change.result), change.version, change.observed_s, is_continuous)
-                return
-            was_missing = False
+                self._accept(_view_of(call, change.result, change.version, change.observed_s))
+                return False  # another follower may have received this page some time ago
         self._is_in_doubt = True
-        plan = versioned_call_plan(self._key, call)
-        plan.timeout_s = None if seen is None and left_s == inf else READ_S
-        result, version = yield plan
-        self._accept(StreamPage(*result), version, now_s(), is_continuous and was_missing)
+        self._accept((yield from self._read_steps(BRIEF_ITEMS, None if seen is None and left_s == inf else READ_S)))
+        return not self._is_in_doubt
 
-    def _accept(self, page: StreamPage, version: int, observed_s: float, is_continuous: bool) -> None:
-        """Take the entries of a page that was read after the position. Raises EntriesLost, and changes nothing then.
+    def _call_for(self, limit: int) -> Sequence[Any]:
+        """Return the call that reads up to `limit` entries after the position."""
+        after = self._position or ZERO_ID
+        if not cast(CollectionCalls, self._owner)._knows_feature(features.FOLLOWED_STREAMS):
+            return "stream.read", after, None, limit, False
+        return "stream.follow", after, limit, self._seen.lineage.mark if self._seen and self._seen.lineage else 0
 
-        `is_continuous` means that the page shows the first change since the last one.
-        """
-        assert self._position is not None
-        position, self._is_in_doubt = self._position, True
-        if self._has_gone_back(position, page):
-            if self._has_history or (self._seen is not None and self._seen.page.origin != ZERO_ID):
-                raise self._lost(page, "the stream was restored, or given lower ids")
-            self._position, self._seen = page.trimmed, None  # the missing stream has begun with a low explicit id
-            return
-        if position < page.trimmed and not self._was_caught_up_at(page.trimmed):
-            if page.is_exact:
-                raise self._lost(page, "they were trimmed or deleted before it read them")
-            is_from_zero = position == ZERO_ID and self._seen is None  # it does not ask for streams that are forgotten
-            is_continuous = is_continuous and not self._has_vanished_early(page)
-            if not (is_continuous or is_from_zero or self._was_caught_up_after(page.trimmed)):
-                raise self._lost(page, "the stream may have vanished since then, with entries that it has not read")
-        self._position = max(position, page.trimmed)
-        self._ready = deque(zip(page.ids, page.values, strict=True))
-        self._seen = _Seen(page._replace(ids=(), values=()), version, observed_s, observed_s)
-        self._is_in_doubt = False
-
-    def _has_gone_back(self, position: bytes, page: StreamPage) -> bool:
-        """Return whether the stream has, or may get, new entries with ids that the follower has passed."""
+    def _read_steps(self, limit: int, timeout_s: float | None) -> Procedure[View]:
         if self._seen is None:
-            return False
-        before = self._seen.page
-        passed = min(position, before.last)
-        return page.last < passed or (page.origin not in (ZERO_ID, before.origin) and page.origin <= passed)
+            yield FetchMap(timeout_s)  # a new client learns the features with its first map
+        call = self._call_for(limit)
+        plan = versioned_call_plan(self._key, call)
+        plan.timeout_s = timeout_s
+        result, version = yield plan
+        return _view_of(call, result, version, now_s())
 
-    def _has_vanished_early(self, page: StreamPage) -> bool:
-        """Return whether a stream that has vanished since the last page was too young to expire."""
-        if self._seen is None or (before := self._seen.page).origin == ZERO_ID:
-            return False
-        return page.now_ms < unpack_id(before.last)[0] + before.max_age_ms
-
-    def _was_caught_up_at(self, last: bytes) -> bool:
-        """Return whether the follower had all entries when the stream had this last id, which no entry need have."""
-        before = None if self._seen is None else self._seen.page
-        return before is not None and not before.has_more and before.origin != ZERO_ID and before.last == last
-
-    def _was_caught_up_after(self, entry_id: bytes) -> bool:
-        """Return whether the follower had all entries at a moment that was later than the time in an id."""
-        if (seen := self._seen) is None or seen.page.has_more:
-            return False
-        return unpack_id(entry_id)[0] < seen.page.now_ms + 1000 * (seen.confirmed_s - seen.observed_s - GAP_S)
+    def _accept(self, view: View) -> None:
+        """Take the entries of a page that was read after the position. Raises EntriesLost, and takes none then."""
+        assert self._position is not None
+        position, seen, page = self._position, self._seen, view.page
+        self._is_in_doubt = True
+        if seen is None:
+            reason = loss_at_start(page, position)
+        else:
+            reason = loss_between(seen, view, position, min(self._delivered, self._highest))
+        if reason is not None:
+            raise self._lost(page, reason)
+        if seen is not None and not view.continues(seen) and self._delivered < page.origin <= position:
+            self._position = self._delivered  # a new stream has begun with a low explicit id, so read it again
+            return
+        self._position, self._highest = max(position, page.trimmed), max(self._highest, page.last)
+        self._ready = deque(zip(page.ids, page.values, strict=True))
+        self._seen = view._replace(page=page._replace(ids=(), values=()))
+        self._is_in_doubt = False
 
     def _lost(self, page: StreamPage, reason: str) -> EntriesLost:
         error = EntriesLost(
@@ -299,10 +295,37 @@ class Follower(FollowerOperations[V], Blocking):
 
 
 class AsyncFollower(FollowerOperations[V], Awaiting):
-    """A `Follower` for `async for`. It starts when it is entered or awaited, or else when it is asked for an entry.
+    """A `Follower` for `async for`. It starts in the background, and has started once it is entered or awaited.
 
-    Cancelling a task that waits for an entry loses none.
+    If that start fails, the next call raises the error. Cancelling a task that waits for an entry loses none.
     """
+
+    _is_entered = False
+
+    def _start_soon(self) -> Self:
+        import asyncio
+
+        with suppress(RuntimeError):  # without a running event loop, it starts at its first use
+            self._starter = asyncio.get_running_loop().create_task(self._start())
+        if self._position is None:
+            STARTING.add(weakref.ref(self, STARTING.discard))
+        return self
+
+    async def _start(self) -> None:
+        if not self._is_entered:
+            await self._owner._run(self._start_steps())
+
+    def _start_steps(self) -> Procedure[None]:
+        """Start on behalf of a caller that has not awaited the follower, and keep an error for that caller."""
+        try:
+            if not self._closed:
+                yield from self._begin_steps()
+        except ZkvError as error:
+            self._start_error = error
+        STARTING.discard(weakref.ref(self))
+
+    def _is_of(self, client: object, key: StoredKey) -> bool:
+        return self._owner is client and self._key == key
 
     def __aiter__(self) -> Self:
         return self
@@ -316,7 +339,9 @@ class AsyncFollower(FollowerOperations[V], Awaiting):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
+        self._is_entered = True
         await self._begin()
+        STARTING.discard(weakref.ref(self))
         return self
 
     async def __aexit__(self, *error: object) -> None:

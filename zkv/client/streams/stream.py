@@ -13,7 +13,7 @@ from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, FullClient, Plan, Procedure, Step, operation
 from zkv.client.polling.interests import Change
 from zkv.client.results import Key, V
-from zkv.client.streams.followers import AsyncFollower, Follower, FollowerOperations
+from zkv.client.streams.followers import STARTING, AsyncFollower, Follower, FollowerOperations
 from zkv.client.streams.groups import UNAWAITED, AsyncGroup, AsyncTransactionGroup, Group, TransactionGroup, counts_of
 from zkv.client.streams.ids import StreamEntry, StreamId, id_text, packed_id, packed_new_id
 from zkv.core.durations import Duration
@@ -63,7 +63,7 @@ class StreamOperations(CollectionOperations, Generic[V]):
         ('5-0', '5-1')
         """
         rows = [(packed_new_id(id), self._codec.encode(value))]
-        if isinstance(self._owner, CollectionCalls) and not UNAWAITED:
+        if isinstance(self._owner, CollectionCalls) and not (UNAWAITED or STARTING):
             return self._plan("add", rows, self.maxlen, self._max_age_ms, convert=lambda ids: self._added(ids)[0])
         return self._add_one(rows)
 
@@ -97,6 +97,9 @@ class StreamOperations(CollectionOperations, Generic[V]):
         for reference in UNAWAITED.copy():
             if (group := reference()) and group._is_of(self._owner, self._key):
                 yield from group._open_steps()
+        for starting in STARTING.copy():
+            if (follower := starting()) and follower._is_of(self._owner, self._key):
+                yield from follower._start_steps()
         for part in self._parts(rows, BRIEF_ITEMS // 2):
             steps = self._add_part(part, is_blind=is_blind)
             ids += yield from self._continuing(steps) if ids else steps
@@ -218,7 +221,7 @@ class StreamOperations(CollectionOperations, Generic[V]):
         """Remove the entries with the given ids, and return how many of them existed.
 
         Unlike `trim`, this also removes entries that `keep_unhandled` would keep. A group that has not handled such an
-        entry counts it as trimmed. Followers skip the entry without an error.
+        entry counts it as trimmed. For followers, the entry is withdrawn and not lost, so they raise no error.
 
         >>> first, second = kv.stream("chat").add_many("ab")
         >>> kv.stream("chat").discard(second, "5-0")
@@ -277,7 +280,7 @@ class StreamOperations(CollectionOperations, Generic[V]):
         if from_start and after is not None:
             raise UsageError("follow takes either after or from_start, not both")
         position = None if after is None else packed_id(after, "after")
-        return front_end(self._owner, self._key, position, from_start=from_start, max_age_ms=self._max_age_ms)
+        return front_end(self._owner, self._key, position, from_start=from_start)
 
 
 class Stream(StreamOperations[V], Blocking):
@@ -348,8 +351,9 @@ class AsyncStream(StreamOperations[V], Awaiting):
     def follow(self, after: str | None = None, *, from_start: bool = False) -> AsyncFollower[V]:
         """Return an `AsyncFollower`, which yields the entries of the stream as they are added.
 
-        The arguments are those of `Stream.follow`. By default, the follower yields the entries that are added after it
-        has been entered with `async with`, or awaited.
+        The arguments are those of `Stream.follow`. The follower starts at once in the background, and `add` and
+        `add_many` of this client wait for that. Await it, or enter it with `async with`, before you cause an entry in
+        any other way, such as through a transaction or another client.
 
         >>> async def main():
         ...     async with AsyncClient(cluster.manager) as kv, kv.stream("chat").follow() as follower:
@@ -358,7 +362,7 @@ class AsyncStream(StreamOperations[V], Awaiting):
         >>> asyncio.run(main())
         'hello'
         """
-        return self._follower(AsyncFollower, after, from_start=from_start)
+        return self._follower(AsyncFollower, after, from_start=from_start)._start_soon()
 
     def group(
         self,

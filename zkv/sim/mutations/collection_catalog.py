@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from zkv.client.collections import series
-from zkv.client.streams.followers import FollowerOperations
+from zkv.client.streams import losses
 from zkv.client.transactions.view import TransactionView
 from zkv.core.node.collections import deques, job_lines, queues, stream_ends, streams
 from zkv.core.node.collections.collection import Collection
@@ -16,6 +16,7 @@ from zkv.core.node.execution.trimmer import StreamTrimmer
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.memory.garbage import GarbageCollector
 from zkv.core.node.storage import registry
+from zkv.core.node.storage.followed_streams import FollowedStreams
 from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.registry import Registry
 from zkv.core.node.storage.sessions import Sessions
@@ -236,7 +237,19 @@ def rule_54_trimming_not_recorded(patch: Patch) -> None:
 @transaction_mutation
 def rule_54_upper_bound_ignored(patch: Patch) -> None:
     """A follower continues although entries may have vanished with their stream."""
-    patch.set(FollowerOperations, "_was_caught_up_after", lambda self, entry_id: True)
+    patch.set(losses, "_was_caught_up_after", lambda view, entry_id: True)
+
+
+@transaction_mutation
+def rule_54_followed_stream_not_noted(patch: Patch) -> None:
+    """The garbage collector deletes the state of a stream without noting it for its followers."""
+    patch.set(FollowedStreams, "on_collected", lambda self, shard, name, ended: None)
+
+
+@transaction_mutation
+def rule_54_notes_outlast_another_primary(patch: Patch) -> None:
+    """A primary trusts its notes for followers, although another primary has collected streams meanwhile."""
+    patch.set(FollowedStreams, "_compare", lambda self, shard, record_version: None)
 
 
 @transaction_mutation

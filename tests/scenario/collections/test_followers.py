@@ -1,0 +1,122 @@
+"""A follower raises EntriesLost if it has missed an entry, and only then, however slow it is (SAFETY 54)."""
+
+import pytest
+
+from tests.scenario.collection_calls import C, call, results_of_series, send_series
+from tests.scenario.collections.test_streams import Reader, fail_over, kv, names_in_s  # noqa: F401
+from zkv import EntriesLost
+from zkv.core.node.storage import followed_streams
+from zkv.core.protocol.streams import ZERO_ID, pack_id
+
+# ruff: noqa: F811 - the fixture `kv` is imported
+READ_OR_WAIT = pytest.mark.parametrize("timeout_s", [0, 0.2], ids=["read", "wait"])
+
+
+def is_lost(kv, follower, timeout_s=0):
+    return isinstance(kv.poll(follower, timeout_s), EntriesLost)
+
+
+def delete_and_forget(kv):
+    kv.bench.delete("P", C)
+    kv.bench.advance(50)
+    kv.crowd()
+
+
+@READ_OR_WAIT
+@pytest.mark.parametrize("entry_id", [None, "5-0"])
+def test_rule_54_follower_learns_of_a_stream_that_came_and_went_and_was_forgotten(kv, entry_id, timeout_s):
+    followers = [kv.follow(after) for after in (None, "0-0") * 2]
+    kv.stream(max_age_s=None if entry_id else 60).add("missed", id=entry_id)
+    delete_and_forget(kv)
+    assert all(is_lost(kv, follower, timeout_s) for follower in followers[:2])
+    kv.stream().add("next")
+    assert all(is_lost(kv, follower, timeout_s) for follower in followers)
+
+
+@READ_OR_WAIT
+@pytest.mark.parametrize("ids", [(None, None), ("5-0", "6-0")], ids=["assigned", "chosen"])
+def test_slow_follower_that_has_read_a_forgotten_stream_continues(kv, ids, timeout_s):
+    last = kv.stream().add("read", id=ids[0])
+    followers = [kv.follow(), kv.follow(last), kv.follow()]
+    delete_and_forget(kv)
+    assert kv.poll(followers[0], timeout_s) is None
+    kv.bench.change(s="PB")
+    kv.bench.advance(1500)
+    kv.stream().add("next", id=ids[1])
+    assert [kv.poll(follower, timeout_s) for follower in followers] == ["next"] * 3
+
+
+@pytest.mark.parametrize("has_failover", [False, True])
+@pytest.mark.parametrize("new_ids", [["1-0", "2-0", "9-0"], ["3-0"]], ids=["same first id", "id of the missed entry"])
+def test_rule_54_follower_notices_a_successor_that_hides_the_end_of_its_stream(kv, new_ids, has_failover):
+    kv.stream().add_many("ab", ids=["1-0", "2-0"])
+    follower = kv.follow()
+    kv.stream().add("missed", id="3-0")
+    kv.stream().clear()
+    kv.stream().add_many(new_ids, ids=new_ids)
+    if has_failover:
+        fail_over(kv.bench)
+    assert is_lost(kv, follower)
+
+
+@READ_OR_WAIT
+def test_rule_54_follower_learns_of_a_stream_that_ended_below_its_position(kv, timeout_s):
+    kv.stream().add("old")
+    kv.stream().clear()
+    follower = kv.follow()
+    kv.stream().add("missed", id="5-0")
+    kv.stream().clear()
+    assert is_lost(kv, follower, timeout_s)
+
+
+@READ_OR_WAIT
+@pytest.mark.parametrize("exists", [False, True])
+def test_rule_54_follower_learns_of_an_entry_that_its_own_request_has_deleted(kv, exists, timeout_s):
+    if exists:
+        kv.stream().add("old")
+    follower = kv.follow()
+    results_of_series(send_series(kv.bench, ("stream.add", [(b"", "missed")], None, 0), ("stream.clear",)))
+    assert is_lost(kv, follower, timeout_s)
+
+
+def test_rule_54_primary_that_returns_does_not_trust_its_notes(kv):
+    follower = kv.follow()
+    kv.bench.change(s="BPD")
+    kv.bench.advance(1000)
+    kv.stream(max_age_s=0.001).add("missed")
+    kv.bench.advance(100)
+    kv.bench.change(s="PBD")
+    kv.bench.advance(1000)
+    assert is_lost(kv, follower)
+
+
+@pytest.mark.parametrize("cause", ["failover", "many followers", "old cluster"])
+def test_rule_54_follower_without_a_note_reports_a_forgotten_stream(kv, cause, monkeypatch):
+    monkeypatch.setattr(followed_streams, "NAMES", 2)
+    monkeypatch.setattr(Reader, "_knows_feature", lambda self, name: cause != "old cluster")
+    follower = kv.follow()
+    for name in names_in_s(2 if cause == "many followers" else 0):
+        kv.follow(name=name)
+    assert len(kv.bench.node("P").state.storage.followed_streams._notes) <= 2
+    kv.stream().add("missed")
+    delete_and_forget(kv)
+    if cause == "failover":
+        fail_over(kv.bench)
+    assert is_lost(kv, follower, 1)
+
+
+def test_follower_misses_nothing_if_a_stream_ends_in_the_future_or_without_entries(kv):
+    kv.stream().add("read", id=f"{2**62}-0")
+    follower = kv.follow()
+    kv.stream().clear()
+    kv.stream().keep_unhandled()
+    kv.stream().clear()
+    assert kv.poll(follower) is None
+
+
+def test_rule_54_follower_notices_that_trimmed_ids_are_assigned_again(kv):
+    kv.stream(maxlen=0).add("old", id="5-0")
+    follower = kv.follow()
+    call(kv.bench, "stream.set_last", pack_id(1, 0), None, ZERO_ID)
+    kv.stream().add_many(["missed", "next"], ids=["2-0", "6-0"])
+    assert is_lost(kv, follower)
