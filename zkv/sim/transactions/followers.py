@@ -10,38 +10,44 @@ import random
 from bisect import insort
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from itertools import count
+from itertools import count, islice
 from math import inf
 from typing import Any, Final, NamedTuple, cast
 
 from zkv.checkers.violations import Violation
 from zkv.client.collections.base import CollectionOwner
+from zkv.client.collections.calls import call_plan
 from zkv.client.plans import Pause, Procedure
 from zkv.client.streams.followers import FollowerOperations
 from zkv.client.streams.ids import StreamEntry, id_text, packed_id
+from zkv.client.streams.losses import View
 from zkv.client.streams.stream import StreamOperations
 from zkv.core.keys import anchor_of, is_member, member_prefix
+from zkv.core.node.collections.stream_ends import LISTED
 from zkv.core.protocol.collections import header_of
 from zkv.core.protocol.messages import WritesPart
-from zkv.core.protocol.streams import STREAM_ID_BYTES
+from zkv.core.protocol.streams import STREAM_ID_BYTES, ZERO_ID
+from zkv.core.protocol.wire import epoch_of
 from zkv.errors import EntriesLost, ZkvError
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Actions, GaveUp, RecordingTransaction
 from zkv.sim.transactions.model_calls import CLIENT
-from zkv.sim.transactions.namespace import as_named
+from zkv.sim.transactions.namespace import InNamespace, as_named
+from zkv.sim.waiting_client import WaitingOwner
 
 ADD_MS: Final = 6000.0
 CATCH_UP_MS: Final = 3000.0
 """Time limits after healing to add entries, and for a follower to get them, even if its last poll was lost."""
-POLLS_S: Final = (inf, inf, inf, 0.03, 0.4)
+POLLS_S: Final = (inf, inf, inf, 0.0, 0.0, 0.03, 0.4)
 """How long a follower waits for an entry. One that waits indefinitely never recovers from a lost wake-up."""
 READER_PAUSES_S: Final = (0.002, 0.05, 0.4)
+BUSY_S: Final = (0.05, 0.4, 1.5, 2.5)
+"""How long a slow reader stays away between two polls, until the faults are healed."""
 MAXLENS: Final = (3, 6, 20)
 """None is less than a call adds, because an entry that its own call trims is never written."""
 PREFIX: Final = "entry"
-_OWNER: Final = cast("CollectionOwner", CLIENT)
-"""It lacks `_run`, because the simulator runs the plans."""
 
 
 class _Entry(NamedTuple):
@@ -60,6 +66,7 @@ class _Stream:
         self.key, self.maxlen, self.max_age_s = key, maxlen, max_age_s
         self.applied: list[_Entry] = []
         """In the order of their versions."""
+        self.may_be_forgotten = False
 
     def handle(self, owner: Any) -> StreamOperations:
         return StreamOperations(owner, self.key, self.maxlen, self.max_age_s)
@@ -72,6 +79,21 @@ class _Reader:
         self.client, self.stream = client, stream
         self.position: bytes | None = None
         """The id up to which every entry has been delivered or reported as lost. None until it has started."""
+
+
+class _Follower(FollowerOperations):
+    """The follower of a reader. If it starts after 0-0, it does not ask for the streams that are already forgotten."""
+
+    def __init__(self, reader: _Reader, after: bytes | None, *, from_start: bool) -> None:
+        owner = WaitingOwner(reader.client, shares_waits=True)
+        owner.namespace = InNamespace.namespace
+        super().__init__(cast(CollectionOwner, owner), reader.stream.key, after, from_start=from_start)
+        self._reader = reader
+
+    def _accept(self, view: View) -> None:
+        if self._seen is None and self._position == ZERO_ID and not view.page.is_exact:
+            self._reader.position = view.page.trimmed
+        super()._accept(view)
 
 
 class StreamFollowers:
@@ -87,6 +109,8 @@ class StreamFollowers:
             for key in (b"followed1", b"followed2")[: rng.choice((1, 2))]
         ]
         self._readers: list[_Reader] = []
+        self._crowds_left = rng.choice((0, 0, 2))
+        self._is_healed = False
         self._numbers = count(1)
         self._stream_of: dict[str, _Stream] = {}
         """The value of each entry that a producer has tried to add -> its stream."""
@@ -146,13 +170,24 @@ class StreamFollowers:
         chance, stream = self._rng.random(), self._rng.choice(self._streams)
         if chance < 0.3:
             yield from self._add_in_transaction(client)
-        elif chance < 0.97:
+        elif chance < (0.85 if self._crowds_left else 0.97):
             yield from self._add(stream, self._rng.choice((1, 1, 1, 3)))
         else:
-            try:
+            with suppress(*EXPECTED_ERRORS):
                 yield from StreamOperations.clear.plan(stream.handle(CLIENT))  # type: ignore[misc]
-            except EXPECTED_ERRORS:
-                return
+                if self._crowds_left:
+                    yield from self._crowd(self._actions.shard_of(stream.key))
+
+    def _crowd(self, shard: int) -> Procedure[None]:
+        """Let so many other streams come and go in a shard that its record forgets the followed ones."""
+        self._crowds_left -= 1
+        for stream in self._streams:
+            stream.may_be_forgotten |= self._actions.shard_of(stream.key) == shard
+        names = (name for at in count() if self._actions.shard_of(name := b"passing%d" % at) == shard)
+        for name in islice(names, LISTED + 1):
+            yield call_plan(name, ("stream.add", [(b"", 0)], None, 0))
+            yield call_plan(name, ("stream.clear",))
+        self._sim.counters["ended streams forgotten"] += 1
 
     def _add(self, stream: _Stream, number: int) -> Procedure[None]:
         values = [self._new_value(stream) for _ in range(number)]
@@ -195,31 +230,49 @@ class StreamFollowers:
         return any(reader.client is client for reader in self._readers)
 
     def _read(self, reader: _Reader) -> Procedure[None]:
-        rng, key = self._rng, reader.stream.key
-        follower = FollowerOperations(_OWNER, key, None, from_start=rng.random() < 0.5)
+        rng, follower = self._rng, (yield from self._new_follower(reader, None))
+        reader.position = packed_id(follower.position)
         poll_s, slowness = rng.choice(POLLS_S), rng.choice((0.0, 0.0, 0.3))
-        while reader.position is None:
-            try:
-                yield from follower._begin_steps()
-                reader.position = packed_id(follower.position)
-            except EXPECTED_ERRORS:
-                yield Pause(READER_PAUSES_S[1])
         while not self._is_void:
             try:
-                entry = yield from follower._next_steps(reader.client.now_ms() / 1000 + poll_s)
+                entry = yield from self._poll(reader, follower, poll_s)
             except EntriesLost as error:
-                self._check_loss(reader, error)
-                follower = FollowerOperations(_OWNER, key, reader.position, from_start=False)
+                self._check_loss(reader, follower, error)
+                follower = yield from self._new_follower(reader, reader.position)
                 continue
             except ZkvError as error:
-                raise Violation("unexpected-error", f"a follower of {key!r} raised {error!r}") from error
-            if entry is not None:
-                self._check_delivery(reader, entry)
-            if entry is not None and rng.random() < slowness:
+                raise Violation("unexpected-error", f"a follower of {reader.stream.key!r} raised {error!r}") from error
+            if rng.random() < slowness:
+                yield from self._stay_away(rng.choice(BUSY_S if rng.random() < 0.3 else READER_PAUSES_S))
+            elif entry is None and not poll_s:
                 yield Pause(rng.choice(READER_PAUSES_S))
             if rng.random() < 0.05:
                 self._sim.counters["followers resumed"] += 1
-                follower = FollowerOperations(_OWNER, key, packed_id(follower.position), from_start=False)
+                follower = yield from self._new_follower(reader, packed_id(follower.position))
+
+    def _stay_away(self, left_s: float) -> Procedure[None]:
+        """Pause in parts, so that a long pause does not use up the time for catching up."""
+        while left_s > 0 and not self._is_healed:
+            yield Pause(min(left_s, READER_PAUSES_S[-1]))
+            left_s -= READER_PAUSES_S[-1]
+
+    def _new_follower(self, reader: _Reader, after: bytes | None) -> Procedure[FollowerOperations]:
+        follower = _Follower(reader, after, from_start=after is None and self._rng.random() < 0.5)
+        while True:
+            with suppress(*EXPECTED_ERRORS):
+                yield from follower._begin_steps()
+                return follower
+            yield Pause(READER_PAUSES_S[1])
+
+    def _poll(self, reader: _Reader, follower: FollowerOperations, poll_s: float) -> Procedure[StreamEntry | None]:
+        """Poll once. If the primary answers, `poll(0)` must find an entry that was acknowledged before it."""
+        due = [] if poll_s else [entry for entry in self._unread(reader) if entry.value in self._acknowledged]
+        entry = yield from follower._next_steps(reader.client.now_ms() / 1000 + poll_s)
+        if entry is not None:
+            self._check_delivery(reader, entry)
+        elif due and not (follower._is_in_doubt or self._is_void):
+            raise Violation("wrong-stream", f"poll(0) on {reader.stream.key!r} returned nothing, despite {due}")
+        return entry
 
     def _unread(self, reader: _Reader) -> list[_Entry]:
         return self._committed(reader.stream, reader.position or b"")
@@ -234,11 +287,20 @@ class StreamFollowers:
         self._sim.counters["stream entries delivered"] += 1
         reader.position = packed_id(entry.id)
 
-    def _check_loss(self, reader: _Reader, error: EntriesLost) -> None:
+    def _cannot_know(self, reader: _Reader, follower: FollowerOperations) -> bool:
+        """Return whether the shard may have forgotten the stream, and no single primary has kept a note of it."""
+        if not reader.stream.may_be_forgotten:
+            return False
+        lineage = follower._seen.lineage if follower._seen else None
+        shard = reader.client.core.map.shards[self._actions.shard_of(reader.stream.key)]
+        return lineage is None or epoch_of(lineage.since) != shard.epoch
+
+    def _check_loss(self, reader: _Reader, follower: FollowerOperations, error: EntriesLost) -> None:
         """Check that the follower is told to skip at least one entry, and only entries that have been removed."""
         position = packed_id(error.resume_after)
         skipped = [entry for entry in self._unread(reader) if entry.id <= position]
-        if not (self._is_void or (skipped and all(self._is_removed(reader.stream, entry) for entry in skipped))):
+        has_cause = bool(skipped) or self._cannot_know(reader, follower)
+        if not (self._is_void or (has_cause and all(self._is_removed(reader.stream, entry) for entry in skipped))):
             raise Violation("wrong-stream", f"no removal justifies an error that skips {skipped}: {error}")
         self._sim.counters["followers behind the trimmed entries"] += 1
         reader.position = position
@@ -262,6 +324,7 @@ class StreamFollowers:
                 yield from self._add(stream, 1)
                 added.append(stream)
 
+        self._is_healed = True
         is_caught_up = wait(lambda: not lagging(), CATCH_UP_MS)
         self._start(client, add_to_each())
         wait(lambda: added == self._streams, ADD_MS)
