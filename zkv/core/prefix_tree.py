@@ -9,9 +9,13 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 Value = TypeVar("Value")
+STEMS: Final = 8
+"""`may_match` searches for at most this many beginnings of the prefixes."""
+MANY_KEYS: Final = 64
+"""From this number of keys on, that search costs much less than examining each."""
 
 
 class _Node(Generic[Value]):
@@ -76,8 +80,25 @@ class PrefixTree(Generic[Value]):
                 values.append(node.value)
         return values
 
+    def may_match(self, keys: Sequence[Any]) -> bool:
+        """Return False only if none of `keys` has one of the prefixes. This takes a few passes in C."""
+        try:
+            joined = keys[0][:0].join(keys)
+        except (TypeError, IndexError):  # str and bytes keys are mixed, or there are none
+            return bool(keys)
+        top = self._root.children.get(joined[:0])
+        nodes = [] if top is None else [top]
+        for node in nodes:  # the list grows
+            if node.prefix in joined:
+                if node.value is not None or len(nodes) + len(node.children) > STEMS:
+                    return True
+                nodes += node.children.values()
+        return False
+
     def select(self, keys: Sequence[Any]) -> Iterator[tuple[Value, list[int]]]:
         """Yield the value of each prefix that some of `keys` have, with their positions in increasing order."""
+        if len(keys) >= MANY_KEYS and not self.may_match(keys):
+            return
         for top in self._root.children.values():
             stem, length = top.prefix, len(top.prefix)
             if rows := [row for row, key in enumerate(keys) if key[:length] == stem]:

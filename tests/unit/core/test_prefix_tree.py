@@ -37,3 +37,13 @@ def test_tree_agrees_with_a_list_while_prefixes_come_and_go(most):
         assert len(selected) == len(dict(selected))
         assert tree.matches(keys[0]) == sorted((prefix for prefix in prefixes if 0 in rows[prefix]), key=len)
         assert count_nodes(tree._root) <= 2 * len(prefixes)
+
+
+def test_quick_search_rules_out_only_keys_without_a_prefix():
+    tree = PrefixTree()
+    for prefix in ("app:orders:1", "app:orders:2", "app:users:"):
+        tree.setdefault(prefix, prefix)
+    others = [f"app:photos:{number}" for number in range(100)]
+    assert not any(map(tree.may_match, (others, [b"app:users:"], [])))
+    for keys in ([*others, "app:orders:21"], [b"", *others[1:], "app:orders:2"]):
+        assert list(tree.select(keys)) == [("app:orders:2", [100])]
