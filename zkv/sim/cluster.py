@@ -145,6 +145,8 @@ class SimCluster:
         self.changes = 0
         """How often the map has changed."""
         self.map = ShardMap.empty()
+        self.rebuilt_ms: dict[int, float] = {}
+        """Shard -> when it was last reset, or got a replica from a disk instead of a backfill."""
         """The newest durable map. `manager_state` may have been replaced by an older copy."""
         self._unseen_resets: set[tuple[int, int]] = set()
         """(shard, first epoch) of the resets that no node has installed. A restored manager may still forget them."""
@@ -531,6 +533,8 @@ class SimCluster:
         for shard, (was, now) in enumerate(zip(old.shards, new.shards, strict=False)):
             if now.epoch < was.epoch or (now.epoch == was.epoch and now.replicas != was.replicas):
                 raise Violation("invalid-map", f"shard {shard} changed without a higher epoch, from {was} to {now}")
+            if not {*was.replicas, *was.learners}.issuperset(now.replicas):
+                self.rebuilt_ms[shard] = self.clock.now_ms
             if now.created_epoch > was.created_epoch:
                 self._shard_was_reset(shard, was, now)
             elif now.replicas != was.replicas and (shard, now.created_epoch) not in self._unseen_resets:
@@ -540,6 +544,7 @@ class SimCluster:
 
     def _shard_was_reset(self, shard: int, was: Shard, now: Shard) -> None:
         self.counters["shards reset"] += 1
+        self.rebuilt_ms[shard] = self.clock.now_ms
         alive = [self.by_boot[boot].pid for boot in was.replicas if self.by_boot[boot].alive]
         if alive:
             raise Violation("false-death", f"shard {shard} was reset although it has live replicas: {', '.join(alive)}")

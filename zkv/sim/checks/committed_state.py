@@ -150,6 +150,10 @@ class CommitChecker:
         names = list(zip(part.indices, part.shards, strict=True))  # one part may have several steps
         return [list(step) for _, step in groupby(positions, names.__getitem__)]
 
+    def is_certainly_committed(self, shard: int, version: int) -> bool:
+        """Return whether a version is known to be committed."""
+        return version in self._committed[shard]
+
     def is_committed(self, shard: int, version: int) -> bool:
         """Return whether a version is committed, or may have been by a primary that has no successor."""
         return version in self._committed[shard] or (
