@@ -47,14 +47,23 @@ class Event(NamedTuple, Generic[K_co]):
 
 
 def watch_plan(
-    prefixes: Sequence[StoredKey], tokens: Sequence[int], shards: Sequence[int], finish: Any, timeout_s: float | None
+    prefixes: Sequence[StoredKey],
+    tokens: Sequence[int],
+    shards: Sequence[int],
+    finish: Any,
+    timeout_s: float | None,
+    watch: int = 0,
 ) -> Many[Any]:
-    """Return a plan that requests, for each shard, the events that match its prefix and come after its token."""
-    return Many(operations.WATCH, prefixes, finish, operands=tokens, shards=shards, timeout_s=timeout_s)
+    """Return a plan that requests, for each shard, the events that match its prefix and come after its token.
+
+    With the id of a `watch`, the nodes pin it.
+    """
+    ids = [watch] * len(shards) if watch else None
+    return Many(operations.WATCH, prefixes, finish, values=ids, operands=tokens, shards=shards, timeout_s=timeout_s)
 
 
 def tokens_plan(
-    manager: str, prefixes: Sequence[StoredKey], shards: Sequence[int], timeout_s: float | None = None
+    manager: str, prefixes: Sequence[StoredKey], shards: Sequence[int], timeout_s: float | None = None, watch: int = 0
 ) -> Many[list[int]]:
     """Return a plan that fetches the current token of each shard, which is where a new watch starts."""
 
@@ -63,7 +72,7 @@ def tokens_plan(
             raise call_error(call, manager)
         return list(call.columns()[0])
 
-    return watch_plan(prefixes, [wire.NOW] * len(shards), shards, finish, timeout_s)
+    return watch_plan(prefixes, [wire.NOW] * len(shards), shards, finish, timeout_s, watch)
 
 
 def oldest_tokens_plan(manager: str, shards: Sequence[int]) -> Many[list[int]]:

@@ -3,9 +3,9 @@
 `zkv.client.polling.polls` fetches the events from the history that every replica of a shard has. A failover, a shard
 move or a disconnection therefore causes neither gaps nor duplicates.
 
-The history is bounded. If it no longer reaches back to a token, or a restore has undone the token's version, the watch
-raises `WatchLost` and the application must read the keys again. At most one reply per node is buffered, so a slow
-reader costs the nodes nothing.
+The history is bounded, but the nodes keep some more events for each open watch (`zkv.client.polling.pinned`). If they
+have dropped one that the watch has not fetched, or a restore has undone a token's version, the watch raises `WatchLost`
+and the application must read the keys again.
 
 A watch is implemented as procedures (see `zkv.client.plans`) that both front ends share. Its state is updated in an
 order that is safe against interrupts: an event may be fetched twice, but is delivered only once.
@@ -16,15 +16,15 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Generator, Mapping, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from zkv.client.events import KINDS, Event
 from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, FullClient, Step, bind_operations, operation
 from zkv.client.polling.joint_starts import joint_tokens
-from zkv.client.polling.polls import WatchPolls
+from zkv.client.polling.pinned import ANSWER_S, PinnedPolls
 from zkv.client.polling.tokens import Layout, Tokens
-from zkv.client.results import K_co, Key
+from zkv.client.results import K_co, Key, StoredKey
 from zkv.client.translate import listed_values
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
@@ -34,6 +34,9 @@ from zkv.runtime.clock import now_ms
 if TYPE_CHECKING:
     from zkv.client import signatures
 
+AWAY_S: Final = 0.1
+"""If a program has not waited for this long, its requests may have ended, and a short `poll` does not rely on them."""
+
 
 class _Waiter:
     """An object that lives only while a caller is waiting for an event. The watch holds a weak reference to it."""
@@ -41,12 +44,14 @@ class _Waiter:
     __slots__ = ("__weakref__",)
 
 
-class WatchOperations(WatchPolls, Generic[K_co]):
+class WatchOperations(PinnedPolls, Generic[K_co]):
     """The implementation that `Watch` and `AsyncWatch` share."""
 
     def __init__(self, client: FullClient, prefix: Key, since: Mapping[str, Any] | None) -> None:
         super().__init__(client, prefix, None if since is None else _checked_position(since))
         self._waiter: Callable[[], _Waiter | None] = lambda: None
+        self._fetched_s = 0.0
+        """When the last wait for the nodes ended."""
 
     @property
     def _has_waiter(self) -> bool:
@@ -83,6 +88,9 @@ class WatchOperations(WatchPolls, Generic[K_co]):
     def poll(self, timeout_s: Duration | None = None) -> Generator[Step, Any, Event[K_co] | None]:
         """Return the next event, or None if none arrives within `timeout_s` seconds. By default, wait indefinitely.
 
+        `poll(0)` asks the nodes, and returns None only if every event that was committed before the call has been
+        delivered, or if a node does not answer within a second.
+
         Raises WatchLost if events have been missed, ClosedError if the watch or its client is closed, AccessDenied
         while the secret does not allow it, and ManagerUnreachable if no process of the cluster is running.
 
@@ -117,12 +125,15 @@ class WatchOperations(WatchPolls, Generic[K_co]):
         return self._next_steps(float("inf"))
 
     def _poll_steps(self, timeout_s: float | None) -> Generator[Step, Any, Event[K_co] | None]:
-        event = yield from self._next_steps(float("inf") if timeout_s is None else now_ms() / 1000 + timeout_s)
+        now_s, wait_s = now_ms() / 1000, float("inf") if timeout_s is None else timeout_s
+        asks = wait_s == 0 or (wait_s < ANSWER_S and now_s > self._fetched_s + AWAY_S)
+        event = yield from self._next_steps(now_s + wait_s, asks=asks)
         if event is None and self._closed:
             raise ClosedError("this watch is closed")
         return event
 
-    def _next_steps(self, until_s: float) -> Generator[Step, Any, Event[K_co] | None]:
+    def _next_steps(self, until_s: float, *, asks: bool = False) -> Generator[Step, Any, Event[K_co] | None]:
+        """Return the next event, or None at `until_s`. If it `asks`, the nodes first confirm that there is none."""
         if self._has_waiter:
             raise UsageError(
                 "another thread or task is already waiting on this watch: create a separate watch for each"
@@ -135,13 +146,21 @@ class WatchOperations(WatchPolls, Generic[K_co]):
             while event is None and not self._closed:
                 left_s = until_s - now_ms() / 1000
                 if left_s <= 0 and fetched:
-                    return None
+                    return (yield from self._last_look_steps()) if asks else None
                 yield from self._fetch_steps(max(0.0, left_s))
-                fetched = True
+                fetched, self._fetched_s = True, now_ms() / 1000
                 event = self._pop_event()
             return event
         finally:
             waiter = None
+
+    def _last_look_steps(self) -> Generator[Step, Any, Event[K_co] | None]:
+        self._raise_if_lost()
+        yield from self._ask_steps()
+        self._fetched_s = now_ms() / 1000
+        if not self._ready:
+            self._raise_if_lost()
+        return self._pop_event()
 
     def _pop_event(self) -> Event[Any] | None:
         """Return the next fetched event, or None if there is none."""
@@ -221,8 +240,8 @@ class AsyncWatch(WatchOperations[K_co], Awaiting):
     'green'
     """
 
-    def _current_tokens(self, layout: Layout) -> Generator[Step, Any, Tokens]:
-        return joint_tokens(self._client, self._prefix, layout)
+    def _current_tokens(self, layout: Layout, watches: Mapping[int, StoredKey]) -> Generator[Step, Any, Tokens]:
+        return joint_tokens(self._client, self._prefix, layout, watches)
 
     def __aiter__(self) -> Self:
         return self

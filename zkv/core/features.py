@@ -95,6 +95,8 @@ CATCH_UP: Final = "catch-up"
 """A backfill sends only what the learner lacks (`zkv.core.node.replication.catch_up`)."""
 MEMBER_RANGES: Final = "member-ranges"
 """Primaries delete garbage by ranges (`zkv.core.node.storage.member_ranges`)."""
+WATCH_PINS: Final = "watch-pins"
+"""A WATCH may name its watch, and the replicas keep the events of open ones (`zkv.core.node.storage.watch_pins`)."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -138,6 +140,7 @@ SUPPORTED: Final = frozenset(
         TRANSACTIONS,
         USERS,
         WAL_3,
+        WATCH_PINS,
     )
 )
 """The features of this release."""

@@ -115,6 +115,10 @@ WAITING_CLIENTS: Final = 2 * CONNECTIONS
 SUBSCRIPTION_INTEREST_BYTES: Final = 32 * MIB
 INTEREST_TOTAL_BYTES: Final = 256 * MIB
 """Memory of the shared waits of one client at a node, and of all clients."""
+PIN_BYTES: Final = 32 * MIB
+"""Memory in which a node records the open watches. A prefix takes 2 KiB, and 8 bytes for each shard."""
+PINNED_EVENTS: Final = 256
+"""Events of one watched prefix that a node keeps after its history has dropped them."""
 
 
 class Limit(NamedTuple):
@@ -203,5 +207,12 @@ TABLE: Final = (
         "bytes",
         "further waits fall back to polling",
     ),
+    Limit(
+        "Memory in which a node records the prefixes of open watches",
+        PIN_BYTES,
+        "bytes",
+        "the watches that were polled least recently depend on the watch history alone",
+    ),
+    Limit("Events of a watched prefix that a node keeps beyond its watch history", PINNED_EVENTS, "", "WatchLost"),
     Limit("File descriptors reserved for other uses", RESERVED_DESCRIPTORS, "", "the newest connection is closed"),
 )

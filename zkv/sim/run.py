@@ -282,7 +282,7 @@ class SimRun:
             client = ClientProcess(sim, f"client-w{number + 1}", subscribed=self.rng.random() < 0.8)
             sim.processes[client.pid] = client
             self.clients.append(client)
-            self.watchers += start_watchers(sim, client)
+            self.watchers += start_watchers(sim, client, lambda: self.in_fault_phase)
         self.faults.begin()
         sim.run(sim.clock.now_ms + (self.fixed_fault_phase_ms or self.fault_phase_ms))
         self._stop_faults()

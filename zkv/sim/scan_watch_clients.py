@@ -34,6 +34,9 @@ PREFIXES: Final = ("", "", "key", "key1", "key2", "silent")
 POLLS_S: Final = (0.03, inf, inf, inf)
 """How long a reader waits for an event."""
 READER_PAUSES_S: Final = (0.0, 0.0, 0.005, 0.06)
+SLOW_SHARE: Final = 0.5
+"""The share of the readers that, during the faults, work for a long time and then read with `poll(0)`."""
+WORK_S: Final = (0.2, 0.5, 1.5)
 CATCH_UP_SHARE: Final = 0.3
 """The share of the watches that catch up from time to time, as a mirror does."""
 MARKS_MS: Final = 100.0
@@ -166,21 +169,29 @@ class Scanner:
         self.sim.history.operations[key].append(read)
 
 
-def start_watchers(sim: SimCluster, client: ClientProcess) -> list[Watcher]:
+def start_watchers(sim: SimCluster, client: ClientProcess, has_faults: Callable[[], bool]) -> list[Watcher]:
     """Start the watches of a client. Most clients use shared waits, and have several watches to share them."""
     rng = random.Random(f"{sim.seed} {client.pid} watches")
     owner = WaitingOwner(client, shares_waits=rng.random() < 0.7)
     owner._codec = _UNDECODED
     prefixes = rng.sample(PREFIXES, rng.choice((1, 2, 3))) if owner.may_share_waits else [""]
-    return [Watcher(sim, owner, prefix, rng) for prefix in prefixes]
+    return [Watcher(sim, owner, prefix, rng, has_faults) for prefix in prefixes]
 
 
 class _Watch(WatchOperations, RowWatch):
     """The production watch of some shards, which also checks the replies that it gets."""
 
-    def __init__(self, sim: SimCluster, owner: Any, prefix: str, shards: list[int]) -> None:
+    def __init__(self, sim: SimCluster, owner: Any, prefix: str, shards: list[int], rng: random.Random) -> None:
         super().__init__(owner, prefix, None)
         self._sim, self.shards = sim, shards
+        self._id = rng.randrange(1, 2**62)
+        self.created_ms = sim.clock.now_ms
+        self.lacks_answer = False
+        """Whether a node did not answer when the watch last asked for the committed events."""
+
+    def _ask_steps(self, *, is_start: bool = False) -> Procedure[bool]:
+        self.lacks_answer = not (yield from super()._ask_steps(is_start=is_start))
+        return not self.lacks_answer
 
     def _watched_shards(self, shards: int) -> Sequence[int]:
         return self.shards
@@ -217,9 +228,11 @@ class _Watch(WatchOperations, RowWatch):
 class Watcher:
     """Watches a prefix in all shards until the run finishes, with a production watch for each group of shards."""
 
-    def __init__(self, sim: SimCluster, owner: WaitingOwner, prefix: str, rng: random.Random) -> None:
+    def __init__(
+        self, sim: SimCluster, owner: WaitingOwner, prefix: str, rng: random.Random, has_faults: Callable[[], bool]
+    ) -> None:
         self.sim, self.client, self.prefix = sim, owner.process, prefix
-        self._owner, self._rng = owner, rng
+        self._owner, self._rng, self._has_faults = owner, rng, has_faults
         self.open: dict[int, WatchSpan] = {}
         """Shard -> the span in the history to which its events are added."""
         self.stopped = False
@@ -244,7 +257,7 @@ class Watcher:
     def _follow(self, shards: list[int]) -> Procedure[None]:
         """Watch some shards, and start again when the watch is lost."""
         while not self.stopped:
-            watch = _Watch(self.sim, self._owner, self.prefix, shards)
+            watch = _Watch(self.sim, self._owner, self.prefix, shards, self._rng)
             try:
                 yield from watch._begin_steps()
             except (Unavailable, TimedOut):
@@ -255,11 +268,13 @@ class Watcher:
             for shard in shards:
                 self.open[shard] = WatchSpan(shard, watch._tokens[shard], watch._tokens[shard], prefix=self.prefix)
                 self.sim.history.watches.append(self.open[shard])
-            self._watches[watch] = None
+            self._watches[watch], is_pinned = None, bool(watch._pin_id())
             try:
                 yield from self._read(watch)
             except WatchLost:
                 self.sim.counters["watches lost"] += 1
+                if is_pinned:
+                    self._check_loss(watch)
             del self._watches[watch]
             yield from watch._close_steps()
 
@@ -271,8 +286,12 @@ class Watcher:
             and node_watch.REPLY_BYTES > COMPLETE_REPLY_BYTES < 16 * node_watch.REPLY_EVENTS
         )
         poll_s = POLLS_S[0] if catches_up else rng.choice(POLLS_S)
+        is_slow = rng.random() < SLOW_SHARE
         while not self.stopped:
             try:
+                if is_slow and self._has_faults():
+                    yield Pause(rng.choice(WORK_S))
+                    yield from self._drain(watch, began_ms)
                 if catches_up and not watch._ready and rng.random() < 0.5:
                     yield from self._catch_up(watch)
                 event = yield from watch._poll_steps(poll_s)
@@ -287,6 +306,36 @@ class Watcher:
             self._record_position(watch)
             if not watch._ready and (pause_s := rng.choice(READER_PAUSES_S)):
                 yield Pause(pause_s)
+
+    def _drain(self, watch: _Watch, began_ms: float) -> Procedure[None]:
+        """Call `poll(0)` until it returns None, and check that it has then delivered what was committed before."""
+        commits = self.sim.commit_checker
+        due = [write for write in self._unfetched(watch) if commits.is_certainly_committed(*write)]
+        while (event := (yield from watch._poll_steps(0))) is not None:
+            self._record_event(event, began_ms)
+            self._record_position(watch)
+        if not watch.lacks_answer:
+            self.sim.counters["watches drained without a wait"] += 1
+            if left := [(shard, version) for shard, version in due if version > watch._tokens[shard]]:
+                raise Violation("stale-read", f"poll(0) on {self.prefix!r} returned None before the commits {left}")
+
+    def _unfetched(self, watch: _Watch) -> list[tuple[int, int]]:
+        """Return the shard and the version of each write to the keys of a watch that follows its token."""
+        tokens = watch._tokens.to_list()
+        return [
+            (shard, version)
+            for shard in watch.shards
+            for version, write in self.sim.commit_checker.writes[shard].items()
+            if version > tokens[shard] and write.result != operations.RENEWED
+            if isinstance(write.key, str) and write.key.startswith(self.prefix) and not is_reserved(write.key)
+        ]
+
+    def _check_loss(self, watch: _Watch) -> None:
+        """Check that a lost watch has missed one of its own events, unless a shard has lost all its memory."""
+        if all(self.sim.rebuilt_ms.get(shard, -inf) < watch.created_ms for shard in watch.shards):
+            self.sim.counters["losses of watches checked"] += 1
+            if not self._unfetched(watch):
+                raise Violation("wrong-watch", f"a watch of {self.prefix!r} in {watch.shards} is lost without an event")
 
     def _catch_up(self, watch: _Watch) -> Procedure[None]:
         began_ms = self.sim.clock.now_ms

@@ -1,12 +1,15 @@
 """One operation starts a watch in all shards of a node, and an index finds the shards in which it is behind."""
 
 import pytest
+from msgpack import ExtType
 
 from tests.scenario.harness import S, T
 from tests.scenario.shared_waits import DOUBT, WAITING, outcome, position, waiting_cluster, watch
 from zkv.core import operations
 from zkv.core.node.waits import prefixes, recent_keys
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WatchesPart, packed
+from zkv.core.protocol.waits import WATCH_LIST
 from zkv.core.shardmap import shard_of
 
 BOTH = wire.pack_u16([0, 1])
@@ -38,7 +41,14 @@ def test_start_gets_no_column_unless_the_node_serves_every_listed_shard(other):
     assert (started.status, started.value) == ("OK", None)
 
 
-@pytest.mark.parametrize("wrong", [{"shards": b"\0"}, {"shards": 7}, {"shards": BOTH * 2}, {"token": 1}])
+def listed(prefixes, code=WATCH_LIST):
+    return ExtType(code, packed(WatchesPart([0], True, [1] * len(prefixes), prefixes)))
+
+
+WRONG_VALUES = [b"\0", -7, "7", BOTH * 2, ExtType(WATCH_LIST, b""), listed([""], 3), listed([b""]), listed([""] * 65)]
+
+
+@pytest.mark.parametrize("wrong", [{"token": 1}, *({"shards": value} for value in WRONG_VALUES)])
 def test_invalid_start_is_refused(wrong):
     assert start(waiting_cluster(), **wrong).status == "REFUSED"
 

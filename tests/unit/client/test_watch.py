@@ -70,6 +70,9 @@ class FakeFrontEnd:
     def _shares_waits(self) -> bool:
         return False
 
+    def _knows_feature(self, name: str) -> bool:
+        return False
+
     def begin(self, plan: Many[Any], timeout_ms: float = 2000.0) -> Call:
         call = self.harness.core.submit(call_of(plan, self.harness.now_ms, timeout_ms))
         self.harness.step()

@@ -6,7 +6,7 @@ request names the common prefix of the watches, and so waits for the prepared wr
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
 from copy import copy
 
 from zkv.client.plans import ClientIdentity, Invoke, Pause, Procedure
@@ -15,42 +15,55 @@ from zkv.client.polling.tokens import Layout, Tokens, current_tokens
 from zkv.client.results import StoredKey
 from zkv.core.keys import is_tuple
 from zkv.core.namespaces import owner_of
+from zkv.core.protocol.waits import WATCHES_AT_ONCE
 from zkv.errors import ZkvError
 
 
 class _Start:
     """A request for tokens, which the first of its watches sends."""
 
-    def __init__(self, prefix: StoredKey) -> None:
+    def __init__(self) -> None:
         import asyncio
 
-        self.prefixes, self.ended = [prefix], asyncio.Event()
+        self.prefixes: list[StoredKey] = []
+        self.watches: dict[int, StoredKey] = {}
+        self.ended = asyncio.Event()
         self.outcome: Tokens | ZkvError | None = None
+
+    def join(self, prefix: StoredKey, watches: Mapping[int, StoredKey]) -> None:
+        self.prefixes.append(prefix)
+        self.watches.update(watches)
 
 
 _unsent: dict[Hashable, _Start] = {}
 
 
-def joint_tokens(client: ClientIdentity, prefix: StoredKey, layout: Layout) -> Procedure[Tokens]:
+def joint_tokens(
+    client: ClientIdentity, prefix: StoredKey, layout: Layout, watches: Mapping[int, StoredKey]
+) -> Procedure[Tokens]:
     """Do what `current_tokens` does, together with the other watches that start now."""
     import asyncio
 
     name = id(client), asyncio.get_running_loop(), layout, type(prefix), owner_of(prefix), is_tuple(prefix) and prefix
-    while (start := _unsent.get(name)) is not None:  # again if the task of the first watch is cancelled
-        start.prefixes.append(prefix)
+    # The loop repeats if the task of the first watch is cancelled.
+    while (start := _unsent.get(name)) is not None and len(start.watches) < WATCHES_AT_ONCE:
+        start.join(prefix, watches)
         yield Invoke(start.ended.wait)
         if isinstance(start.outcome, ZkvError):
             raise copy(start.outcome)
         if start.outcome is not None:
             return start.outcome.copy()
-    start = _Start(prefix)
+    start = _Start()
+    start.join(prefix, watches)
     try:
         try:
             _unsent[name] = start
             yield Pause(0.0)
         finally:
-            _unsent.pop(name, None)
-        start.outcome = tokens = yield from current_tokens(client.manager, common_prefix(start.prefixes), layout)
+            if _unsent.get(name) is start:
+                del _unsent[name]
+        common = common_prefix(start.prefixes)
+        start.outcome = tokens = yield from current_tokens(client.manager, common, layout, start.watches)
     except ZkvError as error:
         start.outcome = error
         raise

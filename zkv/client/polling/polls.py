@@ -139,20 +139,25 @@ class WatchPolls:
         if self._tokens:
             return
         shard_map: ShardMap = yield FetchMap(None)
-        count, layout = len(shard_map.shards), layout_of(shard_map)
+        count, layout, watch = len(shard_map.shards), layout_of(shard_map), self._pin_id()
         self._only_shard = only_shard(self._client.namespace, self._prefix, count)
         if since is not None:
             self._check_position(since, shard_map)
             tokens = Tokens.from_list(layout, since["versions"])
         elif self._is_whole(count) and self._client._shares_waits():
-            tokens = yield from self._current_tokens(layout)
+            tokens = yield from self._current_tokens(layout, {watch: self._prefix} if watch else {})
         else:
             shards, tokens = self._watched_shards(count), Tokens.zeros(layout)
-            tokens.advance(shards, (yield tokens_plan(self._client.manager, self._prefixes_of(shards), shards)))
+            plan = tokens_plan(self._client.manager, self._prefixes_of(shards), shards, watch=watch)
+            tokens.advance(shards, (yield plan))
         self._start_at(shard_map, tokens)
 
-    def _current_tokens(self, layout: Layout) -> Generator[Step, Any, Tokens]:
-        return current_tokens(self._client.manager, self._prefix, layout)
+    def _pin_id(self) -> int:
+        """Return the id under which the nodes pin this watch, or 0 if they do not (`zkv.client.polling.pinned`)."""
+        return 0
+
+    def _current_tokens(self, layout: Layout, watches: Mapping[int, StoredKey]) -> Generator[Step, Any, Tokens]:
+        return current_tokens(self._client.manager, self._prefix, layout, watches)
 
     def _check_position(self, since: Mapping[str, Any], shard_map: ShardMap) -> None:
         if (other := since.get("namespace")) != self._client.namespace:
@@ -290,12 +295,16 @@ class WatchPolls:
 
     def _poll_plan(self, shards: Sequence[int], backoff: tuple[int, float] | None) -> Many[Call]:
         """Return a shared wait for some shards if possible, and otherwise an ordinary WATCH."""
-        tokens = self._tokens.select(shards)
         if backoff is None and self._client._shares_waits():
+            tokens = self._tokens.select(shards)
             prefixes = [self._prefix] if self._is_whole(len(self._tokens)) else self._prefixes_of(shards)
             return as_shared_wait(watch_plan(prefixes, tokens, shards, _return_call, None), LONGEST_WAIT_S)
         timeout_s = min(POLL_TIMEOUT_S * 2 ** min(backoff[0] if backoff else 0, 10), self._client.timeout_s)
-        return watch_plan(self._prefixes_of(shards), tokens, shards, _return_call, timeout_s)
+        return self._ordinary_plan(shards, timeout_s)
+
+    def _ordinary_plan(self, shards: Sequence[int], timeout_s: float | None) -> Many[Call]:
+        tokens = self._tokens.select(shards)
+        return watch_plan(self._prefixes_of(shards), tokens, shards, _return_call, timeout_s, self._pin_id())
 
     def _max_wait_s(self) -> float:
         """Return how long the watch may sleep after it has sent its polls, if no reply arrives."""
@@ -406,10 +415,10 @@ class WatchPolls:
                 self._backoff[shard] = 0, now_s + BACKOFF_S
             else:
                 self._backoff.pop(shard, None)
-            if reply.status == wire.GONE:
-                self._lost_shard = shard
-            else:
+            if reply.status != wire.GONE:
                 self._enqueue_events(shard, reply.version, reply.value)
+            elif call.operands and call.operands[place] >= self._tokens[shard]:  # unless it has caught up meanwhile
+                self._lost_shard = shard
         if not self._backoff:
             self._backoff.clear()  # this frees its table
 
@@ -457,7 +466,7 @@ class RowWatch(WatchPolls):
             if (yield FetchMap(None)).cluster != self._cluster:
                 break
             tokens = [self._tokens[shard] for shard in shards]
-            plan = watch_plan(self._prefixes_of(shards), tokens, shards, self._columns, None)
+            plan = watch_plan(self._prefixes_of(shards), tokens, shards, self._columns, None, self._pin_id())
             plan.ack = wire.WATCH_NO_WAIT
             cluster, (versions, values, statuses, _) = yield plan
             if wire.GONE in statuses or cluster != self._cluster:

@@ -6,18 +6,22 @@ Starting a watch and polling a primary then take one operation each, whatever th
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
+from msgpack import ExtType
+
 from zkv.client.events import tokens_plan, watch_plan
-from zkv.client.plans import Procedure
+from zkv.client.plans import Many, Procedure
 from zkv.client.results import StoredKey
 from zkv.client.translate import call_error
 from zkv.core.client.calls import Call
 from zkv.core.client.waits.token_columns import column_of, later_of
 from zkv.core.columns import picker
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WatchesPart, packed
+from zkv.core.protocol.waits import WATCH_LIST
 from zkv.core.shardmap import ShardMap
 
 SHARDS_AT_ONCE: Final = 1024
@@ -108,28 +112,50 @@ class Tokens:
                 self[shard] = version
 
 
-def current_tokens(manager: str, prefix: StoredKey, layout: Layout) -> Procedure[Tokens]:
-    """Fetch the tokens at which a watch of all shards starts.
+def columns_plan(
+    start: StoredKey, groups: Sequence[Sequence[int]], watches: Mapping[int, StoredKey], *, are_open: bool = True
+) -> Many[Call]:
+    """Return a plan that fetches the current tokens of groups of shards, and opens or closes watches there.
+
+    `watches` maps their ids to their prefixes, which begin with `start`.
+    """
+    firsts, rests = [shards[0] for shards in groups], [prefix[len(start) :] for prefix in watches.values()]
+    plan = watch_plan([start] * len(groups), [wire.NOW] * len(groups), firsts, lambda call, _: call, None)
+    if watches:
+        parts = [WatchesPart(shards, are_open, list(watches), rests) for shards in groups]
+        plan.values = [ExtType(WATCH_LIST, packed(part)) for part in parts]
+    else:
+        plan.values = list(map(wire.pack_u16, groups))
+    return plan
+
+
+def unpacked_column(value: object, shards: Sequence[int]) -> Sequence[int] | None:
+    """Return the tokens that `columns_plan` has fetched for one group, or None if the node has sent none."""
+    if type(value) is bytes and len(value) == len(shards) * wire.ONE_U64.size:
+        return column_of(wire.unpack_array("Q", value))
+    return None
+
+
+def current_tokens(
+    manager: str, prefix: StoredKey, layout: Layout, watches: Mapping[int, StoredKey]
+) -> Procedure[Tokens]:
+    """Fetch the tokens at which watches of all shards start, and have the nodes pin those in `watches`.
 
     A node returns no column if it runs zkv 0.4 or earlier, or does not serve the whole group. Each shard of that group
     then gets an operation of its own.
     """
-
-    def finish(call: Call, _: ShardMap) -> Sequence[object]:
-        if call.failures:
-            raise call_error(call, manager)
-        return call.columns()[1]
-
     groups = layout.groups
-    firsts = [shards[0] for shards in groups.values()]
-    plan = watch_plan([prefix] * len(groups), [wire.NOW] * len(groups), firsts, finish, None)
-    plan.values = list(map(wire.pack_u16, groups.values()))
+    call: Call = yield columns_plan(prefix, list(groups.values()), watches)
+    if call.failures:
+        raise call_error(call, manager)
     columns: dict[Group, Sequence[int]] = {}
-    for (group, shards), packed in zip(groups.items(), (yield plan), strict=True):
-        if type(packed) is bytes and len(packed) == len(shards) * wire.ONE_U64.size:
-            columns[group] = column_of(wire.unpack_array("Q", packed))
+    for (group, shards), value in zip(groups.items(), call.columns()[1], strict=True):
+        if (column := unpacked_column(value, shards)) is not None:
+            columns[group] = column
     if lacking := [group for group in groups if group not in columns]:
         rest = [shard for group in lacking for shard in groups[group]]
-        tokens = dict(zip(rest, (yield tokens_plan(manager, [prefix] * len(rest), rest)), strict=True))
+        for watch, own in (watches or {0: prefix}).items():  # the last tokens are valid for all
+            versions = yield tokens_plan(manager, [own] * len(rest), rest, watch=watch)
+        tokens = dict(zip(rest, versions, strict=True))
         columns.update((group, column_of(picker(groups[group])(tokens))) for group in lacking)
     return Tokens(layout, columns)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from zkv.core import operations
@@ -25,9 +26,9 @@ def suits_direct(attempt: BatchAttempt) -> bool:
     return DIRECT_OPS.issuperset(op) and not (operations.GET in op and _overwrites_read(attempt))
 
 
-def starts_watch(op: int | bytes, values: object) -> bool:
+def starts_watch(op: int | bytes, values: Sequence[object] | None) -> bool:
     """Return whether operations ask for the current tokens of the shards that their values list."""
-    return op == operations.WATCH and values is not None
+    return op == operations.WATCH and values is not None and type(values[0]) is not int
 
 
 def _overwrites_read(attempt: BatchAttempt) -> bool:

@@ -25,8 +25,10 @@ from zkv.core.protocol.messages import (
     DropPart,
     HistoryPart,
     Part,
+    PinsPart,
     SessionsPart,
     UnwantedPart,
+    WatchesPart,
     packed_parts,
     read_parts,
 )
@@ -136,7 +138,11 @@ def _restricted(part: Part, shards: Container[int]) -> Part | None:
         return part
     if not rows:
         return None
-    if isinstance(part, ActivePart | DropPart | HistoryPart | SessionsPart):
+    if isinstance(part, WatchesPart):
+        return part._replace(shards=[part.shards[row] for row in rows])
+    if isinstance(part, PinsPart):
+        part = part._replace(pins=[pin._replace(floors=[pin.floors[row] for row in rows]) for pin in part.pins])
+    if isinstance(part, ActivePart | DropPart | HistoryPart | PinsPart | SessionsPart):
         # These parts begin with columns by shard. The receiver ignores further data about shards that they do not list.
         count = 2 if isinstance(part, SessionsPart) else 3
         fields: list[Any] = list(part)

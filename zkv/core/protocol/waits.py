@@ -39,6 +39,10 @@ FULL: Final = False
 
 HOLD_MS: Final = 1000.0
 """A client lets a node hold a poll for this long. It notices a lost poll or reply only when the next reply is due."""
+WATCH_LIST: Final = 66
+"""The extension type of the value of a WATCH that opens or closes watches. Its data is a `messages.WatchesPart`."""
+WATCHES_AT_ONCE: Final = 64
+"""The most watches that such a value names."""
 MAX_CHANGES: Final = 1024
 """Maximum number of interests that one request adds, that it removes, and that one reply names."""
 MAX_TOKENS: Final = 2**16

@@ -14,6 +14,8 @@ from zkv.core.client.waits.waits import Waits
 from zkv.core.node.collections import job_lines, queues
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.execution.item_waits import ItemWaits
+from zkv.core.node.replication import backup
+from zkv.core.node.storage.watch_pins import Pin
 from zkv.core.node.waits import keys
 from zkv.core.node.waits.audiences import Audience
 from zkv.core.node.waits.interests import Round
@@ -89,6 +91,18 @@ def rule_55_writes_forgotten_before_all_have_seen_them(patch: Patch) -> None:
 def rule_55_index_trusted_beyond_its_runs(patch: Patch) -> None:
     """A new watch skips the shards whose events are not in the index of recent keys."""
     patch.set(RecentKeys, "_extend", lambda self, tokens: set())
+
+
+@mutation
+def rule_55_pin_hides_dropped_event(patch: Patch) -> None:
+    """A watch continues from a pin that has dropped one of its events."""
+    patch.set(Pin, "miss", lambda self, shard, version: None)
+
+
+@mutation
+def rule_55_backups_pin_nothing(patch: Patch) -> None:
+    """Only primaries know the open watches, so writes to other keys and a failover end them."""
+    patch.set(backup, "apply_watches", lambda state, sender, part: None)
 
 
 @mutation

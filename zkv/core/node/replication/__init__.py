@@ -9,6 +9,7 @@
 - `read_leases`: the leases that allow a backup to serve reads.
 - `takeover`: how a primary activates a shard after its epoch has changed.
 - `backfill`: copies a shard to a learner.
+- `pins`: tells backups and learners of the open watches.
 - `backfill_reports`: tells the manager which backfills are complete.
 - `catch_up`, `difference`: the learner's and the primary's side of leaving out the entries that a learner still has.
 """

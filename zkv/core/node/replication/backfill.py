@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from itertools import count, islice, repeat
+from itertools import chain, count, islice, repeat
 from math import inf
 from typing import Any, Final
 
@@ -38,12 +38,13 @@ from zkv.core.node.pacing import Pace
 from zkv.core.node.replication.backfill_reports import BackfillReports
 from zkv.core.node.replication.difference import Difference, Offers, count_within
 from zkv.core.node.replication.groups import ReplicaGroup
+from zkv.core.node.replication.pins import PinExport
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.contents import TableView
 from zkv.core.node.storage.copies import TableCopy
-from zkv.core.node.storage.watch_history import Event
+from zkv.core.node.storage.watch_pins import Event
 from zkv.core.protocol.messages import (
     BackfillPart,
     BatchRecord,
@@ -405,10 +406,24 @@ class Backfills:
         """
         history = self.state.storage.history
         head = shards, epochs, list(map(history.floor, shards))
-        upto = self.state.storage.store.committed
+        store, snapshot = self.state.storage.store, history.export(shards)
+        if not history.pins.by_prefix:
+            yield from self._iter_events(head, snapshot, store.committed)
+            return
+        pins = PinExport(self.state, shards, epochs)
+        yield from (packed_parts([part]) for part in pins.parts())
+        # The learner may have dropped the writes since its subscription before it had the pins.
+        yield from self._iter_events(head, chain(pins.events(), snapshot), store.positions)
+        yield packed_parts([pins.end()])
+
+    def _iter_events(
+        self, head: Sequence[list[int]], portions: Iterable[tuple[list[tuple[int, Event]], int]], upto: dict[int, int]
+    ) -> Iterator[bytes]:
+        """Yield batches with the events up to a version in each shard. `head` has the shards, epochs and floors."""
+        shards = head[0]
         rows: list[tuple[int, Event]] = []
         examined = size = 0
-        for some, cost in history.export(shards):
+        for some, cost in portions:
             rows += [(shard, event) for shard, event in some if event.version <= upto[shard]]
             examined += cost
             size += size_of_all([event.key for _, event in some]) + size_of_all([event.value for _, event in some])

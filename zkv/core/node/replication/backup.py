@@ -19,10 +19,12 @@ from zkv.core.columns import rows_where
 from zkv.core.node.entries import StoredEntry
 from zkv.core.node.peers.streams import InStream
 from zkv.core.node.replication.catch_up import CatchUp
+from zkv.core.node.replication.pins import apply_watches, inherit_pins
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.store import FEW_ROWS
 from zkv.core.node.storage.suffixes import Name, expand, stored_bases
-from zkv.core.node.storage.watch_history import SYSTEM, Event
+from zkv.core.node.storage.watch_history import SYSTEM
+from zkv.core.node.storage.watch_pins import Event
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import (
@@ -36,6 +38,7 @@ from zkv.core.protocol.messages import (
     HistoryPart,
     NoOpResultsPart,
     Part,
+    PinsPart,
     Refusal,
     SessionsPart,
     SuffixesPart,
@@ -43,6 +46,7 @@ from zkv.core.protocol.messages import (
     TailPull,
     Tails,
     UnwantedPart,
+    WatchesPart,
     WritesPart,
     pack_plain_ack,
     read_parts,
@@ -150,6 +154,10 @@ class Backup:
                     self._apply_unwanted(stream, header.sender, seq, part)
                 case HistoryPart():
                     self._apply_history(stream, header.sender, seq, part)
+                case WatchesPart():
+                    apply_watches(state, header.sender, part)
+                case PinsPart():
+                    self._apply_pins(stream, header.sender, seq, part)
                 case SessionsPart():
                     self._apply_sessions(stream, header.sender, seq, part)
                 case NoOpResultsPart():
@@ -334,6 +342,19 @@ class Backup:
                 self.state.storage.history.inherit(
                     shard, max(floor, self.state.storage.incarnation_floor(shard)), events[shard]
                 )
+                self.state.storage.history.pin_older(shard, events[shard])
+
+    def _apply_pins(self, stream: InStream, sender: int, seq: int, part: PinsPart) -> None:
+        """Import the pins of the watches that were open before a backfill started."""
+        if any(len(pin.floors) != len(part.shards) or str in map(type, pin.masks) for pin in part.pins):
+            raise Malformed("a pin needs a floor for each shard, and a mask for each watch")
+        ours = set()
+        for shard, epoch in zip(part.shards, part.epochs, strict=True):
+            if not self._is_current_primary(sender, shard, epoch):
+                self._refuse(stream, shard, seq)
+            elif self.state.boot in self.state.map.shards[shard].learners:
+                ours.add(shard)
+        inherit_pins(self.state, part, ours)
 
     def _apply_sessions(self, stream: InStream, sender: int, seq: int, part: SessionsPart) -> None:
         """Import the primary's client sessions for the shards that are being backfilled (SAFETY 23)."""

@@ -28,7 +28,15 @@ from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import ActivePart, DropPart, NoOpResultsPart, SuffixesPart, WritesPart, packed_parts
+from zkv.core.protocol.messages import (
+    ActivePart,
+    DropPart,
+    NoOpResultsPart,
+    SuffixesPart,
+    WatchesPart,
+    WritesPart,
+    packed_parts,
+)
 
 REPLIES_LIMIT: Final = 16_384
 """Maximum number of replies that wait for a commit. Further requests are refused as BUSY."""
@@ -225,7 +233,7 @@ class Primary:
         versions, mark = self.next_versions(shards), wire.FOR_QUOTA if is_for_quota else 0
         self.write({}, WritesPart(SYSTEM, kind, mark, None, shards, versions, keys, [None] * len(rows)))
 
-    def notify(self, group: ReplicaGroup, notice: ActivePart | DropPart | NoOpResultsPart) -> None:
+    def notify(self, group: ReplicaGroup, notice: ActivePart | DropPart | NoOpResultsPart | WatchesPart) -> None:
         """Queue a part that creates no version for the group's next batch."""
         if group.receivers:
             group.parts.append(notice)

@@ -39,6 +39,7 @@ What a write leaves behind:
 - `tails`: the entries that are not yet known to be committed.
 - `sessions`: the stored results of each client's writes, which make retries idempotent.
 - `watch_history`: the recent writes from which watch events are taken.
+- `watch_pins`: the events of open watches that the history has dropped.
 - `wal_records`: the record types of the WAL, and their encoding.
 - `wal_buffer`: the records of the current step, and how many appends have been synced.
 - `unlogged`: the keys whose entries a failed WAL lacks.

@@ -6,7 +6,7 @@ the parts in which they were replicated, so there is no cost per operation.
 
 The parts are grouped into *segments*, and the oldest segment is dropped when there are too many. Each segment records
 the positions of all shards at its start. These determine each shard's *floor*, the version after which no event is
-missing. A watch that needs older events fails with `WatchLost`.
+missing. Dropped events are handed to `watch_pins`, which keeps those of open watches.
 
 The events of each watched shard are also indexed in a *track*, within the same bounds. A track lists every version that
 the shard has had since its floor, so it also tells whether a token belongs to this history.
@@ -17,15 +17,18 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, compress, islice, repeat
-from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from functools import reduce
+from itertools import accumulate, chain, compress, islice, repeat
+from math import inf
+from operator import attrgetter, iadd
+from typing import Final
 
 from msgpack import ExtType
 
 from zkv.core.columns import has_none, picker
 from zkv.core.keys import INTERNAL_PREFIX
 from zkv.core.node.sizes import size_of, size_of_all
+from zkv.core.node.storage.watch_pins import Event, Pins
 from zkv.core.operations import RENEWED
 from zkv.core.protocol import inline, wire
 from zkv.core.protocol.messages import WritesPart
@@ -34,6 +37,8 @@ from zkv.core.protocol.wire import new_tuple
 SEGMENTS: Final = 8
 FREED_AT_ONCE: Final = 2048
 """Number of rows of dropped segments freed with each new part. Freeing a whole segment would take milliseconds."""
+PINNED_SHARE: Final = 0.25
+"""The events that pins keep may take this share of the history's size in addition."""
 ROW_BYTES: Final = 200
 """Approximate memory of a row in addition to its value: the key, the version and the slots in the columns."""
 EXPORTED_ROWS: Final = 128
@@ -42,17 +47,6 @@ SKIPPED_ROWS: Final = 32
 """Passing over this many rows of other shards takes `export` about as long as one event."""
 SYSTEM: Final = 0
 """The client id of expirations and evictions. Their batch number holds the kind of event."""
-
-
-class Event(NamedTuple):
-    """A change to one key."""
-
-    version: int
-    kind: int
-    """One of the `wire.*_EVENT` constants."""
-    key: str | bytes
-    value: Any
-    expires_ms: int
 
 
 class _Segment:
@@ -86,6 +80,9 @@ class _Inheritance:
 
 
 _version_of: Final = attrgetter("version")
+_keys_of: Final = attrgetter("keys")
+_shards_of: Final = attrgetter("shards")
+_versions_of: Final = attrgetter("versions")
 _value_of: Final = attrgetter("value")
 
 
@@ -122,8 +119,11 @@ class History:
         self._limit_bytes = limit_bytes
         self._segment_bytes = max(1, limit_bytes // SEGMENTS)
         self._segments: deque[_Segment] = deque()
-        self._to_free: list[WritesPart] = []
-        """Parts of dropped segments that have not been freed yet."""
+        self._to_free: deque[Iterator[int]] = deque()
+        """For each dropped segment or inheritance, a generator that frees a portion and yields its number of rows."""
+        self.pins = Pins(int(PINNED_SHARE * limit_bytes))
+        self._last_begun = 0
+        """The parts from this number on belong to the current copies of all shards."""
         self._count = 0
         """The number of parts added so far."""
         self._begun: dict[int, tuple[int, int]] = {}
@@ -147,11 +147,69 @@ class History:
             self._segments.append(_Segment(self._count, dict(positions)))
             self._floors.clear()
             if len(self._segments) > SEGMENTS:
-                self._to_free += self._segments.popleft().parts
+                self._to_free.append(self._free_segment(self._segments.popleft()))
                 self._trim()
-        left = FREED_AT_ONCE
-        while self._to_free and left > 0:
-            left -= len(self._to_free.pop().shards)
+        if self._to_free:
+            self.hand_over(FREED_AT_ONCE)
+
+    def hand_over(self, rows: float = inf) -> None:
+        """Hand dropped events to the pins, and free them. Without a limit, the pins are complete afterwards."""
+        while self._to_free and rows > 0:
+            if not (freed := next(self._to_free[0], 0)):
+                self._to_free.popleft()
+            rows -= freed
+
+    def _free_segment(self, segment: _Segment) -> Iterator[int]:
+        parts, number = segment.parts, segment.first
+        while parts:
+            starts = list(accumulate(map(len, map(_shards_of, parts[:FREED_AT_ONCE])), initial=0))
+            count = min(bisect_left(starts, FREED_AT_ONCE), len(starts) - 1)
+            if self.pins.by_prefix and self.pins.may_want(reduce(iadd, map(_keys_of, parts[:count]), [])):
+                self._pin_parts(number, parts[:count], starts)
+            del parts[:count]
+            number += count
+            yield max(1, starts[count])
+
+    def _pin_parts(self, first: int, parts: list[WritesPart], starts: list[int]) -> None:
+        """Hand the parts from number `first` on to the pins. `starts` has the number of rows before each."""
+
+        def event_at(row: int) -> Event:
+            index = bisect_right(starts, row) - 1
+            return _event_at(parts[index], row - starts[index])
+
+        keys = [
+            self._keys_of_events(number, part)
+            if number < self._last_begun or RENEWED in (part.results or ())
+            else part.keys
+            for number, part in enumerate(parts, first)
+        ]
+        shards, versions = chain(*map(_shards_of, parts)), chain(*map(_versions_of, parts))
+        self.pins.keep(list(shards), list(versions), list(chain(*keys)), event_at)
+
+    def _keys_of_events(self, number: int, part: WritesPart) -> list[str | bytes]:
+        """Return the keys of a part, with one that no watch selects for each renewal and each write to a past copy."""
+        return [
+            INTERNAL_PREFIX if result == RENEWED or number < self._begun.get(shard, (0, 0))[0] else key
+            for shard, key, result in zip(part.shards, part.keys, part.results or repeat(None), strict=False)
+        ]
+
+    def _free_events(self, shard: int, copy: tuple[int, int] | None, events: list[Event]) -> Iterator[int]:
+        while events and self._begun.get(shard) is copy:
+            some, events[:FREED_AT_ONCE] = events[:FREED_AT_ONCE], ()
+            versions, _, keys, _, _ = zip(*some, strict=True)
+            self.pins.keep([shard] * len(some), versions, keys, some.__getitem__)
+            yield len(some)
+
+    def _drop_events(self, shard: int, events: list[Event]) -> None:
+        if events and self.pins.by_prefix:
+            self._to_free.append(self._free_events(shard, self._begun.get(shard), events))
+
+    def pin_older(self, shard: int, events: Sequence[Event]) -> None:
+        """Hand the pins those events of a backfill for which `inherit` has had no room."""
+        if self.pins.by_prefix:
+            floor = self.floor(shard)
+            self._drop_events(shard, [event for event in events if event.version <= floor])
+        self.hand_over(2 * len(events))  # a learner may get no writes that would do this
 
     def add(self, part: WritesPart, value_bytes: int) -> None:
         """Add a part that has been applied to the store. Long inline headers are kept bare, as watches get them."""
@@ -167,10 +225,11 @@ class History:
 
     def begin(self, shard: int, version: int) -> None:
         """Restart the history of `shard` at `version`, because its copy was cleared or newly created."""
-        self._begun[shard] = self._count, version
+        self._drop_inherited(shard)
+        self._begun[shard], self._last_begun = (self._count, version), self._count
         self._floors.clear()
         self.restored.discard(shard)
-        self._drop_inherited(shard)
+        self.pins.begin(shard)
         track = self.tracks.pop(shard, None)
         if track is not None:
             self.touched.add(shard)  # watches on this shard must check the new floor
@@ -232,24 +291,32 @@ class History:
         del inherited.events[: len(forgotten)]
         inherited.bytes -= size
         self._inherited_bytes -= size
+        self._drop_events(shard, forgotten)
 
     def _drop_inherited(self, shard: int) -> None:
         inherited = self._inherited.pop(shard, None)
         if inherited is not None:
             self._inherited_bytes -= inherited.bytes
+            self._drop_events(shard, inherited.events)
 
     def export(self, shards: Collection[int]) -> Iterator[tuple[list[tuple[int, Event]], int]]:
         """Yield the current history of `shards` for a learner, oldest first, as (events, work in units of events).
 
-        Events that are dropped during the iteration are still yielded.
+        Events that are dropped after this call are still yielded.
         """
-        inherited = [(shard, self._inherited[shard].events) for shard in shards if shard in self._inherited]
+        inherited = [(shard, list(self._inherited[shard].events)) for shard in shards if shard in self._inherited]
         segments = [enumerate(list(segment.parts), segment.first) for segment in self._segments]
         begun = {shard: self._begun.get(shard, (0, 0))[0] for shard in shards}
+        return self._export(inherited, chain.from_iterable(segments), begun)
+
+    @staticmethod
+    def _export(
+        inherited: list[tuple[int, list[Event]]], parts: Iterable[tuple[int, WritesPart]], begun: dict[int, int]
+    ) -> Iterator[tuple[list[tuple[int, Event]], int]]:
         for shard, events in inherited:
-            yield from _in_portions(zip(repeat(shard), list(events)))
+            yield from _in_portions(zip(repeat(shard), events))
         skipped = 0
-        for number, part in chain.from_iterable(segments):
+        for number, part in parts:
             skipped += len(part.shards) + SKIPPED_ROWS // 8
             if not begun.keys().isdisjoint(part.shards):
                 for rows, examined in _in_portions(_events(part, begun)):
@@ -340,8 +407,17 @@ def _events(part: WritesPart, shards: Container[int]) -> Iterator[tuple[int, Eve
     return _mixed_events(part, shards, expiries)
 
 
+def _kind_of_removals(part: WritesPart) -> int:
+    return part.batch if part.client == SYSTEM else wire.DELETE_EVENT
+
+
+def _event_at(part: WritesPart, row: int) -> Event:
+    kind = _kind_of_removals(part) if part.values[row] is None else wire.PUT_EVENT
+    return Event(part.versions[row], kind, part.keys[row], part.values[row], part.expiries[row] if part.expiries else 0)
+
+
 def _mixed_events(part: WritesPart, shards: Container[int], expiries: Iterable[int]) -> Iterator[tuple[int, Event]]:
-    removal = part.batch if part.client == SYSTEM else wire.DELETE_EVENT
+    removal = _kind_of_removals(part)
     results = part.results or (None,) * len(part.shards)
     rows = zip(part.shards, part.versions, part.keys, part.values, expiries, results, strict=True)
     for shard, version, key, value, expires_ms, result in compress(rows, map(shards.__contains__, part.shards)):

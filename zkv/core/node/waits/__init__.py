@@ -1,6 +1,7 @@
 """The long polls of clients at a node. A client has one shared poll, whatever it waits for (SAFETY 55).
 
 - `watch`: selects the events of a watch, and holds the polls of WATCH requests, which are not shared.
+- `open_watches`: records the watches that are open, whether or not they are polled.
 - `subscriptions`: holds the shared polls, and replies to them.
 - `interests`: what all kinds of interests share, and the turn of a blocking pop.
 - `keys`: the interests in a change of one key, which followers of streams have.

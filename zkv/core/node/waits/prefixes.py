@@ -88,6 +88,7 @@ class PrefixInterest(Interest):
         name, prefix, shards, tokens = row
         super().__init__(subscription, name, prefix)
         self._index = index
+        index.state.storage.history.pins.touch(prefix)
         self._shards = _bits_of(tuple(shards))
         """A bit for each."""
         self.size += (self._shards.bit_length() - 1) // 8

@@ -1,10 +1,10 @@
 """Serve watches as long polls that return the committed changes under a key prefix.
 
 A request carries a *token* for each shard, which is the version up to which the client has seen every event. It waits
-here until there is a newer event. The node keeps no other state for a watch, because the events come from the history
-that every replica keeps anyway (`watch_history`). A slow client therefore needs no buffer, and after a failover a
-client sends the same tokens to the new primary. If the history does not reach back to a token, the reply is GONE, so
-that a gap is never silent. Its version is then the oldest token that the history can serve.
+here until there is a newer event. The events come from the history that every replica keeps (`watch_history`), and
+older ones from the pin of the watch (`open_watches`). After a failover, a client sends the same tokens to the new
+primary. If neither reaches back to a token, the reply is GONE, so that a gap is never silent. Its version is then the
+oldest token that the history can serve.
 
 A token is always a version that the shard has had, or its floor. Any other token comes from a history that was undone,
 as by the restore of a backup, and the reply is GONE too. This needs no knowledge of the restore: two histories assign
@@ -33,7 +33,9 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.sizes import size_of
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.watch_history import Event, Track
+from zkv.core.node.storage.watch_history import Track
+from zkv.core.node.storage.watch_pins import Event
+from zkv.core.node.waits.open_watches import OpenWatches
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address, user_of
 from zkv.core.protocol.inline import all_bare
@@ -71,9 +73,18 @@ Found = tuple[int, WatchEvents | None, int]
 class Poll:
     """A watch request that is waiting for events."""
 
-    __slots__ = ("places", "prefixes", "reply", "tokens", "until_ms")
+    __slots__ = ("places", "prefixes", "reply", "tokens", "until_ms", "watches")
 
-    def __init__(self, reply: PendingReply, prefixes: Sequence[Key], tokens: Sequence[int], until_ms: float) -> None:
+    def __init__(
+        self,
+        reply: PendingReply,
+        prefixes: Sequence[Key],
+        tokens: Sequence[int],
+        watches: Sequence[int] | None,
+        until_ms: float,
+    ) -> None:
+        self.watches = watches
+        """The id of the watch of each operation, if the request names them."""
         self.reply = reply
         self.prefixes = prefixes
         self.tokens = list(tokens)
@@ -88,6 +99,7 @@ class Watches:
     def __init__(self, state: NodeState, primary: Primary) -> None:
         self.state = state
         self.primary = primary
+        self.open = OpenWatches(primary)
         self._polls: dict[Poll, None] = {}
         self._shares = Shares()
         self._untracked_ms = -inf
@@ -114,7 +126,14 @@ class Watches:
         """The number of requests that are waiting for an event."""
         return len(self._polls)
 
-    def handle(self, reply: PendingReply, prefixes: Sequence[Key], tokens: Sequence[int], ack: int) -> None:
+    def handle(
+        self,
+        reply: PendingReply,
+        prefixes: Sequence[Key],
+        tokens: Sequence[int],
+        watches: Sequence[int] | None,
+        ack: int,
+    ) -> None:
         """Reply to a WATCH or let it wait for events. All of its shards must be served here.
 
         `ack` is the request's ack field, which for a watch selects the wait: none for `wire.WATCH_NO_WAIT`,
@@ -123,16 +142,19 @@ class Watches:
         state = self.state
         reply.versions, reply.values = list(tokens), [None] * len(tokens)
         if wire.NOW in tokens:
-            waits: dict[Any, int] = {}
+            starts = [index for index, token in enumerate(tokens) if token == wire.NOW]
+            waits = self.open.open_rows(watches, prefixes, reply.shards, starts)
             for index, (shard, token) in enumerate(zip(reply.shards, tokens, strict=True)):
                 reply.versions[index] = self.begin(waits, shard, token)
             self.primary.reply_after_commit(reply, waits)
             return
         wait_ms = {wire.WATCH_NO_WAIT: 0.0, wire.WATCH_IDLE_POLL: wire.IDLE_POLL_MS}.get(ack, WAIT_MS)
         until_ms = min(state.now_ms + wait_ms, reply.deadline_ms - MARGIN_MS)
-        poll = Poll(reply, prefixes, tokens, until_ms)
+        poll = Poll(reply, prefixes, tokens, watches, until_ms)
         used_ms = state.now_ms + (ack == wire.WATCH_IDLE_POLL) * wait_ms
         self.track(dict(zip(reply.shards, tokens, strict=True)), used_ms)
+        if watches is not None:
+            self._use_pins(poll, watches, used_ms)
         if (
             self._collect_events(poll, self._changed_shards(poll))
             or len(self._polls) >= POLLS_LIMIT
@@ -145,6 +167,19 @@ class Watches:
             self._shares.add(user_of(reply.route))
             self._timeout_ms = min(self._timeout_ms, until_ms)
         self.found.clear()
+
+    def _use_pins(self, poll: Poll, watches: Sequence[int], used_ms: float) -> None:
+        """Track the whole history where a watch continues from its pin, and pin it where its token is still valid."""
+        history, behind, unpinned = self.state.storage.history, {}, []
+        for shard, index in poll.places.items():
+            watch, prefix, token = watches[index], poll.prefixes[index], poll.tokens[index]
+            if (pin := history.pins.get(prefix)) is None or not pin.serves(watch, shard):
+                if self._is_in_history(shard, history.tracks[shard], token):
+                    unpinned.append(index)
+            elif token < history.floor(shard):
+                behind[shard] = history.floor(shard)
+        self.track(behind, used_ms)
+        self.open.open_rows(watches, poll.prefixes, poll.reply.shards, unpinned)
 
     def work_limit(self) -> int:
         """Return the value of `work` at which a portion of the work that begins now must end."""
@@ -194,6 +229,8 @@ class Watches:
     def tick(self) -> float:
         """Reply to some requests that have events or have timed out. Return the next due time."""
         state, history = self.state, self.state.storage.history
+        if history.pins.overflowed:
+            self.open.close_lost()
         if self.primary.deactivated:
             self._left, self._has_left = self._left | self.primary.deactivated, True
             self.primary.deactivated = set()
@@ -297,8 +334,12 @@ class Watches:
 
     def _collect_shard_events(self, poll: Poll, shard: int, index: int) -> int:
         """Add one shard's new events, or the status GONE, to the reply. Return the size added, or 0 for nothing."""
-        reply = poll.reply
-        if (found := self.events_after(shard, poll.prefixes[index], poll.tokens[index])) is None:
+        reply, prefix, token = poll.reply, poll.prefixes[index], poll.tokens[index]
+        found = self.events_after(shard, prefix, token)
+        if not found and poll.watches and (track := self.open.track_from(poll.watches[index], prefix, shard, token)):
+            self.state.counters["watches continued from their pins"] += 1
+            found = self._search(track, prefix, token, self.committed(shard), inf)
+        if found is None:
             reply.set_status(index, wire.GONE)
             reply.versions[index] = self.state.storage.history.floor(shard)
             return 1
@@ -344,6 +385,7 @@ class Watches:
         self.work += SHARD_WORK + len(found)
         if not found:
             return token, None, 0
+        self.open.on_read(prefix)
         versions, kinds, keys, values, expiries = zip(*found, strict=True)
         shown = with_stand_ins(self.state.settings, prefix, all_bare(values))
         return token, WatchEvents(wire.pack_u64(versions), bytes(kinds), keys, shown, wire.pack_u64(expiries)), size

@@ -204,6 +204,39 @@ class HistoryPart(NamedTuple):
     expiries: U64s
 
 
+class WatchesPart(NamedTuple):
+    """Watches that are opened or closed in some shards. It is not written to the WAL."""
+
+    shards: U16s
+    are_open: Flag
+    watches: U64s
+    """The id of each."""
+    prefixes: Keys
+    """In a client's request, these lack their common beginning, which is the key of the operation."""
+
+
+class CopiedPin(NamedTuple):
+    """The pin of one prefix in the shards of a `PinsPart`."""
+
+    prefix: Annotated[str | bytes, FieldCodec(test="isinstance({0}, str | bytes)")]
+    floors: Annotated[Sequence[int], FieldCodec(wire.pack_u64, wire.unpack_u64)]
+    watches: U64s
+    masks: Keys
+    """For each watch, the bytes of a number that has a bit for each of its shards."""
+
+
+class PinsPart(NamedTuple):
+    """The pins of shards that are being backfilled. It is not written to the WAL."""
+
+    shards: U64s
+    epochs: U64s
+    positions: U64s
+    """The history that follows reaches up to these versions."""
+    is_first: Flag
+    is_last: Flag
+    pins: Annotated[Sequence[CopiedPin], array_of(CopiedPin)]
+
+
 class NoOpResultsPart(NamedTuple):
     """Results of operations that changed nothing and were followed by a write to the same key in the same batch.
 
@@ -236,15 +269,24 @@ Part = (
     | SessionsPart
     | HistoryPart
     | NoOpResultsPart
+    | WatchesPart
+    | PinsPart
 )
 PARTS: Final = (WritesPart, AdoptPart, ActivePart, DropPart, BackfillPart, SessionsPart, HistoryPart, NoOpResultsPart)
 """The part types of the first release, indexed by their number."""
-PART_TYPES: Final[dict[int, type[Part]]] = {**dict(enumerate(PARTS)), 15: SuffixesPart, 18: UnwantedPart}
+PART_TYPES: Final[dict[int, type[Part]]] = {
+    **dict(enumerate(PARTS)),
+    15: SuffixesPart,
+    18: UnwantedPart,
+    66: WatchesPart,
+    67: PinsPart,
+}
 """The number that precedes a part on the wire and in the WAL -> its type. Other WAL records use the rest."""
 _EVENT_COLUMNS: Final = ("event_shards", "versions", "kinds", "keys", "values", "expiries")
 _NUMBER_OF: Final = {part: number for number, part in PART_TYPES.items()}
 CODECS.factories.update(dict.fromkeys(PART_TYPES.values(), as_array))
 CODECS.factories[HistoryPart] = partial(as_array, own_length=_EVENT_COLUMNS)
+CODECS.factories[WatchesPart] = partial(as_array, own_length=("shards",))
 
 
 def packed_parts(parts: Iterable[Part]) -> bytes:

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import chain
+from typing import Any
+
+from msgpack import ExtType
 
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker, blocker_of_prefixes
@@ -17,16 +20,45 @@ from zkv.core.node.serving.handlers.base import PrimaryHandler
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanReply
 from zkv.core.node.waits.watch import Watches
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import CODECS, WatchesPart
+from zkv.core.protocol.waits import WATCH_LIST, WATCHES_AT_ONCE
 from zkv.core.protocol.wire import Malformed
+from zkv.core.settings import MAX_KEY_BYTES
 
 _unpack_shards = lru_cache(4)(wire.unpack_u16)
 """All clients send the same lists until the map changes."""
+
+
+def _read_list(start: Any, value: bytes | ExtType) -> WatchesPart:
+    """Return the shards and the watches that an operation lists, whose prefixes begin with its key `start`."""
+    if isinstance(value, bytes):
+        if len(value) > wire.ONE_U16.size << 16:
+            raise Malformed("invalid watch: it lists more shards than any cluster has")
+        return WatchesPart(_unpack_shards(value), True, (), ())
+    try:
+        part: WatchesPart = CODECS[WatchesPart].decode(wire.unpack(value.data))
+        prefixes = [start + rest for rest in part.prefixes[:WATCHES_AT_ONCE]]
+    except wire.UNPARSABLE as error:
+        raise Malformed(f"invalid list of watches: {error}") from error
+    longest = max(map(len, prefixes), default=0)
+    if value.code != WATCH_LIST or len(part.watches) > len(prefixes) or longest > MAX_KEY_BYTES:
+        raise Malformed(f"invalid list of watches: expected at most {WATCHES_AT_ONCE} prefixes of keys")
+    return part._replace(prefixes=prefixes)
+
+
+def _ids_of(request: ClientRequest) -> Sequence[int] | None:
+    return request.values if request.values and type(request.values[0]) is int else None
+
+
+def _lists_of(request: ClientRequest) -> Sequence[WatchesPart]:
+    return request.values if request.values and type(request.values[0]) is not int else ()
 
 
 class WatchHandler(PrimaryHandler):
     """Serves watches. The keys of a request are prefixes, its operands are tokens, and `ack` selects how it waits.
 
     The values of a request that starts a watch may list shards. It gets their tokens if all of them are served here.
+    Such a list may also open or close watches. Otherwise the values may be the ids of the watches.
     """
 
     def __init__(self, admission: Admission, watches: Watches, steps: StepExecutor) -> None:
@@ -40,10 +72,15 @@ class WatchHandler(PrimaryHandler):
         validation.check_shard_read(self.state.settings, request, "a watch needs tokens")
         if request.values is None:
             return request
-        is_start = set(request.operands or ()) == {wire.NOW} and set(map(type, request.values)) == {bytes}
-        if not is_start or sum(map(len, request.values)) > self.state.settings.shards * wire.ONE_U16.size:
-            raise Malformed("invalid watch: only its start may list shards, and at most those of the cluster")
-        return request._replace(values=list(map(_unpack_shards, request.values)))
+        types, shards = set(map(type, request.values)), self.state.settings.shards
+        if types == {int} and min(request.values) > 0:
+            return request
+        if set(request.operands or ()) != {wire.NOW} or not types <= {bytes, ExtType}:
+            raise Malformed("invalid watch: its values must be ids, or at its start lists of shards")
+        lists = list(map(_read_list, request.keys, request.values))
+        if sum(len(part.shards) for part in lists) > shards:
+            raise Malformed("invalid watch: it may list at most the shards of the cluster")
+        return request._replace(values=lists)
 
     def ends_idle_mode(self, request: ClientRequest) -> bool:
         """Return False for an idle long poll that this node can continue from its history.
@@ -66,7 +103,7 @@ class WatchHandler(PrimaryHandler):
         elif admission.waits_for_takeover(request) or self._waits_for_writes(request, reply):
             return
         elif admission.is_served(request):
-            if request.values is None or not self._start(request, reply):
+            if not _lists_of(request) or not self._start(request, reply):
                 self._poll(request, reply, wire.WATCH_NO_WAIT if is_immediate else wire.ACK_DEFAULT)
         elif is_immediate:
             admission.refuse(reply, wire.NOT_READY)  # returning tokens alone would imply that there are no events
@@ -92,29 +129,34 @@ class WatchHandler(PrimaryHandler):
         """
         if wire.NOW not in (request.operands or ()):
             return None
-        shards = list(chain(request.shards, *request.values or ()))
+        shards = list(chain(request.shards, *(part.shards for part in _lists_of(request))))
         return blocker_of_prefixes(self.primary, request.keys, shards)._replace(is_strict=False)
 
     def _start(self, request: ClientRequest, reply: PendingReply) -> bool:
         """Reply with the current tokens of the listed shards once they are committed, or else return False."""
-        tokens = MultiScanReply(reply.route, reply.request, reply.attempt, request.values or (), reply.deadline_ms)
+        waits: dict[ReplicaGroup, int] = {}
+        for part in _lists_of(request):
+            if part.watches:
+                waits |= self._watches.open.change(part)
+        shard_lists = [part.shards for part in _lists_of(request)]
+        tokens = MultiScanReply(reply.route, reply.request, reply.attempt, shard_lists, reply.deadline_ms)
         if not self.primary.covers(tokens.shards):
             return False
         tokens.timing = reply.timing
         tokens.values = [self._watches.current_tokens(shards)[1] for shards in tokens.shard_lists]
-        waits: dict[ReplicaGroup, int] = {}
         self.primary.depend_on_groups(waits, tokens.shards)
         self.primary.reply_after_commit(tokens, waits)
         return True
 
     def _poll(self, request: ClientRequest, reply: PendingReply, wait: int) -> None:
         self.state.timer.request()
-        self._watches.handle(reply, request.keys, request.operands or (), wait)
+        self._watches.handle(reply, request.keys, request.operands or (), _ids_of(request), wait)
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Reply with the tokens of the chosen shards, and with no events."""
         (versions, _), tokens = reply.columns(), request.operands or ()
-        waits: dict[ReplicaGroup, int] = {}
+        starts = [at for at in chosen if tokens[at] == wire.NOW]
+        waits = self._watches.open.open_rows(_ids_of(request), request.keys, request.shards, starts)
         for at in chosen:
             versions[at] = self._watches.begin(waits, request.shards[at], tokens[at])
         reply.values = None

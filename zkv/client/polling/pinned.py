@@ -1,0 +1,129 @@
+"""Keep a watch alive while its program does not poll, and let it catch up when the program returns (SAFETY 55).
+
+A watch names itself by a random id when it starts, and in each ordinary poll. The replicas then *pin* its prefix until
+it is closed: they keep its events when their histories drop them (`zkv.core.node.storage.watch_pins`).
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import compress
+from operator import ne
+from typing import Any, Final
+
+from zkv.client.plans import Begin, FullClient, Many, Procedure, WaitAny
+from zkv.client.polling.interests import give_up
+from zkv.client.polling.polls import WatchPolls
+from zkv.client.polling.tokens import columns_plan, unpacked_column
+from zkv.client.results import Key
+from zkv.core import features
+from zkv.core.client.calls import Call
+from zkv.core.protocol import wire
+from zkv.core.shardmap import ShardMap
+from zkv.errors import TimedOut, Unavailable, ZkvError
+from zkv.runtime.clock import now_s
+
+ANSWER_S: Final = 1.0
+"""How long a watch that catches up waits for a node that does not answer."""
+CLOSE_S: Final = 0.05
+"""How long `close` waits for the nodes. Its request continues afterwards, and its loss costs them only memory."""
+
+
+class PinnedPolls(WatchPolls):
+    """The polls of a watch that exists at the nodes from its start until it is closed."""
+
+    def __init__(self, client: FullClient, prefix: Key, since: dict[str, Any] | None) -> None:
+        super().__init__(client, prefix, since)
+        self._id = 1 + secrets.randbits(62)
+        self._pinned_under: ShardMap | None = None
+        """The last map of a cluster whose nodes have been asked for a pin."""
+
+    def _pin_id(self) -> int:
+        client = self._client
+        return self._id if client._shares_waits() and client._knows_feature(features.WATCH_PINS) else 0
+
+    def _begin_steps(self) -> Procedure[None]:
+        if self._tokens:
+            return
+        is_resumed = self._since is not None
+        yield from super()._begin_steps()
+        if self._pin_id() and (not is_resumed or (yield from self._ask_steps(is_start=True))):
+            self._pinned_under = self._map
+
+    def _send_polls_steps(self, shard_map: ShardMap) -> Procedure[None]:
+        """Also ask for a pin with ordinary polls if the cluster has been upgraded, or all its nodes are new."""
+        if (before := self._pinned_under) is not shard_map and self._pin_id():
+            if before is None or before.by_primary.keys().isdisjoint(shard_map.by_primary):
+                self._give_up_polls()
+                self._backoff = dict.fromkeys(self._watched_shards(len(self._tokens)), (0, 0.0)) | self._backoff
+            self._pinned_under = shard_map
+        return super()._send_polls_steps(shard_map)
+
+    def _close_steps(self) -> Procedure[None]:
+        was_open = bool(self._tokens) and not self._closed
+        yield from super()._close_steps()
+        if was_open and self._pin_id():
+            plan = columns_plan(self._prefix, self._groups(), {self._id: self._prefix}, are_open=False)
+            with suppress(ZkvError):
+                yield WaitAny([(yield Begin(plan))], CLOSE_S)
+
+    def _groups(self) -> list[Sequence[int]]:
+        """Return the watched shards of each primary."""
+        layout = self._tokens.layout
+        if self._is_whole(len(self._tokens)):
+            return list(layout.groups.values())
+        return [[shard] for shard in self._watched_shards(len(self._tokens))]
+
+    def _ask_steps(self, *, is_start: bool = False) -> Procedure[bool]:
+        """Ask the primaries for the events that are committed by now. Return whether all have answered in time.
+
+        Except at the start, the first events end the wait. Each primary is then first asked for its current tokens,
+        which costs much less than an operation for each shard. Errors are left to the ordinary polls.
+        """
+        if self._map is None or not self._map.version or self._map.cluster != self._cluster:
+            return False
+        for poll in list(self._polls.values()):
+            self._advance_silently(poll)
+        asked: list[tuple[Any, Sequence[int]]] = []
+        until_s, is_answered = now_s() + ANSWER_S, True
+        try:
+            for shards in self._groups():
+                compares = len(shards) > 1 and not is_start and self._client._shares_waits()
+                plan = columns_plan(self._prefix, [shards], {}) if compares else self._prompt_plan(shards)
+                asked.append(((yield Begin(plan)), shards))
+            while asked and (is_start or not self._ready) and not self._closed and now_s() < until_s:
+                self._map = shard_map = yield WaitAny([pending for pending, _ in asked], max(0.0, until_s - now_s()))
+                if shard_map.cluster != self._cluster:
+                    return False
+                for pending, shards in [request for request in asked if request[0].done]:
+                    asked.remove((pending, shards))
+                    if pending.call.failures:
+                        is_answered = False
+                    elif behind := self._take_answer(pending.call, shards):
+                        asked.append(((yield Begin(self._prompt_plan(behind))), behind))
+                        until_s = now_s() + ANSWER_S
+        except (Unavailable, TimedOut):
+            return False
+        finally:
+            give_up([pending for pending, _ in asked])
+        return is_answered and not asked
+
+    def _prompt_plan(self, shards: Sequence[int]) -> Many[Call]:
+        plan = self._ordinary_plan(shards, None)
+        plan.ack = wire.WATCH_NO_WAIT
+        return plan
+
+    def _take_answer(self, call: Call, shards: Sequence[int]) -> Sequence[int]:
+        """Queue the events in an answer, or return the shards that may have some if it only has their tokens."""
+        versions, values, statuses, _ = call.columns()
+        if call.ack != wire.WATCH_NO_WAIT:
+            current = unpacked_column(values[0], shards)
+            return shards if current is None else list(compress(shards, map(ne, current, self._tokens.select(shards))))
+        for shard, version, events, status in zip(shards, versions, values, statuses, strict=True):
+            if status == wire.GONE:
+                self._lost_shard = shard
+            else:
+                self._enqueue_events(shard, version, events)
+        return ()
