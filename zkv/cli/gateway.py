@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Iterator
 
-    from zkv.gateway.holds import HoldMode
+    from zkv.gateway.outages.holds import HoldMode
     from zkv.gateway.server import Gateway
 
 EPILOG = """\

@@ -36,6 +36,7 @@ from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKey, WatchedK
 from zkv.client.usage import read_rooms, read_size, read_usage
 from zkv.core import features
 from zkv.core.namespaces import QualifiedKey
+from zkv.core.operations import LONG_POLLS
 from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE
 
@@ -73,6 +74,13 @@ def is_silent(client: AsyncClient) -> bool:
 def has_silent_primary(client: AsyncClient) -> bool:
     """Return whether a client knows a primary from which it gets no answer."""
     return bool(client._shared_state().silent_primaries())
+
+
+def longest_wait_s(client: AsyncClient) -> float:
+    """Return the age of the oldest call on a client's connection that a healthy node would answer at once."""
+    calls = (call for call in client._get_connection().core.calls if call.op not in LONG_POLLS)
+    oldest = next(calls, None)
+    return 0.0 if oldest is None else (client._shared_state().clock() - oldest.started_ms) / 1000
 
 
 def knows_feature(client: AsyncClient, name: str) -> bool:

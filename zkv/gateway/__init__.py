@@ -13,11 +13,7 @@ budget         the limit on the replies that are built at once
 pacing         the time and the turns of large commands
 resp/          parses requests and encodes replies
 session        one client's state, and the order in which its commands are executed
-holds          lets commands wait for the end of an outage
-task_queues    recognizes the commands of task queues, which are held by default
-orphans        finishes a held write whose client has left
-resends        recognizes a held write that its client has given up and sends again
-outage_log     logs that commands fail because they are not held
+outages/       lets commands wait for the end of an outage, and drops those whose clients have left
 watch_retries  lets the retries of EXECs that fail on the same watched keys take turns
 accounts       the clients of the cluster, by credential and database
 table          the table of commands

@@ -7,7 +7,6 @@ import logging
 import socket
 import ssl
 from contextlib import suppress
-from copy import deepcopy
 from typing import Final, cast
 
 from zkv.gateway import limits
@@ -31,7 +30,7 @@ _FEW_ARGUMENTS: Final = 100
 
 
 class Connection(asyncio.Protocol):
-    """Feeds a session with requests. Those that have arrived are executed even if the client has left."""
+    """Feeds a session with requests. Its `Holder` decides which of them are executed after the client has left."""
 
     def __init__(
         self, host: Host, connections: Connections[Connection], number: int, tls: ssl.SSLContext | None
@@ -58,6 +57,7 @@ class Connection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self.address = "{}:{}".format(*(transport.get_extra_info("peername") or ("?", 0)))
         if not self._connections.admit(self):
+            self.session.holder.close()
             if self._tls is None:
                 self._transport.write(f"-{TOO_MANY_CLIENTS}\r\n".encode())
             self._transport.close()
@@ -74,6 +74,7 @@ class Connection(asyncio.Protocol):
         if self._tls is not None and not (data := self._decrypt(self._tls, data)):
             return
         self._parser.feed(data)
+        self.session.holder.on_input()
         self.session.traffic.input_bytes += len(data)
         if self._arrival is None and self._parser.unparsed_bytes > limits.BACKLOG_BYTES:
             if self.session.is_blocked:
@@ -86,11 +87,13 @@ class Connection(asyncio.Protocol):
         self._wake()
 
     def eof_received(self) -> bool:
+        self.session.holder.on_disconnect()
         self._end()
         return True  # the client may still read its replies
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_lost = True
+        self.session.holder.on_disconnect()
         self._end()
         self._leave()
 
@@ -116,19 +119,6 @@ class Connection(asyncio.Protocol):
                     self._connections.measure(self)
                 return request
         return None
-
-    def peek_requests(self) -> list[Request] | None:
-        """Return the requests that `next_request` has yet to return, or None if they are too large for an orphan."""
-        if self._parser.unparsed_bytes > limits.ORPHANED_PIPELINE_BYTES:
-            return None
-        requests: list[Request] = []
-        if self._parser.can_advance and not self._is_closing:
-            parser = deepcopy(self._parser)
-            with suppress(BadRequest):
-                while parser.can_advance:
-                    if request := parser.next_request(self.session.account is not None):
-                        requests.append(request)
-        return requests
 
     def send(self, reply: Reply) -> None:
         """Send a reply before the gateway next waits for anything."""
@@ -186,10 +176,6 @@ class Connection(asyncio.Protocol):
         """Close the connection at once, and drop its input and its replies."""
         self._parser = RequestParser()
         self.close()
-        self.hang_up()
-
-    def hang_up(self) -> None:
-        """Close the socket at once and drop all replies, but keep the requests that have arrived."""
         self._is_aborted = True
         self._output, self._output_bytes = [], 0
         if not self._is_lost:
@@ -205,7 +191,7 @@ class Connection(asyncio.Protocol):
 
     def _must_read_ahead(self) -> bool:
         """Return whether a held command is stalled. The end of its connection comes behind the backlog."""
-        is_stalled = now_s() > self._turn_ends_s + limits.STALL_S and self.session.is_held
+        is_stalled = now_s() > self._turn_ends_s + limits.STALL_S and self.session.holder.is_held
         return is_stalled and self.session.account is not None and self._parser.unparsed_bytes <= limits.REQUEST_BYTES
 
     def _check_pause(self) -> None:
@@ -265,6 +251,8 @@ class Connection(asyncio.Protocol):
             return b""
         self._write_encrypted(tls)
         if tls.has_ended:
+            if not plain:
+                self.session.holder.on_disconnect()
             self._end()
         if not plain:
             self._connections.measure(self)
@@ -306,7 +294,7 @@ class Connection(asyncio.Protocol):
         except Exception:  # noqa: BLE001 - other connections continue
             _LOG.exception("a command has failed unexpectedly, so its connection is closed")
         finally:
-            self.session.end_orphan()
+            self.session.holder.close()
             self._flush()
             if self._tls is not None:
                 self._end_tls(self._tls)

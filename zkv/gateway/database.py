@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import islice
+from math import inf
 from typing import Any, Final
 
 from zkv import AsyncClient, AsyncPipeline, AsyncTransaction
@@ -31,7 +32,7 @@ from zkv.gateway.budget import RepliesTooLarge, ReplyBudget
 from zkv.gateway.data import Name
 from zkv.gateway.failures import WRONG_TYPE, is_lost_result, reply_to
 from zkv.gateway.pacing import in_portions
-from zkv.gateway.plans import Body, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.plans import Action, Body, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.watch_retries import WatchRetries
 from zkv.runtime.clock import now_s
@@ -39,6 +40,7 @@ from zkv.runtime.clock import now_s
 _REJECTIONS: Final = WrongType, TooLarge, ConditionFailed
 """The failures of a call that a transaction can avoid, or can turn into the reply of Redis."""
 _SHORTEST_S: Final = 0.001
+_UNUSED_VERSION: Final = 2**63 - 1
 
 
 def _is_rejection(error: ZkvError) -> bool:
@@ -46,7 +48,9 @@ def _is_rejection(error: ZkvError) -> bool:
 
 
 @asynccontextmanager
-async def _until(until_s: float, tx: AsyncTransaction, reason: str) -> AsyncIterator[None]:
+async def _until(
+    until_s: float, tx: AsyncTransaction, reason: str, on_timeout: Callable[[], object]
+) -> AsyncIterator[None]:
     """Bound a wait that comes before the commit. The transaction can earn extra time meanwhile."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
@@ -56,6 +60,7 @@ async def _until(until_s: float, tx: AsyncTransaction, reason: str) -> AsyncIter
         if (left_s := until_s + for_gateway.extend_deadline(tx) / 1000 - now_s()) > 0:
             timer = loop.call_later(min(left_s, limits.DEADLINE_S), check)
         else:
+            on_timeout()
             timeout.reschedule(loop.time())
 
     try:
@@ -180,6 +185,22 @@ class Database:
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
         self.watch_retries = WatchRetries()
+        self.stalled_s = -inf
+        """When `check_stall` has last found a stall."""
+
+    def check_stall(self) -> bool:
+        """Return whether a primary is silent, or keeps a request waiting, for example because it has lost a backup."""
+        if for_gateway.is_silent(self.client) or for_gateway.longest_wait_s(self.client) > limits.DEADLINE_S / 4:
+            self.stalled_s = now_s()
+            return True
+        return False
+
+    async def wait_for_writes(self, plans: Iterable[Plan]) -> None:
+        """Wait until the earlier writes to the first keys of these plans are committed, or until that fails."""
+        keys = {key: None for plan in plans for key in keys_of(plan.inside if type(plan) is Action else plan)}
+        for key in islice(keys, limits.PROBED_KEYS):
+            with suppress(ZkvError):  # a failed condition reveals the key's state, so its reply waits (SAFETY 27)
+                await self.client.delete(key, if_version=_UNUSED_VERSION)
 
     async def execute(self, plan: DataPlan) -> Reply:
         """Execute a command by itself, and return its reply, also if that is an error."""
@@ -299,7 +320,7 @@ class Database:
             for_gateway.keep_deleted_puts(tx)
             # A script waits for more than `tx`. A held command may wait long for its turn and its commit, but not here.
             run_until_s = now_s() + limits.DEADLINE_S if HELD_TIMEOUT_S.get() else until_s
-            async with _until(run_until_s, tx, "its transaction did not finish in time"):
+            async with _until(run_until_s, tx, "its transaction did not finish in time", self.check_stall):
                 return await body(tx)
 
         timeout_s = HELD_TIMEOUT_S.get() or max(until_s - now_s(), _SHORTEST_S)

@@ -21,15 +21,14 @@ HELD_CALL_S: Final = 120.0
 """The timeout of a held command's requests, which is the longest for which the nodes recognize a repeated write."""
 HELD_TIMEOUTS: Final = 3
 """How often a held command may run out of time although the cluster answers."""
-ORPHANS: Final = 1024
-ORPHANS_BYTES: Final = 64 * MIB
-"""The writes that stay held although their clients have left, and their total size. Further ones are dropped."""
-ORPHANED_PIPELINE_BYTES: Final = 64 * KIB
-"""The longest rest of a pipeline that is finished for a client that has left. Redis reads 16 KiB before it replies."""
+PATIENCE_S: Final = 0.2
+"""A client that disconnects after it has waited this long for a reply has given up its commands."""
 RESEND_S: Final = 3.0
 """How soon a client sends a command again after its own timeout. redis-py waits at most a second before it connects."""
+WORKER_RESEND_S: Final = 60.0
+"""The same for a worker. It can be generous, because the copies of a worker are not refused."""
 PROBED_KEYS: Final = 16
-"""How many keys are read to find out whether any shard is available."""
+"""How many keys are read to find out whether any shard is available, or tried before a copy of a write."""
 OUTAGE_LOGIN_S: Final = 0.5
 """How long a login with a known password waits for the nodes if they have already stopped answering."""
 PUBLISH_CHECK_S: Final = 0.5

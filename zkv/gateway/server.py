@@ -20,11 +20,11 @@ from zkv.gateway.commands import MODULES
 from zkv.gateway.connection import Connection
 from zkv.gateway.cursors import Cursors
 from zkv.gateway.dollars import Dollars
-from zkv.gateway.holds import HoldMode, Holds
 from zkv.gateway.listener import Listener
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
-from zkv.gateway.outage_log import OutageLog
+from zkv.gateway.outages.holds import HoldMode, Holds
+from zkv.gateway.outages.log import OutageLog
 from zkv.gateway.reporter import Reporter
 from zkv.gateway.session import Session
 from zkv.gateway.statistics import Statistics

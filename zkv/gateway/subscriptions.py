@@ -28,7 +28,7 @@ from zkv.core.shares import Shares
 from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
-from zkv.gateway.holds import Dropped
+from zkv.gateway.outages.holds import Dropped
 from zkv.gateway.patterns import Pattern
 from zkv.gateway.resp.replies import CommandError, Push
 from zkv.gateway.subscriber_counts import SubscriberCounts
@@ -296,7 +296,7 @@ class Subscriptions:
         assert account is not None
         stream, feed = message_stream(account.database().client), None
         try:
-            async with asyncio.timeout(limits.DEADLINE_S):
+            async with asyncio.timeout(account.database().client.timeout_s):
                 follower = None if account in self._feeds else await stream.follow()
                 if follower is not None and account not in self._feeds:
                     self._feeds[account] = _Feed(follower, self._deliver, self._disconnect)

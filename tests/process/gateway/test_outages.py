@@ -171,7 +171,7 @@ def test_log_names_the_option_once_in_each_outage(ask, monkeypatch, caplog):
     assert not held(ask, left, "incr n")
     assert not held(ask, left, "incr n")
     assert caplog.text.count("--hold always") == 1
-    monkeypatch.setattr("zkv.gateway.outage_log.QUIET_S", 0.0)
+    monkeypatch.setattr("zkv.gateway.outages.log.QUIET_S", 0.0)
     assert not held(ask, left, "incr n")
     assert caplog.text.count("--hold always") == 2
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from zkv.gateway import server, table  # noqa: F401 - the server fills the table
-from zkv.gateway.task_queues import sender_of
+from zkv.gateway.outages.task_queues import sender_of
 
 WORKER = (
     "setex celery-task-meta-1 60 result",

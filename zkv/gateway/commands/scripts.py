@@ -14,11 +14,9 @@ from zkv.gateway.accounts import Account
 from zkv.gateway.data import all_stored, integer
 from zkv.gateway.database import execute_inside
 from zkv.gateway.failures import quoted
-from zkv.gateway.holds import Dropped
 from zkv.gateway.lua.pool import Interpreter
 from zkv.gateway.lua.store import digest_of
 from zkv.gateway.lua.values import to_lua
-from zkv.gateway.orphans import takes_items
 from zkv.gateway.plans import Action, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
@@ -149,10 +147,7 @@ def _plan(
             raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
         run = _Run(session, tx, may_write and b"no-writes" not in (flags or ()))
         async with _lend(session, digest, code) as interpreter:
-            reply = await interpreter.run(digest, rest[:count], rest[count:], run.serve)
-        if session.orphan is not None and reply and (type(reply) is list or (run.has_taken and type(reply) is bytes)):
-            raise Dropped  # it may have taken these items, and nobody would receive them
-        return reply
+            return await interpreter.run(digest, rest[:count], rest[count:], run.serve)
 
     return TransactionCommand(all_stored(rest[:count]), body, uses_other_keys=True)
 
@@ -163,7 +158,7 @@ class _Run:
     def __init__(self, session: Session, tx: AsyncTransaction, may_write: bool) -> None:
         self._session, self._tx, self._may_write = session, tx, may_write
         self._logged = 0
-        self._has_written = self.has_taken = False
+        self._has_written = False
 
     async def serve(self, kind: bytes, number: int, *words: bytes) -> Any:
         """`number` is the level of a line for the log, or the version of RESP for a command."""
@@ -177,7 +172,6 @@ class _Run:
             plan = self._plan_of(words)
         except CommandError as error:
             return to_lua(error, number)
-        self.has_taken |= self._session.is_held and takes_items(words)
         return to_lua(await execute_inside(plan, self._tx), number)
 
     def _plan_of(self, request: Sequence[bytes]) -> Plan:

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.checkers.serializability import NOT_DONE, OK, Append, Read, Transaction
 from zkv.gateway import limits
-from zkv.gateway.resends import RESENT
+from zkv.gateway.outages.resends import RESENT
 from zkv.sim.gateway.redis import CLOSED, Redis, outcome_of
 from zkv.sim.gateway.servers import Servers
 from zkv.sim.hosts.host import Host

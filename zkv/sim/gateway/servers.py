@@ -9,7 +9,7 @@ from typing import Final
 
 from zkv.gateway import limits, watch_retries
 from zkv.gateway.commands import transactions
-from zkv.gateway.holds import HoldMode
+from zkv.gateway.outages.holds import HoldMode
 from zkv.gateway.server import Gateway
 from zkv.sim.gateway.redis import Redis
 from zkv.sim.hosts.host import Host

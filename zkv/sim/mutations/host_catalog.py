@@ -11,8 +11,8 @@ from zkv.client.recipes.mirrors import MirrorOperations
 from zkv.gateway import subscriptions
 from zkv.gateway.commands.pops import ListPop
 from zkv.gateway.database import Database
-from zkv.gateway.orphans import Orphans
-from zkv.gateway.resends import AbandonedWrites
+from zkv.gateway.outages.holder import Holder
+from zkv.gateway.outages.resends import AbandonedWrites
 from zkv.sim.mutations.catalog import gateway_mutation, recipe_mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -38,9 +38,9 @@ def abandoned_pop_keeps_its_item(patch: Patch) -> None:
 
 
 @gateway_mutation
-def rule_69_write_overtakes_orphan(patch: Patch) -> None:
-    """A write does not wait for the earlier writes of clients that have left."""
-    patch.set(Orphans, "wait_for_earlier", lambda *_: asyncio.sleep(0))
+def rule_69_write_outlives_client(patch: Patch) -> None:
+    """The gateway continues to hold the command of a client that has left."""
+    patch.set(Holder, "_must_drop", lambda self: self._holds.is_stopping)
 
 
 @gateway_mutation
