@@ -126,14 +126,15 @@ async def _count_binary_keys(kv: AsyncClient) -> int:
 
 async def _flush(databases: Sequence[AsyncClient]) -> Reply:
     flushes = [(kv, flush) for kv in databases for flush in (Flush(""), Flush(b"", selects=_is_visible))]
+    for kv, flush in flushes:  # this only reads, so a held flush can be run again if it fails here
+        await for_gateway.run_procedure(kv, flush.begin(kv))
     try:
-        for kv, flush in flushes:
-            await for_gateway.run_procedure(kv, flush.begin(kv))
         for kv, flush in flushes:
             await for_gateway.run_procedure(kv, flush.run(kv))
     except ZkvError as error:
+        error.outcome_unknown = True
         code = "NOPERM" if isinstance(error, AccessDenied) else "UNKNOWN"
-        raise CommandError(f"{code} the flush was not completed, but may have deleted some keys: {error}") from None
+        raise CommandError(f"{code} the flush was not completed, but may have deleted some keys: {error}") from error
     return OK
 
 
