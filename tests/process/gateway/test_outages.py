@@ -36,6 +36,8 @@ EXCHANGES = {
     "select 1, publish other hello": [OK, 1],
     # A page of SCAN ends early if a node does not serve all its shards yet.
     "select 2, scan 0 count 1000, keys *, dbsize": [OK, [ANY, []], [], 0],
+    "select 3, flushdb": [OK, OK],
+    "lmove nothing nowhere left left": [Typed("$", b"-1")],
     "eval return(7) 0": [7],
     "subscribe news": [[b"subscribe", b"news", 1]],
 }
@@ -231,7 +233,7 @@ def test_hold_that_fails_gives_an_error_or_disconnects(gateway, ask, kv, monkeyp
 def test_command_that_is_too_slow_for_a_healthy_cluster_is_not_held_for_long(gateway, ask, monkeypatch):
     gateway.holds.mode = "always"
     assert ask("incr", "n") == 1
-    monkeypatch.setattr("zkv.gateway.session.is_silent", lambda _: False)
+    monkeypatch.setattr(Database, "check_stall", lambda _: False)
     left = fail_with(monkeypatch, *[TimedOut("too slow", outcome_unknown=False)] * (limits.HELD_TIMEOUTS + 1))
     assert error_of(ask("incr", "n")).startswith("TRYAGAIN")
     assert len(left) == 1
@@ -239,7 +241,7 @@ def test_command_that_is_too_slow_for_a_healthy_cluster_is_not_held_for_long(gat
 
 def test_command_stays_held_if_replies_before_its_commit_are_lost(gateway, ask, monkeypatch):
     gateway.holds.mode = "always"
-    monkeypatch.setattr("zkv.gateway.session.is_silent", lambda _: False)
+    monkeypatch.setattr(Database, "check_stall", lambda _: False)
     fail_with(monkeypatch, *[TimedOut(RESULT_LOST[wire.OVERTAKEN], outcome_unknown=False)] * limits.HELD_TIMEOUTS)
     assert ask("incr", "n") == 1
 
@@ -264,7 +266,7 @@ def test_write_is_abandoned_at_once_if_its_client_leaves_during_a_later_run(gate
         return reply_to(Unavailable("away"))
 
     runs, clock = [], [0.0]
-    for module in ("session", "holds"):
+    for module in ("session", "outages.holder"):
         monkeypatch.setattr(f"zkv.gateway.{module}.now_s", lambda: clock[0])
     monkeypatch.setattr(limits, "RESEND_S", 600.0)
     monkeypatch.setattr(Database, "execute", fail_late_and_then_wait)
@@ -277,7 +279,7 @@ def test_write_is_abandoned_at_once_if_its_client_leaves_during_a_later_run(gate
         clock[0] += limits.DEADLINE_S
 
 
-def test_script_of_a_client_that_has_left_commits_unless_it_returns_items(cluster, gateway, ask, monkeypatch):
+def test_script_of_a_client_that_has_left_does_not_commit(cluster, gateway, ask, monkeypatch):
     monkeypatch.setattr(gateway.holds, "mode", "always")
     monkeypatch.setattr(limits, "HELD_TIMEOUTS", 100)
     ask("rpush", "jobs", "a")
@@ -292,8 +294,7 @@ def test_script_of_a_client_that_has_left_commits_unless_it_returns_items(cluste
                 client.socket.shutdown(socket.SHUT_WR)
                 with suppress(ConnectionResetError):
                     assert not client.socket.recv(1)  # the gateway gives up the connection
-        assert len(gateway.holds.orphans.running) == len(sources)
-    assert ask.pipeline([["rpush", "jobs", "c"], ["lrange", "jobs", 0, -1]])[-1] == [b"a", b"b", b"c"]
+    assert ask.pipeline([["rpush", "jobs", "c"], ["lrange", "jobs", 0, -1]])[-1] == [b"a", b"c"]
 
 
 def test_exec_whose_prepared_results_are_lost_runs_again_as_a_transaction_function(ask, monkeypatch):
@@ -302,3 +303,25 @@ def test_exec_whose_prepared_results_are_lost_runs_again_as_a_transaction_functi
 
     monkeypatch.setattr(Database, "_send_batch", lose_results)
     assert ask.pipeline([["multi"], ["rpush", "a", 1], ["llen", "a"], ["exec"]])[-1] == [1, 1]
+
+
+def test_commands_are_held_while_a_primary_answers_but_has_lost_its_backup(start_gateway, monkeypatch):
+    exchanges = {
+        "lmove q p left left": b"job",
+        "eval return(redis.call('incr','n')) 0": 1,
+        "subscribe news": [b"subscribe", b"news", 1],
+    }
+    with LocalCluster(2, shards=1, **STEADY) as cluster, cluster.client() as kv:
+        _, connect = start_gateway(cluster.manager)
+        assert connect().pipeline([["rpush", "q", "job"], ["eval", "return 1", 0]]) == [1, 1]
+        clients = {text: connect() for text in exchanges}
+        (backup,) = set(cluster.names) - {kv.locate("any")}
+        cluster.pause("manager", backup)
+        with monkeypatch.context() as patch:
+            patch.setattr(limits, "HELD_TIMEOUTS", 3)
+            for text, client in clients.items():
+                client.socket.sendall(packed(*text.split()))
+            with pytest.raises(TimedOut):
+                kv.put("any", 1, timeout_s=10 * DEADLINE_S)
+        cluster.resume("manager", backup)
+        assert {text: client.read() for text, client in clients.items()} == exchanges

@@ -1,4 +1,4 @@
-"""Which writes a gateway repeats, refuses as copies, or finishes for clients that have left."""
+"""Which writes a gateway repeats, or refuses as copies."""
 
 import asyncio
 
@@ -39,7 +39,7 @@ async def test_one_copy_is_refused_for_each_of_two_identical_writes(part):
     first, second = await connect(part, 2)
     async with outage(part):
         await abandon(first, "incr rq:n", "incr rq:n")
-    assert await second.pipeline(*["incr rq:n"] * 3) == ["UNKNOWN", "UNKNOWN", 3]
+    assert await second.pipeline(*["incr rq:n"] * 3) == ["UNKNOWN", "UNKNOWN", 2]  # only the first had begun
 
 
 @holding_queues
@@ -69,25 +69,7 @@ async def test_write_of_a_worker_is_not_refused_as_the_copy_of_a_producers(part)
 
 
 @holding_queues
-async def test_orphan_is_not_replaced_by_a_different_write_to_its_key(part):
-    first, second = await connect(part, 2)
-    async with outage(part):
-        await abandon(first, "append rq:a 1")
-        second.send("append rq:a 2")
-    assert [await second.read(), await second("get rq:a")] == [2, "12"]
-
-
-@holding_all
-async def test_orphan_is_dropped_at_the_limit_of_a_hold(part, monkeypatch):
-    monkeypatch.setattr(limits, "HOLD_S", 1.5 * part.timeout_s)
-    first, second = await connect(part, 2)
-    async with outage(part):
-        await abandon(first, "get a", "append a late")
-    assert await second("append a !", "get a") == "oldest!"
-
-
-@holding_queues
-async def test_gateway_stops_while_it_holds_an_orphan(part):
+async def test_gateway_stops_after_it_has_dropped_a_write(part):
     (client,) = await connect(part, 1)
     part.sim.nodes["server1"].pause()
     await abandon(client, "incr rq:n")

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from typing import Final
 
-from zkv.client.for_gateway import has_silent_primary
+from zkv.client.for_gateway import has_silent_primary, longest_wait_s
 from zkv.errors import TimedOut
 from zkv.gateway import limits
 from zkv.gateway.database import Database
@@ -118,7 +118,8 @@ class Holder:
 
     def on_disconnect(self) -> None:
         """Note that the client has closed its side. If it was waiting for a reply, it has given up."""
-        if not self._ended.done() and self._is_waiting() and self._holds.ticks.is_old(self._input_tick):
+        was_waiting = self.task is not None and now_s() >= self._began_s + limits.PATIENCE_S
+        if was_waiting and not self._ended.done() and self._holds.ticks.is_old(self._input_tick):
             self._leave()
             self._drop_if_due()
 
@@ -149,20 +150,20 @@ class Holder:
 
     def _must_drop(self) -> bool:
         plan, database = self._plan, self._database()
-        is_overdue = now_s() >= self._began_s + limits.DEADLINE_S
+        waited_s = now_s() - self._began_s
+        is_overdue = waited_s >= limits.DEADLINE_S
         if type(plan) is Action and plan.outlives_client:
             return self._holds.is_stopping and self.is_held and is_overdue
         if self.state is State.FINISHING:
             if not self.is_held:  # it ends by itself, with an error that the client may still read
                 return False
             if not is_overdue:
-                return self._is_waiting() and database is not None and has_silent_primary(database.client)
+                return waited_s >= limits.STALL_S and database is not None and has_silent_primary(database.client)
         may_have_steps = not self._is_exec and (type(plan) is Action or getattr(plan, "alone", None))
-        # A healthy cluster does not leave a long flush or trim half done.
-        return not may_have_steps or database is None or database.check_stall()
-
-    def _is_waiting(self) -> bool:
-        return self.task is not None and now_s() >= self._began_s + limits.PATIENCE_S
+        if not may_have_steps or database is None:
+            return True
+        # A long flush or trim is not left half done while its requests are being answered.
+        return database.check_stall() or longest_wait_s(database.client) > waited_s / 2
 
     def _was_too_slow(self, error: TimedOut, run_from_s: float) -> bool:
         """Return whether a run has used up its time although the cluster was answering."""

@@ -1,0 +1,146 @@
+"""What a gateway does for a client that has closed its connection (SAFETY 69), with the real time limits."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tests.support.hosts import ONE_NODE, on_host
+from zkv.core.settings import ClusterSettings
+from zkv.gateway import limits
+from zkv.gateway.database import Database
+from zkv.sim.gateway.part import GatewayPart
+from zkv.sim.gateway.redis import CLOSED, Redis
+
+TIMEOUT_S = 0.5
+WITH_BACKUP = ClusterSettings(nodes=2, replicas=2, shards=1)
+
+
+def holding(mode, settings=ONE_NODE):
+    times = {"timeout_s": limits.DEADLINE_S, "held_call_s": limits.HELD_CALL_S}
+    return on_host(GatewayPart, settings, hold=mode, orders_by_key=False, **times)
+
+
+async def connect(part, gateway=0):
+    client = Redis(part.targets[gateway])
+    await client("set ready 1")
+    return client
+
+
+async def time_out(part, text, timeout_s=TIMEOUT_S):
+    client = Redis(part.targets[0])
+    client.send(*text.split(","))
+    client.leave_after(timeout_s)
+    await asyncio.sleep(timeout_s + 0.01)
+
+
+@asynccontextmanager
+async def paused(*processes):
+    for process in processes:
+        process.pause()
+    yield
+    for process in processes:
+        process.resume()
+    await asyncio.sleep(3)
+
+
+def without_node(part):
+    return paused(part.sim.nodes["server1"])
+
+
+def without_backup(part):
+    """The primary still answers, but can commit nothing."""
+    primary = part.sim.map.name_of(part.sim.map.shards[0].primary)
+    return paused(part.sim.manager, *(node for name, node in part.sim.nodes.items() if name != primary))
+
+
+@holding("always")
+async def test_exec_of_a_client_that_has_left_does_not_undo_a_later_write(part):
+    _, other = await connect(part), await connect(part, 1)
+    async with without_node(part):
+        await time_out(part, "multi,setrange session 0 ada,exec")
+        other.send("del session")
+    assert [await other.read(), await other("exists session")] == [0, 0]
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["get a,del q", "append q2 x", "lmove q q2 left left", "watch a,multi,del q,exec", "flushdb", "dbsize,del q"],
+)
+@pytest.mark.parametrize("mode", ["always", "never"])
+def test_nothing_starts_after_a_timeout_that_is_shorter_than_the_deadline(mode, text):
+    @holding(mode)
+    async def check(part):
+        client = await connect(part)
+        await client("rpush q job")
+        async with without_node(part):
+            await time_out(part, text)
+        assert await client.pipeline("llen q", "exists q2") == [1, 0]
+
+    check()
+
+
+@pytest.mark.parametrize("mode", ["always", "never"])
+def test_input_that_ends_at_once_is_dropped_when_it_meets_an_outage(mode):
+    @holding(mode)
+    async def check(part):
+        client = await connect(part)
+        async with without_node(part):
+            await time_out(part, "get a,ping,get a,set a late", 0)
+            await asyncio.sleep(1.1 * limits.DEADLINE_S)
+        assert await client("get a") is None
+
+    check()
+
+
+@holding("always")
+async def test_input_that_ends_at_once_is_executed_by_a_slow_cluster(part, monkeypatch):
+    async def execute_slowly(self, plan):
+        await asyncio.sleep(limits.DEADLINE_S / 2)
+        return await execute(self, plan)
+
+    client, execute = await connect(part), Database.execute
+    monkeypatch.setattr(Database, "execute", execute_slowly)
+    client.leave_after(0)
+    assert await client.pipeline(*["incr n", "get n"] * 2) == [1, "1", 2, "2"]
+    assert await client.read() is CLOSED
+
+
+@holding("always")
+async def test_pause_of_the_gateway_is_not_taken_for_a_timeout_of_the_client(part):
+    client = await connect(part)
+    async with without_node(part):
+        client.send("get n", "incr n")
+        await asyncio.sleep(0.01)
+        client.server.pause()
+        client.leave_after(0)
+        await asyncio.sleep(TIMEOUT_S)
+        client.server.resume()
+        await asyncio.sleep(0.01)
+    assert [await client.read(), await client.read()] == [None, 1]
+
+
+@pytest.mark.parametrize("text", ["rpush q job", "rpush q job other", "multi,incr n,rpush q job,exec"])
+@pytest.mark.parametrize("outage", [without_node, without_backup])
+@holding("always", WITH_BACKUP)
+async def test_copies_of_a_write_do_not_pile_up(part, outage, text):
+    client = await connect(part)
+    async with paused(part.sim.manager), outage(part):
+        for _ in range(6):
+            await time_out(part, text)
+        client.send(*text.split(","))
+    assert await Redis(client.server)("lrem q 0 job") in (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("text", "reply"), [("lmove q p left left", "job"), ("flushdb", "OK"), ("subscribe news", ["subscribe", "news", 1])]
+)
+@holding("always", WITH_BACKUP)
+async def test_command_is_held_while_its_primary_has_lost_a_backup(part, text, reply):
+    client = await connect(part)
+    await client("rpush q job")
+    async with without_backup(part):
+        await asyncio.sleep(5)
+        client.send(text)
+        await asyncio.sleep(2 * limits.HELD_TIMEOUTS * limits.DEADLINE_S)
+    assert await client.read() == reply
