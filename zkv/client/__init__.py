@@ -18,6 +18,7 @@
     watch           streams the changes of the keys with a prefix
     events          the `Event` type, and the watch requests that fetch events
     locks           the public import path of the lock classes
+    expiries        turns a moment of this machine into an expiry that no delay can move
     for_gateway     everything that the gateway uses beyond the public interface
     operations/     the operations on keys, each written once for all front ends
     transactions/   transactions, and the atomic forms of batches and pipelines

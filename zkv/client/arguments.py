@@ -13,7 +13,7 @@ from zkv.core.columns import types_in
 from zkv.core.durations import Duration, seconds
 from zkv.core.keys import TUPLE_PREFIX, TupleKey, are_plain, is_tuple, pack_tuple
 from zkv.core.namespaces import MARKER, MARKER_BYTES, QualifiedKey, is_reserved
-from zkv.core.protocol import wire
+from zkv.core.protocol import ttls, wire
 from zkv.core.settings import MAX_KEY_BYTES
 from zkv.errors import TooLarge, UsageError
 from zkv.values import check_keys, plain
@@ -140,6 +140,12 @@ def warn_if_pattern(prefix: StoredKey) -> None:
     )
 
 
+class FixedTtl(float):
+    """The seconds that were left until an expiry, which is sent as a cluster time (`zkv.client.expiries`)."""
+
+    cluster_ms: int
+
+
 def checked_ttl_ms(ttl_s: Duration | None, *, required: bool = False) -> int:
     """Return a time to live in milliseconds, or 0 for no expiry. Raise UsageError if it is invalid."""
     if ttl_s is None and not required:
@@ -150,7 +156,7 @@ def checked_ttl_ms(ttl_s: Duration | None, *, required: bool = False) -> int:
             f"ttl_s must be a number of seconds from 0.001 to {TTL_LIMIT_S}, not {ttl_s!r}; "
             + ("use persist() to remove the expiry" if required else "omit it for a key that does not expire")
         )
-    return round(1000 * ttl_s)
+    return ttls.FIXED + ttl_s.cluster_ms if type(ttl_s) is FixedTtl else round(1000 * ttl_s)
 
 
 def checked_version(version: Any) -> int:

@@ -20,6 +20,7 @@ from zkv.client.collections.deques import AsyncDeque
 from zkv.client.collections.sets import AsyncSet
 from zkv.client.collections.sorted_sets import AsyncSortedSet
 from zkv.client.contention.key_queues import KeyQueues, Ticket
+from zkv.client.expiries import Expiry
 from zkv.client.namespaces import stored_key
 from zkv.client.pipelines import AsyncPipeline
 from zkv.client.plans import Procedure

@@ -97,6 +97,8 @@ MEMBER_RANGES: Final = "member-ranges"
 """Primaries delete garbage by ranges (`zkv.core.node.storage.member_ranges`)."""
 WATCH_PINS: Final = "watch-pins"
 """A WATCH may name its watch, and the replicas keep the events of open ones (`zkv.core.node.storage.watch_pins`)."""
+FIXED_EXPIRIES: Final = "fixed-expiries"
+"""Nodes accept a cluster time in place of a TTL, and tell that time (`zkv.core.protocol.ttls`)."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -107,6 +109,7 @@ SUPPORTED: Final = frozenset(
         DIRECT_OUTCOMES,
         DISK_ROOM,
         DRAFTS,
+        FIXED_EXPIRIES,
         FLUSH_POSITIONS,
         FOLLOWED_STREAMS,
         FULL_COLLECTIONS,

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, NamedTuple
 from msgpack import ExtType
 
 from zkv.core import features
-from zkv.core.protocol import wire
+from zkv.core.protocol import ttls, wire
 from zkv.core.protocol.collections import header_of, is_header
 from zkv.core.protocol.inline import bare
 
@@ -209,6 +209,8 @@ def _renew(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcom
 
 
 def _ttl(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
+    if args.operand == ttls.FIXED:
+        return Outcome(result=args.now_ms)
     if value is None:
         return Outcome()
     return Outcome(result=max(0, expires_ms - args.now_ms) if expires_ms else NO_EXPIRY)

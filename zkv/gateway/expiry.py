@@ -1,13 +1,18 @@
-"""Convert the times that commands give for an expiry into times to live."""
+"""Parse the times that commands give for an expiry. A date stays a date however long its command waits."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from zkv import AsyncTransaction
+from zkv.client.for_gateway import Expiry
 from zkv.gateway import limits
-from zkv.gateway.data import INT_MAX, INT_MIN, integer
-from zkv.gateway.resp.replies import CommandError
+from zkv.gateway.data import INT_MAX, Name, integer
+from zkv.gateway.database import Database, execute_inside
+from zkv.gateway.plans import DataPlan, TransactionCommand
+from zkv.gateway.resp.replies import CommandError, Reply
 
 
 class Unit(NamedTuple):
@@ -38,6 +43,17 @@ def ttl_s_of(text: bytes, unit: Unit, command: str, *, least_ms: int = 1) -> flo
     return ttl_s
 
 
-def any_ttl_s_of(text: bytes, unit: Unit, command: str) -> float:
-    """Do what `ttl_s_of` does, but accept zero and negative times too."""
-    return ttl_s_of(text, unit, command, least_ms=INT_MIN)
+def expiry_of(text: bytes, unit: Unit, command: str, *, least_ms: int = 1) -> Expiry:
+    """Do what `ttl_s_of` does for a time that may be a date."""
+    return Expiry(ttl_s_of(text, unit, command, least_ms=least_ms), is_fixed=unit.is_absolute)
+
+
+def plan_with(database: Database, key: Name, expiry: Expiry, plan_for: Callable[[float], DataPlan]) -> DataPlan:
+    """Return the plan for the TTL of an expiry, or a transaction that first asks the cluster for its time."""
+    if (ttl_s := expiry.known_ttl_s(database.client)) is not None:
+        return plan_for(ttl_s)
+
+    async def inside(tx: AsyncTransaction) -> Reply:
+        return await execute_inside(plan_for(await expiry.ttl_s(tx, key)), tx)
+
+    return TransactionCommand([key], inside)

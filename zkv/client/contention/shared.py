@@ -27,6 +27,9 @@ class SharedState:
         self._state = state
         self.clock = clock
         """Returns the time in milliseconds."""
+        self.time_offset_ms = 0.0
+        self.time_measured_s = float("-inf")
+        """How far cluster time is at most ahead of this machine's clock, and when `expiries` has measured that."""
         self.queues = KeyQueues(clock)
         self.groups = CommitGroups(clock)
         self.stand_ins: list[ClientHandle] = []

@@ -21,7 +21,7 @@ from zkv.client.transactions.group_commit.pending_reads import NOT_PENDING
 from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
-from zkv.core.protocol import wire
+from zkv.core.protocol import ttls, wire
 from zkv.core.protocol.collections import READS, STREAM, VERBS
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap
@@ -339,9 +339,10 @@ class TransactionView:
         last = self._footprint.ops[self._written[stored]]
         if last.op == operations.DELETE:
             return None
-        if last.op in (operations.PUT, operations.TOUCH):
+        is_fixed = last.ttl_ms >= ttls.FIXED  # only the primary knows how much of it is left
+        if last.op in (operations.PUT, operations.TOUCH) and not is_fixed:
             return last.ttl_ms or operations.NO_EXPIRY
-        if stored in self._calls and self._calls[stored].has_calls:
+        if is_fixed or (stored in self._calls and self._calls[stored].has_calls):
             with (yield from self._reserve_key(stored)):
                 left_ms: int | None = yield from self._evaluate(key, Op(operations.TTL, stored))
             return left_ms

@@ -2,6 +2,7 @@
 
 wire        the frame header, message kinds, statuses, and packed columns
 messages/   a typed record for each message
+ttls        the forms of a time to live
 steps       the steps of a transaction, and its stored records and intents
 collections the header of a collection, and the calls on it
 inline      a header that holds the members of a small hash or set

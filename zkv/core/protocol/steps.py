@@ -14,9 +14,9 @@ import xxhash
 
 from zkv.core import features, operations
 from zkv.core.keys import TRANSACTION_ID_BYTES, is_internal, is_tuple, partition_prefix
-from zkv.core.limits import GRACE_MS, MIB, SHARE_BYTES, SHARE_ENTRIES, SHARE_KEYS, TRANSACTION_RANGES, TTL_LIMIT_MS
+from zkv.core.limits import GRACE_MS, MIB, SHARE_BYTES, SHARE_ENTRIES, SHARE_KEYS, TRANSACTION_RANGES
 from zkv.core.namespaces import any_tagged
-from zkv.core.protocol import wire
+from zkv.core.protocol import ttls, wire
 from zkv.core.protocol.codegen import (
     FieldCodec,
     Number,
@@ -24,7 +24,6 @@ from zkv.core.protocol.codegen import (
     Octets,
     array_of,
     as_array,
-    number_up_to,
     with_optional_fields,
     with_optional_last,
 )
@@ -77,7 +76,7 @@ class Op(NamedTuple):
     key: _Key
     value: Annotated[Any, FieldCodec(test="type({0}) not in (list, dict)")] = None
     operand: Number = 0
-    ttl_ms: Annotated[int, number_up_to(TTL_LIMIT_MS)] = 0
+    ttl_ms: Annotated[int, FieldCodec(test=ttls.FIELD_TEST)] = 0
 
 
 class TransactionStep(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -11,9 +12,9 @@ from zkv.client.for_gateway import moving_to
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import copy_key
 from zkv.gateway.commands.splitting import after_first_step
-from zkv.gateway.data import Name, all_stored, integer, stored
+from zkv.gateway.data import INT_MIN, Name, all_stored, integer, stored
 from zkv.gateway.database import Database
-from zkv.gateway.expiry import EX, EXAT, PX, PXAT, Unit, any_ttl_s_of
+from zkv.gateway.expiry import EX, EXAT, PX, PXAT, Unit, expiry_of, plan_with
 from zkv.gateway.failures import SYNTAX, quoted
 from zkv.gateway.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, CommandError, Reply, Status
@@ -102,18 +103,23 @@ def _conditions(options: Sequence[bytes]) -> set[bytes]:
     return words
 
 
-def _expire(name: str, unit: Unit, key: Name, when: bytes, options: Sequence[bytes]) -> Plan:
-    conditions, ttl_s = _conditions(options), any_ttl_s_of(when, unit, name)
+def _touch(key: Name, ttl_s: float) -> KeyCommand:
+    return KeyCommand(key, lambda kv: kv.touch(key, ttl_s), _flag, is_direct=True) if ttl_s > 0 else _delete(key)
+
+
+def _expire(session: Session, name: str, unit: Unit, key: Name, when: bytes, options: Sequence[bytes]) -> Plan:
+    conditions, expiry = _conditions(options), expiry_of(when, unit, name, least_ms=INT_MIN)
     if not conditions:
-        return KeyCommand(key, lambda kv: kv.touch(key, ttl_s), _flag, is_direct=True) if ttl_s > 0 else _delete(key)
+        return plan_with(session.database, key, expiry, partial(_touch, key))
 
     async def run(tx: AsyncTransaction) -> Reply:
         if (left_s := await tx.ttl(key)) is None:
             return 0
+        ttl_s = expiry.left_s()
         holds = {b"nx": left_s == inf, b"xx": left_s < inf, b"gt": ttl_s > left_s, b"lt": ttl_s < left_s}
         if not all(holds[condition] for condition in conditions):
             return 0
-        await (tx.touch(key, ttl_s) if ttl_s > 0 else tx.delete(key))
+        await expiry.apply(tx, key)
         return 1
 
     return TransactionCommand([key], run)
@@ -121,22 +127,22 @@ def _expire(name: str, unit: Unit, key: Name, when: bytes, options: Sequence[byt
 
 @command("expire", "write")
 def expire(session: Session, key: bytes, seconds: bytes, *options: bytes) -> Plan:
-    return _expire("expire", EX, stored(key), seconds, options)
+    return _expire(session, "expire", EX, stored(key), seconds, options)
 
 
 @command("pexpire", "write")
 def pexpire(session: Session, key: bytes, milliseconds: bytes, *options: bytes) -> Plan:
-    return _expire("pexpire", PX, stored(key), milliseconds, options)
+    return _expire(session, "pexpire", PX, stored(key), milliseconds, options)
 
 
 @command("expireat", "write")
 def expireat(session: Session, key: bytes, seconds: bytes, *options: bytes) -> Plan:
-    return _expire("expireat", EXAT, stored(key), seconds, options)
+    return _expire(session, "expireat", EXAT, stored(key), seconds, options)
 
 
 @command("pexpireat", "write")
 def pexpireat(session: Session, key: bytes, milliseconds: bytes, *options: bytes) -> Plan:
-    return _expire("pexpireat", PXAT, stored(key), milliseconds, options)
+    return _expire(session, "pexpireat", PXAT, stored(key), milliseconds, options)
 
 
 def _expiry(key: Name, unit: Unit) -> KeyCommand:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from math import isfinite
 from typing import Any, Final
 
@@ -12,10 +13,10 @@ from zkv.client import for_gateway
 from zkv.core.limits import MIB, SHARE_BYTES
 from zkv.gateway.bitfields import Operation, parse_bit, parse_operations
 from zkv.gateway.data import INT_MIN, Name, all_stored, bulk, decimal_text, incremented, integer, pairs, real, stored
-from zkv.gateway.expiry import EX, PX, UNITS, ttl_s_of
+from zkv.gateway.expiry import EX, PX, UNITS, expiry_of, plan_with, ttl_s_of
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.pacing import in_portions
-from zkv.gateway.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.plans import DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, command
@@ -101,10 +102,14 @@ def put(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
     if not options:
         return _put(name, new)
     chosen, when = _options(options, _SET_OPTIONS)
-    condition, expiry = chosen.get("condition"), chosen.get("expiry", b"")
-    ttl_s = ttl_s_of(when, UNITS[expiry], "set") if expiry in UNITS else None
-    has_passed = ttl_s is not None and ttl_s <= 0
-    how: dict[str, Any] = {"ttl_s": ttl_s, "keep_ttl": expiry == b"keepttl"}
+    if (unit := UNITS.get(chosen.get("expiry", b""))) is None:
+        return _put_with(name, new, chosen, None)
+    return plan_with(session.database, name, expiry_of(when, unit, "set"), partial(_put_with, name, new, chosen))
+
+
+def _put_with(name: Name, new: Name, chosen: dict[str, bytes], ttl_s: float | None) -> DataPlan:
+    condition, has_passed = chosen.get("condition"), ttl_s is not None and ttl_s <= 0
+    how: dict[str, Any] = {"ttl_s": ttl_s, "keep_ttl": chosen.get("expiry") == b"keepttl"}
     if "get" not in chosen and not has_passed:
         how |= {"if_absent": condition == b"nx", "if_present": condition == b"xx"}
         return KeyCommand(
@@ -182,8 +187,7 @@ def getex(session: Session, key: bytes, *options: bytes) -> Plan:
         if (value := bulk(await tx.get(name))) is None:
             return None
         if chosen["expiry"] in UNITS:
-            ttl_s = ttl_s_of(when, UNITS[chosen["expiry"]], "getex")
-            await (tx.touch(name, ttl_s) if ttl_s > 0 else tx.delete(name))
+            await expiry_of(when, UNITS[chosen["expiry"]], "getex").apply(tx, name)
         elif isfinite(await tx.ttl(name) or 0):
             await tx.persist(name)
         return value

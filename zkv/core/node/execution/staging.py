@@ -25,6 +25,7 @@ from zkv.core.protocol import collections, inline, wire
 from zkv.core.protocol.collections import ALONE, MAX_ITEMS, REQUIRED, VERBS, Header, Verb, header_of
 from zkv.core.protocol.steps import Op
 from zkv.core.protocol.streams import STATE
+from zkv.core.protocol.ttls import expiry_of
 
 Row = tuple[Key, Any, int]
 """(key, value, expiry)"""
@@ -178,7 +179,8 @@ class Staging:
             return Outcome(wire.BUSY)
         if (value is not None or op in operations.STORING) and is_too_large(settings, key, value):
             return operations.TOO_LARGE
-        arguments = Arguments(value, operand, ttl_ms and cluster_ms + ttl_ms, settings.value_limit_bytes, cluster_ms)
+        expires_ms = ttl_ms and expiry_of(ttl_ms, cluster_ms)
+        arguments = Arguments(value, operand, expires_ms, settings.value_limit_bytes, cluster_ms)
         outcome = operations.EVALUATIONS[op](*entry, arguments)
         if outcome.changes and outcome.value is not None:
             self.may_grow = True
@@ -236,7 +238,7 @@ class Staging:
         if not exists:
             return Outcome(changes=True, result=result)
         now_ms = self.fixed_ms or self.state.cluster_ms
-        expires_ms = now_ms + ttl_ms if ttl_ms else 0 if header is None else entry[2]
+        expires_ms = expiry_of(ttl_ms, now_ms) if ttl_ms else 0 if header is None else entry[2]
         return Outcome(changes=True, value=value, result=result, expires_ms=expires_ms)
 
     def _stage_inline(self, collection: Collection, former_bytes: int) -> Any:

@@ -53,6 +53,7 @@ from zkv.core.node.waits.subscriptions import Subscriptions
 from zkv.core.node.waits.watch import Watches
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import Address, ClientRoute
+from zkv.core.protocol.ttls import expiry_of, is_valid
 from zkv.core.protocol.wire import Malformed
 
 
@@ -224,10 +225,10 @@ class Dispatcher:
 
     def _expiries(self, ttls: Sequence[int]) -> list[int] | None:
         """Convert TTLs to expiry times in cluster time. Raises `Malformed` if a TTL is too long."""
-        if max(ttls, default=0) > TTL_LIMIT_MS:
+        if max(ttls, default=0) > TTL_LIMIT_MS and not all(map(is_valid, ttls)):
             raise Malformed(f"TTL of {max(ttls)} ms exceeds the maximum of {TTL_LIMIT_MS} ms")
-        cluster_ms = self.state.cluster_ms
-        return [cluster_ms + ttl if ttl else 0 for ttl in ttls] if any(ttls) else None
+        expiries = {ttl: ttl and expiry_of(ttl, self.state.cluster_ms) for ttl in set(ttls)}
+        return list(map(expiries.__getitem__, ttls)) if any(ttls) else None
 
     def _handle_deferred(self, arrival: QueuedFrame) -> None:
         try:

@@ -38,7 +38,7 @@ class CollectionHandler(PrimaryHandler):
             validation.check_tagged_keys(self.state.settings, request)
         validation.check_values(request)
         cluster_ms = self.state.cluster_ms
-        ttls = repeat(0) if request.expiries is None else [ms and ms - cluster_ms for ms in request.expiries]
+        ttls = repeat(0) if request.expiries is None else [ms and max(ms - cluster_ms, 1) for ms in request.expiries]
         values: list[Any] = list(
             map(partial(read_collection_ops, request.op), request.keys, request.values or (), ttls)
         )
