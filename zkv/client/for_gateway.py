@@ -35,11 +35,14 @@ from zkv.client.transactions.coordinator import EXTRA_TIME
 from zkv.client.transactions.interface import AsyncTransaction
 from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKey, WatchedKeyChanged, WatchedKeys, observe
 from zkv.client.usage import read_rooms, read_size, read_usage
-from zkv.core import features
+from zkv.core import features, operations
 from zkv.core.namespaces import QualifiedKey
 from zkv.core.operations import LONG_POLLS
 from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import PUT_BACK, READS, VERBS
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE
+from zkv.core.protocol.steps import Op
 
 T = TypeVar("T")
 
@@ -196,6 +199,15 @@ def put_back_items(deque: AsyncDeque, items: list[Any], *, left: bool) -> Awaita
 def put_back_members(collection: AsyncSet | AsyncSortedSet, members: list[Any]) -> Awaitable[None]:
     """Undo a pop from a set or a sorted set, even if the node is full."""
     return collection._undo_pop(members)
+
+
+async def move_back(source: Key, target: Key, from_left: bool, to_left: bool, item: Any, tx: AsyncTransaction) -> None:
+    """Undo the move of an item between deques, unless another client has removed it. `tx` must do nothing else."""
+    tx._commit_alone()  # only the commit finds the item's place, so no other transaction may read the pending write
+    declare_move(tx, source)
+    if await tx.deque(target).discard(item, 1, reverse=not to_left):
+        key, call = checked_key(source), wire.pack(("deque.push", [tx._codec.encode(item)], from_left, None))
+        tx._write(Op(operations.COLLECTION, tx._stored(key), call, PUT_BACK), tx._writes_to(key))
 
 
 class VerbCaller:

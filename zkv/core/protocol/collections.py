@@ -161,7 +161,7 @@ ALONE: Final = 1
 REQUIRED: Final = 2
 """The call fails with UNMET if it lacks the item that it needs, or if its condition does not hold."""
 PUT_BACK: Final = 4
-"""Outside a step or a series: the call returns the items of a cancelled pop, and so may exceed the memory limit."""
+"""The call undoes a pop (SAFETY 52). Outside a step or a series, it may exceed the memory limit."""
 
 # The bits of the conditions of `sorted.add`
 IF_ABSENT: Final = 1

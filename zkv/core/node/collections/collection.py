@@ -15,6 +15,7 @@ from zkv.core.node.collections.member_order import MemberOrder
 from zkv.core.node.collections.pubsub_room import least_limit_bytes
 from zkv.core.node.entries import SPILLED, is_tombstone, size_of_stored, spilled_length, value_of
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.recent_pops import Place
 from zkv.core.operations import exceeds
 from zkv.core.protocol import inline, wire
 from zkv.core.protocol.collections import CAUSE_BYTES, MAX_ITEMS, NAME_BYTES, PAGE_BYTES, STREAM, Header
@@ -79,6 +80,8 @@ class Collection:
     """Whether the current call lacks the item that it needs, or its condition does not hold (`REQUIRED`)."""
     is_partial = False
     """Whether the current call has left a part of its items to further calls (`ALONE`)."""
+    popped: Sequence[Place] = ()
+    """Of a deque, the places of the items that the last pop has removed."""
     earlier: Collection | None = None
     """Of a new stream, the one under the same key that earlier calls of the same step have written and deleted."""
     fixed_ms = 0

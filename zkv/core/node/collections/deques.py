@@ -12,9 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any, Final
+from zlib import crc32
 
 from zkv.core.keys import END
 from zkv.core.node.collections.collection import FIRST, CallFailed, Collection, leading_page
+from zkv.core.node.storage.recent_pops import Place, Pops
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import BRIEF_ITEMS, MAX_ITEMS, is_text_or_number
 
@@ -24,6 +26,10 @@ _ZERO: Final = 2**62
 _DIGIT_BYTES: Final = 4
 """A fraction grows by this many bytes when there is no room between two positions."""
 _STRIDE: Final = 2**16
+_HALF: Final = b"\x80".ljust(_DIGIT_BYTES, b"\0")
+_FAR: Final = 2**40
+"""The items of an ended generation return this much further out, because they are older than all of the present one."""
+_NOTED_POSITION_BYTES: Final = 64
 
 Rest = tuple[int, bytes, bytes]
 """(generation, low, high): the items from the position `low` up to but excluding `high`."""
@@ -49,7 +55,7 @@ def _between(low: bytes, high: bytes) -> bytes:
     width = max(len(low), len(high))
     start, end = (int.from_bytes(position.ljust(width, b"\0")) for position in (low, high))
     if end - start == 1:
-        return start.to_bytes(width) + b"\x80".ljust(_DIGIT_BYTES, b"\0")
+        return start.to_bytes(width) + _HALF
     step = (end - start) // 2 if len(low) == len(high) else min((end - start) // 2, _STRIDE)
     return (start + step if len(low) > len(high) else end - step).to_bytes(width)
 
@@ -208,6 +214,7 @@ def pop(deque: Collection, left: bool) -> Any:
         deque.is_unmet = True
         return None
     value = deque.get(ends[0])
+    _note_pop(deque, left, ends, [value])
     deque.delete_items(ends[:1])
     deque.cursor = _cursor(ends[-1]) if left else deque.cursor
     return value
@@ -216,6 +223,7 @@ def pop(deque: Collection, left: bool) -> Any:
 def pop_many(deque: Collection, left: bool, most: int) -> list[Any]:
     """Remove and return a page of up to `most` items from one end, the outermost first."""
     positions, values = _read(deque, range(deque.length)[:: 1 if left else -1][: min(most, BRIEF_ITEMS)])
+    _note_pop(deque, left, positions, values)
     _delete(deque, positions)
     return values
 
@@ -225,6 +233,7 @@ def pop_text(deque: Collection, left: bool) -> list[Any]:
     positions, values = _read(deque, range(deque.length)[:: 1 if left else -1][:1])
     if not all(map(is_text_or_number, values)):
         raise CallFailed(wire.WRONG_TYPE)
+    _note_pop(deque, left, positions, values)
     _delete(deque, positions)
     return values
 
@@ -269,3 +278,47 @@ def trim(
     remaining = [_rest(deque, left[len(at_left) :]), _rest(deque, right[::-1][len(at_right) :])]
     _delete(deque, at_left + at_right)
     return len(at_left) + len(at_right), remaining if any(remaining) else None
+
+
+# --- undoing pops (SAFETY 52) -----------------------------------------------------------------------------------------
+
+
+def _note_pop(deque: Collection, left: bool, positions: Sequence[bytes], values: Sequence[Any]) -> None:
+    deque.popped = [
+        (crc32(packed), left, deque.generation, position)
+        for position, packed in zip(positions, map(wire.pack, values), strict=False)
+        if len(position) <= _NOTED_POSITION_BYTES
+    ]
+
+
+def put_back(deque: Collection, pops: Pops, values: Sequence[Any], left: bool) -> int:
+    """Do what `push` does, but give each value the place from which it was last popped, if that is known."""
+    vacant: dict[int, list[Place]] = {}
+    checksums = [crc32(wire.pack(value)) for value in values]
+    wanted = {(checksum, left) for checksum in checksums}
+    for place, returned_at in pops.places.items():
+        if place[:2] in wanted and (returned_at is None or returned_at not in deque):
+            vacant.setdefault(place[0], []).append(place)
+    for value, checksum in zip(values, checksums, strict=True):
+        places = vacant.get(checksum)
+        if not places or (position := _free_position(deque, places[-1])) is None:
+            push(deque, [value], left, None)
+            continue
+        deque.check_size(position, value)
+        deque.put(position, value)
+        deque.cursor = min(deque.cursor, _cursor(position)) if deque.length else _cursor(position)
+        deque.length += 1
+        pops.places[places.pop()] = position
+    return deque.length
+
+
+def _free_position(deque: Collection, place: Place) -> bytes | None:
+    """Return the position for the item of a place, or None. If a push has taken it, the item goes just inside that."""
+    _, left, generation, position = place
+    if generation != deque.generation:
+        if abs(cursor := _cursor(position)) > _ZERO // 2:
+            return None
+        position = _position(cursor - _FAR if left else cursor + _FAR) + position[_NUMBER_BYTES:]
+    if position in deque:
+        position = (position if left else (int.from_bytes(position) - 1).to_bytes(len(position))) + _HALF
+    return None if position in deque else position

@@ -100,6 +100,8 @@ class CollectionExecutor:
         ops: Sequence[Op] = request.values[at]
         if request.op == operations.REPLACE:
             return self._replace(shard, request, at, ops[0])
+        if request.operands and _puts_back(request, at):
+            ops = [ops[0]._replace(operand=PUT_BACK)]
         try:
             return self._stage_and_apply(shard, request, at, ops)
         except Failed as failure:
@@ -145,7 +147,7 @@ class CollectionExecutor:
 
     def _admit(self, staging: Staging, request: ClientRequest, at: int) -> None:
         """Raise `Failed` unless there is room for the staged writes of a call."""
-        if request.op == operations.COLLECTION and request.operands and request.operands[at] & PUT_BACK:
+        if _puts_back(request, at):
             admit_put_back(self.steps.memory, staging, [request.keys[at]])
         else:
             admit_writes(self.steps.memory, staging, staging.rows, [request.keys[at]])
@@ -213,6 +215,10 @@ class CollectionExecutor:
         packed = wire.pack(result)
         self._handled_bytes += len(packed)
         return packed
+
+
+def _puts_back(request: ClientRequest, at: int) -> bool:
+    return bool(request.op == operations.COLLECTION and request.operands and request.operands[at] & PUT_BACK)
 
 
 def _work_of(staging: Staging) -> int:

@@ -22,7 +22,7 @@ from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.locks import Key
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import collections, inline, wire
-from zkv.core.protocol.collections import ALONE, MAX_ITEMS, REQUIRED, VERBS, Header, Verb, header_of
+from zkv.core.protocol.collections import ALONE, MAX_ITEMS, PUT_BACK, REQUIRED, VERBS, Header, Verb, header_of
 from zkv.core.protocol.steps import Op
 from zkv.core.protocol.streams import STATE
 from zkv.core.protocol.ttls import expiry_of
@@ -201,8 +201,12 @@ class Staging:
         if collection.cursor == collections.INLINE:
             collection.read_inline(entry[1])
         collection.begin_call(arguments)
+        undone = self.state.storage.recent_pops.find(self._source(step_op.key)) if step_op.operand & PUT_BACK else None
         try:
-            result = FUNCTIONS[name](collection, *arguments)
+            if undone and name == "deque.push" and features.FULL_COLLECTIONS in self.state.used_features:
+                result = deques.put_back(collection, undone, *arguments[:2])
+            else:
+                result = FUNCTIONS[name](collection, *arguments)
         except CallFailed as failure:
             return Outcome(failure.status)
         finally:
@@ -213,6 +217,8 @@ class Staging:
         if step_op.operand & REQUIRED and collection.is_unmet:
             return operations.UNMET
         changed, ttl_ms = collection.changed_rows(), step_op.ttl_ms if verb.effect != collections.READS else 0
+        if (verb.effect == collections.POPS or name == "deque.trim") and header is not None and not self._is_dry:
+            self._note_pop(collection, entry[2], is_trim=name == "deque.trim")
         if collection.is_cleared:
             return Outcome(changes=True, result=result)
         exists = collection.exists
@@ -239,7 +245,19 @@ class Staging:
             return Outcome(changes=True, result=result)
         now_ms = self.fixed_ms or self.state.cluster_ms
         expires_ms = expiry_of(ttl_ms, now_ms) if ttl_ms else 0 if header is None else entry[2]
+        if undone and header is None and not ttl_ms:
+            expires_ms = undone.expires_ms and max(undone.expires_ms, now_ms)
         return Outcome(changes=True, value=value, result=result, expires_ms=expires_ms)
+
+    def _source(self, key: Key) -> tuple[Key, int]:
+        return key, self._primary.term_start[self._shard]
+
+    def _note_pop(self, collection: Collection, expires_ms: int, *, is_trim: bool) -> None:
+        """Prepare for the undoing of a pop. A gateway pops large pages by trims, whose items have no known places."""
+        recent, source = self.state.storage.recent_pops, self._source(collection.name)
+        if is_trim:
+            recent.remove(source)
+        recent.add(source, expires_ms, () if is_trim else collection.popped)
 
     def _stage_inline(self, collection: Collection, former_bytes: int) -> Any:
         """Return the header of an inline collection. If it has grown too large, stage its members as entries.

@@ -23,6 +23,7 @@ from zkv.core.node.storage.followed_streams import FollowedStreams
 from zkv.core.node.storage.kept_entries import KeptEntries
 from zkv.core.node.storage.member_ranges import bounds_of, find_ranges
 from zkv.core.node.storage.overflow import Overflow
+from zkv.core.node.storage.recent_pops import RecentPops
 from zkv.core.node.storage.sessions import SessionPart, Sessions
 from zkv.core.node.storage.stale_copies import MemoryCopy, StaleCopies, StaleCopy
 from zkv.core.node.storage.store import Store
@@ -69,6 +70,7 @@ class Storage:
         settings = context.settings
         self.store = Store(settings.shards)
         self.sessions = Sessions(settings.session_ttl_ms)
+        self.recent_pops = RecentPops()
         self.tails = Tails()
         self.stale = StaleCopies()
         self._to_fill: dict[int, MemoryCopy] = {}

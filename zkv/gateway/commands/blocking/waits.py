@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.client.for_gateway import declare_move
+from zkv.client.for_gateway import move_back
 from zkv.errors import WrongType, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.blocking.lines import Items, Waiter
@@ -97,16 +97,11 @@ def blocking_move(
     """
     plan, until_s = move(source, target, from_left, to_left), deadline_after(wait_s)
 
-    async def move_back(value: Name, tx: AsyncTransaction) -> None:
-        declare_move(tx, source)
-        if await tx.deque(target).discard(value, 1, reverse=not to_left):  # otherwise another client has removed it
-            await (tx.deque(source).extendleft if from_left else tx.deque(source).extend)([value])
-
     async def run() -> Reply:
         reply = await _serve(session, "deque", [source], [plan], until_s())
         if type(reply) is not bytes:
             return reply
-        undo = partial(move_back, stored(reply))
+        undo = partial(move_back, source, target, from_left, to_left, stored(reply))
         return await _deliver(session, reply, lambda: session.database.transact(plan.keys, undo))
 
     return Action(run, plan, outlives_client=True)
