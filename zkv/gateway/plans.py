@@ -79,6 +79,11 @@ class Action:
     """Whether it must not be cancelled when its client leaves, because it has to put back what it has taken."""
 
 
+def repeatable(run: Callable[[], Awaitable[Reply]]) -> Action:
+    """Return an action that keeps its place in an EXEC or a script, without being part of the transaction."""
+    return Action(run, TransactionCommand((), lambda _: run()))
+
+
 DataPlan: TypeAlias = KeyCommand | KeyCommands | TransactionCommand
 """A plan that a `Database` executes."""
 Plan: TypeAlias = DataPlan | Action | ReadyReply

@@ -71,6 +71,32 @@ def test_script_lists_keys_only_before_its_writes(ask):
     assert "only before" in error_of(ask("eval", "redis.call('set', 'c', 1) return redis.call('keys', '*')", 0))
 
 
+def test_script_deletes_the_pages_of_a_scan(ask):
+    ask("mset", *(word for n in range(200) for word in (f"a{n}", n)), "b", 1)
+    script = """
+    local cursor, pages = '0', 0
+    repeat
+        local page = redis.call('scan', cursor, 'match', 'a*')
+        for _, key in ipairs(page[2]) do redis.call('del', key) end
+        cursor, pages = page[1], pages + 1
+    until cursor == '0'
+    return pages"""
+    assert ask("eval", script, 0) > 1
+    assert ask("eval", "return {redis.call('dbsize'), redis.call('randomkey')}", 0) == [1, b"b"]
+    for call in ("'scan', 0", "'dbsize'", "'randomkey'"):
+        assert "only before" in error_of(ask("eval", f"redis.call('set', 'c', 1) return redis.call({call})", 0))
+
+
+def test_script_scans_the_elements_that_it_has_written(ask):
+    for scan, write in (
+        ("hscan", "'hset', 'k', 'a', 1"),
+        ("sscan", "'sadd', 'k', 'a'"),
+        ("zscan", "'zadd', 'k', 1, 'a'"),
+    ):
+        script = f"redis.call('del', 'k') redis.call({write}) return redis.call('{scan}', 'k', 0)[2][1]"
+        assert ask("eval", script, 0) == b"a"
+
+
 def test_patterns_match_as_in_redis(redis_port):
     rng = random.Random(1)
     names = list({bytes(rng.choices(b"ab-]^\\[*\n", k=rng.randrange(4))) for _ in range(300)})

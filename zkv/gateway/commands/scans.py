@@ -23,7 +23,7 @@ from zkv.gateway.cursors import LAST_STORED_CURSOR, PageReader, Position, Rows, 
 from zkv.gateway.data import Name, bulk, integer, stored
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.patterns import Pattern
-from zkv.gateway.plans import Action, Plan, TransactionCommand
+from zkv.gateway.plans import Action, Plan, TransactionCommand, repeatable
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
@@ -143,7 +143,7 @@ def _check_flush_mode(words: Sequence[bytes]) -> None:
         raise CommandError(SYNTAX)
 
 
-@command("scan", "noscript", "no_multi", keys=NO_KEYS)
+@command("scan", "no_multi", keys=NO_KEYS)
 def scan(session: Session, cursor: bytes, *words: bytes) -> Plan:
     start, (pattern, limit, type_name) = _cursor(cursor), _options(words, has_type=True)
 
@@ -159,7 +159,7 @@ def scan(session: Session, cursor: bytes, *words: bytes) -> Plan:
             names = [name for name, kind in kinds if kind and TYPE_NAMES.get(kind, kind).encode() == type_name]
         return [b"%d" % following, names]
 
-    return Action(run)
+    return repeatable(run)
 
 
 @command("keys", "no_multi", keys=NO_KEYS)
@@ -176,15 +176,15 @@ def keys(session: Session, text: bytes) -> Plan:
                 raise CommandError("ERR too many keys match the pattern: use SCAN")
         return list(found)
 
-    return Action(run, TransactionCommand([], lambda tx: run()))  # scripts that delete by pattern are common
+    return repeatable(run)
 
 
-@command("dbsize", "noscript", "no_multi", keys=NO_KEYS)
+@command("dbsize", "no_multi", keys=NO_KEYS)
 def dbsize(session: Session) -> Plan:
-    return Action(lambda: _size(session.database.client))
+    return repeatable(lambda: _size(session.database.client))
 
 
-@command("randomkey", "noscript", "no_multi", keys=NO_KEYS)
+@command("randomkey", "no_multi", keys=NO_KEYS)
 def randomkey(session: Session) -> Plan:
     async def run() -> Reply:
         for cursor in (SYSTEM_RANDOM.randrange(_BYTES_KEYS), 0):
@@ -196,7 +196,7 @@ def randomkey(session: Session) -> Plan:
                     break
         return None
 
-    return Action(run)
+    return repeatable(run)
 
 
 @command("flushdb", "write", "noscript", "no_multi", keys=NO_KEYS)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from zkv.gateway.lua.pool import Interpreter
 from zkv.gateway.lua.store import digest_of
 from zkv.gateway.lua.values import to_lua
 from zkv.gateway.plans import Action, Plan, TransactionCommand
+from zkv.gateway.plans import Action, Plan, TransactionCommand, repeatable
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
@@ -51,7 +52,7 @@ def evaluate_stored_read_only(session: Session, digest: bytes, key_count: bytes,
 
 @command("script|load", "noscript", keys=NO_KEYS)
 def load(session: Session, source: bytes) -> Plan:
-    return _repeatable(lambda: _load(session, source))
+    return repeatable(lambda: _load(session, source))
 
 
 @command("script|exists", "noscript", keys=NO_KEYS)
@@ -62,7 +63,7 @@ def exists(session: Session, digest: bytes, *digests: bytes) -> Plan:
     async def run() -> Reply:
         return [int(await _find(session, name.lower(), trusts_cache=False) is not None) for name in (digest, *digests)]
 
-    return _repeatable(run)
+    return repeatable(run)
 
 
 @command("script|flush", "write", "noscript", "no_multi", keys=NO_KEYS)
@@ -75,11 +76,6 @@ def flush(session: Session, *options: bytes) -> Plan:
         return OK
 
     return Action(run)
-
-
-def _repeatable(run: Callable[[], Awaitable[Reply]]) -> Action:
-    """Return an action that keeps its place among the commands of an EXEC, without being part of the transaction."""
-    return Action(run, TransactionCommand((), lambda _: run()))
 
 
 def _account(session: Session) -> Account:
@@ -183,8 +179,9 @@ class _Run:
             if "write" in found.flags and not self._may_write:
                 raise CommandError("ERR Write commands are not allowed from read-only scripts.")
             self._has_written |= "write" in found.flags
-            if found.name == "keys" and self._has_written:  # it reads outside the transaction, and would miss them
-                raise CommandError("ERR the zkv gateway allows 'keys' in a script only before the script's writes")
+            # These read outside the transaction. A scan that has begun need not see later writes.
+            if self._has_written and "no_multi" in found.flags and (found.name != "scan" or request[1] == b"0"):
+                raise CommandError(f"ERR the zkv gateway allows '{found.name}' in a script only before its writes")
             if type(plan := found.plan(self._session, request)) is not Action:
                 return plan
             if plan.inside is not None:
