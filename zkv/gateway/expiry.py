@@ -33,19 +33,14 @@ PXAT: Final = Unit(1, is_absolute=True)
 UNITS: Final = {b"ex": EX, b"px": PX, b"exat": EXAT, b"pxat": PXAT}
 
 
-def ttl_s_of(text: bytes, unit: Unit, command: str, *, least_ms: int = 1) -> float:
-    """Return the seconds until a time, which are not positive if it has passed. Raises CommandError."""
+def expiry_of(text: bytes, unit: Unit, command: str, *, least_ms: int = 1) -> Expiry:
+    """Return the expiry at a time, which may have passed. Raises CommandError."""
     given_ms, invalid = integer(text) * unit.ms, f"ERR invalid expire time in '{command}' command"
     if not least_ms <= given_ms <= INT_MAX - (0 if unit.is_absolute else PXAT.start_ms()):
         raise CommandError(invalid)
     if (ttl_s := (given_ms - unit.start_ms()) / 1000) > limits.TTL_S:
         raise CommandError(f"{invalid}: the zkv gateway allows at most 100 years")
-    return ttl_s
-
-
-def expiry_of(text: bytes, unit: Unit, command: str, *, least_ms: int = 1) -> Expiry:
-    """Do what `ttl_s_of` does for a time that may be a date."""
-    return Expiry(ttl_s_of(text, unit, command, least_ms=least_ms), is_fixed=unit.is_absolute)
+    return Expiry(ttl_s, is_fixed=unit.is_absolute)
 
 
 def plan_with(database: Database, key: Name, expiry: Expiry, plan_for: Callable[[float], DataPlan]) -> DataPlan:

@@ -20,4 +20,4 @@ def is_valid(ttl_ms: int) -> bool:
 
 def expiry_of(ttl_ms: int, cluster_ms: int) -> int:
     """Return when an entry expires that is written at `cluster_ms` with a TTL other than 0."""
-    return cluster_ms + ttl_ms if ttl_ms < FIXED else max(ttl_ms - FIXED, cluster_ms)
+    return cluster_ms + ttl_ms if ttl_ms < FIXED else max(ttl_ms - FIXED, 1)

@@ -13,7 +13,7 @@ from zkv.client import for_gateway
 from zkv.core.limits import MIB, SHARE_BYTES
 from zkv.gateway.bitfields import Operation, parse_bit, parse_operations
 from zkv.gateway.data import INT_MIN, Name, all_stored, bulk, decimal_text, incremented, integer, pairs, real, stored
-from zkv.gateway.expiry import EX, PX, UNITS, expiry_of, plan_with, ttl_s_of
+from zkv.gateway.expiry import EX, PX, UNITS, expiry_of, plan_with
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.pacing import in_portions
 from zkv.gateway.plans import DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
@@ -104,7 +104,9 @@ def put(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
     chosen, when = _options(options, _SET_OPTIONS)
     if (unit := UNITS.get(chosen.get("expiry", b""))) is None:
         return _put_with(name, new, chosen, None)
-    return plan_with(session.database, name, expiry_of(when, unit, "set"), partial(_put_with, name, new, chosen))
+    expiry, plan_for = expiry_of(when, unit, "set"), partial(_put_with, name, new, chosen)
+    fits_transaction = len(value) < SHARE_BYTES - MIB
+    return plan_with(session.database, name, expiry, plan_for) if fits_transaction else plan_for(expiry.left_s())
 
 
 def _put_with(name: Name, new: Name, chosen: dict[str, bytes], ttl_s: float | None) -> DataPlan:
@@ -138,12 +140,12 @@ def setnx(session: Session, key: bytes, value: bytes) -> Plan:
 
 @command("setex", "write")
 def setex(session: Session, key: bytes, seconds: bytes, value: bytes) -> Plan:
-    return _put(stored(key), stored(value), ttl_s_of(seconds, EX, "setex"))
+    return _put(stored(key), stored(value), expiry_of(seconds, EX, "setex").left_s())
 
 
 @command("psetex", "write")
 def psetex(session: Session, key: bytes, milliseconds: bytes, value: bytes) -> Plan:
-    return _put(stored(key), stored(value), ttl_s_of(milliseconds, PX, "psetex"))
+    return _put(stored(key), stored(value), expiry_of(milliseconds, PX, "psetex").left_s())
 
 
 @command("mset", "write", keys=(1, -1, 2))

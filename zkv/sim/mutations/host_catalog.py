@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from zkv.client.expiries import Expiry
 from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.locks import AsyncLock
 from zkv.client.recipes.mirrors import MirrorOperations
+from zkv.core.node.storage.recent_pops import RecentPops
 from zkv.gateway import subscriptions
 from zkv.gateway.commands.pops import ListPop
 from zkv.gateway.database import Database
@@ -23,6 +25,18 @@ def exec_ignores_watched_keys(patch: Patch) -> None:
     execute: Any = patch.set(
         Database, "execute_atomically", lambda self, plans, watched=None, *rest: execute(self, plans, {}, *rest)
     )
+
+
+@gateway_mutation
+def rule_28_date_sent_as_duration(patch: Patch) -> None:
+    """The gateway converts a date when its command arrives, so that a delay postpones the expiry."""
+    patch.set(Expiry, "known_ttl_s", lambda self, client: self.left_s())
+
+
+@gateway_mutation
+def rule_52_places_of_pops_forgotten(patch: Patch) -> None:
+    """A primary treats an item that is put back like a new one."""
+    patch.set(RecentPops, "find", lambda *_: None)
 
 
 @gateway_mutation

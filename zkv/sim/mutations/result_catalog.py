@@ -24,7 +24,7 @@ from zkv.sim.mutations.patch import Patch
 @transaction_mutation
 def unseen_calls_drop_the_ttl(patch: Patch) -> None:
     """A call that changes a collection makes it permanent."""
-    patch.edit(staging.Staging, "_call", "0 if header is None else entry[2]", "0")
+    patch.set(staging, "kept_expiry", lambda *_: 0)
 
 
 @transaction_mutation

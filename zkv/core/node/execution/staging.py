@@ -20,6 +20,7 @@ from zkv.core.node.memory.quota import Quota
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.locks import Key
+from zkv.core.node.storage.recent_pops import Pops
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import collections, inline, wire
 from zkv.core.protocol.collections import ALONE, MAX_ITEMS, PUT_BACK, REQUIRED, VERBS, Header, Verb, header_of
@@ -55,6 +56,13 @@ def _function_of(verb: str) -> Callable[..., Any]:
 
 FUNCTIONS: Final = {verb: _function_of(verb) for verb in VERBS}
 """Verb -> the function that evaluates it on a `Collection`."""
+
+
+def kept_expiry(entry: Entry, undone: Pops | None) -> int:
+    """Return the expiry of a collection after a call without a TTL. One that a pop has ended regains its own."""
+    if entry[1] is not None:
+        return entry[2]
+    return undone.expires_ms if undone else 0
 
 
 class Failed(Exception):
@@ -203,10 +211,7 @@ class Staging:
         collection.begin_call(arguments)
         undone = self.state.storage.recent_pops.find(self._source(step_op.key)) if step_op.operand & PUT_BACK else None
         try:
-            if undone and name == "deque.push" and features.FULL_COLLECTIONS in self.state.used_features:
-                result = deques.put_back(collection, undone, *arguments[:2])
-            else:
-                result = FUNCTIONS[name](collection, *arguments)
+            result = (self._undoing(name, undone) if undone else FUNCTIONS[name])(collection, *arguments)
         except CallFailed as failure:
             return Outcome(failure.status)
         finally:
@@ -217,8 +222,8 @@ class Staging:
         if step_op.operand & REQUIRED and collection.is_unmet:
             return operations.UNMET
         changed, ttl_ms = collection.changed_rows(), step_op.ttl_ms if verb.effect != collections.READS else 0
-        if (verb.effect == collections.POPS or name == "deque.trim") and header is not None and not self._is_dry:
-            self._note_pop(collection, entry[2], is_trim=name == "deque.trim")
+        if verb.effect == collections.POPS or name == "deque.trim":
+            self._note_pop(collection, entry, is_trim=name == "deque.trim")
         if collection.is_cleared:
             return Outcome(changes=True, result=result)
         exists = collection.exists
@@ -233,31 +238,39 @@ class Staging:
         self.pops |= verb.effect == collections.POPS
         if verb.kind == collections.STREAM:
             self._streams[step_op.key] = collection
-        if header is None or not exists:
-            changed.append((collection.prefix, step_op.key if exists else None, 0))  # the anchor
-        if collection.is_inline:
-            self.extra_rows -= len(changed)
-            value = self._stage_inline(collection, 0 if header is None else len(entry[1].data))
-        else:
-            self.rows += changed
-            value = collection.header.packed()
+        value = self._stage_members(collection, changed, entry[1], exists)
         if not exists:
             return Outcome(changes=True, result=result)
-        now_ms = self.fixed_ms or self.state.cluster_ms
-        expires_ms = expiry_of(ttl_ms, now_ms) if ttl_ms else 0 if header is None else entry[2]
-        if undone and header is None and not ttl_ms:
-            expires_ms = undone.expires_ms and max(undone.expires_ms, now_ms)
+        expires_ms = expiry_of(ttl_ms, self.fixed_ms or self.state.cluster_ms) if ttl_ms else kept_expiry(entry, undone)
         return Outcome(changes=True, value=value, result=result, expires_ms=expires_ms)
+
+    def _stage_members(self, collection: Collection, changed: list[Any], former: Any, exists: bool) -> Any:
+        """Stage the rows that a call has changed, and return the header that replaces `former`."""
+        if former is None or not exists:
+            changed.append((collection.prefix, collection.name if exists else None, 0))  # the anchor
+        if collection.is_inline:
+            self.extra_rows -= len(changed)
+            return self._stage_inline(collection, 0 if former is None else len(former.data))
+        self.rows += changed
+        return collection.header.packed()
+
+    def _undoing(self, name: str, undone: Pops) -> Callable[..., Any]:
+        """Return the function for a call that puts items back. Nodes of zkv 0.2 allow no gaps in a deque."""
+        if name == "deque.push" and features.FULL_COLLECTIONS in self.state.used_features:
+            return lambda deque, values, left, _: deques.put_back(deque, undone, values, left)
+        return FUNCTIONS[name]
 
     def _source(self, key: Key) -> tuple[Key, int]:
         return key, self._primary.term_start[self._shard]
 
-    def _note_pop(self, collection: Collection, expires_ms: int, *, is_trim: bool) -> None:
+    def _note_pop(self, collection: Collection, entry: Entry, *, is_trim: bool) -> None:
         """Prepare for the undoing of a pop. A gateway pops large pages by trims, whose items have no known places."""
+        if self._is_dry or entry[1] is None:
+            return
         recent, source = self.state.storage.recent_pops, self._source(collection.name)
         if is_trim:
             recent.remove(source)
-        recent.add(source, expires_ms, () if is_trim else collection.popped)
+        recent.add(source, entry[2], () if is_trim else collection.popped)
 
     def _stage_inline(self, collection: Collection, former_bytes: int) -> Any:
         """Return the header of an inline collection. If it has grown too large, stage its members as entries.
