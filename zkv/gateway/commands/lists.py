@@ -9,7 +9,7 @@ from typing import Any
 from zkv import AsyncClient, AsyncTransaction
 from zkv.core.protocol.collections import MAX_ITEMS
 from zkv.gateway import limits
-from zkv.gateway.commands.pops import ListPop, first_of, items, keys_and_count
+from zkv.gateway.commands.pops import ListPop, at_least, first_of, items, keys_and_count
 from zkv.gateway.commands.splitting import removal, splittable, with_items
 from zkv.gateway.data import Name, all_stored, integer, stored
 from zkv.gateway.database import Database
@@ -25,12 +25,6 @@ def is_first_of(word: bytes, first: bytes = b"left", second: bytes = b"right") -
     if word.lower() not in (first, second):
         raise CommandError(SYNTAX)
     return word.lower() == first
-
-
-def _natural(text: bytes, error: str) -> int:
-    if (number := integer(text, error)) < 0:
-        raise CommandError(error)
-    return number
 
 
 def _slice(first: int, last: int) -> slice:
@@ -152,9 +146,9 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
                     "negative to start from the end of the list"
                 )
         elif word == b"count":
-            count = _natural(argument, "ERR COUNT can't be negative")
+            count = at_least(0, argument, "ERR COUNT can't be negative")
         elif word == b"maxlen":
-            most = _natural(argument, "ERR MAXLEN can't be negative")
+            most = at_least(0, argument, "ERR MAXLEN can't be negative")
         else:
             raise CommandError(SYNTAX)
     if len(options) % 2:
@@ -204,7 +198,7 @@ def _pop(session: Session, name: str, key: Name, rest: Sequence[bytes], *, left:
         raise wrong_arity(name)
     if not rest:
         return ListPop(session.database, left, 1, lambda _, values: values[0], None).plan(key)
-    if count := _natural(rest[0], "ERR value is out of range, must be positive"):
+    if count := at_least(0, rest[0], "ERR value is out of range, must be positive"):
         return ListPop(session.database, left, count, lambda _, values: values).plan(key)
     return _length(key, lambda length: [] if length else NULL_ARRAY)
 

@@ -9,8 +9,9 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 from zkv import AsyncClient, AsyncTransaction
 from zkv.client import for_gateway
@@ -58,21 +59,23 @@ async def pop_in_steps(
     return taken
 
 
+@dataclass(eq=False)
 class Pop(ABC):
     """One command's pop of up to `count` items from the first or the last end of a collection."""
 
-    kind: str
+    kind: ClassVar[str]
     """The method of a client that opens the collection."""
-    entries_each: int
+    entries_each: ClassVar[int]
     """The number of entries in which a node stores an item."""
 
-    def __init__(
-        self, is_first: bool, count: int, reply: Callable[[bytes, list[Any]], Reply], nothing: Reply = NULL_ARRAY
-    ) -> None:
-        """`reply` is given the key and the items as Redis shows them."""
-        self.is_first, self.count, self._reply, self._nothing = is_first, count, reply, nothing
-        self.taken: tuple[Name, list[Any]] = "", []
-        """The key and the stored items of the last reply that had any."""
+    database: Database
+    is_first: bool
+    count: int
+    reply: Callable[[bytes, list[Any]], Reply]
+    """Is given the key and the items as Redis shows them."""
+    nothing: Reply = NULL_ARRAY
+    taken: tuple[Name, list[Any]] = field(init=False, repr=False)
+    """The key and the stored items of the last reply that had any."""
 
     @abstractmethod
     def take(self, kv: Any, key: Name, most: int) -> Any:
@@ -83,12 +86,12 @@ class Pop(ABC):
         """Read the items that the command would remove, the outermost first."""
 
     @abstractmethod
-    def put_back(self, client: AsyncClient, key: Name, taken: list[Any]) -> Awaitable[None]:
+    def put_back(self, key: Name, taken: list[Any]) -> Awaitable[None]:
         """Undo a pop whose reply cannot be delivered."""
 
-    @abstractmethod
     def shown(self, taken: list[Any]) -> list[Any]:
         """Return items as Redis shows them, or raise WRONGTYPE."""
+        return items(taken)
 
     def plan(self, key: Name) -> KeyCommand | TransactionCommand:
         """Return the plan for one key. Only a single item is certain to fit into one request."""
@@ -109,20 +112,20 @@ class Pop(ABC):
 
         async def in_steps(database: Database) -> Reply:
             for key in plan.keys:
-                take, put_back = partial(self._take_page, database, key), partial(self.put_back, database.client, key)
+                take, put_back = partial(self._take_page, key), partial(self.put_back, key)
                 if taken := await pop_in_steps(self.count, take, put_back):
                     return self._convert(key, taken)
-            return self._nothing
+            return self.nothing
 
         return splittable(plan, in_steps, entries if self.entries_each * self.count > limits.ATOMIC_ENTRIES else None)
 
-    @abstractmethod
-    def _take_page(self, database: Database, key: Name, most: int) -> Awaitable[list[Any]]:
-        """Remove a page of up to `most` items, but only if Redis can show them."""
+    def _take_page(self, key: Name, most: int) -> Any:
+        """Remove a page of up to `most` items. A kind whose items Redis cannot all show must check them first."""
+        return self.take(self.database.client, key, most)
 
-    @abstractmethod
     def _take_one(self, key: Name) -> Callable[[Any], Any] | None:
         """Return the call that removes one item only if Redis can show it, or None if the cluster has no such call."""
+        return lambda kv: self.take(kv, key, 1)
 
     async def _check_next(self, key: Name, kv: Any) -> None:
         """Raise the error that names the type of the next item, if Redis cannot show it. A node's refusal does not."""
@@ -130,9 +133,9 @@ class Pop(ABC):
 
     def _convert(self, key: Name, taken: list[Any]) -> Reply:
         if not taken:
-            return self._nothing
+            return self.nothing
         self.taken = key, taken
-        return self._reply(item(key), self.shown(taken))
+        return self.reply(item(key), self.shown(taken))
 
     async def _take_all(self, key: Name, tx: AsyncTransaction) -> Reply:
         found = await self.peek(tx, key)
@@ -147,23 +150,12 @@ class ListPop(Pop):
 
     kind, entries_each = "deque", 1
 
-    def __init__(
-        self,
-        database: Database,
-        is_first: bool,
-        count: int,
-        reply: Callable[[bytes, list[Any]], Reply],
-        nothing: Reply = NULL_ARRAY,
-    ) -> None:
-        super().__init__(is_first, count, reply, nothing)
-        self._database = database
-
     def _take_one(self, key: Name) -> Callable[[Any], Any] | None:
-        if not for_gateway.knows_feature(self._database.client, features.GATEWAY_CALLS):
+        if not for_gateway.knows_feature(self.database.client, features.GATEWAY_CALLS):
             return None
         return lambda kv: for_gateway.pop_text(kv.deque(key), left=self.is_first)
 
-    def _take_page(self, database: Database, key: Name, most: int) -> Awaitable[list[Any]]:
+    def _take_page(self, key: Name, most: int) -> Awaitable[list[Any]]:
         async def run(tx: AsyncTransaction) -> Reply:
             deque = tx.deque(key)
             if self.shown(page := await for_gateway.end_page(deque, min(most, MAX_ITEMS), left=self.is_first)):
@@ -171,7 +163,7 @@ class ListPop(Pop):
                 await (deque.trim(len(page)) if self.is_first else deque.trim(None, -len(page)))
             return page
 
-        return database.transact([key], run)
+        return self.database.transact([key], run)
 
     def take(self, kv: Any, key: Name, most: int) -> Any:
         return kv.deque(key).popleft_many(most) if self.is_first else kv.deque(key).pop_many(most)
@@ -179,11 +171,8 @@ class ListPop(Pop):
     def peek(self, kv: Any, key: Name) -> Any:
         return kv.deque(key).get(slice(self.count) if self.is_first else slice(None, -self.count - 1, -1))
 
-    def put_back(self, client: AsyncClient, key: Name, taken: list[Any]) -> Awaitable[None]:
-        return for_gateway.put_back_items(client.deque(key), taken, left=self.is_first)
-
-    def shown(self, taken: list[Any]) -> list[Any]:
-        return items(taken)
+    def put_back(self, key: Name, taken: list[Any]) -> Awaitable[None]:
+        return for_gateway.put_back_items(self.database.client.deque(key), taken, left=self.is_first)
 
 
 class SortedPop(Pop):
@@ -191,20 +180,14 @@ class SortedPop(Pop):
 
     kind, entries_each = "sorted_set", 2
 
-    def _take_one(self, key: Name) -> Callable[[Any], Any]:
-        return lambda kv: self.take(kv, key, 1)  # every member is text or a number
-
-    def _take_page(self, database: Database, key: Name, most: int) -> Any:
-        return self.take(database.client, key, most)
-
     def take(self, kv: Any, key: Name, most: int) -> Any:
         return kv.sorted_set(key).pop_min(most) if self.is_first else kv.sorted_set(key).pop_max(most)
 
     def peek(self, kv: Any, key: Name) -> Any:
         return kv.sorted_set(key).range_by_rank(0, self.count, reverse=not self.is_first)
 
-    def put_back(self, client: AsyncClient, key: Name, taken: list[Any]) -> Awaitable[None]:
-        return for_gateway.put_back_members(client.sorted_set(key), taken)
+    def put_back(self, key: Name, taken: list[Any]) -> Awaitable[None]:
+        return for_gateway.put_back_members(self.database.client.sorted_set(key), taken)
 
     def shown(self, taken: list[Any]) -> list[Any]:
         return [[item(member), float(score)] for member, score in taken]
@@ -231,9 +214,9 @@ def first_of(keys: Sequence[Name], pop: Pop) -> KeyCommand | TransactionCommand:
     return pop.splittable(TransactionCommand(keys, run))
 
 
-def _positive(text: bytes, name: str) -> int:
-    error = f"ERR {name} should be greater than 0"
-    if (number := integer(text, error)) < 1:
+def at_least(least: int, text: bytes, error: str) -> int:
+    """Return an integer argument, or raise `error` if it is invalid or too small."""
+    if (number := integer(text, error)) < least:
         raise CommandError(error)
     return number
 
@@ -242,13 +225,13 @@ def keys_and_count(
     number: bytes, rest: Sequence[bytes], is_first: Callable[[bytes], bool]
 ) -> tuple[list[Name], bool, int]:
     """Parse `numkeys key… end [COUNT count]`. Return the distinct keys, `is_first` of the end, and the count."""
-    if (at := _positive(number, "numkeys")) >= len(rest):
+    if (at := at_least(1, number, "ERR numkeys should be greater than 0")) >= len(rest):
         raise CommandError(SYNTAX)
     if at > TRANSACTION_KEYS:  # the transaction would refuse them only after starting a read for each
         raise CommandError(f"ERR a command may pop from at most {TRANSACTION_KEYS:,} keys")
     end, options, count = is_first(rest[at]), rest[at + 1 :], 1
     if len(options) > 1 and options[0].lower() == b"count":
-        options, count = options[2:], _positive(options[1], "count")
+        options, count = options[2:], at_least(1, options[1], "ERR count should be greater than 0")
     if options:
         raise CommandError(SYNTAX)
     return list(dict.fromkeys(all_stored(rest[:at]))), end, count

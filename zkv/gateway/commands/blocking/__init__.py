@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from zkv.gateway.commands.blocking.waits import blocking_move, blocking_pop, checked_wait_s
 from zkv.gateway.commands.lists import is_first_of
@@ -20,8 +21,9 @@ def _wait_s(timeout: bytes) -> float:
     return checked_wait_s(1000 * real(timeout, "ERR timeout is not a float or out of range"))
 
 
-def _key_and_value(key: bytes, values: list[bytes]) -> list[bytes]:
-    return [key, *values]
+def _key_and_item(key: bytes, items: list[Any]) -> list[Any]:
+    """Return the flat reply for one value, or for one member with its score."""
+    return [key, *items[0]] if type(items[0]) is list else [key, *items]
 
 
 def _pop_one(session: Session, arguments: Sequence[bytes], pop: Pop) -> Plan:
@@ -30,22 +32,22 @@ def _pop_one(session: Session, arguments: Sequence[bytes], pop: Pop) -> Plan:
 
 @command("blpop", "write", "blocking", "noscript", keys=(1, -2, 1))
 def blpop(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
-    return _pop_one(session, (first, second, *rest), ListPop(session.database, True, 1, _key_and_value))
+    return _pop_one(session, (first, second, *rest), ListPop(session.database, True, 1, _key_and_item))
 
 
 @command("brpop", "write", "blocking", "noscript", keys=(1, -2, 1))
 def brpop(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
-    return _pop_one(session, (first, second, *rest), ListPop(session.database, False, 1, _key_and_value))
+    return _pop_one(session, (first, second, *rest), ListPop(session.database, False, 1, _key_and_item))
 
 
 @command("bzpopmin", "write", "blocking", "noscript", keys=(1, -2, 1))
 def bzpopmin(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
-    return _pop_one(session, (first, second, *rest), SortedPop(True, 1, lambda key, pairs: [key, *pairs[0]]))
+    return _pop_one(session, (first, second, *rest), SortedPop(session.database, True, 1, _key_and_item))
 
 
 @command("bzpopmax", "write", "blocking", "noscript", keys=(1, -2, 1))
 def bzpopmax(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
-    return _pop_one(session, (first, second, *rest), SortedPop(False, 1, lambda key, pairs: [key, *pairs[0]]))
+    return _pop_one(session, (first, second, *rest), SortedPop(session.database, False, 1, _key_and_item))
 
 
 @command("blmpop", "write", "blocking", keys=NO_KEYS)
@@ -58,7 +60,8 @@ def blmpop(session: Session, timeout: bytes, number: bytes, key: bytes, end: byt
 @command("bzmpop", "write", "blocking", keys=NO_KEYS)
 def bzmpop(session: Session, timeout: bytes, number: bytes, key: bytes, end: bytes, *rest: bytes) -> Plan:
     keys, lowest, count = keys_and_count(number, (key, end, *rest), lambda word: is_first_of(word, b"min", b"max"))
-    return blocking_pop(session, keys, SortedPop(lowest, count, lambda name, pairs: [name, pairs]), _wait_s(timeout))
+    pop = SortedPop(session.database, lowest, count, lambda name, pairs: [name, pairs])
+    return blocking_pop(session, keys, pop, _wait_s(timeout))
 
 
 @command("blmove", "write", "blocking", "noscript", keys=TWO_KEYS)

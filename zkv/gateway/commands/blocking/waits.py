@@ -83,7 +83,7 @@ def blocking_pop(session: Session, keys: Sequence[Name], pop: Pop, wait_s: float
         reply = await _serve(session, pop.kind, keys, attempts, until_s(), takes_several=pop.count > 1)
         if type(reply) is not list:
             return reply
-        return await _deliver(session, reply, lambda: pop.put_back(session.database.client, *pop.taken))
+        return await _deliver(session, reply, lambda: pop.put_back(*pop.taken))
 
     return Action(run, whole, outlives_client=True)
 

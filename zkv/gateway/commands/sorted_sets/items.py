@@ -135,23 +135,24 @@ def zrandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
     return TransactionCommand([name], body)
 
 
-def _pop(key: Name, count: int | None, lowest: bool) -> Plan:
+def _pop(session: Session, key: Name, count: int | None, lowest: bool) -> Plan:
     if count == 0:
         return KeyCommand(key, lambda kv: kv.sorted_set(key).length(), lambda _: [], is_direct=True, writes=False)
-    return SortedPop(lowest, count or 1, lambda _, pairs: pairs[0] if count is None else Pairs(pairs), []).plan(key)
+    reply = (lambda _, pairs: pairs[0]) if count is None else (lambda _, pairs: Pairs(pairs))
+    return SortedPop(session.database, lowest, count or 1, reply, []).plan(key)
 
 
 @command("zpopmin", "write")
 def zpopmin(session: Session, key: bytes, *arguments: bytes) -> Plan:
-    return _pop(stored(key), pop_count(arguments), True)
+    return _pop(session, stored(key), pop_count(arguments), True)
 
 
 @command("zpopmax", "write")
 def zpopmax(session: Session, key: bytes, *arguments: bytes) -> Plan:
-    return _pop(stored(key), pop_count(arguments), False)
+    return _pop(session, stored(key), pop_count(arguments), False)
 
 
 @command("zmpop", "write", keys=NO_KEYS)
 def zmpop(session: Session, numkeys: bytes, first: bytes, second: bytes, *more: bytes) -> Plan:
     keys, lowest, count = keys_and_count(numkeys, (first, second, *more), lambda end: is_first_of(end, b"min", b"max"))
-    return first_of(keys, SortedPop(lowest, count, lambda name, pairs: [name, pairs]))
+    return first_of(keys, SortedPop(session.database, lowest, count, lambda name, pairs: [name, pairs]))
