@@ -7,7 +7,6 @@ import pytest
 from tests.support.hosts import on_host, outage
 from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
-from zkv.gateway.commands.blocking import waits
 from zkv.sim.gateway.part import GatewayPart
 from zkv.sim.gateway.redis import CLOSED, Redis
 
@@ -260,7 +259,7 @@ async def test_handshake_is_answered_while_some_shards_are_available(part):
 @holding_all
 async def test_blocking_moves_whose_clients_leave_before_their_turn_move_nothing(part, monkeypatch):
     moved_back = []
-    monkeypatch.setattr(waits, "declare_move", lambda tx, key: moved_back.append(key))
+    monkeypatch.setattr("zkv.client.for_gateway.declare_move", lambda tx, key: moved_back.append(key))
     *clients, last = await connect(part, 21)
     await last("rpush q" + " job" * 20)
     async with outage(part):
