@@ -5,6 +5,7 @@
 - `appends`: commands, pipelines, transactions and resent writes on shared keys, which must be strictly serializable.
 - `dialogues`: commands on private keys, whose replies are known.
 - `pops`: blocking pops.
+- `timeouts`: clients that time out and resend, and expiries that are held.
 - `messages`: Pub/Sub.
 - `part`: the part that runs all of them.
 """

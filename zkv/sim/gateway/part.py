@@ -11,6 +11,7 @@ from zkv.sim.gateway.appends import Appends
 from zkv.sim.gateway.messages import Messages
 from zkv.sim.gateway.pops import Pops
 from zkv.sim.gateway.servers import Servers
+from zkv.sim.gateway.timeouts import Timeouts
 from zkv.sim.hosts.host import Host
 from zkv.sim.hosts.part import Activity
 
@@ -24,7 +25,8 @@ class GatewayPart(Servers):
         "commands held beyond their deadline",
         "commit groups of gateways",
         "resent writes refused",
-        "writes behind an orphan",
+        "writes dropped after their clients left",
+        "writes resent through another gateway",
         "EXECs that a WATCH has stopped",
         "items of blocking pops",
         "blocking pops abandoned",
@@ -35,7 +37,7 @@ class GatewayPart(Servers):
         super().start()
         self._clients = self.new_host()
         appends, pops, messages = Appends(self), Pops(self), Messages(self)
-        self._messages = messages
+        self._messages, self._timeouts = messages, Timeouts(self)
         private: list[Activity] = [
             *(partial(dialogues.run_script, self, script) for script in dialogues.SCRIPTS),
             *(partial(dialogues.run_session, self, script) for script in dialogues.SESSIONS),
@@ -46,16 +48,16 @@ class GatewayPart(Servers):
         self._trials: list[Activity] = [
             partial(dialogues.observe_pipeline, self),
             pops.wait_in_line,
-            *[pops.leave_during_push] * (self.hold != "never"),
             *self.rng.sample(private, 3),
         ]
-        self._trials += appends.crowd, self._outage, appends.read_all, pops.count_items
+        self._trials += appends.crowd, self._outage, appends.read_all, pops.count_items, self._timeouts.outage
         shared: list[Activity] = [appends.pipeline, appends.transaction]
         self._in_outages = [*shared, *[appends.append_to_one_key] * 3, appends.resend, pops.pop, messages.publish]
         roles: list[list[Activity]] = [
             shared,
             [*shared, appends.resend, appends.read_strings, appends.crowd],
             [appends.resend, appends.pipeline],
+            [self._timeouts.resend],
             [pops.push, pops.pop],
             [messages.publish, messages.subscribe],
             private,
@@ -74,5 +76,6 @@ class GatewayPart(Servers):
 
     def check(self) -> None:
         super().check()
+        self._timeouts.check()
         if self.has_all_data:
             self._messages.check()

@@ -92,19 +92,6 @@ class Pops:
             left = await redis(f"LRANGE {key} 0 -1")
         expect(reply is not CLOSED or left == ["a", "b"], f"an abandoned pop has left {left} of a and b")
 
-    async def leave_during_push(self) -> None:
-        """Leave while a transaction that adds a job is held. It must take effect before a later push (SAFETY 69)."""
-        part, key = self._part, f"rq:{self._part.unique()}"
-        with part.connect() as leaving, Redis(leaving.server) as redis:
-            part.block(leaving.server, "requests", min(1.2 * part.timeout_s, 2.0))
-            leaving.leave_after(0.001)
-            before = [f"LLEN {key}"] if part.hold == "always" and self._rng.random() < 0.5 else []
-            *_, reply = await leaving.pipeline(*before, "MULTI", f"SETRANGE {key}:job 0 x", f"RPUSH {key} a", "EXEC")
-            await redis(f"RPUSH {key} b")
-            items = await redis(f"LRANGE {key} 0 -1")
-        expect(reply is not CLOSED or items == ["a", "b"], f"after an abandoned push of a, the list has {items}")
-        part.sim.counters["writes behind an orphan"] += reply is CLOSED
-
     async def count_items(self) -> None:
         """Compare what was pushed with what was popped or is left."""
         with self._part.connect() as redis:

@@ -100,6 +100,8 @@ class Host(SimulatedProcess):
         """Returns the protocol for a new connection, while the host listens."""
         self.link_pids: list[str] = []
         """The names under which its connections to the cluster appear on the network."""
+        self.sent = bytearray()
+        """All frames that it has sent to the cluster."""
         self.on_kill: list[Callable[[], object]] = []
         self.on_dispose: list[Callable[[], object]] = []
         self.errors: list[BaseException] = []

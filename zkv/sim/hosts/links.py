@@ -76,6 +76,7 @@ class SimLinks:
 
     def send(self, address: int, frame: bytes) -> None:
         if self._endpoint.alive:
+            current_host().sent += frame
             self._endpoint.sim.from_client(self._endpoint, address, frame)
 
 

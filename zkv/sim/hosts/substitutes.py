@@ -18,6 +18,7 @@ from zkv.runtime import clock, timers
 from zkv.sim.hosts.host import Host
 from zkv.sim.hosts.links import HostConnection
 from zkv.sim.mutations.patch import Patch
+from zkv.sim.processes import WALL_MS
 
 MANAGER_ADDRESS: Final = "tcp://127.0.0.1:1"
 """The address that programs give to their clients. No socket is ever opened to it."""
@@ -37,6 +38,10 @@ def _clock_gettime(which: int) -> float:
     return time.clock_gettime(which) if Host.current is None else Host.current.now_ms() / 1000
 
 
+def _time_ns() -> int:
+    return int(10**6 * (1000 * time.time() if Host.current is None else WALL_MS + Host.current.sim.clock.now_ms))
+
+
 async def _report_nothing(reporter: Reporter) -> None:
     """Take the place of the reports to the manager, which need a thread."""
 
@@ -54,6 +59,7 @@ def simulated(seed: int, hosts: list[Host]) -> Iterator[Patch]:
         patch.set(random, "_urandom", rng.randbytes)
         patch.set(clock, "time", SimpleNamespace(clock_gettime=_clock_gettime))
         patch.set(cached_reads, "clock_gettime", _clock_gettime)
+        patch.set(time, "time_ns", _time_ns)
         patch.set(timers, "is_time_replaced", lambda: False)
         patch.set(async_client, "AsyncConnection", HostConnection)
         patch.set(Reporter, "_report_regularly", _report_nothing)
