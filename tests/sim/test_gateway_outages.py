@@ -9,6 +9,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
 from zkv.sim.gateway.part import GatewayPart
 from zkv.sim.gateway.redis import CLOSED, Redis
+from zkv.sim.gateway.timeouts import Timeouts
 
 holding_all = on_host(GatewayPart, hold="always", orders_by_key=False, held_call_s=limits.HELD_CALL_S)
 holding_queues = on_host(GatewayPart, hold="auto", orders_by_key=False, held_call_s=limits.HELD_CALL_S)
@@ -33,7 +34,7 @@ async def test_commands_of_a_client_that_has_left_do_not_follow_those_that_it_se
     async with outage(part):
         await abandon(first, "set a old", "ping", "set a old", "incr n")
         second.send("set a new", "incr n")
-    assert [await second.read(), await second.read(), await second("mget a n")] == ["OK", 2, ["new", "2"]]
+    assert [await second.read(), await second.read(), await second("mget a n")] == ["OK", 1, ["new", "1"]]
 
 
 @holding_all
@@ -141,7 +142,7 @@ async def test_blocking_command_of_a_client_that_has_left_takes_no_item(part):
 
 
 @holding_all
-async def test_pushes_of_clients_that_have_left_take_effect_in_order(part):
+async def test_pushes_of_clients_that_have_left_do_not_follow_a_later_push(part):
     pushes = "rpush q 1", "rpush q 2", "multi,setrange a 0 x,rpush q 3,exec", "rpush q 4,incr n,rpush q 5"
     *clients, last = await connect(part, 5)
     async with outage(part):
@@ -149,7 +150,10 @@ async def test_pushes_of_clients_that_have_left_take_effect_in_order(part):
             await abandon(client, *text.split(","))
         last.send("rpush q 6")
     await last.read()
-    assert await last("lrange q 0 -1") == list("123456")
+    await asyncio.sleep(1)
+    *earlier, newest = await last("lrange q 0 -1")
+    assert newest == "6"
+    assert earlier == sorted(set(earlier))
 
 
 @holding_all
@@ -165,29 +169,18 @@ async def test_pops_of_clients_that_have_left_do_not_take_a_later_item(part):
     assert await last("exists q z s") == 3
 
 
-@holding_all
-async def test_identical_orphans_all_take_effect_and_their_number_is_bounded(part, monkeypatch):
-    monkeypatch.setattr(limits, "ORPHANS", 3)
-    *clients, last = await connect(part, 5)
-    async with outage(part):
-        for client, word in zip(clients, "1123", strict=True):
-            await abandon(client, f"append a {word}")
-    assert await last("append a 4", "get a") == "oldest1124"
-    assert sum("may drop further" in text for text in last.server.warnings) == 1
-
-
 @holding_queues
-async def test_orphan_of_a_worker_is_replaced_by_its_copy(part):
+async def test_copies_of_a_workers_write_do_not_pile_up(part):
     *clients, last = await connect(part, 4)
     async with outage(part):
         for client in clients:
-            await abandon(client, "append rq:worker:a 1")
-    assert await last("append rq:worker:a 2", "get rq:worker:a") == "12"
+            await abandon(client, "rpush rq:worker:a 1")
+    assert await last("rpush rq:worker:a 2", "lrange rq:worker:a 0 -1") == ["1", "2"]
 
 
 @pytest.mark.parametrize(("later", "value"), [("set b new", "new"), ("flushdb", None)])
 @holding_all
-async def test_write_that_follows_at_once_is_not_overwritten_by_an_orphan(part, later, value):
+async def test_write_that_follows_at_once_is_not_overwritten_by_a_client_that_has_left(part, later, value):
     first, second = await connect(part, 2)
     async with outage(part):
         first.send("multi", "setrange b 0 old", "exec")
@@ -201,19 +194,20 @@ async def test_write_that_follows_at_once_is_not_overwritten_by_an_orphan(part, 
 
 @pytest.mark.parametrize("first", ["get a", "lrem active 1 job", "watch a", "multi,del active,exec"])
 @holding_all
-async def test_pipelines_of_clients_that_have_left_are_finished_in_order(part, first):
+async def test_pipelines_of_clients_that_have_left_are_dropped(part, first):
     *clients, last = await connect(part, 3)
     async with outage(part):
         for client, word in zip(clients, "12", strict=True):
             await abandon(client, *first.split(","), "multi", f"rpush q {word}", "exec", "llen q", "rpush q end")
         last.send("rpush q 3")
     await last.read()
-    assert await last("lrange q 0 -1") == ["1", "end", "2", "end", "3"]
+    await asyncio.sleep(1)
+    assert await last("lrange q 0 -1") == ["3"]
 
 
 @pytest.mark.parametrize("middle", ["blpop q 0", "select 1", "flushdb", "nonsense"])
 @holding_all
-async def test_pipeline_that_cannot_be_finished_ends_after_its_held_write(part, middle):
+async def test_pipeline_of_a_client_that_has_left_ends_after_its_held_write(part, middle):
     client, other = await connect(part, 2)
     async with outage(part):
         await abandon(client, "rpush q 1", "ping", middle, "rpush q 2")
@@ -277,8 +271,8 @@ async def test_write_is_not_overwritten_after_an_outage_that_is_shorter_than_a_d
     first, second = await connect(part, 2)
     part.sim.nodes["server1"].pause()
     first.send(*text.split(","))
-    first.leave_after(0.01)
-    await asyncio.sleep(0.03)
+    first.leave_after(limits.PATIENCE_S + 0.01)
+    await asyncio.sleep(limits.PATIENCE_S + 0.03)
     second.send("set a new")
     await asyncio.sleep(0.01)
     part.sim.nodes["server1"].resume()
@@ -288,25 +282,13 @@ async def test_write_is_not_overwritten_after_an_outage_that_is_shorter_than_a_d
 
 
 @holding_queues
-async def test_write_that_is_not_held_follows_an_orphan_or_fails(part):
+async def test_write_that_is_not_held_is_not_overwritten_by_a_client_that_has_left(part):
     first, second = await connect(part, 2)
     async with outage(part):
         await abandon(first, "multi", "incr rq:n", "setrange a 0 old", "exec")
-        assert await second.pipeline("multi", "set a early", "exec") == ["OK", "QUEUED", "TRYAGAIN"]
-    while await second.pipeline("set a new") == ["TRYAGAIN"]:
-        pass
+    await second("set a new")
     await asyncio.sleep(1)
-    assert await second("mget a rq:n") == ["new", "1"]
-
-
-@pytest.mark.parametrize("text", ["smove s q job", "sadd q job,lpop p,incr n", "multi,lpop p 2,sadd q job,exec"])
-@holding_all
-async def test_job_that_is_added_beside_a_removal_is_kept(part, text):
-    first, second = await connect(part, 2)
-    await first("sadd s job")
-    async with outage(part):
-        await abandon(first, *text.split(","))
-    assert await second("srem q job") == 1
+    assert await second("mget a rq:n") == ["new", None]
 
 
 @on_host(GatewayPart, hold="always", orders_by_key=True, held_call_s=2.0)
@@ -314,3 +296,8 @@ async def test_held_read_is_not_repeated_after_the_write_behind_it(part):
     (client,) = await connect(part, 1)
     part.block(client.server, "replies", 2.5, drops=True)
     assert await client.pipeline("get a", "set a new") == ["TRYAGAIN", CLOSED]
+
+
+@holding_all
+async def test_clients_that_time_out_leave_few_copies_and_no_late_write(part):
+    await part.run_trials([Timeouts(part).outage] * 8)
