@@ -38,7 +38,6 @@ from zkv.client.usage import read_rooms, read_size, read_usage
 from zkv.core import features, operations
 from zkv.core.namespaces import QualifiedKey
 from zkv.core.operations import LONG_POLLS
-from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import PUT_BACK, READS, VERBS
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE

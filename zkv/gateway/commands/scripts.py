@@ -17,7 +17,6 @@ from zkv.gateway.failures import quoted
 from zkv.gateway.lua.pool import Interpreter
 from zkv.gateway.lua.store import digest_of
 from zkv.gateway.lua.values import to_lua
-from zkv.gateway.plans import Action, Plan, TransactionCommand
 from zkv.gateway.plans import Action, Plan, TransactionCommand, repeatable
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session

@@ -40,6 +40,12 @@ def rule_52_places_of_pops_forgotten(patch: Patch) -> None:
 
 
 @gateway_mutation
+def copies_of_a_write_pile_up(patch: Patch) -> None:
+    """The gateway sends each copy of a worker's write to the node, although the earlier ones are unanswered."""
+    patch.set(Database, "wait_for_writes", lambda *_: asyncio.sleep(0))
+
+
+@gateway_mutation
 def resent_write_executed(patch: Patch) -> None:
     """The gateway forgets a held write whose client has left, and executes the copy that the client sends."""
     patch.set(AbandonedWrites, "add", lambda *_: None)
