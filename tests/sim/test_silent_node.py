@@ -7,7 +7,7 @@ import pytest
 from tests.support.hosts import on_host, outage
 from zkv import TimedOut
 from zkv.gateway import limits
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 from zkv.sim.gateway.part import GatewayPart
 from zkv.sim.gateway.redis import Redis
 from zkv.sim.recipes.part import RecipePart

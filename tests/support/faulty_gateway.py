@@ -3,8 +3,8 @@
 import sys
 
 from zkv.cli.gateway import main
-from zkv.gateway.database import Database
-from zkv.gateway.plans import KeyCommand
+from zkv.gateway.execution.database import Database
+from zkv.gateway.execution.plans import KeyCommand
 
 
 def ignore_watch():

@@ -133,8 +133,8 @@ def main(
 
     import asyncio
 
-    from zkv.gateway.certificates import Certificate
-    from zkv.gateway.pacing import tune_garbage_collector
+    from zkv.gateway.execution.pacing import tune_garbage_collector
+    from zkv.gateway.network.certificates import Certificate
     from zkv.gateway.server import Gateway
     from zkv.runtime.descriptors import raise_limit
 

@@ -17,11 +17,11 @@ from zkv.codecs import Codec
 from zkv.core.shares import share_of
 from zkv.errors import AccessDenied, SettingError, TimedOut, Unavailable, ZkvError
 from zkv.gateway import limits
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 from zkv.gateway.failures import is_rejected_secret
+from zkv.gateway.monitoring.traffic import Traffic
+from zkv.gateway.monitoring.usage import UsageReader
 from zkv.gateway.resp.replies import CommandError
-from zkv.gateway.traffic import Traffic
-from zkv.gateway.usage import UsageReader
 from zkv.runtime.clock import now_s
 from zkv.runtime.transport.secret import CLIENT, MEMBER, read_secrets
 from zkv.values.opaque import KEEPING_OPAQUE

@@ -14,21 +14,21 @@ from typing import Any, Final, Self
 from zkv.errors import SettingError, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account, Accounts
-from zkv.gateway.capacity import Connections
-from zkv.gateway.certificates import Certificate, tls_context
 from zkv.gateway.commands import MODULES
-from zkv.gateway.connection import Connection
-from zkv.gateway.cursors import Cursors
-from zkv.gateway.dollars import Dollars
-from zkv.gateway.listener import Listener
+from zkv.gateway.execution.cursors import Cursors
+from zkv.gateway.execution.dollars import Dollars
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
+from zkv.gateway.monitoring.reporter import Reporter
+from zkv.gateway.monitoring.statistics import Statistics
+from zkv.gateway.network.capacity import Connections
+from zkv.gateway.network.certificates import Certificate, tls_context
+from zkv.gateway.network.connection import Connection
+from zkv.gateway.network.listener import Listener
 from zkv.gateway.outages.holds import HoldMode, Holds
 from zkv.gateway.outages.log import OutageLog
-from zkv.gateway.reporter import Reporter
+from zkv.gateway.pubsub.subscriptions import Subscriptions
 from zkv.gateway.session import Session
-from zkv.gateway.statistics import Statistics
-from zkv.gateway.subscriptions import Subscriptions
 from zkv.runtime.clock import now_s
 
 for _module in MODULES:

@@ -11,25 +11,25 @@ from zkv.client.for_gateway import HELD_TIMEOUT_S, Ticket, WatchedKey
 from zkv.errors import ZkvError
 from zkv.gateway import limits, table
 from zkv.gateway.accounts import Account, Accounts
-from zkv.gateway.cursors import Cursors
-from zkv.gateway.data import Name
-from zkv.gateway.database import Database, is_final
-from zkv.gateway.dollars import Dollars
+from zkv.gateway.execution.cursors import Cursors
+from zkv.gateway.execution.database import Database, is_final
+from zkv.gateway.execution.dollars import Dollars
+from zkv.gateway.execution.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import NO_AUTH, outage_of, reply_to
+from zkv.gateway.formats.data import Name
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
+from zkv.gateway.monitoring.statistics import Statistics
+from zkv.gateway.monitoring.traffic import Call, Traffic
 from zkv.gateway.outages.holder import Holder, State, can_repeat
 from zkv.gateway.outages.holds import Dropped, Holds
 from zkv.gateway.outages.log import OutageLog
 from zkv.gateway.outages.resends import RESENT, Write
 from zkv.gateway.outages.task_queues import is_safe_to_repeat, proof_of_duplicate
-from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
-from zkv.gateway.postponed_messages import PostponedMessages
+from zkv.gateway.pubsub.postponed_messages import PostponedMessages
+from zkv.gateway.pubsub.subscriptions import Subscriptions
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several, Status
 from zkv.gateway.resp.requests import Request
-from zkv.gateway.statistics import Statistics
-from zkv.gateway.subscriptions import Subscriptions
-from zkv.gateway.traffic import Call, Traffic
 from zkv.runtime.clock import now_s
 
 _QUEUED: Final = Status("QUEUED")

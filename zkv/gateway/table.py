@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from zkv.gateway import limits
+from zkv.gateway.execution.plans import Plan
 from zkv.gateway.failures import quoted, wrong_arity
-from zkv.gateway.plans import Plan
 from zkv.gateway.resp.replies import CommandError
 
 Flag = Literal["write", "blocking", "noscript", "no_multi", "no_auth", "unqueued", "subscribed"]

@@ -9,7 +9,7 @@ from tests.process.support import cluster_of_module, eventually
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from zkv.errors import SettingError
 from zkv.gateway import limits
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 from zkv.gateway.server import Gateway
 from zkv.runtime.transport.secret import Secret, one_line_of
 

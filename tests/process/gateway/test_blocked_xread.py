@@ -8,7 +8,7 @@ import pytest
 from tests.support.gateway import OK, Typed
 from tests.support.services import until
 from zkv.gateway import limits
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 
 pytestmark = pytest.mark.process
 NIL = Typed("*", b"-1")

@@ -10,7 +10,7 @@ from tests.support.services import until
 from zkv.gateway import limits
 from zkv.gateway.commands.blocking import lines, waits
 from zkv.gateway.commands.streams import reading
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 from zkv.gateway.resp.replies import CommandError
 
 pytestmark = pytest.mark.process

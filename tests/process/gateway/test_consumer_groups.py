@@ -8,7 +8,7 @@ from zkv import LockLost
 from zkv.core.protocol.groups import GROUP_NAME_BYTES
 from zkv.gateway import limits
 from zkv.gateway.commands.blocking import lines
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 from zkv.gateway.resp.replies import CommandError
 
 pytestmark = pytest.mark.process

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from tests.support.gateway import OK, RawClient
-from zkv.gateway.subscriptions import MESSAGES
+from zkv.gateway.pubsub.subscriptions import MESSAGES
 
 pytestmark = pytest.mark.process
 KEYS = [b"key%d" % number for number in range(8)]

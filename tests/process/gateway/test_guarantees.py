@@ -7,7 +7,7 @@ import pytest
 from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread
 from zkv import AsyncClient
 from zkv.errors import TimedOut, Unavailable
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 from zkv.runtime.clock import now_s
 
 pytestmark = pytest.mark.process

@@ -8,7 +8,8 @@ from tests.process.gateway.test_transactions import execute
 from tests.support.gateway import OK, error_of
 from zkv.client.transactions.coordinator import EXTRA_TIME
 from zkv.core.limits import MIB
-from zkv.gateway import limits, pacing
+from zkv.gateway import limits
+from zkv.gateway.execution import pacing
 
 COMMANDS = 5000
 """More than one request can evaluate. The slow tests use 20,000."""

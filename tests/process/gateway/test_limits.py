@@ -13,8 +13,9 @@ import pytest
 from tests.process.support import cluster_of_module, eventually
 from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread, packed
 from zkv.core.limits import KIB, MIB
-from zkv.gateway import capacity, limits
-from zkv.gateway.database import Database
+from zkv.gateway import limits
+from zkv.gateway.execution.database import Database
+from zkv.gateway.network import capacity
 
 pytestmark = pytest.mark.process
 PONG = Typed("+", b"PONG")
@@ -164,7 +165,7 @@ def test_pop_from_too_many_keys_is_refused_before_it_reads_them(ask, monkeypatch
 
 @pytest.mark.parametrize("command", ["exists", "mget", "sunion"])
 def test_command_on_too_many_keys_is_refused_before_it_reads_them(ask, command, monkeypatch):
-    monkeypatch.setattr("zkv.gateway.database.TRANSACTION_KEYS", 10)
+    monkeypatch.setattr("zkv.gateway.execution.database.TRANSACTION_KEYS", 10)
     assert "this one has 11" in error_of(ask(command, *range(11)))
 
 

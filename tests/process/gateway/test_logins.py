@@ -128,7 +128,7 @@ def start(manager, monkeypatch, is_exposed, **options):
     """Return a gateway on loopback. If it `is_exposed`, it behaves as on another address, but without TLS."""
     if is_exposed:
         monkeypatch.setattr(Gateway, "_is_loopback", lambda _: False)
-        monkeypatch.setattr("zkv.gateway.connection.TlsStream", lambda _: None)
+        monkeypatch.setattr("zkv.gateway.network.connection.TlsStream", lambda _: None)
     return gateway_in_thread(manager, tls=object() if is_exposed else None, **options)
 
 

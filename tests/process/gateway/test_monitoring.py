@@ -206,7 +206,7 @@ def test_memory_usage_is_measured_by_the_node_or_else_estimated(ask, monkeypatch
         raise Unsupported("the nodes are of an older release")
 
     monkeypatch.setattr("zkv.gateway.commands.memory.read_size", refuse)
-    monkeypatch.setattr("zkv.gateway.usage.read_usage", refuse)
+    monkeypatch.setattr("zkv.gateway.monitoring.usage.read_usage", refuse)
     assert ask.pipeline(requests) == uncommitted
     assert "maxmemory_policy" not in info(ask)
 

@@ -15,7 +15,7 @@ from zkv.core.client.replies import RESULT_LOST
 from zkv.core.protocol import wire
 from zkv.errors import TimedOut, Unavailable
 from zkv.gateway import limits
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 from zkv.gateway.failures import reply_to
 
 pytestmark = pytest.mark.process

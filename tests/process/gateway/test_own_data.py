@@ -8,7 +8,8 @@ import pytest
 from tests.process.support import cluster_of_module
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from zkv.core.limits import MIB
-from zkv.gateway import cursors, limits
+from zkv.gateway import limits
+from zkv.gateway.execution import cursors
 from zkv.gateway.lua.store import PARTITION, digest_of
 
 pytestmark = pytest.mark.process

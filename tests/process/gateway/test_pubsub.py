@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from zkv.gateway import limits
-from zkv.gateway.patterns import Pattern
-from zkv.gateway.subscriptions import MESSAGES
+from zkv.gateway.formats.patterns import Pattern
+from zkv.gateway.pubsub.subscriptions import MESSAGES
 
 pytestmark = pytest.mark.process
 

@@ -8,7 +8,7 @@ from tests.process.support import cluster_of_module
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from zkv import UsageError
 from zkv.gateway import limits
-from zkv.gateway.patterns import Pattern
+from zkv.gateway.formats.patterns import Pattern
 
 pytestmark = pytest.mark.process
 

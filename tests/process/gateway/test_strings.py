@@ -4,8 +4,8 @@ import pytest
 
 from tests.support.gateway import OK, error_of
 from zkv.core.limits import TRANSACTION_BYTES
-from zkv.gateway.bitfields import MAX_OPERATIONS
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
+from zkv.gateway.formats.bitfields import MAX_OPERATIONS
 
 pytestmark = pytest.mark.process
 

@@ -17,7 +17,7 @@ from tests.support.gateway import OK, WAIT_S, RawClient, gateway_in_thread, pack
 from zkv.core.limits import KIB, MIB
 from zkv.gateway import limits
 from zkv.gateway.accounts import Accounts
-from zkv.gateway.certificates import Certificate
+from zkv.gateway.network.certificates import Certificate
 from zkv.gateway.server import tls_context
 
 pytestmark = pytest.mark.process

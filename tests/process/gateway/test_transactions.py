@@ -10,7 +10,7 @@ from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thr
 from zkv.client.transactions import footprint
 from zkv.errors import TimedOut
 from zkv.gateway import limits
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 from zkv.gateway.failures import LONG_EXEC_COMMANDS
 
 pytestmark = pytest.mark.process

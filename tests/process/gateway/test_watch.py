@@ -10,8 +10,8 @@ from tests.process.support import WAIT_S, eventually
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from tests.support.processes import free_ports
 from zkv import LocalCluster
-from zkv.gateway import watch_retries
-from zkv.gateway.database import Database
+from zkv.gateway.execution import watch_retries
+from zkv.gateway.execution.database import Database
 
 pytestmark = pytest.mark.process
 

@@ -8,7 +8,7 @@ import pytest
 from tests.support.hosts import ONE_NODE, on_host
 from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 from zkv.sim.gateway.part import GatewayPart
 from zkv.sim.gateway.redis import CLOSED, Redis
 

@@ -11,7 +11,7 @@ from tests.support.hosts import outage
 from zkv import AsyncClient
 from zkv.client import for_gateway
 from zkv.core import features
-from zkv.gateway import expiry
+from zkv.gateway.execution import expiry
 from zkv.sim.gateway.redis import CLOSED
 from zkv.sim.hosts.substitutes import MANAGER_ADDRESS
 

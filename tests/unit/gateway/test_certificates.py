@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.certificates import write_certificate
-from zkv.gateway.certificates import Certificate
+from zkv.gateway.network.certificates import Certificate
 
 
 @pytest.fixture

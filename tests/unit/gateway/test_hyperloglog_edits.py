@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from zkv.gateway import hyperloglog
-from zkv.gateway.hyperloglog import Sketch, ranks_of, with_ranks
+from zkv.gateway.formats import hyperloglog
+from zkv.gateway.formats.hyperloglog import Sketch, ranks_of, with_ranks
 
 
 def after_checked_edits(sketch, edits):

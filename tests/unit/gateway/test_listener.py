@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 import uvloop
 
-from zkv.gateway.listener import Listener
+from zkv.gateway.network.listener import Listener
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])

@@ -7,8 +7,8 @@ from itertools import count
 import pytest
 
 from zkv.client.for_gateway import WatchedKey, WatchedKeyChanged
-from zkv.gateway import watch_retries
-from zkv.gateway.watch_retries import CONTENDED_MS, MAX_KEYS, WatchRetries
+from zkv.gateway.execution import watch_retries
+from zkv.gateway.execution.watch_retries import CONTENDED_MS, MAX_KEYS, WatchRetries
 
 
 class Retries(WatchRetries):

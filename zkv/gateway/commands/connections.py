@@ -7,9 +7,9 @@ import re
 
 from zkv.gateway import limits
 from zkv.gateway.accounts import WRONG_PASSWORD, Account
-from zkv.gateway.data import integer
+from zkv.gateway.execution.plans import Action, Plan
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import Action, Plan
+from zkv.gateway.formats.data import integer
 from zkv.gateway.resp.replies import OK, CommandError, Reply, Status, Text
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command

@@ -27,9 +27,9 @@ from zkv.client.for_gateway import (
 from zkv.core.protocol.collections import BRIEF_ITEMS
 from zkv.errors import TooLarge, Unsupported
 from zkv.gateway import limits
-from zkv.gateway.data import Name
+from zkv.gateway.execution.plans import TransactionCommand
 from zkv.gateway.failures import CommandTooLarge
-from zkv.gateway.plans import TransactionCommand
+from zkv.gateway.formats.data import Name
 from zkv.gateway.resp.replies import CommandError, Reply
 
 _KINDS: Final = "value", "hash", "deque", "set", "sorted set", "stream"

@@ -9,8 +9,8 @@ from typing import Any, Final
 from zkv import AsyncTransaction
 from zkv.gateway.commands.members import Choice, text_of
 from zkv.gateway.commands.splitting import with_items
-from zkv.gateway.data import all_stored, bulk, bulks, incremented, integer, pairs, real, stored
-from zkv.gateway.plans import KeyCommand, Plan, TransactionCommand
+from zkv.gateway.execution.plans import KeyCommand, Plan, TransactionCommand
+from zkv.gateway.formats.data import all_stored, bulk, bulks, incremented, integer, pairs, real, stored
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command

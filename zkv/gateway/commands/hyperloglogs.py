@@ -1,4 +1,4 @@
-"""PFADD, PFCOUNT and PFMERGE. A HyperLogLog is a string, whose format `zkv.gateway.hyperloglog` describes."""
+"""PFADD, PFCOUNT and PFMERGE. A HyperLogLog is a string, whose format `zkv.gateway.formats.hyperloglog` describes."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.gateway.data import all_stored, bulk, stored
-from zkv.gateway.hyperloglog import Sketch, count_of, ranks_of, with_ranks
-from zkv.gateway.plans import Action, KeyCommand, Plan, TransactionCommand
+from zkv.gateway.execution.plans import Action, KeyCommand, Plan, TransactionCommand
+from zkv.gateway.formats.data import all_stored, bulk, stored
+from zkv.gateway.formats.hyperloglog import Sketch, count_of, ranks_of, with_ranks
 from zkv.gateway.resp.replies import OK, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, command

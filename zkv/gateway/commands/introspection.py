@@ -8,8 +8,8 @@ from typing import Final
 
 from zkv.gateway import limits, table
 from zkv.gateway.commands.sorting import destination_of
-from zkv.gateway.data import integer
-from zkv.gateway.plans import Plan
+from zkv.gateway.execution.plans import Plan
+from zkv.gateway.formats.data import integer
 from zkv.gateway.resp.replies import CommandError, Members, Reply, Status
 from zkv.gateway.session import Session
 from zkv.gateway.table import COMMANDS, NO_KEYS, command

@@ -12,11 +12,11 @@ from zkv.client.for_gateway import moving_to
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import copy_key
 from zkv.gateway.commands.splitting import after_first_step
-from zkv.gateway.data import INT_MIN, Name, all_stored, integer, stored
-from zkv.gateway.database import Database
-from zkv.gateway.expiry import EX, EXAT, PX, PXAT, Unit, expiry_of, plan_with
+from zkv.gateway.execution.database import Database
+from zkv.gateway.execution.expiry import EX, EXAT, PX, PXAT, Unit, expiry_of, plan_with
+from zkv.gateway.execution.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX, quoted
-from zkv.gateway.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.formats.data import INT_MIN, Name, all_stored, integer, stored
 from zkv.gateway.resp.replies import OK, CommandError, Reply, Status
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, TWO_KEYS, command

@@ -11,10 +11,10 @@ from zkv.core.protocol.collections import MAX_ITEMS
 from zkv.gateway import limits
 from zkv.gateway.commands.pops import ListPop, at_least, first_of, items, keys_and_count
 from zkv.gateway.commands.splitting import removal, splittable, with_items
-from zkv.gateway.data import Name, all_stored, integer, stored
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
+from zkv.gateway.execution.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX, wrong_arity
-from zkv.gateway.plans import KeyCommand, Plan, TransactionCommand
+from zkv.gateway.formats.data import Name, all_stored, integer, stored
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, TWO_KEYS, command

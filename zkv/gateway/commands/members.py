@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from zkv.gateway import limits
-from zkv.gateway.data import INT_MAX, bulk, integer
 from zkv.gateway.failures import SYNTAX
+from zkv.gateway.formats.data import INT_MAX, bulk, integer
 from zkv.gateway.resp.replies import CommandError, Pairs, Reply
 from zkv.runtime.randomness import SYSTEM_RANDOM
 

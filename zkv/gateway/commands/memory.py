@@ -9,9 +9,9 @@ from zkv import AsyncTransaction
 from zkv.client.for_gateway import read_size, run_procedure
 from zkv.errors import Unsupported
 from zkv.gateway.commands.copies import opened
-from zkv.gateway.data import Name, integer, stored
+from zkv.gateway.execution.plans import Action, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import Action, Plan, TransactionCommand
+from zkv.gateway.formats.data import Name, integer, stored
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command

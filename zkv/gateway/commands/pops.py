@@ -21,10 +21,10 @@ from zkv.core.protocol.collections import MAX_ITEMS
 from zkv.errors import WrongType, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.splitting import splittable
-from zkv.gateway.data import Name, all_stored, bulk, integer
-from zkv.gateway.database import Database, execute_inside
+from zkv.gateway.execution.database import Database, execute_inside
+from zkv.gateway.execution.plans import KeyCommand, TransactionCommand
 from zkv.gateway.failures import SYNTAX, unreadable
-from zkv.gateway.plans import KeyCommand, TransactionCommand
+from zkv.gateway.formats.data import Name, all_stored, bulk, integer
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
 
 

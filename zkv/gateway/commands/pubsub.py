@@ -10,12 +10,12 @@ from zkv.client.for_gateway import qualified_key
 from zkv.core.gateway_keys import MESSAGES
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
+from zkv.gateway.execution.plans import Action, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import reply_to
-from zkv.gateway.patterns import Pattern
-from zkv.gateway.plans import Action, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.formats.patterns import Pattern
+from zkv.gateway.pubsub.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL, Kind, message_stream
 from zkv.gateway.resp.replies import CommandError, Reply, Several
 from zkv.gateway.session import Session
-from zkv.gateway.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL, Kind, message_stream
 from zkv.gateway.table import NO_KEYS, command
 
 

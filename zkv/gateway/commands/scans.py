@@ -19,11 +19,11 @@ from zkv.core.protocol.wire import SCAN_COUNT, SCAN_KEYS
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.keys import TYPE_NAMES
-from zkv.gateway.cursors import LAST_STORED_CURSOR, PageReader, Position, Rows, digest
-from zkv.gateway.data import Name, bulk, integer, stored
+from zkv.gateway.execution.cursors import LAST_STORED_CURSOR, PageReader, Position, Rows, digest
+from zkv.gateway.execution.plans import Action, Plan, TransactionCommand, repeatable
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.patterns import Pattern
-from zkv.gateway.plans import Action, Plan, TransactionCommand, repeatable
+from zkv.gateway.formats.data import Name, bulk, integer, stored
+from zkv.gateway.formats.patterns import Pattern
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command

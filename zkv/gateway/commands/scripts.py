@@ -11,13 +11,13 @@ from typing import Any, Final
 from zkv import AsyncTransaction
 from zkv.gateway import limits, table
 from zkv.gateway.accounts import Account
-from zkv.gateway.data import all_stored, integer
-from zkv.gateway.database import execute_inside
+from zkv.gateway.execution.database import execute_inside
+from zkv.gateway.execution.plans import Action, Plan, TransactionCommand, repeatable
 from zkv.gateway.failures import quoted
+from zkv.gateway.formats.data import all_stored, integer
 from zkv.gateway.lua.pool import Interpreter
 from zkv.gateway.lua.store import digest_of
 from zkv.gateway.lua.values import to_lua
-from zkv.gateway.plans import Action, Plan, TransactionCommand, repeatable
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command

@@ -13,14 +13,14 @@ from typing import Final
 
 from zkv import __version__
 from zkv.gateway import limits
-from zkv.gateway.capacity import most_connections
-from zkv.gateway.patterns import Pattern
-from zkv.gateway.plans import Action, Plan, TransactionCommand
+from zkv.gateway.execution.plans import Action, Plan, TransactionCommand
+from zkv.gateway.formats.patterns import Pattern
+from zkv.gateway.monitoring.traffic import Traffic
+from zkv.gateway.monitoring.usage import UsageReader
+from zkv.gateway.network.capacity import most_connections
 from zkv.gateway.resp.replies import CommandError, Reply, Text
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
-from zkv.gateway.traffic import Traffic
-from zkv.gateway.usage import UsageReader
 from zkv.runtime.clock import now_s
 
 _Fields = dict[str, object]

@@ -15,10 +15,10 @@ from zkv.gateway.commands.copies import stored_in
 from zkv.gateway.commands.members import Choice, at_least, pop_count, text_of
 from zkv.gateway.commands.pops import pop_in_steps
 from zkv.gateway.commands.splitting import splittable, with_items
-from zkv.gateway.data import Name, all_stored, bulks, stored
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
+from zkv.gateway.execution.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import KeyCommand, Plan, TransactionCommand
+from zkv.gateway.formats.data import Name, all_stored, bulks, stored
 from zkv.gateway.resp.replies import CommandError, Members, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, NO_KEYS, TWO_KEYS, command

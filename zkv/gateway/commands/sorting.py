@@ -17,10 +17,10 @@ from zkv.client.for_gateway import checked_key
 from zkv.errors import UsageError, WrongType
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import opened, stored_in
-from zkv.gateway.data import Name, bulk, integer, stored
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
+from zkv.gateway.execution.plans import Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX, WRONG_TYPE, unreadable
-from zkv.gateway.plans import Plan, TransactionCommand
+from zkv.gateway.formats.data import Name, bulk, integer, stored
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command

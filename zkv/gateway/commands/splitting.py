@@ -17,9 +17,9 @@ from zkv import AsyncClient, AsyncTransaction
 from zkv.errors import TooLarge, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.members import text_of
-from zkv.gateway.data import Name
-from zkv.gateway.database import Database, execute_inside
-from zkv.gateway.plans import Alone, KeyCommand, KeyCommands, TransactionCommand
+from zkv.gateway.execution.database import Database, execute_inside
+from zkv.gateway.execution.plans import Alone, KeyCommand, KeyCommands, TransactionCommand
+from zkv.gateway.formats.data import Name
 from zkv.gateway.resp.replies import Reply
 
 P = TypeVar("P", bound=KeyCommand | KeyCommands | TransactionCommand)

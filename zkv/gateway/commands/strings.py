@@ -11,12 +11,23 @@ from typing import Any, Final
 from zkv import AsyncTransaction
 from zkv.client import for_gateway
 from zkv.core.limits import MIB, SHARE_BYTES
-from zkv.gateway.bitfields import Operation, parse_bit, parse_operations
-from zkv.gateway.data import INT_MIN, Name, all_stored, bulk, decimal_text, incremented, integer, pairs, real, stored
-from zkv.gateway.expiry import EX, PX, UNITS, expiry_of, plan_with
+from zkv.gateway.execution.expiry import EX, PX, UNITS, expiry_of, plan_with
+from zkv.gateway.execution.pacing import in_portions
+from zkv.gateway.execution.plans import DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.pacing import in_portions
-from zkv.gateway.plans import DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.formats.bitfields import Operation, parse_bit, parse_operations
+from zkv.gateway.formats.data import (
+    INT_MIN,
+    Name,
+    all_stored,
+    bulk,
+    decimal_text,
+    incremented,
+    integer,
+    pairs,
+    real,
+    stored,
+)
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, command

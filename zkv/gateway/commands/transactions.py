@@ -9,17 +9,17 @@ from zkv.client.for_gateway import WatchedKeyChanged, checked_key, observe, run_
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, ZkvError
 from zkv.gateway import limits
-from zkv.gateway.budget import ReplyBudget
 from zkv.gateway.commands.pubsub import check_right_to_publish
-from zkv.gateway.data import Name, all_stored
-from zkv.gateway.database import keys_of, valid_keys
+from zkv.gateway.execution.budget import ReplyBudget
+from zkv.gateway.execution.database import keys_of, valid_keys
+from zkv.gateway.execution.pacing import in_portions
+from zkv.gateway.execution.plans import Action, KeyCommand, Plan
+from zkv.gateway.execution.watch_retries import MAX_WAIT_S
 from zkv.gateway.failures import reply_to, reply_to_exec
-from zkv.gateway.pacing import in_portions
-from zkv.gateway.plans import Action, KeyCommand, Plan
+from zkv.gateway.formats.data import Name, all_stored
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Queued, Session, is_small
 from zkv.gateway.table import ALL_KEYS, NO_KEYS, Command, command
-from zkv.gateway.watch_retries import MAX_WAIT_S
 from zkv.runtime.clock import now_s
 
 

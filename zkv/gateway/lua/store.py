@@ -25,7 +25,7 @@ from zkv.core.gateway_keys import SCRIPTS_SHARE
 from zkv.errors import AccessDenied, OutOfMemory
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
-from zkv.gateway.usage import UsageReader
+from zkv.gateway.monitoring.usage import UsageReader
 from zkv.runtime.clock import now_s
 
 _LOG: Final = logging.getLogger("zkv.gateway.scripts")

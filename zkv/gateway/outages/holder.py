@@ -17,12 +17,12 @@ from typing import Final
 from zkv.client.for_gateway import has_silent_primary, longest_wait_s
 from zkv.errors import TimedOut
 from zkv.gateway import limits
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
+from zkv.gateway.execution.plans import Action, KeyCommand, Plan
 from zkv.gateway.failures import is_lost_result, outage_of
 from zkv.gateway.outages.holds import TICK_S, Dropped, Holds
 from zkv.gateway.outages.resends import OpenWrites
 from zkv.gateway.outages.task_queues import sender_of
-from zkv.gateway.plans import Action, KeyCommand, Plan
 from zkv.gateway.resp.replies import Reply
 from zkv.gateway.resp.requests import Request
 from zkv.gateway.table import Command

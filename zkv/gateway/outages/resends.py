@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from zkv.gateway import limits
-from zkv.gateway.plans import Plan
+from zkv.gateway.execution.plans import Plan
 from zkv.gateway.resp.requests import Request
 
 RESENT: Final = (

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from zkv.gateway import limits, watch_retries
+from zkv.gateway import limits
 from zkv.gateway.commands import transactions
+from zkv.gateway.execution import watch_retries
 from zkv.gateway.outages.holds import HoldMode
 from zkv.gateway.server import Gateway
 from zkv.sim.gateway.redis import Redis

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Final
 
 from zkv.client import async_client, cached_reads
-from zkv.gateway.reporter import Reporter
+from zkv.gateway.monitoring.reporter import Reporter
 from zkv.runtime import clock, timers
 from zkv.sim.hosts.host import Host
 from zkv.sim.hosts.links import HostConnection

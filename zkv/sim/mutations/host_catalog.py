@@ -10,11 +10,11 @@ from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.locks import AsyncLock
 from zkv.client.recipes.mirrors import MirrorOperations
 from zkv.core.node.storage.recent_pops import RecentPops
-from zkv.gateway import subscriptions
 from zkv.gateway.commands.pops import ListPop
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
 from zkv.gateway.outages.holder import Holder
 from zkv.gateway.outages.resends import AbandonedWrites
+from zkv.gateway.pubsub import subscriptions
 from zkv.sim.mutations.catalog import gateway_mutation, recipe_mutation
 from zkv.sim.mutations.patch import Patch
 

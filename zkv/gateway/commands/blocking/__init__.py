@@ -11,8 +11,8 @@ from typing import Any
 from zkv.gateway.commands.blocking.waits import blocking_move, blocking_pop, checked_wait_s
 from zkv.gateway.commands.lists import is_first_of
 from zkv.gateway.commands.pops import ListPop, Pop, SortedPop, keys_and_count
-from zkv.gateway.data import all_stored, real, stored
-from zkv.gateway.plans import Plan
+from zkv.gateway.execution.plans import Plan
+from zkv.gateway.formats.data import all_stored, real, stored
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, TWO_KEYS, command
 

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from zkv import AsyncClient
 from zkv.errors import TimedOut, Unavailable, WrongType, ZkvError
-from zkv.gateway.data import Name
+from zkv.gateway.formats.data import Name
 
 RETRY_S: Final = 0.05
 """The pause after the cluster has not answered."""

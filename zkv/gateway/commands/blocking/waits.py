@@ -17,8 +17,8 @@ from zkv.gateway import limits
 from zkv.gateway.commands.blocking.lines import Items, Waiter
 from zkv.gateway.commands.lists import move
 from zkv.gateway.commands.pops import Pop, first_of
-from zkv.gateway.data import INT_MAX, Name, stored
-from zkv.gateway.plans import Action, Body, KeyCommand, TransactionCommand
+from zkv.gateway.execution.plans import Action, Body, KeyCommand, TransactionCommand
+from zkv.gateway.formats.data import INT_MAX, Name, stored
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several
 from zkv.gateway.session import Session
 from zkv.runtime.clock import now_s

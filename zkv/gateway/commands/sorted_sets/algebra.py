@@ -19,9 +19,9 @@ from zkv.errors import WrongType
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import stored_in
 from zkv.gateway.commands.members import at_least, scored, text_of
-from zkv.gateway.data import Name, all_stored, integer, real, stored
+from zkv.gateway.execution.plans import Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import Plan, TransactionCommand
+from zkv.gateway.formats.data import Name, all_stored, integer, real, stored
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from math import inf
 from typing import Any, Final
 
-from zkv.gateway.data import real
+from zkv.gateway.formats.data import real
 from zkv.gateway.resp.replies import CommandError
 
 Interval = dict[str, Any]

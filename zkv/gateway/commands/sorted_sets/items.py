@@ -11,9 +11,9 @@ from zkv.gateway.commands.lists import is_first_of
 from zkv.gateway.commands.members import Choice, pop_count, scored, unless_failed
 from zkv.gateway.commands.pops import SortedPop, first_of, keys_and_count
 from zkv.gateway.commands.splitting import with_items
-from zkv.gateway.data import Name, all_stored, real, stored
+from zkv.gateway.execution.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.formats.data import Name, all_stored, real, stored
 from zkv.gateway.resp.replies import CommandError, Pairs, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command

@@ -14,10 +14,10 @@ from zkv.gateway.commands.copies import stored_in
 from zkv.gateway.commands.members import scored, text_of, unless_failed
 from zkv.gateway.commands.sorted_sets.intervals import Interval, by_name, by_score
 from zkv.gateway.commands.splitting import after_first_step, removal, splittable
-from zkv.gateway.data import INT_MAX, Name, integer, stored
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
+from zkv.gateway.execution.plans import KeyCommand, KeyCommands, Plan
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import KeyCommand, KeyCommands, Plan
+from zkv.gateway.formats.data import INT_MAX, Name, integer, stored
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import TWO_KEYS, command

@@ -15,10 +15,10 @@ from zkv.gateway import limits
 from zkv.gateway.commands.splitting import after_first_step, splittable
 from zkv.gateway.commands.streams.ids import LAST_ID, PART, id_text, packed_id, parsed_id
 from zkv.gateway.commands.streams.verbs import NO_KEY, Verbs, one_verb, own_last, paged, refusal_after, run_verbs
-from zkv.gateway.data import Name, integer, pairs, stored
-from zkv.gateway.database import Database
+from zkv.gateway.execution.database import Database
+from zkv.gateway.execution.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX, wrong_arity
-from zkv.gateway.plans import KeyCommand, Plan, TransactionCommand
+from zkv.gateway.formats.data import Name, integer, pairs, stored
 from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command

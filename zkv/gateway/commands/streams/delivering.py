@@ -17,7 +17,6 @@ from zkv.core.protocol.groups import GroupCounts
 from zkv.core.protocol.streams import MAX_ID
 from zkv.errors import WrongType, ZkvError
 from zkv.gateway import limits
-from zkv.gateway.budget import ReplyBudget
 from zkv.gateway.commands.blocking.lines import Source, Waiter
 from zkv.gateway.commands.blocking.waits import deadline_after, is_transient, serve_in_turn
 from zkv.gateway.commands.streams.errors import no_key_or_group
@@ -32,10 +31,11 @@ from zkv.gateway.commands.streams.verbs import (
     paged,
     run_verbs,
 )
-from zkv.gateway.data import Name, all_stored
-from zkv.gateway.database import Database, execute_inside
+from zkv.gateway.execution.budget import ReplyBudget
+from zkv.gateway.execution.database import Database, execute_inside
+from zkv.gateway.execution.plans import Action, KeyCommand, Plan, TransactionCommand
 from zkv.gateway.failures import is_wrong_type
-from zkv.gateway.plans import Action, KeyCommand, Plan, TransactionCommand
+from zkv.gateway.formats.data import Name, all_stored
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command

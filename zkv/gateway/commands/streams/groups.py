@@ -18,8 +18,8 @@ from zkv.gateway.commands.streams.verbs import (
     paged,
     refusal_after,
 )
-from zkv.gateway.data import integer, stored
-from zkv.gateway.plans import KeyCommand, Plan
+from zkv.gateway.execution.plans import KeyCommand, Plan
+from zkv.gateway.formats.data import integer, stored
 from zkv.gateway.resp.replies import OK, CommandError, Reply, Status
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, SUBCOMMAND_KEY, command

@@ -23,8 +23,8 @@ from zkv.gateway.commands.streams.verbs import (
     refusal_after,
     run_verbs,
 )
-from zkv.gateway.data import Name, integer, stored
-from zkv.gateway.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.execution.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.formats.data import Name, integer, stored
 from zkv.gateway.resp.replies import CommandError, Reply, Status
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, SUBCOMMAND_KEY, command

@@ -13,9 +13,9 @@ from zkv.gateway import limits
 from zkv.gateway.commands.streams.errors import no_key_or_group
 from zkv.gateway.commands.streams.ids import interval_bound, packed, packed_id, shown_id
 from zkv.gateway.commands.streams.verbs import Verbs, checked_consumer, checked_name, paged, refusal_after
-from zkv.gateway.data import INT_MAX, integer, stored
+from zkv.gateway.execution.plans import Plan
 from zkv.gateway.failures import SYNTAX, quoted
-from zkv.gateway.plans import Plan
+from zkv.gateway.formats.data import INT_MAX, integer, stored
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from zkv import AsyncTransaction
 from zkv.gateway.commands.streams.entries import shown_entries
 from zkv.gateway.commands.streams.ids import LAST_ID, id_text, interval_bound
-from zkv.gateway.data import Name, integer, stored
+from zkv.gateway.execution.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.plans import KeyCommand, Plan, TransactionCommand
+from zkv.gateway.formats.data import Name, integer, stored
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command

@@ -16,10 +16,10 @@ from zkv.gateway.commands.blocking.waits import abandon, check_keys, checked_wai
 from zkv.gateway.commands.streams.entries import shown_entries
 from zkv.gateway.commands.streams.ids import id_text, parsed_id
 from zkv.gateway.commands.streams.verbs import Verbs, own_last, run_verbs
-from zkv.gateway.data import Name, all_stored, integer
-from zkv.gateway.dollars import Place
+from zkv.gateway.execution.dollars import Place
+from zkv.gateway.execution.plans import Action, KeyCommand, KeyCommands, Plan
 from zkv.gateway.failures import SYNTAX, is_wrong_type
-from zkv.gateway.plans import Action, KeyCommand, KeyCommands, Plan
+from zkv.gateway.formats.data import Name, all_stored, integer
 from zkv.gateway.resp.replies import NULL_ARRAY, ByProtocol, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command

@@ -16,13 +16,13 @@ from zkv.client.for_gateway import Procedure, VerbCaller
 from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.protocol.groups import GROUP_NAME_BYTES, WORKERS
 from zkv.core.protocol.streams import ZERO_ID, StreamPage
-from zkv.gateway.budget import ReplyBudget
 from zkv.gateway.commands.splitting import page_by_page
 from zkv.gateway.commands.streams.entries import delivered_fields
 from zkv.gateway.commands.streams.ids import shown_id
-from zkv.gateway.data import INT_MAX, Name
-from zkv.gateway.database import Database
-from zkv.gateway.plans import KeyCommand, KeyCommands
+from zkv.gateway.execution.budget import ReplyBudget
+from zkv.gateway.execution.database import Database
+from zkv.gateway.execution.plans import KeyCommand, KeyCommands
+from zkv.gateway.formats.data import INT_MAX, Name
 from zkv.gateway.resp.replies import CommandError, Reply
 
 NO_KEY: Final = "ERR no such key"

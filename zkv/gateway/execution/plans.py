@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias, final
 
 from zkv import AsyncTransaction
-from zkv.gateway.data import Name
+from zkv.gateway.formats.data import Name
 from zkv.gateway.resp.replies import ReadyReply, Reply
 
 Body = Callable[[AsyncTransaction], Awaitable[Reply]]

@@ -25,7 +25,7 @@ from math import floor, inf, log, sqrt
 from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Final
 
-from zkv.gateway.data import INT_MAX
+from zkv.gateway.formats.data import INT_MAX
 from zkv.gateway.resp.replies import CommandError
 
 _INDEX_BITS: Final = 14

@@ -28,13 +28,13 @@ from zkv.client.for_gateway import (
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, TimedOut, TooLarge, UsageError, WrongType, ZkvError
 from zkv.gateway import limits
-from zkv.gateway.budget import RepliesTooLarge, ReplyBudget
-from zkv.gateway.data import Name
+from zkv.gateway.execution.budget import RepliesTooLarge, ReplyBudget
+from zkv.gateway.execution.pacing import in_portions
+from zkv.gateway.execution.plans import Action, Body, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.execution.watch_retries import WatchRetries
 from zkv.gateway.failures import WRONG_TYPE, is_lost_result, reply_to
-from zkv.gateway.pacing import in_portions
-from zkv.gateway.plans import Action, Body, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.formats.data import Name
 from zkv.gateway.resp.replies import CommandError, Reply
-from zkv.gateway.watch_retries import WatchRetries
 from zkv.runtime.clock import now_s
 
 _REJECTIONS: Final = WrongType, TooLarge, ConditionFailed

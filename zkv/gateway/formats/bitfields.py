@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from zkv.gateway.data import integer
 from zkv.gateway.failures import SYNTAX
+from zkv.gateway.formats.data import integer
 from zkv.gateway.resp.replies import CommandError
 
 MAX_OPERATIONS: Final = 16 * 1024

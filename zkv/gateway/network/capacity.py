@@ -17,7 +17,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from zkv.core.shares import Shares, share_of
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
-from zkv.gateway.refusals import RefusalLog
+from zkv.gateway.network.refusals import RefusalLog
 from zkv.gateway.resp.replies import CommandError
 
 _LOG: Final = logging.getLogger("zkv.gateway")

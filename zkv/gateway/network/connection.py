@@ -11,14 +11,14 @@ from typing import Final, cast
 
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
-from zkv.gateway.budget import RepliesTooLarge
-from zkv.gateway.capacity import TOO_MANY_CLIENTS, Connections
+from zkv.gateway.execution.budget import RepliesTooLarge
+from zkv.gateway.execution.pacing import allow_extra_time
 from zkv.gateway.failures import NO_AUTH
-from zkv.gateway.pacing import allow_extra_time
+from zkv.gateway.network.capacity import TOO_MANY_CLIENTS, Connections
+from zkv.gateway.network.tls import TlsError, TlsStream
 from zkv.gateway.resp.replies import CommandError, Reply, encode
 from zkv.gateway.resp.requests import BadRequest, Request, RequestParser
 from zkv.gateway.session import Host, Session
-from zkv.gateway.tls import TlsError, TlsStream
 from zkv.runtime.clock import now_s
 from zkv.runtime.transport.keepalive import keep_alive
 

@@ -28,10 +28,10 @@ from zkv.core.shares import Shares
 from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
+from zkv.gateway.formats.patterns import Pattern
 from zkv.gateway.outages.holds import Dropped
-from zkv.gateway.patterns import Pattern
+from zkv.gateway.pubsub.subscriber_counts import SubscriberCounts
 from zkv.gateway.resp.replies import CommandError, Push
-from zkv.gateway.subscriber_counts import SubscriberCounts
 from zkv.runtime.clock import now_s
 
 _LOG: Final = logging.getLogger("zkv.gateway")

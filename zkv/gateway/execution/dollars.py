@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zkv.gateway import limits
-from zkv.gateway.data import Name
+from zkv.gateway.formats.data import Name
 
 Place = tuple[int, Name]
 """The number of a database, and a key."""

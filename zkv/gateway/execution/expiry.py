@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 from zkv import AsyncTransaction
 from zkv.client.for_gateway import Expiry
 from zkv.gateway import limits
-from zkv.gateway.data import INT_MAX, Name, integer
-from zkv.gateway.database import Database, execute_inside
-from zkv.gateway.plans import DataPlan, TransactionCommand
+from zkv.gateway.execution.database import Database, execute_inside
+from zkv.gateway.execution.plans import DataPlan, TransactionCommand
+from zkv.gateway.formats.data import INT_MAX, Name, integer
 from zkv.gateway.resp.replies import CommandError, Reply
 
 

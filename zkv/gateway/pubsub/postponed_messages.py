@@ -17,7 +17,7 @@ from zkv.core.limits import MIB, TRANSACTION_KEYS
 from zkv.errors import OutOfMemory, TooLarge, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
-from zkv.gateway.subscriptions import SHARD_CHANNEL, Kind, message_stream
+from zkv.gateway.pubsub.subscriptions import SHARD_CHANNEL, Kind, message_stream
 
 T = TypeVar("T")
 _LOG: Final = logging.getLogger("zkv.gateway")

@@ -1,0 +1,11 @@
+"""What commands do, and how that is executed in the cluster.
+
+plans          what a command does, independent of whether it runs alone, in a batch or in a transaction
+database       executes plans
+expiry         converts the times of expiry
+budget         the limit on the replies that are built at once
+pacing         the time and the turns of large commands
+watch_retries  lets the retries of EXECs that fail on the same watched keys take turns
+cursors        the cursors of HSCAN, SSCAN and ZSCAN
+dollars        keeps XREAD with the id "$" from missing an entry
+"""
