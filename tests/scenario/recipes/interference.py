@@ -33,7 +33,7 @@ def intercepted(kv, op, *, before=None, after=None, skip=0):
     try:
         yield
     finally:
-        del kv._run
+        kv._run = run
     assert seen > skip, "the request was never sent"
 
 

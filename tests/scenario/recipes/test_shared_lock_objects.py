@@ -7,7 +7,7 @@ import pytest
 
 from tests.scenario.recipes.interference import intercepted, lose_reply, on_one_node
 from zkv import LockLost, TimedOut, UsageError
-from zkv.core.operations import DELETE_IF_VERSION
+from zkv.core.operations import DELETE_IF_VERSION, PUT_IF_VERSION
 
 
 async def in_another_task(method, *arguments):
@@ -78,9 +78,8 @@ async def test_later_lock_is_safe_from_a_slow_cleanup_but_can_be_handed_over(par
         await foreign.release()
         await in_another_task(lock.acquire)
         await assert_excluded(lock)
-    assert not lock.held
-    await lock.renew()
     assert lock.held
+    await lock.renew()
     await lock.release()
     await foreign.acquire(0)
 
@@ -97,13 +96,39 @@ async def test_token_hands_the_lock_to_a_task_that_has_failed(part):
 
 
 @on_one_node
-async def test_former_holder_does_not_hold_the_lock_of_the_next_waiter(part):
+async def test_stale_token_does_not_hand_the_lock_over(part):
     lock = part.kv.lock("report", 60)
     async with lock:
-        waiter = asyncio.create_task(in_another_task(lock.acquire))
-        await asyncio.sleep(0.01)
-    await waiter
-    assert not lock.held
+        stale = lock.token
+    await in_another_task(lock.acquire)
+    lock.token = stale
+    with pytest.raises(LockLost):
+        await lock.release()
+
+
+@on_one_node
+async def test_retry_of_a_subtask_in_the_handler_holds_the_lock(part):
+    lock = part.kv.lock("report", 0.5)
+    await in_another_task(lock.acquire)
+    try:
+        await in_another_task(lock.acquire, 0)
+    except TimedOut:
+        assert await in_another_task(lock.acquire, 2) == lock.token
+    else:
+        pytest.fail("the lock had two holders")
+
+
+@on_one_node
+async def test_expired_lock_stays_with_a_task_that_has_renewed_it_or_an_open_block(part):
+    renewed, entered = part.kv.lock("renewed", 0.1), part.kv.lock("entered", 0.1)
+    await renewed.acquire()
+    await in_another_task(renewed.renew)
+    await in_another_task(entered.__aenter__)
+    await asyncio.sleep(0.2)
+    for lock in (renewed, entered):
+        assert not lock.held
+        with pytest.raises(TimedOut):
+            await in_another_task(lock.acquire, 0.5)
 
 
 @on_one_node
@@ -137,3 +162,17 @@ async def test_failed_release_does_not_block_the_object_for_ever(part):
     with intercepted(part.kv, DELETE_IF_VERSION, after=lose_reply), pytest.raises(TimedOut):
         await lock.release()
     assert await in_another_task(lock.acquire, 2) > token
+
+
+@on_one_node
+async def test_object_takes_over_the_lock_that_a_cancelled_call_could_not_release(part):
+    lock = part.kv.lock("report", 60)
+    with (
+        intercepted(part.kv, PUT_IF_VERSION, after=lambda: asyncio.sleep(1)),
+        intercepted(part.kv, DELETE_IF_VERSION, before=lose_reply),
+        pytest.raises(TimeoutError),
+    ):
+        await asyncio.wait_for(lock.acquire(), 0.5)
+    with pytest.raises(TimedOut):
+        await part.kv.lock("report").acquire(0)
+    assert await lock.acquire(0)

@@ -27,8 +27,9 @@ from functools import partial
 from typing import Any, Final
 
 from zkv.client.plans import FullClient, Pause, Step
+from zkv.client.recipes.callers import Caller
 from zkv.client.recipes.forks import PerProcess
-from zkv.client.recipes.lock_callers import Caller, Ending
+from zkv.client.recipes.lock_claims import Failure
 from zkv.client.recipes.lock_line import LockLine
 from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.lock_stamp import LockStamp
@@ -106,7 +107,7 @@ class LockLease:
                     if version != last_version:
                         last_version, changed_s = version, now_s()
                     is_free = (
-                        entry is None or self._state.key.is_ours(entry) or (yield from self._has_expired(entry, step_s))
+                        entry is None or self._state.has_written(entry) or (yield from self._has_expired(entry, step_s))
                     )
                 if is_free:
                     self._state.in_doubt = True
@@ -187,11 +188,13 @@ class LockLease:
             if written and (yield self._state.key.read(timeout_s)) is None:  # it was released meanwhile
                 yield from self._stamp.delete(written, timeout_s)
 
-    def _renew_steps(self, caller: Caller, exclusion: Ending | None) -> Generator[Step, Any, None]:
+    def _renew_steps(self, caller: Caller, exclusion: Failure | None) -> Generator[Step, Any, None]:
         token = self._taken_token(caller, exclusion)
-        self._state.attempts.forget(caller)
+        self._state.failures.pop(caller, None)
         if owner := self._state.local_owner:
             owner.knows_expiry = False
+            if caller is not owner.caller:
+                owner.recipient = caller
         while True:
             until_s = self._prepare_write(now_s())
             renewed = yield self._state.key.write(self._state.version)
@@ -201,10 +204,9 @@ class LockLease:
                 return
             yield from self._refresh_version(caller, token)
 
-    def _release_steps(self, caller: Caller, exclusion: Ending | None) -> Generator[Step, Any, None]:
+    def _release_steps(self, caller: Caller, exclusion: Failure | None) -> Generator[Step, Any, None]:
         token, owner = self._taken_token(caller, exclusion), self._state.local_owner
-        if self._state.claim_of(caller):
-            self._state.attempts.record(caller, Ending.RELEASED)
+        self._state.failures.pop(caller, None)
         in_doubt, stamp_version = False, self._state.stamp_version
         try:
             while True:
@@ -232,7 +234,7 @@ class LockLease:
             if (in_doubt or error.outcome_unknown) and self._state.token == token:
                 self._state.until_s = 0.0  # another client may have the lock by now
             if owner is not None and not isinstance(error, LockLost):
-                owner.knows_expiry = True
+                owner.knows_expiry, owner.recipient = True, None
             raise
         except BaseException:
             if self._state.local_owner is owner:
@@ -248,6 +250,7 @@ class LockLease:
             # Switch to a new owner id, so that the cleanup cannot delete a lock that is acquired later.
             left, self._state.key = self._state.key, LockRecord(self.name, self.ttl_s)
             self._state.token, self._state.in_doubt = None, False
+            self._state.abandoned.append(left)
             self._run_cleanup(_cleanup_steps(left, self._stamp))
 
     def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
@@ -277,9 +280,9 @@ class LockLease:
         That thread or task remains the local owner until it notices the loss itself. Otherwise another one could
         acquire the lock through this object, and the first would believe that it still held it.
         """
-        claim = self._state.claim_of(caller)
-        if claim is not None and claim not in self._state.acquiring:
-            self._state.attempts.record(caller, Ending.FAILED)
+        claim = self._state.local_owner
+        if claim is not None and claim not in self._state.acquiring and caller.runner() is claim.caller.runner():
+            self._state.failures[caller] = Failure(last_claim=0)  # it may be handed the lock of the next holder
             self._state.release_locally()
 
     def _displaced_error(self) -> LockLost:
@@ -287,10 +290,10 @@ class LockLease:
             f"the lock {self.name!r} is no longer held: another caller that shares this object took it over"
         )
 
-    def _taken_token(self, caller: Caller, exclusion: Ending | None) -> int:
+    def _taken_token(self, caller: Caller, exclusion: Failure | None) -> int:
         """Return the token of the lock that the caller wants to renew or release. Raises UsageError and LockLost."""
-        if exclusion is Ending.DISPLACED:
-            self._state.attempts.record(caller, Ending.FAILED)
+        if exclusion is not None and exclusion.is_takeover:
+            self._state.note_failure(caller)
             raise self._displaced_error()
         if (token := self._state.token) is None:
             self._notice_loss(caller)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from typing import Final, NamedTuple
 
 from zkv.client.contention.key_queues import Ticket
 from zkv.client.recipes.blocks import WithBlock
-from zkv.client.recipes.lock_callers import Attempt, Caller, Claim, Ending, PastAttempts
+from zkv.client.recipes.callers import Caller
+from zkv.client.recipes.lock_claims import Claim, Failure, Failures
 from zkv.client.recipes.lock_line import LockLine
 from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.lock_stamp import StampReading
+from zkv.client.results import Entry
 from zkv.runtime.clock import now_s
 
 LONG_HOLD_S: Final = 0.02
@@ -18,6 +21,8 @@ LONG_HOLD_S: Final = 0.02
 
 After a shorter time it does not ask, because a waiting process then polls often enough to find the lock free.
 """
+ABANDONED_KEPT: Final = 64
+"""How many interrupted calls an object remembers."""
 
 
 class HolderTurn(NamedTuple):
@@ -33,6 +38,8 @@ class LockState:
 
     def __init__(self, name: str, ttl_s: float) -> None:
         self.key = LockRecord(name, ttl_s)
+        self.abandoned: deque[LockRecord] = deque(maxlen=ABANDONED_KEPT)
+        """The owners of interrupted calls. If their cleanup has met an outage, the lock may still name one of them."""
         self.token: int | None = None
         self.version = self.stamp_version = 0
         self.until_s = 0.0
@@ -47,7 +54,9 @@ class LockState:
         """The call that holds or is acquiring the lock through this object. Others that share the object wait."""
         self.acquiring: set[Claim] = set()
         """The calls of `acquire` that have not returned."""
-        self.attempts = PastAttempts()
+        self.failures = Failures()
+        self._last_claim = self._first_busy_claim = 0
+        """The numbers of the newest claim, and of the one that began the busy period."""
         self.block: WithBlock | None = None
         """The `with` block until whose end `local_owner` stays set, even if the lock is released or lost earlier."""
         self.turn: HolderTurn | None = None
@@ -60,64 +69,67 @@ class LockState:
         """Whether some caller has acquired the lock, and its time to live has not run out."""
         return self.token is not None and now_s() < self.until_s
 
+    def has_written(self, entry: Entry) -> bool:
+        """Return whether this object has written the lock, so that it may replace it at once."""
+        return any(key.is_ours(entry) for key in (self.key, *self.abandoned))
+
     # --- what a caller may see and do ---------------------------------------------------------------------------------
 
     def claim_of(self, caller: Caller) -> Claim | None:
-        """Return the local owner if the caller has made that claim."""
+        """Return the local owner if the caller has made that claim, or has renewed its lock."""
         owner = self.local_owner
-        return owner if owner is not None and caller in (owner.caller, owner.runner) else None
+        return owner if owner is not None and caller in (owner.caller, owner.recipient) else None
 
     def is_held_by(self, caller: Caller) -> bool:
         """Return whether the lock is valid, and the caller has acquired it or may have been handed it."""
         if claim := self.claim_of(caller):
             claim.knows_expiry = not self.is_valid
             return not claim.knows_expiry
-        attempt = self.attempts.of_caller(caller)
-        if attempt is not None and (attempt.ending is not Ending.RELEASED or self._has_competed(attempt)):
+        if (failure := self.failures.get(caller)) and not failure.is_checked:
+            failure.is_checked = True
             return False
         return self.is_valid and self.exclusion(caller) is None
 
-    def exclusion(self, caller: Caller) -> Ending | None:
-        """Return why the caller may not renew or release the lock, or None if it may."""
+    def exclusion(self, caller: Caller) -> Failure | None:
+        """Return the failure because of which the caller may not renew or release the lock, or None if it may."""
         if self.claim_of(caller):
             return None
-        attempt, handled = self.attempts.of_caller(caller), self.attempts.of_handled_error()
-        if attempt is None or attempt.ending is Ending.RELEASED:
-            return Ending.FAILED if handled and self._has_competed(handled) else None
-        if attempt.ending is Ending.DISPLACED or handled or self._has_competed(attempt):
-            return attempt.ending
-        return None
+        owner, failure, handled = self.local_owner, self.failures.get(caller), self.failures.being_handled()
+        if failure is None:  # a later claim may be the handler's own retry
+            return handled if handled and owner and owner.number <= handled.last_claim else None
+        may_be_handed = failure.last_claim < self._first_busy_claim and owner not in self.acquiring and not self.block
+        return None if may_be_handed and not (handled or failure.is_takeover) else failure
 
-    def _has_competed(self, attempt: Attempt) -> bool:
-        """Return whether the present holder is a rival of this attempt, and not one that may hand its lock over."""
-        keeps_lock = self.local_owner in self.acquiring or self.block is not None
-        return keeps_lock or attempt.busy_period == self.attempts.busy_period
+    def note_failure(self, subject: Caller | BaseException, *, is_takeover: bool = False) -> None:
+        """Remember that a caller, or whoever handles an error, does not hold the lock."""
+        self.failures[subject] = Failure(self._last_claim, is_takeover)
 
     # --- changes of the local owner -----------------------------------------------------------------------------------
 
     def begin_acquiring(self, claim: Claim) -> None:
         """Register a call of `acquire`, which starts a busy period if the object is not in use."""
         self.acquiring.add(claim)
+        claim.number = self._last_claim = self._last_claim + 1
         if self.local_owner is None and len(self.acquiring) == 1:
-            self.attempts.busy_period += 1
+            self._first_busy_claim = claim.number
 
     def claim_locally(self, claim: Claim) -> bool:
         """Make `claim` the local owner, unless another caller may still believe that it holds the lock."""
         with self.guard:
             if (owner := self.local_owner) is not None:
-                has_given_up = owner.knows_expiry and self.block is None and owner not in self.acquiring
-                if self.is_valid or not (claim.repeats(owner) or owner.is_orphaned or has_given_up):
+                is_abandoned = owner.is_abandoned and self.block is None and owner not in self.acquiring
+                if self.is_valid or not (claim.repeats(owner) or is_abandoned):
                     return False
-                self.attempts.record(owner.caller, Ending.DISPLACED)
+                self.note_failure(owner.caller, is_takeover=True)
                 self._end_turn()
             self.local_owner = claim
             return True
 
     def hand_to(self, caller: Caller) -> None:
         """Treat the caller as the one that has acquired the lock."""
-        self.attempts.forget(caller)
+        self.failures.pop(caller, None)
         if (owner := self.local_owner) is not None:
-            owner.caller = caller
+            owner.caller, owner.runner, owner.recipient = caller, caller.runner(), None
 
     def release_locally(self) -> None:
         """Let other threads or tasks use this object, unless the local owner is still inside its `with` block."""

@@ -32,7 +32,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 from zkv.client.contention.key_queues import Ticket
 from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Step, bind_operations, operation
 from zkv.client.recipes.blocks import WithBlock, tracked_exit
-from zkv.client.recipes.lock_callers import Caller, Claim, Ending, current_task, current_thread
+from zkv.client.recipes.callers import Caller, Runner, caller_in, current_task, current_thread
+from zkv.client.recipes.lock_claims import Claim
 from zkv.client.recipes.lock_lease import MAX_POLL_S, LockLease
 from zkv.client.recipes.lock_line import LockLine
 from zkv.client.recipes.lock_state import HolderTurn
@@ -71,14 +72,22 @@ class LockOperations(LockLease):
 
     @token.setter
     def token(self, token: int | None) -> None:
-        if token is not None and token == self._state.token:
-            self._state.hand_to(self._caller())
-        self._state.token = token
+        state = self._state
+        if token is None or state.token is None or state.local_owner is None:
+            state.token = token
+        elif token == state.token:
+            state.note_failure(state.local_owner.caller)
+            state.hand_to(self._caller())
+        else:
+            state.note_failure(self._caller(), is_takeover=True)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._client, self.name, self.ttl_s)
 
     def _caller(self) -> Caller:
+        return caller_in(self._runner())
+
+    def _runner(self) -> Runner:
         """Return the calling thread or task."""
         raise NotImplementedError
 
@@ -117,7 +126,7 @@ class LockOperations(LockLease):
         zkv.errors.TimedOut: could not acquire the lock 'report' within 0 s
         """
         caller = self._caller()  # the steps may run in another task, or be cancelled before they start
-        self._state.attempts.record(caller, Ending.FAILED)
+        self._state.note_failure(caller)
         return self._acquire_steps(caller, checked_wait_s(seconds(timeout_s), self._client.timeout_s))
 
     @operation
@@ -148,7 +157,7 @@ class LockOperations(LockLease):
         return self._release_steps(caller, self._state.exclusion(caller))
 
     def _acquire_steps(self, caller: Caller, limit_s: float) -> Generator[Step, Any, int]:
-        deadline, state, claim = now_s() + limit_s, self._state, Claim(caller, self._caller())
+        deadline, state, claim = now_s() + limit_s, self._state, Claim(caller, self._runner())
         state.end_interrupted_block()
         if (owner := state.local_owner) is not None and claim.repeats(owner) and state.is_valid:
             raise UsageError(f"the lock {self.name!r} is already held by this thread or task: release() it first")
@@ -165,11 +174,11 @@ class LockOperations(LockLease):
                 state.turn = HolderTurn(ticket, line, now_s())
                 yield from line.leave()
                 claim.knows_expiry = False
-                state.attempts.forget(caller)
+                state.failures.pop(caller, None)
                 state.acquiring.discard(claim)
                 return token
             except ZkvError as error:
-                state.attempts.record(error, Ending.FAILED)
+                state.note_failure(error)
                 if state.local_owner is claim:
                     state.release_locally()
                 yield from line.leave()
@@ -180,7 +189,7 @@ class LockOperations(LockLease):
             if not isinstance(error, ZkvError) and state.local_owner is claim:
                 self._abandon()
                 state.release_locally()
-            state.attempts.record(caller, Ending.FAILED)
+            state.note_failure(caller)
             state.acquiring.discard(claim)
             raise
 
@@ -210,7 +219,7 @@ class Lock(LockOperations, Blocking):
     (True, True)
     """
 
-    def _caller(self) -> Caller:
+    def _runner(self) -> Runner:
         return current_thread()
 
     def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
@@ -263,7 +272,7 @@ class AsyncLock(LockOperations, Awaiting):
     _cleanup_task: Task[None] | None = None
     """The task that releases the lock on behalf of a cancelled task."""
 
-    def _caller(self) -> Caller:
+    def _runner(self) -> Runner:
         return current_task()
 
     async def _run(self, plan: Any) -> Any:
@@ -273,8 +282,8 @@ class AsyncLock(LockOperations, Awaiting):
         try:
             return await self._client._run(plan)
         except CancelledError as error:
-            if self._state.claim_of(self._caller()) is None and self._state.attempts.of_caller(self._caller()):
-                self._state.attempts.record(error, Ending.FAILED)  # `wait_for` makes it the cause of its TimeoutError
+            if self._caller() in self._state.failures:
+                self._state.note_failure(error)  # `wait_for` makes it the cause of its TimeoutError
             cancellation, cleanup, self._cleanup_task = error, self._cleanup_task, None
             if cleanup is None:
                 raise

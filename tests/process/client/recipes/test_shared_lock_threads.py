@@ -20,14 +20,28 @@ def kv(cluster):
 def test_thread_that_has_failed_cannot_free_the_lock_but_can_be_handed_a_later_one(kv):
     lock = kv.lock("report", 60)
     with ThreadPoolExecutor(1) as other:
-        lock.acquire()
-        assert isinstance(other.submit(lock.acquire, 0).exception(), TimedOut)
-        assert not other.submit(lambda: lock.held).result()
-        assert isinstance(other.submit(lock.release).exception(), UsageError)
-        lock.release()
-        lock.acquire()
+        other.submit(lock.acquire).result()
+        with pytest.raises(TimedOut):
+            lock.acquire(0)
+        with pytest.raises(UsageError):
+            lock.release()
         other.submit(lock.release).result()
-    assert not lock.held
+        other.submit(lock.acquire).result()
+        assert not lock.held, "a cleanup may be late"
+        lock.release()
+    assert kv.lock("report").acquire(0)
+
+
+def test_failure_of_one_job_does_not_concern_the_next_job_of_its_thread(kv):
+    def give_up():
+        with pytest.raises(TimedOut):
+            lock.acquire(0)
+        return lock.held, lock.held
+
+    with ThreadPoolExecutor(1) as pool, kv.lock("pool", 60) as lock:
+        assert pool.submit(give_up).result() == (False, False)
+        assert pool.submit(lambda: lock.held).result()
+        pool.submit(lock.release).result()
 
 
 def test_thread_that_has_failed_can_end_the_block_of_another(kv):

@@ -1,0 +1,68 @@
+"""Identify the thread, task or job that calls a method of a shared object."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import weakref
+from contextvars import ContextVar
+from typing import Any, Final
+
+Runner = Any
+"""A thread, a greenlet or an asyncio task."""
+
+
+def current_thread() -> Runner:
+    """Return the calling greenlet or thread."""
+    # Under eventlet, `threading.current_thread` is the same for all greenlets that `spawn_n` has started.
+    greenlet = sys.modules.get("greenlet")
+    if greenlet is not None and (current := greenlet.getcurrent()).parent is not None:
+        return current
+    return threading.current_thread()
+
+
+def current_task() -> Runner:
+    """Return the calling task, or the calling thread outside of a task."""
+    import asyncio  # imported late, because blocking programs do not need it
+
+    try:
+        return asyncio.current_task() or current_thread()
+    except RuntimeError:
+        return current_thread()
+
+
+def has_exited(runner: Runner | None) -> bool:
+    """Return whether the thread, greenlet or task has finished, or has even been collected."""
+    if runner is None:
+        return True
+    if hasattr(runner, "is_alive"):
+        return not runner.is_alive()
+    return bool(runner.dead if hasattr(runner, "dead") else runner.done())
+
+
+class Caller:
+    """A thread or task, or one job of a pool of threads, whose jobs have nothing to do with each other."""
+
+    def __init__(self, runner: Runner, job: object) -> None:
+        self.runner, self.job = weakref.ref(runner), weakref.ref(job)
+
+
+_CALLER: Final[ContextVar[Caller | None]] = ContextVar("zkv caller", default=None)
+"""The pools of asyncio and anyio give each job a context of its own."""
+
+
+def caller_in(runner: Runner) -> Caller:
+    """Return the caller that the current thread or task is running."""
+    job = (isinstance(runner, threading.Thread) and _executor_job()) or runner
+    caller = _CALLER.get()
+    if caller is None or caller.job() is not job:
+        _CALLER.set(caller := Caller(runner, job))
+    return caller
+
+
+def _executor_job() -> object | None:
+    """Return the running job of a `ThreadPoolExecutor`, whose jobs share a context. Only the stack shows it."""
+    frame = sys._getframe().f_back
+    while frame is not None and frame.f_code.co_qualname != "_WorkItem.run":
+        frame = frame.f_back
+    return frame and frame.f_locals.get("self")
