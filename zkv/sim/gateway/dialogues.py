@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from zkv.sim.gateway.redis import OUTAGES, Error, Redis
+from zkv.core.node.storage import sessions
+from zkv.sim.gateway.redis import CLOSED, OUTAGES, Error, Redis
 from zkv.sim.gateway.servers import Servers
 from zkv.sim.hosts.part import expect
 
@@ -86,5 +87,13 @@ async def observe_pipeline(part: Servers) -> None:
         writer.send(*(f"SET {key} 1" for key in keys))
         await asyncio.sleep(part.moment_s())
         found = [await reader(f"EXISTS {key}") for key in reversed(keys)]
-        expect([await writer.read() for _ in keys] == ["OK"] * len(keys), "a SET has failed")
+        replies = [await writer.read() for _ in keys]
+    expect(all(reply == "OK" or _is_lost_result(part, reply) for reply in replies), f"a SET has failed: {replies}")
+    found = [exists for exists, reply in zip(found, reversed(replies), strict=True) if reply == "OK"]
     part.require(part.orders_by_key or found == sorted(found), "out-of-order", f"of {keys}, {found[::-1]} existed")
+
+
+def _is_lost_result(part: Servers, reply: Error) -> bool:
+    """Return whether a repeated request may end so, because this run keeps no results for retries (SAFETY 24)."""
+    is_lost = "the result is lost" in reply.text or (reply is CLOSED and part.hold == "always")
+    return is_lost and sessions.RESULTS_BYTES < 1024
