@@ -14,6 +14,7 @@ from zkv.core import features, operations
 from zkv.core.protocol import ttls
 from zkv.runtime.clock import now_s
 
+SHORTEST_TTL_S: Final = 0.001
 TRUSTED_S: Final = 5.0
 """How long a measurement of cluster time is used."""
 FAST_READ_S: Final = 0.1
@@ -38,13 +39,14 @@ class Expiry:
         shared = client._shared_state()
         if now_s() > shared.time_measured_s + TRUSTED_S:
             return None
-        ttl_s = FixedTtl(self.left_s())
+        ttl_s = FixedTtl(self._ttl_s)
         ttl_s.cluster_ms = ceil(1000 * self._until_s + shared.time_offset_ms)
         return ttl_s
 
     async def ttl_s(self, tx: AsyncTransaction, key: Key) -> float:
-        """Return the `ttl_s` for a write to `key`. It is not positive if the time has passed.
+        """Return the `ttl_s` for a write to `key`. It is not positive if the time had passed from the start.
 
+        If it has passed since, the key lasts until the commit. A later write would otherwise create it without a TTL.
         Without the feature `fixed-expiries`, it is the duration that remains once the key's primary has answered.
         """
         client = tx._client
@@ -52,10 +54,10 @@ class Expiry:
         if self.known_ttl_s(client) is None:
             await _measure_time(client, key)
         known_s = self.known_ttl_s(client)
-        return self.left_s() if known_s is None else known_s
+        return max(self.left_s(), SHORTEST_TTL_S) if known_s is None else known_s
 
     async def apply(self, tx: AsyncTransaction, key: Key) -> None:
-        """Set the expiry of a key, or delete the key if the time has passed."""
+        """Set the expiry of a key, or delete the key if the time had passed from the start."""
         ttl_s = await self.ttl_s(tx, key)
         await (tx.touch(key, ttl_s) if ttl_s > 0 else tx.delete(key))
 

@@ -33,6 +33,7 @@ from zkv.gateway.formats.data import Name
 from zkv.gateway.resp.replies import CommandError, Reply
 
 _KINDS: Final = "value", "hash", "deque", "set", "sorted set", "stream"
+_SHORTEST_TTL_S: Final = 0.001
 
 
 def opened(kv: Any, kind: str, key: Name) -> Any:
@@ -67,7 +68,7 @@ async def copy_key(tx: AsyncTransaction, kind: str, source: Name, target: Name, 
     except TooLarge as error:  # a part may have been written, so the whole transaction must fail
         raise CommandTooLarge(f"the zkv gateway cannot {command} this key: {error}") from None
     if (left_s := await tx.ttl(source)) != inf:  # read last, or the time of the copy would be added to it
-        await for_gateway.Expiry(left_s or 0, is_fixed=True).apply(tx, target)
+        await for_gateway.Expiry(left_s or _SHORTEST_TTL_S, is_fixed=True).apply(tx, target)
 
 
 async def _copy_collection(tx: AsyncTransaction, kind: str, source: Name, target: Name) -> None:
