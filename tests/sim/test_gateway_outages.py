@@ -5,8 +5,10 @@ import asyncio
 import pytest
 
 from tests.support.hosts import on_host, outage
+from zkv.core.node.storage import sessions
 from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
+from zkv.sim.gateway.dialogues import observe_pipeline
 from zkv.sim.gateway.part import GatewayPart
 from zkv.sim.gateway.redis import CLOSED, Redis
 from zkv.sim.gateway.timeouts import Timeouts
@@ -271,8 +273,8 @@ async def test_write_is_not_overwritten_after_an_outage_that_is_shorter_than_a_d
     first, second = await connect(part, 2)
     part.sim.nodes["server1"].pause()
     first.send(*text.split(","))
-    first.leave_after(limits.PATIENCE_S + 0.01)
-    await asyncio.sleep(limits.PATIENCE_S + 0.03)
+    first.leave_after(0.01)
+    await asyncio.sleep(0.03)
     second.send("set a new")
     await asyncio.sleep(0.01)
     part.sim.nodes["server1"].resume()
@@ -301,3 +303,15 @@ async def test_held_read_is_not_repeated_after_the_write_behind_it(part):
 @holding_all
 async def test_clients_that_time_out_leave_few_copies_and_no_late_write(part):
     await part.run_trials([Timeouts(part).outage] * 8)
+
+
+@pytest.mark.parametrize("mode", ["always", "never"])
+def test_trial_of_a_pipeline_accepts_a_lost_result_if_the_nodes_keep_none(mode, monkeypatch):
+    @on_host(GatewayPart, ClusterSettings(nodes=1, replicas=1, shards=1), hold=mode, orders_by_key=False, timeout_s=3.0)
+    async def check(part):
+        await connect(part, 1)
+        part.block(part.targets[0], "replies", 0.3, drops=True)
+        await observe_pipeline(part)
+
+    monkeypatch.setattr(sessions, "RESULTS_BYTES", 0)
+    check()

@@ -21,8 +21,10 @@ HELD_CALL_S: Final = 120.0
 """The timeout of a held command's requests, which is the longest for which the nodes recognize a repeated write."""
 HELD_TIMEOUTS: Final = 3
 """How often a held command may run out of time although the cluster answers."""
-PATIENCE_S: Final = 0.2
+PATIENCE_S: Final = 0.08
 """A client that disconnects after it has waited this long for a reply has given up its commands."""
+SHORTEST_TIMEOUT_S: Final = 0.005
+"""One that has waited this long may have given them up, so they must precede what it sends next."""
 RESEND_S: Final = 3.0
 """How soon a client sends a command again after its own timeout. redis-py waits at most a second before it connects."""
 WORKER_RESEND_S: Final = 60.0

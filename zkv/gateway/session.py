@@ -149,10 +149,6 @@ class Session:
             self.retry_turn.release()
             self.retry_turn = None
 
-    def end_subscriptions(self) -> None:
-        """End all subscriptions without a reply. The end of the connection does that by itself."""
-        self.host.subscriptions.end(self)
-
     async def serve(self) -> None:
         """Execute the requests that have arrived, and send their replies."""
         holder = self.holder
@@ -318,6 +314,8 @@ class Session:
         """Do what `_serve_once` does, but wait for the end of an outage."""
         holder, token = self.holder, HELD_TIMEOUT_S.set(limits.HELD_CALL_S)
         try:
+            if holder.writes.running:
+                await holder.wait_for_finishing()
             if copies := [write for write in holder.writes.running if holder.writes.is_copy(write, is_worker=True)]:
                 holder.begin()
                 requests = (request for write in copies for request in write.requests)

@@ -1,6 +1,7 @@
 """What a gateway does for a client that has closed its connection (SAFETY 69), with the real time limits."""
 
 import asyncio
+import time
 from contextlib import asynccontextmanager
 
 import pytest
@@ -32,6 +33,7 @@ async def time_out(part, text, timeout_s=TIMEOUT_S):
     client.send(*text.split(","))
     client.leave_after(timeout_s)
     await asyncio.sleep(timeout_s + 0.01)
+    return client
 
 
 @asynccontextmanager
@@ -54,11 +56,12 @@ def without_backup(part):
     return paused(part.sim.manager, *(node for name, node in part.sim.nodes.items() if name != primary))
 
 
+@pytest.mark.parametrize("timeout_s", [0.1, TIMEOUT_S])
 @holding("always")
-async def test_exec_of_a_client_that_has_left_does_not_undo_a_later_write(part):
+async def test_exec_of_a_client_that_has_left_does_not_undo_a_later_write(part, timeout_s):
     _, other = await connect(part), await connect(part, 1)
     async with without_node(part):
-        await time_out(part, "multi,setrange session 0 ada,exec")
+        await time_out(part, "multi,setrange session 0 ada,exec", timeout_s)
         other.send("del session")
     assert [await other.read(), await other("exists session")] == [0, 0]
 
@@ -144,3 +147,38 @@ async def test_command_is_held_while_its_primary_has_lost_a_backup(part, text, r
         client.send(text)
         await asyncio.sleep(2 * limits.HELD_TIMEOUTS * limits.DEADLINE_S)
     assert await client.read() == reply
+
+
+@holding("always")
+async def test_writes_of_clients_with_very_short_timeouts_keep_their_order(part):
+    client = await connect(part)
+    async with without_node(part):
+        await time_out(part, "get a,append a 1,get a,append a 2", 0.01)
+        await time_out(part, "get a,append a 3", 0.01)
+        client.send("append a 4")
+    assert [await client.read(), await client("get a")] == [4, "1234"]
+
+
+@pytest.mark.parametrize(("text", "timeout_s"), [("get slow", 0), ("select 1,get slow", 0.05)])
+@holding("always")
+async def test_write_waits_neither_for_input_that_ends_at_once_nor_for_another_database(
+    part, monkeypatch, text, timeout_s
+):
+    client = await connect(part)
+    with monkeypatch.context() as patch:
+        patch.setattr(Database, "execute", lambda *_: asyncio.sleep(1))
+        slow = await time_out(part, text, timeout_s)
+    assert await client("incr n") == 1
+    assert not slow.tcp.has_written_after_eof
+
+
+@holding("always")
+async def test_renamed_key_exists_until_the_end_of_an_exec_that_is_held_beyond_its_date(part):
+    client = await connect(part)
+    date_ms = time.time_ns() // 10**6 + 500
+    await client(f"pexpireat ready {date_ms}")
+    async with without_node(part):
+        client.send("multi", f"set a 1 pxat {date_ms}", "rename a b", "append b x", "exec")
+        await asyncio.sleep(1)
+    assert [await client.read() for _ in range(5)][-1] == ["OK", "OK", 2]
+    assert await client("exists a b") == 0

@@ -107,7 +107,7 @@ async def _log_in(session: Session, user: bytes, password: bytes) -> Reply:
     finally:
         session.account = session.account or accounts.anonymous
         if session.account is not account:
-            session.end_subscriptions()  # they were made with the rights of the other account
+            session.host.subscriptions.end(session)  # they were made with the rights of the other account
     return OK
 
 
@@ -133,7 +133,7 @@ def leave(session: Session, *ignored: bytes) -> Plan:
 @command("reset", "noscript", "no_auth", "unqueued", "subscribed", keys=NO_KEYS)
 def reset(session: Session) -> Plan:
     async def run() -> Reply:
-        session.end_subscriptions()
+        session.host.subscriptions.end(session)
         session.discard_transaction()
         session.protocol, session.database_number, session.name = 2, 0, b""
         session.has_unchecked_login = False

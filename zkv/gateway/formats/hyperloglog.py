@@ -68,7 +68,8 @@ class Sketch:
         if text is None:
             self._registers = bytearray(_REGISTERS)
         else:
-            self._registers = (_from_dense if self._is_dense else _from_sparse)(text[_HEADER.size :])
+            data = text[_HEADER.size :]
+            self._registers = _from_dense(data) if self._is_dense else _expanded(data, _run_lengths(data))
 
     def add(self, ranks: Mapping[int, int]) -> bool:
         """Add the elements that have these `ranks_of`, and return whether a register has changed."""
@@ -168,10 +169,6 @@ def _header_of(text: bytes) -> tuple[int, int]:
 
 def _from_dense(data: bytes) -> bytearray:
     return bytearray(b64encode(data[::-1]).translate(_FROM_BASE64)[::-1])
-
-
-def _from_sparse(runs: bytes) -> bytearray:
-    return _expanded(runs, _run_lengths(runs))
 
 
 def _run_lengths(runs: bytes) -> list[int]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
+from itertools import takewhile
 from typing import Final
 
 from zkv.client.for_gateway import has_silent_primary, longest_wait_s
@@ -38,7 +39,7 @@ class State(Enum):
     CONNECTED = auto()
     """Commands are executed, and may be held."""
     FINISHING = auto()
-    """The input has ended without a wait for a reply, as that of `nc` does. It is executed until it meets an outage."""
+    """The input has ended after little or no wait, as that of `nc` does. It is executed until it meets an outage."""
     LEFT = auto()
     """The client has given up. No command begins, but the current one may have to finish its steps or undo them."""
     CLOSED = auto()
@@ -60,7 +61,7 @@ class Holder:
         """The task of the connection while it serves commands."""
         self._plan: Plan = None
         self._is_exec = False
-        self._began_s = 0.0
+        self._began_s = self._input_s = 0.0
         self._input_tick = 0
         ended.add_done_callback(self._on_end)
 
@@ -80,6 +81,14 @@ class Holder:
         if self.state in (State.LEFT, State.CLOSED):
             raise Dropped
         self._plan, self._is_exec, self._began_s = plan, is_exec, now_s()
+
+    async def wait_for_finishing(self) -> None:
+        """Let clients that may have timed out finish first. Each waits only for older ones, so there is no cycle."""
+        older = takewhile(lambda task: task is not self.task, self._holds.finishing)
+        if tasks := [task for task in older if not task.done() and self._holds.finishing[task] is self._database()]:
+            self.begin()
+            with self.writes.without_effect():
+                await asyncio.wait(tasks, timeout=limits.DEADLINE_S)
 
     async def hold(self, execute: Callable[[], Awaitable[Reply]], is_blocking: bool) -> Reply:
         """Execute the current plan, and again for as long as an outage keeps it from any effect. Raises Dropped."""
@@ -114,14 +123,18 @@ class Holder:
 
     def on_input(self) -> None:
         """Note that the client has sent something."""
-        self._input_tick = self._holds.ticks.mark()
+        self._input_tick, self._input_s = self._holds.ticks.mark(), now_s()
 
     def on_disconnect(self) -> None:
         """Note that the client has closed its side. If it was waiting for a reply, it has given up."""
-        was_waiting = self.task is not None and now_s() >= self._began_s + limits.PATIENCE_S
-        if was_waiting and not self._ended.done() and self._holds.ticks.is_old(self._input_tick):
+        if self.task is None or self._ended.done():
+            return
+        if now_s() >= self._began_s + limits.PATIENCE_S and self._holds.ticks.is_old(self._input_tick):
             self._leave()
             self._drop_if_due()
+        elif self.is_held and now_s() >= max(self._began_s, self._input_s) + limits.SHORTEST_TIMEOUT_S:
+            self._holds.finishing[self.task] = self._database()
+            self._ended.get_loop().call_later(limits.DEADLINE_S, self._holds.finishing.pop, self.task)
 
     def close(self) -> None:
         """Note that the connection executes nothing more."""
@@ -163,7 +176,7 @@ class Holder:
         if not may_have_steps or database is None:
             return True
         # A long flush or trim is not left half done while its requests are being answered.
-        return database.check_stall() or longest_wait_s(database.client) > waited_s / 2
+        return database.check_stall() or longest_wait_s(database.client) > max(waited_s / 2, limits.PATIENCE_S)
 
     def _was_too_slow(self, error: TimedOut, run_from_s: float) -> bool:
         """Return whether a run has used up its time although the cluster was answering."""

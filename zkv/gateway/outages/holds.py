@@ -56,3 +56,5 @@ class Holds:
         """Whether the gateway is shutting down, so that no command may wait any longer."""
         self.abandoned = AbandonedWrites()
         self.ticks = Ticks()
+        self.finishing: dict[asyncio.Task[object], object] = {}
+        """The task of each connection whose client may just have timed out -> its database, oldest first."""

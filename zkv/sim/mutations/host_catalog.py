@@ -58,6 +58,12 @@ def abandoned_pop_keeps_its_item(patch: Patch) -> None:
 
 
 @gateway_mutation
+def rule_69_write_overtakes_finishing_client(patch: Patch) -> None:
+    """A write does not wait for the commands of a client that may just have timed out."""
+    patch.set(Holder, "wait_for_finishing", lambda _: asyncio.sleep(0))
+
+
+@gateway_mutation
 def rule_69_write_outlives_client(patch: Patch) -> None:
     """The gateway continues to hold the command of a client that has left."""
     patch.set(Holder, "_must_drop", lambda self: self._holds.is_stopping)
