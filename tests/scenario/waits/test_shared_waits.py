@@ -164,16 +164,6 @@ def test_rule_55_job_wakes_a_worker_when_its_delay_and_then_its_lease_ends(prior
         assert call(bench, "queue.take", 1, 300, None)
 
 
-def test_rule_54_interest_that_arrives_late_gets_no_result_of_its_call():
-    bench = waiting_cluster()
-    held = bench.hold("a", "P", "REQUEST")
-    page = await_change(bench, C, call=["stream.read", ZERO_ID, None, 1, False])
-    call(bench, "stream.add", [(b"", 1)], None, 0)
-    bench.advance(NOTICED_MS)
-    bench.heal(held)
-    assert outcome(page) == DOUBT
-
-
 # --- marks ------------------------------------------------------------------------------------------------------------
 
 

@@ -9,7 +9,6 @@ from typing import Final
 from zkv.core import operations
 from zkv.core.client import sending
 from zkv.core.client.waits import results, waits
-from zkv.core.client.waits.subscription import Subscription
 from zkv.core.client.waits.waits import Waits
 from zkv.core.node.collections import job_lines, queues
 from zkv.core.node.collections.collection import Collection
@@ -168,12 +167,6 @@ def rule_55_delayed_job_with_a_priority_wakes_nobody(patch: Patch) -> None:
 def rule_55_expired_lease_wakes_nobody(patch: Patch) -> None:
     """The timer of a queue's line does not consider the jobs that have been taken."""
     _overlook_due_jobs(patch, lambda job: job.line.upper() == job_lines.TAKEN)
-
-
-@transaction_mutation
-def rule_54_late_interest_taken_for_continuous(patch: Patch) -> None:
-    """A follower takes a page for the first change of its stream, although its interest has arrived much later."""
-    patch.set(Subscription, "may_have_arrived_late", lambda self, interest, now_ms: False)
 
 
 @mutation

@@ -42,12 +42,10 @@ class SentPoll(NamedTuple):
 class Interest:
     """Something that calls wait for at one node."""
 
-    __slots__ = ("calls", "created_ms", "fields", "id", "identity", "marks", "number", "result", "subscription")
+    __slots__ = ("calls", "fields", "id", "identity", "marks", "number", "result", "subscription")
 
-    def __init__(
-        self, subscription: Subscription, name: int, fields: Sequence[Any], identity: Hashable, now_ms: float
-    ) -> None:
-        self.subscription, self.id, self.created_ms = subscription, name, now_ms
+    def __init__(self, subscription: Subscription, name: int, fields: Sequence[Any], identity: Hashable) -> None:
+        self.subscription, self.id = subscription, name
         self.fields = fields
         """Its kind, its key and their details."""
         self.identity = identity
@@ -81,8 +79,6 @@ class Subscription:
         """The calls whose time is over, and about which no poll has asked yet."""
         self.polls: deque[SentPoll] = deque()
         """Oldest first."""
-        self._late_ms = -inf
-        """When a reply was last read late."""
         self.overdue_ms = inf
         """When the older of two polls must have been answered."""
         self.marks = Marks(0, {})
@@ -114,17 +110,11 @@ class Subscription:
         is_busy = any(batch.busy_cause for batch in self.polls[0].call.batches)
         return later if (later.failures or later.single_result().status) and not is_busy else None
 
-    def take_answered(self, now_ms: float) -> SentPoll:
+    def take_answered(self) -> SentPoll:
         """Remove and return the oldest poll, which is done."""
         poll, self.overdue_ms = self.polls.popleft(), inf
         poll.call.batches = []  # break a reference cycle, so that the request is freed immediately
-        if now_ms > poll.call.started_ms + HOLD_MS + ANSWER_MS:
-            self._late_ms = now_ms
         return poll
-
-    def may_have_arrived_late(self, interest: Interest, now_ms: float) -> bool:
-        """Return whether an interest that fires now may have reached the node only just, and long after it began."""
-        return interest.created_ms + HOLD_MS + ANSWER_MS < now_ms < self._late_ms + ANSWER_MS
 
     def next_poll(self, shard: int, now_ms: float, timeout_ms: float) -> Call:
         """Return the call of the next poll. `shard` routes it to the node."""

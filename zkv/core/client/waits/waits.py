@@ -200,7 +200,7 @@ class Waits:
     def _new_interest(self, boot: int, fields: Sequence[Any], identity: Hashable) -> Interest:
         if boot not in self._subscriptions:
             self._subscriptions[boot] = Subscription(boot, next(self._numbers))
-        interest = Interest(self._subscriptions[boot], next(self._numbers), fields, identity, self.state.now_ms)
+        interest = Interest(self._subscriptions[boot], next(self._numbers), fields, identity)
         interest.subscription.add(interest)
         if identity is not None:
             self._shared[identity] = interest
@@ -282,7 +282,7 @@ class Waits:
     def _read_replies(self, subscription: Subscription) -> None:
         """Handle the replies in the order of their polls, or end the subscription if one is missing."""
         while subscription.polls and subscription.polls[0].call.done:
-            number, poll, ending = subscription.take_answered(self.state.now_ms)
+            number, poll, ending = subscription.take_answered()
             if poll.failures or (reply := poll.single_result()).status:
                 self._end(subscription, poll)
                 return
@@ -305,11 +305,7 @@ class Waits:
                 continue
             interests.append(interest)
             interest.result, interest.marks = result, marks if result else None
-            if not result or interest.fields[0] != KEY:
-                continue
-            if interest.fields[3] is not None and subscription.may_have_arrived_late(interest, self.state.now_ms):
-                interest.result = None  # a follower would take the result for the first change (SAFETY 54)
-            else:
+            if result and interest.fields[0] == KEY:
                 interest.result = Changed(result[0], result[1], self.state.now_ms)
                 if interest.fields[2] and interest.fields[3] is not None:  # a key can be missing more than once
                     self._recent.add(interest.identity, interest.result)
