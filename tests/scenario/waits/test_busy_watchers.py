@@ -169,3 +169,15 @@ async def test_poll_without_a_wait_delivers_the_events_of_the_nodes_that_answer(
     await part.kv.mput({f"a{number}": number for number in range(10)})
     part.sim.nodes["server1"].pause()
     assert 0 < len(await drain(watch)) < 10
+
+
+@on_host(QuietPrograms, ClusterSettings(nodes=1, replicas=1, shards=2, history_bytes=2**20), _namespace="recipes")
+async def test_events_that_a_watch_has_read_do_not_count_against_it(part):
+    watch = await start(part.kv, "a")
+    await part.kv.mput({f"a{number}": 0 for number in range(PINNED_EVENTS)})
+    assert len(await drain(watch)) == PINNED_EVENTS
+    for number in range(5):
+        await part.kv.put("a", number)
+    for _ in range(12):
+        await part.kv.put("photo", bytes(2**17))
+    assert await drain(watch) == [0, 1, 2, 3, 4]

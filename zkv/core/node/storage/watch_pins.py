@@ -216,14 +216,13 @@ class Pins:
             rows = selected
             if hidden := hidden_from(pin.prefix):
                 rows = list(compress(rows, map(not_, map(methodcaller("startswith", hidden), picker(rows)(keys)))))
-            if len(rows) > PINNED_EVENTS:  # keeping the last ones would cost the writers of a busy prefix too much
-                self._miss(pin, dict(zip(picker(rows)(shards), picker(rows)(versions), strict=True)))
-                continue
             self.event_bytes -= pin.event_bytes
-            for row in rows:
+            for row in rows[-PINNED_EVENTS:]:
                 pin.add(shards[row], event_at(row))
             self.event_bytes += pin.event_bytes
             self._shorten(pin, self._limit_bytes)
+            if older := rows[:-PINNED_EVENTS]:
+                self._miss(pin, dict(zip(picker(older)(shards), picker(older)(versions), strict=True)))
         while self.event_bytes > self._limit_bytes:
             half = max(pin.event_bytes for pin in self.by_prefix.values()) // 2
             for pin in [pin for pin in self.by_prefix.values() if pin.event_bytes > half]:
