@@ -113,6 +113,17 @@ def common_owner(stored: Sequence[Any]) -> str | None:
     return (owner_of(start) or None) if greatest.startswith(start) else None
 
 
+def tuples_by_namespace(stored: Sequence[Key]) -> dict[bytes, list[int]]:
+    """Return the positions of the tuple keys in a column by their namespace, which is b"" if they have none."""
+    found: dict[bytes, list[int]] = {}
+    start = len(_NAMESPACED_TUPLES[0])
+    for row, key in enumerate(stored):
+        if isinstance(key, bytes) and key.startswith(keys.TUPLE_PREFIX):
+            namespace = key[start : key.find(b":", start)] if key.startswith(_NAMESPACED_TUPLES) else b""
+            found.setdefault(namespace, []).append(row)
+    return found
+
+
 def owner_of_prefix(prefix: Key) -> str | None:
     """Return the `owner_of` all keys that a scan or watch of `prefix` selects, or None if they may have several."""
     return "" if prefix in keys.PARTITION_TYPES or prefix == prefix_of("") else owner_of(prefix)

@@ -10,6 +10,7 @@ from zkv import AsyncClient, WatchLost
 from zkv.core import features
 from zkv.core.limits import PINNED_EVENTS
 from zkv.core.node.storage import watch_pins
+from zkv.core.node.waits.watch import REPLY_BYTES
 from zkv.core.settings import ClusterSettings
 
 LOST = "lost"
@@ -181,3 +182,23 @@ async def test_events_that_a_watch_has_read_do_not_count_against_it(part):
     for _ in range(12):
         await part.kv.put("photo", bytes(2**17))
     assert await drain(watch) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("own", "foreign"), [("shop", "photos"), (None, "photos"), ("shop", None)])
+@on_cluster(nodes=2, shards=1)
+async def test_watch_of_all_tuple_keys_outlives_those_of_other_namespaces(part, own, foreign):
+    sim, primary, manager = part.sim, part.sim.map.shards[0].primary, part.kv.manager
+    async with AsyncClient(manager, namespace=own) as kv, AsyncClient(manager, namespace=foreign) as other:
+        watch = await start(kv, ())
+        await kv.put(("a", 1), 1)
+        await kv.put((b"a", 1), 2)
+        await other.mput({("a", number): 0 for number in range(2 * PINNED_EVENTS)})
+        await fill_history(other)
+        sim.send_admin("drain", name=sim.by_boot[primary].name, force=False)
+        while sim.map.shards[0].primary == primary:
+            await asyncio.sleep(0.1)
+        assert await drain(watch) == [1, 2]
+        for _ in range(5):
+            await other.put(("a", 1), bytes(REPLY_BYTES))
+        await kv.put(("a", 1), 3)
+        assert await drain(watch) == [3]

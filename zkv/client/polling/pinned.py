@@ -21,6 +21,7 @@ from zkv.client.results import Key
 from zkv.core import features
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
+from zkv.core.protocol.watch_ids import RANDOM_BITS, watch_id
 from zkv.core.shardmap import ShardMap
 from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.runtime.clock import now_s
@@ -36,13 +37,15 @@ class PinnedPolls(WatchPolls):
 
     def __init__(self, client: FullClient, prefix: Key, since: dict[str, Any] | None) -> None:
         super().__init__(client, prefix, since)
-        self._id = 1 + secrets.randbits(62)
+        self._random_bits = secrets.randbits(RANDOM_BITS)
         self._pinned_under: ShardMap | None = None
         """The last map of a cluster whose nodes have been asked for a pin."""
 
     def _pin_id(self) -> int:
         client = self._client
-        return self._id if client._shares_waits() and client._knows_feature(features.WATCH_PINS) else 0
+        if not (client._shares_waits() and client._knows_feature(features.WATCH_PINS)):
+            return 0
+        return watch_id(client.namespace, self._random_bits)  # a client may learn its namespace only when it connects
 
     def _begin_steps(self) -> Procedure[None]:
         if self._tokens:
@@ -64,8 +67,8 @@ class PinnedPolls(WatchPolls):
     def _close_steps(self) -> Procedure[None]:
         was_open = bool(self._tokens) and not self._closed
         yield from super()._close_steps()
-        if was_open and self._pin_id():
-            plan = columns_plan(self._prefix, self._groups(), {self._id: self._prefix}, are_open=False)
+        if was_open and (watch := self._pin_id()):
+            plan = columns_plan(self._prefix, self._groups(), {watch: self._prefix}, are_open=False)
             with suppress(ZkvError):
                 yield WaitAny([(yield Begin(plan))], CLOSE_S)
 
@@ -116,7 +119,7 @@ class PinnedPolls(WatchPolls):
         return plan
 
     def _take_answer(self, call: Call, shards: Sequence[int]) -> Sequence[int]:
-        """Queue the events in an answer, or return the shards that may have some if it only has their tokens."""
+        """Queue the events in an answer, and return the shards that may have some although it has shown none."""
         versions, values, statuses, _ = call.columns()
         if call.ack != wire.WATCH_NO_WAIT:
             current = unpacked_column(values[0], shards)
@@ -126,4 +129,4 @@ class PinnedPolls(WatchPolls):
                 self._lost_shard = shard
             else:
                 self._enqueue_events(shard, version, events)
-        return ()
+        return () if self._ready else list(compress(shards, values))  # tuple keys of other namespaces may fill a reply

@@ -15,6 +15,7 @@ from zkv.core.node.state import NodeState
 from zkv.core.node.storage.watch_history import EXPORTED_ROWS
 from zkv.core.node.storage.watch_pins import Event, bits_of
 from zkv.core.protocol.messages import CopiedPin, PinsPart, WatchesPart
+from zkv.core.protocol.watch_ids import pin_name
 
 PART_BYTES: Final = 64 * 1024
 """A part takes no further pin once it has about this size."""
@@ -35,12 +36,12 @@ def apply_watches(state: NodeState, sender: int, part: WatchesPart) -> None:
     history, entries = state.storage.history, state.map.shards
     if not part.are_open:
         for watch, prefix in zip(part.watches, part.prefixes, strict=True):
-            history.pins.close(prefix, watch)
+            history.pins.close(pin_name(prefix, watch), watch)
         return
     foreign = [shard for shard in history.restored.intersection(part.shards) if entries[shard].primary != sender]
     bits, floors = bits_of(part.shards) & ~bits_of(foreign) & (1 << len(entries)) - 1, _all_floors(state)
     for watch, prefix in zip(part.watches, part.prefixes, strict=True):
-        history.pins.open(prefix, watch, bits, floors)
+        history.pins.open(pin_name(prefix, watch), watch, bits, floors)
 
 
 class PinExport:

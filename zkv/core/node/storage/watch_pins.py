@@ -16,16 +16,17 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress, repeat
 from operator import attrgetter, lshift, methodcaller, not_
 from typing import Any, Final, NamedTuple
 
 from zkv.core.columns import picker
 from zkv.core.limits import PIN_BYTES, PINNED_EVENTS
-from zkv.core.namespaces import hidden_from
+from zkv.core.namespaces import hidden_from, tuples_by_namespace
 from zkv.core.node.sizes import size_of
 from zkv.core.prefix_tree import PrefixTree
+from zkv.core.protocol.watch_ids import is_namespace_pin, namespace_pin_name
 
 PREFIX_BYTES: Final = 2048
 WATCH_BYTES: Final = 128
@@ -133,6 +134,8 @@ class Pins:
         self.by_prefix: dict[Key, Pin] = {}
         """Least recently used first. Read-only for other classes."""
         self._tree: PrefixTree[Pin] = PrefixTree()
+        self._namespace_pins = 0
+        """How many pins have a namespace's name in place of a prefix (`zkv.core.protocol.watch_ids`)."""
         self.size = self.event_bytes = 0
         self._begun = 0
         """A bit for each shard that the pins have yet to uncover. One pass then serves all shards of a map change."""
@@ -158,6 +161,7 @@ class Pins:
         if (pin := self.touch(prefix)) is None:
             pin = Pin(prefix if isinstance(prefix, str) else bytes(prefix), floors)
             self.by_prefix[pin.prefix] = self._tree.setdefault(pin.prefix, pin)
+            self._namespace_pins += is_namespace_pin(prefix)
         else:
             self.size -= pin.size
         if fresh := pin.uncovered & bits:
@@ -184,6 +188,7 @@ class Pins:
     def _remove(self, pin: Pin) -> None:
         del self.by_prefix[pin.prefix]
         self._tree.remove(pin.prefix)
+        self._namespace_pins -= is_namespace_pin(pin.prefix)
         self.overflowed.pop(pin, None)
         self.size -= pin.size
         self.event_bytes -= pin.event_bytes
@@ -204,7 +209,17 @@ class Pins:
 
     def may_want(self, keys: Sequence[Key]) -> bool:
         """Return False only if no pin has the prefix of any of these keys. This is much faster than `keep`."""
-        return self._tree.may_match(keys)
+        return self._tree.may_match(keys) or (self._namespace_pins > 0 and bytes in map(type, keys))
+
+    def _select(self, keys: Sequence[Key]) -> Iterator[tuple[Pin, list[int]]]:
+        """Yield each pin that wants some of these keys, with their positions."""
+        for pin, rows in self._tree.select(keys):
+            hidden = hidden_from(pin.prefix)
+            shown = map(not_, map(methodcaller("startswith", hidden), map(keys.__getitem__, rows)))
+            yield pin, list(compress(rows, shown)) if hidden else rows
+        for namespace, rows in tuples_by_namespace(keys).items() if self._namespace_pins else ():
+            if (name := namespace_pin_name(namespace)) in self.by_prefix:
+                yield self.by_prefix[name], rows
 
     def keep(
         self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Key], event_at: Callable[[int], Event]
@@ -212,10 +227,7 @@ class Pins:
         """Give each pin its events among some rows that the history drops, which are in order within each shard."""
         if self._begun:
             self._uncover()
-        for pin, selected in self._tree.select(keys):
-            rows = selected
-            if hidden := hidden_from(pin.prefix):
-                rows = list(compress(rows, map(not_, map(methodcaller("startswith", hidden), picker(rows)(keys)))))
+        for pin, rows in self._select(keys):
             self.event_bytes -= pin.event_bytes
             for row in rows[-PINNED_EVENTS:]:
                 pin.add(shards[row], event_at(row))

@@ -18,6 +18,7 @@ from zkv.core.node.storage.watch_pins import Event, Key, Pin, bits_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WatchesPart
 from zkv.core.protocol.waits import WATCHES_AT_ONCE
+from zkv.core.protocol.watch_ids import is_namespace_pin, pin_name
 
 
 class OpenWatches:
@@ -72,7 +73,7 @@ class OpenWatches:
         if token >= history.floor(shard) or shard in history.pins.incomplete:
             return None
         history.hand_over()
-        pin = history.pins.get(prefix)
+        pin = history.pins.get(pin_name(prefix, watch))
         return pin if pin is not None and pin.serves(watch, shard) and pin.floors[shard] <= token else None
 
     def track_from(self, watch: int, prefix: Key, shard: int, token: int) -> Track | None:
@@ -92,8 +93,8 @@ class OpenWatches:
         pins, primary = self.state.storage.history.pins, self._primary
         overflowed, pins.overflowed = pins.overflowed, {}
         for pin, dropped in overflowed.items():
-            if pin.prefix == TUPLE_PREFIX:
-                continue  # the tokens of a confined watch pass the events that it may not see
+            if pin.prefix == TUPLE_PREFIX or is_namespace_pin(pin.prefix):
+                continue  # `on_read` cannot tell which events the tokens of these watches have passed
             unread = bits_of(
                 shard
                 for shard, version in dropped.items()

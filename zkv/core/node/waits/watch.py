@@ -41,6 +41,7 @@ from zkv.core.protocol.addresses import Address, user_of
 from zkv.core.protocol.inline import all_bare
 from zkv.core.protocol.messages import WatchEvents
 from zkv.core.protocol.stand_ins import with_stand_ins
+from zkv.core.protocol.watch_ids import pin_name
 from zkv.core.shares import Shares
 
 WAIT_MS: Final = 300.0
@@ -173,7 +174,7 @@ class Watches:
         history, behind, unpinned = self.state.storage.history, {}, []
         for shard, index in poll.places.items():
             watch, prefix, token = watches[index], poll.prefixes[index], poll.tokens[index]
-            if (pin := history.pins.get(prefix)) is None or not pin.serves(watch, shard):
+            if (pin := history.pins.touch(pin_name(prefix, watch))) is None or not pin.serves(watch, shard):
                 if self._is_in_history(shard, history.tracks[shard], token):
                     unpinned.append(index)
             elif token < history.floor(shard):
