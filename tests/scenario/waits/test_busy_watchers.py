@@ -202,3 +202,24 @@ async def test_watch_of_all_tuple_keys_outlives_those_of_other_namespaces(part, 
             await other.put(("a", 1), bytes(REPLY_BYTES))
         await kv.put(("a", 1), 3)
         assert await drain(watch) == [3]
+
+
+@on_cluster()
+async def test_poll_without_a_wait_does_not_take_its_own_stall_for_an_outage(part):
+    node, host = part.sim.nodes["server1"], part.new_host()
+
+    async def read():
+        watch = await start(part.kv, "a")
+        await part.kv.put("a", 1)
+        node.pause()
+        return await drain(watch)
+
+    task = host.start(read())
+    await asyncio.sleep(0.15)
+    host.pause()
+    node.resume()
+    await asyncio.sleep(1.2)
+    host.resume()
+    while not task.done():
+        await asyncio.sleep(0.1)
+    assert task.result() == [1]

@@ -6,14 +6,17 @@ it is closed: they keep its events when their histories drop them (`zkv.core.nod
 
 from __future__ import annotations
 
+import os
 import secrets
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import compress
 from operator import ne
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
-from zkv.client.plans import Begin, FullClient, Many, Procedure, WaitAny
+from zkv.client.plans import Begin, FetchMap, FullClient, Many, Procedure, WaitAny
 from zkv.client.polling.interests import give_up
 from zkv.client.polling.polls import WatchPolls
 from zkv.client.polling.tokens import columns_plan, unpacked_column
@@ -28,8 +31,22 @@ from zkv.runtime.clock import now_s
 
 ANSWER_S: Final = 1.0
 """How long a watch that catches up waits for a node that does not answer."""
+SILENT_WAITS: Final = 4
+"""That time is counted in this many waits, so that a stall of the watch's own process uses up only one of them."""
 CLOSE_S: Final = 0.05
 """How long `close` waits for the nodes. Its request continues afterwards, and its loss costs them only memory."""
+
+_answers: Final[WeakKeyDictionary[FullClient, Counter[int]]] = WeakKeyDictionary()
+"""How often each primary has answered the watches of a client. Thousands that ask at once wait behind each other."""
+
+
+def _with_new_replicas(before: ShardMap, now: ShardMap) -> list[int]:
+    """Return the shards that have none of their earlier replicas and learners, and so may have lost their pins."""
+    return [
+        shard
+        for shard, (old, new) in enumerate(zip(before.shards, now.shards, strict=True))
+        if old is not new and {*old.replicas, *old.learners}.isdisjoint(new.replicas)
+    ]
 
 
 class PinnedPolls(WatchPolls):
@@ -38,6 +55,8 @@ class PinnedPolls(WatchPolls):
     def __init__(self, client: FullClient, prefix: Key, since: dict[str, Any] | None) -> None:
         super().__init__(client, prefix, since)
         self._random_bits = secrets.randbits(RANDOM_BITS)
+        self._pid = os.getpid()
+        """Only this process removes the pin, which a forked child shares with it."""
         self._pinned_under: ShardMap | None = None
         """The last map of a cluster whose nodes have been asked for a pin."""
 
@@ -56,18 +75,21 @@ class PinnedPolls(WatchPolls):
             self._pinned_under = self._map
 
     def _send_polls_steps(self, shard_map: ShardMap) -> Procedure[None]:
-        """Also ask for a pin with ordinary polls if the cluster has been upgraded, or all its nodes are new."""
+        """Also ask for a pin with ordinary polls if the cluster has been upgraded, or a shard has only new nodes."""
         if (before := self._pinned_under) is not shard_map and self._pin_id():
-            if before is None or before.by_primary.keys().isdisjoint(shard_map.by_primary):
+            shards = self._watched_shards(len(self._tokens))
+            if before is not None:
+                shards = [shard for shard in _with_new_replicas(before, shard_map) if shard in shards]
+            if shards:
                 self._give_up_polls()
-                self._backoff = dict.fromkeys(self._watched_shards(len(self._tokens)), (0, 0.0)) | self._backoff
+                self._backoff = dict.fromkeys(shards, (0, 0.0)) | self._backoff
             self._pinned_under = shard_map
         return super()._send_polls_steps(shard_map)
 
     def _close_steps(self) -> Procedure[None]:
         was_open = bool(self._tokens) and not self._closed
         yield from super()._close_steps()
-        if was_open and (watch := self._pin_id()):
+        if was_open and os.getpid() == self._pid and (watch := self._pin_id()):
             plan = columns_plan(self._prefix, self._groups(), {watch: self._prefix}, are_open=False)
             with suppress(ZkvError):
                 yield WaitAny([(yield Begin(plan))], CLOSE_S)
@@ -85,33 +107,45 @@ class PinnedPolls(WatchPolls):
         Except at the start, the first events end the wait. Each primary is then first asked for its current tokens,
         which costs much less than an operation for each shard. Errors are left to the ordinary polls.
         """
-        if self._map is None or not self._map.version or self._map.cluster != self._cluster:
-            return False
         for poll in list(self._polls.values()):
             self._advance_silently(poll)
         asked: list[tuple[Any, Sequence[int]]] = []
-        until_s, is_answered = now_s() + ANSWER_S, True
+        answers = _answers.setdefault(self._client, Counter())
+        until_s, silent_waits, is_answered = now_s() + max(ANSWER_S, self._client.timeout_s), 0, True
         try:
+            if self._map is None or not self._map.version:  # a fork or an interrupt has closed the connection
+                self._map = yield FetchMap(ANSWER_S)
+            if self._map.cluster != self._cluster:
+                return False
             for shards in self._groups():
                 compares = len(shards) > 1 and not is_start and self._client._shares_waits()
                 plan = columns_plan(self._prefix, [shards], {}) if compares else self._prompt_plan(shards)
                 asked.append(((yield Begin(plan)), shards))
-            while asked and (is_start or not self._ready) and not self._closed and now_s() < until_s:
-                self._map = shard_map = yield WaitAny([pending for pending, _ in asked], max(0.0, until_s - now_s()))
-                if shard_map.cluster != self._cluster:
+            while asked and (is_start or not self._ready) and not self._closed:
+                if silent_waits == SILENT_WAITS or now_s() >= until_s:
+                    return False
+                heard = {primary: answers[primary] for primary in (self._primary_of(shards) for _, shards in asked)}
+                self._map = shard_map = yield WaitAny([pending for pending, _ in asked], ANSWER_S / SILENT_WAITS)
+                if shard_map.version and shard_map.cluster != self._cluster:
                     return False
                 for pending, shards in [request for request in asked if request[0].done]:
                     asked.remove((pending, shards))
                     if pending.call.failures:
                         is_answered = False
-                    elif behind := self._take_answer(pending.call, shards):
+                        continue
+                    answers[self._primary_of(shards)] += 1
+                    if behind := self._take_answer(pending.call, shards):
                         asked.append(((yield Begin(self._prompt_plan(behind))), behind))
-                        until_s = now_s() + ANSWER_S
+                silent_waits = silent_waits + 1 if all(answers[primary] == heard[primary] for primary in heard) else 0
         except (Unavailable, TimedOut):
             return False
         finally:
             give_up([pending for pending, _ in asked])
         return is_answered and not asked
+
+    def _primary_of(self, shards: Sequence[int]) -> int:
+        (primary, _), _ = self._tokens.layout.places[shards[0]]
+        return primary
 
     def _prompt_plan(self, shards: Sequence[int]) -> Many[Call]:
         plan = self._ordinary_plan(shards, None)
