@@ -223,3 +223,16 @@ async def test_poll_without_a_wait_does_not_take_its_own_stall_for_an_outage(par
     while not task.done():
         await asyncio.sleep(0.1)
     assert task.result() == [1]
+
+
+@on_cluster()
+async def test_client_from_before_an_upgrade_learns_of_pins_when_it_starts_a_watch(part):
+    await part.kv.put("a", 0)
+    part.kv._get_connection().core.state.gate.enabled -= {features.WATCH_PINS}
+    await asyncio.sleep(1)
+    watch = await start(part.kv, "a")
+    await asyncio.sleep(0.1)
+    assert await drain(watch) == []
+    await asyncio.sleep(1)
+    await fill_history(part.kv)
+    assert await drain(watch) == []

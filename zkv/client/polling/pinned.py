@@ -57,8 +57,6 @@ class PinnedPolls(WatchPolls):
         self._random_bits = secrets.randbits(RANDOM_BITS)
         self._pid = os.getpid()
         """Only this process removes the pin, which a forked child shares with it."""
-        self._pinned_under: ShardMap | None = None
-        """The last map of a cluster whose nodes have been asked for a pin."""
 
     def _pin_id(self) -> int:
         client = self._client
@@ -71,7 +69,7 @@ class PinnedPolls(WatchPolls):
             return
         is_resumed = self._since is not None
         yield from super()._begin_steps()
-        if self._pin_id() and (not is_resumed or (yield from self._ask_steps(is_start=True))):
+        if is_resumed and self._pin_id() and (yield from self._ask_steps(is_start=True)):
             self._pinned_under = self._map
 
     def _send_polls_steps(self, shard_map: ShardMap) -> Procedure[None]:

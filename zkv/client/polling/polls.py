@@ -114,6 +114,8 @@ class WatchPolls:
         self._doubts: dict[int, tuple[int, int]] = {}
         """The first shard of a shared wait -> (a map version, the number of consecutive doubts under that map)."""
         self._map: ShardMap | None = None
+        self._pinned_under: ShardMap | None = None
+        """The last map under which the nodes have been asked for a pin."""
         self._lost_shard: int | None = None
         """A shard whose history no longer has its token, if any."""
         self._closed = False
@@ -150,6 +152,7 @@ class WatchPolls:
             shards, tokens = self._watched_shards(count), Tokens.zeros(layout)
             plan = tokens_plan(self._client.manager, self._prefixes_of(shards), shards, watch=watch)
             tokens.advance(shards, (yield plan))
+        self._pinned_under = shard_map if watch and since is None else None
         self._start_at(shard_map, tokens)
 
     def _pin_id(self) -> int:

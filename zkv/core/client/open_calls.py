@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.client import failure_outcome
 from zkv.core.client.calls import UNAVAILABLE, UNREACHABLE, Batch, Call, Failure
 from zkv.core.client.gathering import Gatherer
@@ -17,7 +17,7 @@ from zkv.core.client.unanswered import Unanswered
 from zkv.core.transport.fragments import Fragments
 
 ASK_MS: Final = 5000.0
-"""The interval at which a client that wants to cache asks the manager whether the cluster supports that."""
+"""The interval at which a client that wants to cache, or to pin a watch, asks whether the cluster supports that."""
 
 
 class OpenCalls:
@@ -53,6 +53,8 @@ class OpenCalls:
             failure = None
             if call.op in gate.closed_ops and call.op in operations.CACHED_READS:
                 self._read_without_cache(call)
+            elif call.op == operations.WATCH and gate.has(features.SHARED_WAITS) and not gate.has(features.WATCH_PINS):
+                self._ask_for_features()
             if (
                 (gate.closed_ops or gate.holds_keys)
                 and (feature := gate.missing(call))
@@ -76,6 +78,9 @@ class OpenCalls:
         """Turn a cached read into an ordinary one, and now and then ask whether the cluster has been upgraded."""
         assert isinstance(call.op, int)
         call.op = operations.CACHED_READS[call.op]
+        self._ask_for_features()
+
+    def _ask_for_features(self) -> None:
         if self.state.now_ms >= self._ask_ms:
             self._ask_ms = self.state.now_ms + ASK_MS
             self.liveness.ping_manager()
