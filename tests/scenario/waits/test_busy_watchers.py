@@ -236,3 +236,12 @@ async def test_client_from_before_an_upgrade_learns_of_pins_when_it_starts_a_wat
     await asyncio.sleep(1)
     await fill_history(part.kv)
     assert await drain(watch) == []
+
+
+@on_cluster()
+async def test_poll_without_a_wait_delivers_behind_the_requests_of_many_watches(part):
+    watch, *others = await asyncio.gather(*(start(part.kv, f"a{number}:") for number in range(150)))
+    part.sim.direct.latency_ms = part.sim.network.latency_ms = (40, 40)
+    await asyncio.gather(*(other.close() for other in others))
+    await part.kv.put("a0:", 1)
+    assert await drain(watch) == [1]

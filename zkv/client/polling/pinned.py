@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import compress
 from operator import ne
 from typing import Any, Final
-from weakref import WeakKeyDictionary
 
 from zkv.client.plans import Begin, FetchMap, FullClient, Many, Procedure, WaitAny
 from zkv.client.polling.interests import give_up
@@ -36,9 +34,6 @@ SILENT_WAITS: Final = 4
 CLOSE_S: Final = 0.05
 """How long `close` waits for the nodes. Its request continues afterwards, and its loss costs them only memory."""
 
-_answers: Final[WeakKeyDictionary[FullClient, Counter[int]]] = WeakKeyDictionary()
-"""How often each primary has answered the watches of a client. Thousands that ask at once wait behind each other."""
-
 
 def _with_new_replicas(before: ShardMap, now: ShardMap) -> list[int]:
     """Return the shards that have none of their earlier replicas and learners, and so may have lost their pins."""
@@ -47,6 +42,13 @@ def _with_new_replicas(before: ShardMap, now: ShardMap) -> list[int]:
         for shard, (old, new) in enumerate(zip(before.shards, now.shards, strict=True))
         if old is not new and {*old.replicas, *old.learners}.isdisjoint(new.replicas)
     ]
+
+
+def _has_backlog(pending: Any, shard_map: ShardMap) -> bool:
+    """Return whether requests are queued in this client for the primary of a call, although that node answers."""
+    primary = shard_map.shards[pending.call.shards[0]].primary if shard_map.version else 0
+    link = pending.connection.core.state.links.get(primary)
+    return link is not None and bool(link.queue) and not link.broken
 
 
 class PinnedPolls(WatchPolls):
@@ -108,7 +110,6 @@ class PinnedPolls(WatchPolls):
         for poll in list(self._polls.values()):
             self._advance_silently(poll)
         asked: list[tuple[Any, Sequence[int]]] = []
-        answers = _answers.setdefault(self._client, Counter())
         until_s, silent_waits, is_answered = now_s() + max(ANSWER_S, self._client.timeout_s), 0, True
         try:
             if self._map is None or not self._map.version:  # a fork or an interrupt has closed the connection
@@ -122,28 +123,22 @@ class PinnedPolls(WatchPolls):
             while asked and (is_start or not self._ready) and not self._closed:
                 if silent_waits == SILENT_WAITS or now_s() >= until_s:
                     return False
-                heard = {primary: answers[primary] for primary in (self._primary_of(shards) for _, shards in asked)}
                 self._map = shard_map = yield WaitAny([pending for pending, _ in asked], ANSWER_S / SILENT_WAITS)
                 if shard_map.version and shard_map.cluster != self._cluster:
                     return False
+                advances = any(pending.done or _has_backlog(pending, shard_map) for pending, _ in asked)
+                silent_waits = 0 if advances else silent_waits + 1
                 for pending, shards in [request for request in asked if request[0].done]:
                     asked.remove((pending, shards))
                     if pending.call.failures:
                         is_answered = False
-                        continue
-                    answers[self._primary_of(shards)] += 1
-                    if behind := self._take_answer(pending.call, shards):
+                    elif behind := self._take_answer(pending.call, shards):
                         asked.append(((yield Begin(self._prompt_plan(behind))), behind))
-                silent_waits = silent_waits + 1 if all(answers[primary] == heard[primary] for primary in heard) else 0
         except (Unavailable, TimedOut):
             return False
         finally:
             give_up([pending for pending, _ in asked])
         return is_answered and not asked
-
-    def _primary_of(self, shards: Sequence[int]) -> int:
-        (primary, _), _ = self._tokens.layout.places[shards[0]]
-        return primary
 
     def _prompt_plan(self, shards: Sequence[int]) -> Many[Call]:
         plan = self._ordinary_plan(shards, None)
