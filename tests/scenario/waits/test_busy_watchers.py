@@ -8,6 +8,7 @@ from tests.sim.test_call_costs import QuietPrograms
 from tests.support.hosts import on_host
 from zkv import AsyncClient, WatchLost
 from zkv.core import features
+from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.limits import PINNED_EVENTS
 from zkv.core.node.storage import watch_pins
 from zkv.core.node.waits.watch import REPLY_BYTES
@@ -245,3 +246,14 @@ async def test_poll_without_a_wait_delivers_behind_the_requests_of_many_watches(
     await asyncio.gather(*(other.close() for other in others))
     await part.kv.put("a0:", 1)
     assert await drain(watch) == [1]
+
+
+@on_cluster()
+async def test_client_from_before_the_cluster_had_formed_pins_its_first_watch(part):
+    await part.kv.put("a", 0)
+    await asyncio.sleep(0.01)
+    gate = part.kv._get_connection().core.state.gate = FeatureGate()
+    gate.was_early = True
+    watch = await start(part.kv, "a")
+    await fill_history(part.kv)
+    assert await drain(watch) == []

@@ -20,7 +20,7 @@ from zkv.client.polling import polls
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import Watch, WatchOperations
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.client.calls import Call
 from zkv.core.client.sending import STEP_OPS, WINDOW
 from zkv.core.client.waits.results import store_doubt
@@ -35,6 +35,13 @@ PUT, DELETE, EXPIRE = wire.PUT_EVENT, wire.DELETE_EVENT, wire.EXPIRE_EVENT
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the backoff. No time passes in these tests, so every reply would otherwise count as an early one."""
     monkeypatch.setattr(polls, "BACKOFF_S", 0.0)
+
+
+def formed_cluster() -> ClientHarness:
+    """Return a client that has been told that its cluster has no features."""
+    harness = ClientHarness()
+    harness.welcome(map_version=1)
+    return harness
 
 
 class FakePendingCall:
@@ -123,7 +130,7 @@ class WatchHarness:
     """A watch that starts at version 100 of both shards. A is the primary of shard 0, and B of shard 1."""
 
     def __init__(self, since: Any = None) -> None:
-        self.harness = ClientHarness()
+        self.harness = formed_cluster()
         self.front_end = FakeFrontEnd(self.harness)
         self.watch = WatchOperations(self.front_end, "k", since)
 
@@ -284,14 +291,14 @@ def test_timeout_of_polls_doubles_while_they_fail(watched: WatchHarness) -> None
 
 
 def test_watches_that_start_at_once_stay_within_the_window() -> None:
-    harness = ClientHarness()
+    harness = formed_cluster()
     for _ in range(100):
         FakeFrontEnd(harness).begin(tokens_plan("", ["k"], [0]))
     assert len(harness.requests()) == WINDOW
 
 
 def test_polls_that_expire_unsent_do_not_delay_later_ones() -> None:
-    harness = ClientHarness()
+    harness = formed_cluster()
     harness.silent.add(A)
     for timeout_ms in [50.0] * 2 * STEP_OPS + [2000.0]:
         harness.core.submit(call_of(watch_plan(["k"], [100], [0], None, None), harness.now_ms, timeout_ms))
@@ -311,6 +318,7 @@ def test_shared_wait_in_doubt_is_repeated_before_an_ordinary_poll_and_again_unde
         watched.next(), watched.next()
         return all(poll.is_shared for poll in watched.watch._polls.values())
 
+    watched.harness.core.state.gate.learn(frozenset({features.SHARED_WAITS}), 0.0)
     watched.front_end._shares_waits = lambda: True
     watched.next()
     assert [is_shared_after_doubt() for _ in range(2)] == [True, True]
@@ -380,7 +388,7 @@ class Waiter(WaitOperations):
 
 
 def test_wait_watches_only_missing_keys() -> None:
-    harness = ClientHarness()
+    harness = formed_cluster()
     front_end = FakeFrontEnd(harness)
     sent: list[SentRequest] = []
 
@@ -424,7 +432,7 @@ def test_wait_watches_only_missing_keys() -> None:
 
 
 def test_wait_polls_each_prefix_of_a_shard_once() -> None:
-    harness = ClientHarness()
+    harness = formed_cluster()
     front_end = FakeFrontEnd(harness)
     sent: list[tuple[Any, Any]] = []
 
@@ -452,7 +460,7 @@ def test_wait_polls_each_prefix_of_a_shard_once() -> None:
 
 
 def test_wait_with_zero_timeout_checks_its_keys_once() -> None:
-    harness = ClientHarness()
+    harness = formed_cluster()
     run = FakeFrontEnd(harness).run
     run(Waiter()._wait_steps([S], 0.0), lambda: harness.reply(harness.request(), [100], None, [True]))
     with pytest.raises(TimedOut, match=rf"^1 .* 0 s: '{S}'$"):
@@ -460,6 +468,6 @@ def test_wait_with_zero_timeout_checks_its_keys_once() -> None:
 
 
 def test_wait_does_not_report_keys_as_missing_if_their_node_is_silent() -> None:
-    harness = ClientHarness()
+    harness = formed_cluster()
     with pytest.raises(TimedOut, match=r"^no reply|not responding"):
         FakeFrontEnd(harness).run(Waiter()._wait_steps([S], 0.0), lambda: harness.wait(2000.0))

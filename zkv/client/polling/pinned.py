@@ -69,9 +69,9 @@ class PinnedPolls(WatchPolls):
     def _begin_steps(self) -> Procedure[None]:
         if self._tokens:
             return
-        is_resumed = self._since is not None
         yield from super()._begin_steps()
-        if is_resumed and self._pin_id() and (yield from self._ask_steps(is_start=True)):
+        # It has no pin yet if it is resumed, or if its client has only just learned of the feature.
+        if self._pinned_under is None and self._pin_id() and (yield from self._ask_steps(is_start=True)):
             self._pinned_under = self._map
 
     def _send_polls_steps(self, shard_map: ShardMap) -> Procedure[None]:

@@ -33,6 +33,8 @@ class FeatureGate:
         """The operations that need, or can carry, a feature that is not known to be enabled."""
         self.holds_keys = True
         """Whether some keys need a feature that is not known to be enabled; see `missing_for_keys`."""
+        self.was_early = False
+        """Whether the last WELCOME came before the cluster had formed, and so told no features."""
         self._learned_ms = float("-inf")
         """When a WELCOME last said for certain which features are missing."""
 

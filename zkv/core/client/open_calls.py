@@ -14,10 +14,13 @@ from zkv.core.client.liveness import REPORT_AFTER_MS, Liveness
 from zkv.core.client.routing import Router
 from zkv.core.client.sending import Sender
 from zkv.core.client.unanswered import Unanswered
+from zkv.core.protocol import wire
 from zkv.core.transport.fragments import Fragments
 
 ASK_MS: Final = 5000.0
 """The interval at which a client that wants to cache, or to pin a watch, asks whether the cluster supports that."""
+FEATURES_MS: Final = 2000.0
+"""How long the start of a watch waits for a manager that has not told any features yet."""
 
 
 class OpenCalls:
@@ -55,7 +58,7 @@ class OpenCalls:
                 self._read_without_cache(call)
             elif call.op == operations.WATCH and gate.has(features.SHARED_WAITS) and not gate.has(features.WATCH_PINS):
                 self._ask_for_features()
-            if (
+            if (gate.was_early and self._awaits_features(call)) or (
                 (gate.closed_ops or gate.holds_keys)
                 and (feature := gate.missing(call))
                 and (failure := gate.refusal(call, feature)) is None
@@ -73,6 +76,12 @@ class OpenCalls:
             call.pending -= 1
             if not call.pending:
                 self.state.finished.append(call)  # it has no operations, or it failed above
+
+    def _awaits_features(self, call: Call) -> bool:
+        """Return whether a call starts a watch, and has time to learn first whether the cluster can pin it."""
+        is_start = call.op == operations.WATCH and wire.NOW in (call.operands or ())
+        until_ms = min(call.started_ms + FEATURES_MS, (call.started_ms + call.deadline_ms) / 2)
+        return is_start and not self.state.gate.enabled and self.state.now_ms < until_ms
 
     def _read_without_cache(self, call: Call) -> None:
         """Turn a cached read into an ordinary one, and now and then ask whether the cluster has been upgraded."""

@@ -69,8 +69,8 @@ class ClientHarness:
             self.welcome()
             self.send_map(map_of(s, t))
 
-    def welcome(self) -> None:
-        self.step(MANAGER, wire.encode(wire.WELCOME, CLUSTER, 1, 0, 0, [{}, "tcp://m:1", "tcp://m:2", 1, 0]))
+    def welcome(self, map_version: int = 0) -> None:
+        self.step(MANAGER, wire.encode(wire.WELCOME, CLUSTER, 1, 0, map_version, [{}, "tcp://m:1", "tcp://m:2", 1, 0]))
 
     def send_map(self, shard_map: ShardMap) -> None:
         self.step(MANAGER, wire.encode(wire.MAP, CLUSTER, 1, 0, shard_map.version, shard_map.to_wire()))
