@@ -276,7 +276,7 @@ class _Write(Case):
         self._version = yield _write(operations.PUT, self.key, 0, 500 * self.is_caused)
         self._expires_ms = self.actions.sim.clock.now_ms + 500
         watch = WatchOperations(owner, self.key, None)
-        watch._id = 1  # a run must not depend on the system's randomness
+        watch._random_bits = 1  # a run must not depend on the system's randomness
         yield from watch._begin_steps()
         self._position = watch.position
         self._has_expired = not (yield One(operations.EXISTS, self.key, lambda reply, _: reply.value))
@@ -285,7 +285,7 @@ class _Write(Case):
         if self.reports_silence:
             return (yield from steps_of(owner, "wait_for_change", self.key, self._version, timeout_s=timeout_s))
         watch = WatchOperations(owner, self.key, self._position)
-        watch._id = 2
+        watch._random_bits = 2
         try:
             return self._has_expired or (yield from watch._poll_steps(timeout_s))
         except WatchLost as error:
