@@ -20,6 +20,7 @@ from zkv.core.keys import is_internal, is_member
 from zkv.core.namespaces import is_reserved
 from zkv.core.node.waits import watch as node_watch
 from zkv.core.protocol import wire
+from zkv.core.protocol.watch_ids import RANDOM_BITS
 from zkv.core.shardmap import shard_of
 from zkv.errors import ProtocolError, TimedOut, Unavailable, UsageError, WatchLost
 from zkv.sim.cluster import SimCluster
@@ -184,7 +185,7 @@ class _Watch(WatchOperations, RowWatch):
     def __init__(self, sim: SimCluster, owner: Any, prefix: str, shards: list[int], rng: random.Random) -> None:
         super().__init__(owner, prefix, None)
         self._sim, self.shards = sim, shards
-        self._id = rng.randrange(1, 2**62)
+        self._random_bits = rng.randrange(1, 2**62) % 2**RANDOM_BITS
         self.created_ms = sim.clock.now_ms
         self.lacks_answer = False
         """Whether a node did not answer when the watch last asked for the committed events."""

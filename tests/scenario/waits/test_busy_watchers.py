@@ -131,9 +131,13 @@ async def test_pin_does_not_serve_a_position_that_no_node_has_verified(part):
 
 
 @on_cluster(nodes=2, replicas=2)
-async def test_all_replicas_free_a_watch_that_is_closed_or_abandoned_with_events(part):
+async def test_all_replicas_free_a_watch_that_is_closed_or_abandoned_with_events(part, monkeypatch):
     first, second, _ = [await start(part.kv, prefix) for prefix in "aab"]
     await first.close()
+    await part.kv.put("b", bytes(HISTORY_BYTES))
+    await fill_history(part.kv)
+    assert [len(pins.by_prefix) for pins in pins_of(part)] == [2, 2], "the watch of b may still be starting"
+    monkeypatch.setattr("zkv.core.node.waits.open_watches.START_MS", 0)
     await part.kv.mput({"a": 1, "b": bytes(HISTORY_BYTES)})
     await fill_history(part.kv)
     assert await drain(second) == [1]

@@ -41,7 +41,7 @@ def apply_watches(state: NodeState, sender: int, part: WatchesPart) -> None:
     foreign = [shard for shard in history.restored.intersection(part.shards) if entries[shard].primary != sender]
     bits, floors = bits_of(part.shards) & ~bits_of(foreign) & (1 << len(entries)) - 1, _all_floors(state)
     for watch, prefix in zip(part.watches, part.prefixes, strict=True):
-        history.pins.open(pin_name(prefix, watch), watch, bits, floors)
+        history.pins.open(pin_name(prefix, watch), watch, bits, floors).opened_ms = state.now_ms
 
 
 class PinExport:
@@ -104,7 +104,7 @@ def inherit_pins(state: NodeState, part: PinsPart, ours: set[int]) -> None:
         covered = 0
         for watch, mask in zip(copy.watches, copy.masks, strict=True):
             if bits := int.from_bytes(mask) & accepted:
-                pins.open(copy.prefix, watch, bits, floors)
+                pins.open(copy.prefix, watch, bits, floors).opened_ms = state.now_ms
                 covered |= bits
         if (pin := pins.get(copy.prefix)) is not None:
             for at, shard in whole:

@@ -62,7 +62,17 @@ def _size_of_event(event: Event) -> int:
 class Pin:
     """The open watches of one prefix, and its events that the history has dropped."""
 
-    __slots__ = ("_order", "event_bytes", "events", "floors", "prefix", "read_counter", "uncovered", "watches")
+    __slots__ = (
+        "_order",
+        "event_bytes",
+        "events",
+        "floors",
+        "opened_ms",
+        "prefix",
+        "read_counter",
+        "uncovered",
+        "watches",
+    )
 
     def __init__(self, prefix: Key, floors: Sequence[int]) -> None:
         self.prefix = prefix
@@ -76,6 +86,8 @@ class Pin:
         self.event_bytes = 0
         self._order: deque[int] = deque()
         """The shard of each event, in the order of their arrival."""
+        self.opened_ms = 0.0
+        """When this node last added a watch to it."""
         self.read_counter = 0
         """This node's version counter when it last gave a watch of the prefix a first token or events."""
 

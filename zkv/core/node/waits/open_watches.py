@@ -7,6 +7,7 @@ has certainly missed an event, or when the pins need room.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from zkv.core import features
 from zkv.core.keys import INTERNAL_PREFIX, TUPLE_PREFIX
@@ -19,6 +20,9 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WatchesPart
 from zkv.core.protocol.waits import WATCHES_AT_ONCE
 from zkv.core.protocol.watch_ids import is_namespace_pin, pin_name
+
+START_MS: Final = 60_000.0
+"""For this long a watch may still be starting. If a reply is lost, it gets a later token, and has missed nothing."""
 
 
 class OpenWatches:
@@ -95,6 +99,8 @@ class OpenWatches:
         for pin, dropped in overflowed.items():
             if pin.prefix == TUPLE_PREFIX or is_namespace_pin(pin.prefix):
                 continue  # `on_read` cannot tell which events the tokens of these watches have passed
+            if self.state.now_ms < pin.opened_ms + START_MS:
+                continue
             unread = bits_of(
                 shard
                 for shard, version in dropped.items()
