@@ -266,8 +266,9 @@ class Watcher:
                 for shard in shards:  # separately, because one may be lost
                     self._start([shard])
                 return
+            start = watch.position["versions"]  # the watch may have fetched events already
             for shard in shards:
-                self.open[shard] = WatchSpan(shard, watch._tokens[shard], watch._tokens[shard], prefix=self.prefix)
+                self.open[shard] = WatchSpan(shard, start[shard], start[shard], prefix=self.prefix)
                 self.sim.history.watches.append(self.open[shard])
             self._watches[watch], is_pinned = None, bool(watch._pin_id())
             try:
