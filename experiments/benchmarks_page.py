@@ -27,6 +27,7 @@ HEADLINE: Final = re.compile(r"(?<=<!-- headline figures -->\n).*?(?=<!-- end of
 WIDTH: Final = 120
 USED: Final = (
     "calls",
+    "layouts",
     "deployments",
     "cached_reads",
     "gateway",
@@ -187,6 +188,17 @@ def call_row(call: str, callers: Iterable[str]) -> list[str]:
 def calls() -> str:
     head = ["call", "zkv, per second", "Redis, per second", *CALLERS.values()]
     return table(head, (call_row(call, CALLERS) for call in CALLS))
+
+
+def layouts() -> str:
+    per_s = {(line["call"], line["callers"]): line["per_s"] for line in recorded("layouts")}
+    names = CALLS | {"two-shards": "transaction on two accounts"}
+    rows = [
+        [names[call], shards, *(relative(per_s[call, callers], side, "Redis") for callers in CALLERS)]
+        for call in dict.fromkeys(call for call, _ in per_s)
+        for shards, side in (("1,024", "zkv"), ("1", "one shard"))
+    ]
+    return table(["call", "shards", *CALLERS.values()], rows)
 
 
 def deployments() -> str:
@@ -476,6 +488,7 @@ def page() -> str:
     """Return the text of docs/benchmarks.md."""
     parts = (
         calls,
+        layouts,
         deployments,
         cached_rates,
         cached_writes,

@@ -24,8 +24,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
-from contextlib import ExitStack, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
@@ -61,10 +61,10 @@ class Clients(NamedTuple):
 class Stores:
     """A cluster with a gateway, Redis, and their clients. They hold the data, and run until `stack` is closed."""
 
-    def __init__(self, stack: ExitStack, *, secret: bool) -> None:
+    def __init__(self, stack: ExitStack, *, secret: bool, shards: int = 1024) -> None:
         self._stack, self._runner = stack, stack.enter_context(asyncio.Runner())
         children = stack.enter_context(Children())
-        cluster = LocalCluster(3, 3, data_dir=children.directory / "data", secure=secret, gateway=True)
+        cluster = LocalCluster(3, 3, data_dir=children.directory / "data", shards=shards, secure=secret, gateway=True)
         self._cluster = stack.enter_context(cluster)
         port = redis_servers.start_redis(children, 2, tls=secret, append_only=True)
         self._redis_options = redis_servers.client_options(children, port, tls=secret)
@@ -79,8 +79,9 @@ class Stores:
         with cluster.client(namespace="redis", timeout_s=TIMEOUT_S) as behind_gateway:
             behind_gateway.mput(workloads.ITEMS)
 
-    def measure(self, name: str, callers: str, rounds: int) -> dict[str, list[float]]:
-        """Return the rates of each side's turns."""
+    @contextmanager
+    def turns(self, name: str, callers: str) -> Iterator[dict[str, Turn]]:
+        """Provide the turn of each side, and run the other client if the callers need one."""
         workload = WORKLOADS[name]
         turns = {
             "zkv": self._turn(workload.zkv, self.gateway if workload.uses_gateway else self.zkv, callers),
@@ -88,7 +89,7 @@ class Stores:
         }
         other = bystander(self._cluster.manager, self._cluster.secret, self._redis_options)
         with other if callers == "beside" else nullcontext():
-            return interleave(turns, rounds)
+            yield turns
 
     def _turn(self, call: Call, clients: Clients, callers: str) -> Turn:
         if callers == "tasks":
@@ -117,7 +118,8 @@ def main(calls: Sequence[str], kinds: Sequence[str], rounds: int, secret: bool) 
         stores = Stores(stack, secret=secret)
         for name in calls or WORKLOADS:
             for callers in (kind for kind in kinds if WORKLOADS[name].is_concurrent or kind in ("one", "beside")):
-                per_s = stores.measure(name, callers, rounds)
+                with stores.turns(name, callers) as turns:
+                    per_s = interleave(turns, rounds)
                 ours, theirs = map(median, per_s.values())
                 click.echo(f"{name:13}{callers:9}{ours:10,.1f}{theirs:10,.1f}{ours / theirs:8.3f}")
                 record("calls", key=("call", "callers", "secret"), call=name, callers=callers, per_s=per_s, **common)
