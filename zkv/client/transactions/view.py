@@ -43,6 +43,10 @@ _UNCOMMITTED_VERSION: Final = -1
 """The version of an existing key that the attempt has written. No condition matches it."""
 
 
+class UnassignedIds(Exception):
+    """The result of a call on a stream may depend on ids that only the commit assigns."""
+
+
 class TransactionView:
     """The reads and writes of one attempt. Reads go to the primaries, and writes are buffered until the commit."""
 
@@ -65,6 +69,8 @@ class TransactionView:
         """Stored key that this attempt has written and used as a collection -> all its writes."""
         self._write_counts: Counter[StoredKey] = Counter()
         self._evaluates_writes = False
+        self._unreadable_streams: set[StoredKey] = set()
+        """The stored keys on which the evaluation of a call raises `UnassignedIds`."""
         self._kept_puts: set[StoredKey] | None = None
         """After `_keep_deleted_puts`, the stored keys that have such a put before their last write."""
         self._is_open = True
@@ -208,6 +214,8 @@ class TransactionView:
 
     def _evaluate(self, key: StoredKey, op: Op) -> Generator[Step, Any, Any]:
         """Return the result that an operation has after the buffered writes to its key, and record the read."""
+        if op.key in self._unreadable_streams and op.op == operations.COLLECTION:
+            raise UnassignedIds
         yield from self._before_read([op.key])
         result = yield from self._evaluate_pending(key, self._writes_to(key).rows, op)
         return (yield from self._writes_to(key).evaluate(op)) if result is NOT_PENDING else result
