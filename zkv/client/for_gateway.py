@@ -23,7 +23,7 @@ from zkv.client.contention.key_queues import KeyQueues, Ticket
 from zkv.client.expiries import Expiry
 from zkv.client.namespaces import stored_key
 from zkv.client.pipelines import AsyncPipeline
-from zkv.client.plans import Procedure
+from zkv.client.plans import One, Procedure
 from zkv.client.polling.interests import Item, wait_in_task
 from zkv.client.results import Key, StoredKey
 from zkv.client.scan import Flush, Scan, ShardPage
@@ -33,15 +33,17 @@ from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.commit import BRIEF_PREPARE_S
 from zkv.client.transactions.coordinator import EXTRA_TIME
 from zkv.client.transactions.interface import AsyncTransaction
+from zkv.client.transactions.view import UnassignedIds
 from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKey, WatchedKeyChanged, WatchedKeys, observe
 from zkv.client.usage import read_rooms, read_size, read_usage
 from zkv.core import features, operations
 from zkv.core.namespaces import QualifiedKey
 from zkv.core.operations import LONG_POLLS
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import PUT_BACK, READS, VERBS
+from zkv.core.protocol.collections import ALONE, PUT_BACK, READS, VERBS, verb_of
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE
 from zkv.core.protocol.steps import Op
+from zkv.errors import ZkvError
 
 T = TypeVar("T")
 
@@ -144,6 +146,41 @@ def transact_on(
 def keep_deleted_puts(tx: AsyncTransaction) -> None:
     """Let the commit write a missing key that the transaction puts and deletes again, so that a WATCH notices it."""
     tx._keep_deleted_puts()
+
+
+def buffer_writes(tx: AsyncTransaction, sends: Iterable[Callable[[AsyncPipeline], Any]]) -> bool:
+    """Leave deletes and writes to collections to the commit, which fails if it cannot execute one of them whole.
+
+    Return False, and buffer nothing, if any of them is another operation or does not fit into one request.
+    """
+    assert isinstance(tx._client, AsyncClient)
+    pipeline = tx._client.pipeline()
+    try:
+        for send in sends:
+            send(pipeline)
+    except ZkvError:
+        return False
+    plans = [plan for plan, _ in pipeline._queued]
+    if not all(_is_bufferable(tx._client, plan) for plan in plans):
+        return False
+    for plan in plans:
+        stored = tx._stored(plan.key)
+        if plan.op == operations.DELETE:
+            tx._write_plain(Op(plan.op, stored))
+            continue
+        verb = verb_of(plan.value)
+        operand = 0 if verb == "deque.pop_text" else ALONE  # that pop is always whole, and its result may be large
+        tx._write(Op(plan.op, stored, plan.value, operand, plan.ttl_ms), tx._writes_to(plan.key))
+        if verb == "stream.add":
+            tx._unreadable_streams.add(stored)
+    return True
+
+
+def _is_bufferable(client: AsyncClient, plan: One[Any]) -> bool:
+    if plan.op != operations.COLLECTION:
+        return plan.op == operations.DELETE
+    verb = VERBS[verb_of(plan.value)]
+    return verb.effect != READS and client._knows_feature(verb.feature or features.FULL_COLLECTIONS)
 
 
 def declare_move(tx: AsyncTransaction, target: Key) -> None:

@@ -115,6 +115,9 @@ SCRIPT_REPLY_DEPTH: Final = 100
 SCRIPT_LOG_LINES: Final = 100
 SCRIPT_LOG_BYTES: Final = 1 * KIB
 """What one run of a script may log, and the length of each line."""
+ORDINARY_RUNS: Final = 100
+FAILED_SCRIPTS: Final = 1000
+"""The runs of a script that follow a failed quick run before the next, and the scripts for which they are counted."""
 SCRIPT_PROCESSES: Final = 8
 PROCESSES_FOR_ONE_SCRIPT: Final = 6
 SHARE_WAIT: Final = 0.8

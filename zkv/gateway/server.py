@@ -18,6 +18,7 @@ from zkv.gateway.commands import MODULES
 from zkv.gateway.execution.cursors import Cursors
 from zkv.gateway.execution.dollars import Dollars
 from zkv.gateway.lua.pool import Pool
+from zkv.gateway.lua.quick_runs import FailedScripts
 from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.monitoring.reporter import Reporter
 from zkv.gateway.monitoring.statistics import Statistics
@@ -67,6 +68,7 @@ class Gateway:
         self.accounts = Accounts(manager, namespace, self._log_out, need_password=self._needs_secret)
         self.connections = Connections[Connection](self.has_several_users)
         self.scripts, self.interpreters = ScriptStore(), Pool()
+        self.failed_scripts = FailedScripts()
         self.subscriptions = Subscriptions(self.accounts.open_accounts, self.has_several_users)
         self.cursors = Cursors()
         self.dollars = Dollars()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, Protocol
 
 from zkv.client.for_gateway import HELD_TIMEOUT_S, Ticket, WatchedKey
@@ -18,6 +19,7 @@ from zkv.gateway.execution.plans import Action, KeyCommand, KeyCommands, Plan, T
 from zkv.gateway.failures import NO_AUTH, outage_of, reply_to
 from zkv.gateway.formats.data import Name
 from zkv.gateway.lua.pool import Pool
+from zkv.gateway.lua.quick_runs import FailedScripts, QuickRuns
 from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.monitoring.statistics import Statistics
 from zkv.gateway.monitoring.traffic import Call, Traffic
@@ -66,6 +68,7 @@ class Host(Protocol):
     dollars: Dollars
     scripts: ScriptStore
     interpreters: Pool
+    failed_scripts: FailedScripts
     accounts: Accounts
     holds: Holds
     outages: OutageLog
@@ -119,6 +122,7 @@ class Session:
         self.is_blocked = False
         """Whether a command is waiting for an item or an entry."""
         self.postponed = PostponedMessages()
+        self.quick_runs = QuickRuns(host.failed_scripts)
         self.may_publish = False
         """Whether the current command has checked that right. It can be revoked, so this is not kept for longer."""
         self.holder = Holder(host.holds, peer.ended, lambda: self.database if self.account else None)
@@ -184,9 +188,8 @@ class Session:
             if type(plan) is Action:
                 return await plan.run()
             assert self.account is not None
-            (reply,), _ = await self.postponed.commit(
-                self.account, lambda: self.database.execute_atomically([plan], on_run=self.postponed.clear)
-            )
+            execute = partial(self.database.execute_atomically, [plan], on_run=self.postponed.clear)
+            (reply,), _ = await self.postponed.commit(self.account, lambda: self.quick_runs.commit(execute))
             return reply
         except CommandError as error:
             return error

@@ -107,9 +107,31 @@ def test_script_reads_once_for_each_call_and_commits_in_one_step(ask, counting, 
     assert found == {"get": 1, "evaluate": 2, "atomic": 1}
 
 
+@pytest.mark.parametrize(
+    ("script", "reads"),
+    [
+        ("redis.call('hset', 'h', 'a', 1) redis.call('del', 'a', 'b') redis.call('xadd', 's', '*', 'a', 1)", {}),
+        ("local call = redis.call for n = 1, 200 do call('rpush', 'l', tostring(n), unpack(ARGV)) end", {}),
+        ("redis.call('sadd', 's', 1) return redis.call('scard', 's')", {"evaluate": 1}),
+        ("return redis.call('rpoplpush', 'l', 'other')", {"evaluate": 1}),
+        ("return redis.call('hincrby', 'h', 'n', 1)", {"evaluate": 1}),
+        ("return redis.call('del', 'a', 'b', 'l')", {"exists": 1}),
+    ],
+    ids=["one line", "alias", "tail call", "move", "increment", "several keys"],
+)
+def test_script_makes_requests_only_for_the_results_that_it_uses(ask, counting, monkeypatch, script, reads):
+    monkeypatch.setattr(limits, "SCRIPT_TRUST_S", 60.0)
+    request = ["evalsha", ask("script", "load", script), 0]
+    for requests in ([request], transaction(request)):
+        ask("rpush", "l", "a")
+        with counting() as found:
+            ask.pipeline(requests)
+        assert found == {"atomic": 1, **reads}
+
+
 def test_script_does_not_trim_a_stream_that_is_short_enough(ask, counting, monkeypatch):
     monkeypatch.setattr(limits, "SCRIPT_TRUST_S", 60.0)
-    digest = ask("script", "load", "redis.call('xadd', 'events', 'maxlen', '~', 1, '*', 'a', 1)")
+    digest = ask("script", "load", "return redis.call('xadd', 'events', 'maxlen', '~', 1, '*', 'a', 1)")
     for reads in (3, 4):
         with counting() as found:
             ask("evalsha", digest, 0)

@@ -118,7 +118,8 @@ def hincrby(session: Session, key: bytes, field: bytes, increment: bytes) -> Pla
 
     async def body(tx: AsyncTransaction) -> Reply:
         total = incremented(await tx.hash(name).get(stored(field), 0), by, "ERR hash value is not an integer")
-        await tx.hash(name).put(stored(field), total)
+        if not session.quick_runs.buffer(tx, lambda kv: kv.hash(name).put(stored(field), total)):
+            await tx.hash(name).put(stored(field), total)
         return total
 
     return KeyCommand(

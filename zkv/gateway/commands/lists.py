@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from zkv import AsyncClient, AsyncTransaction
+from zkv.client import for_gateway
 from zkv.core.protocol.collections import MAX_ITEMS
 from zkv.gateway import limits
 from zkv.gateway.commands.pops import ListPop, at_least, first_of, items, keys_and_count
@@ -219,14 +220,21 @@ def lmpop(session: Session, number: bytes, key: bytes, end: bytes, *rest: bytes)
     return first_of(keys, ListPop(session.database, left, count, lambda name, values: [name, values]))
 
 
-def move(source: Name, target: Name, from_left: bool, to_left: bool) -> TransactionCommand:
+def move(session: Session, source: Name, target: Name, from_left: bool, to_left: bool) -> TransactionCommand:
     """Return the plan that moves one item. It pushes first, so that a target of the wrong type changes nothing."""
 
     async def run(tx: AsyncTransaction) -> Reply:
-        origin, destination = tx.deque(source), tx.deque(target)
+        origin = tx.deque(source)
         values = await origin.get(slice(1) if from_left else slice(-1, None))
-        if (reply := _only(values)) is not None:
-            await (destination.extendleft if to_left else destination.extend)(values)
+
+        def push(kv: Any) -> Any:
+            return kv.deque(target).extendleft(values) if to_left else kv.deque(target).extend(values)
+
+        def pop(kv: Any) -> Any:
+            return for_gateway.pop_text(kv.deque(source), left=from_left)
+
+        if (reply := _only(values)) is not None and not session.quick_runs.buffer(tx, push, pop):
+            await push(tx)
             await (origin.popleft_many if from_left else origin.pop_many)(1)
         return reply
 
@@ -235,9 +243,9 @@ def move(source: Name, target: Name, from_left: bool, to_left: bool) -> Transact
 
 @command("lmove", "write", keys=TWO_KEYS)
 def lmove(session: Session, source: bytes, target: bytes, source_end: bytes, target_end: bytes) -> Plan:
-    return move(stored(source), stored(target), is_first_of(source_end), is_first_of(target_end))
+    return move(session, stored(source), stored(target), is_first_of(source_end), is_first_of(target_end))
 
 
 @command("rpoplpush", "write", keys=TWO_KEYS)
 def rpoplpush(session: Session, source: bytes, target: bytes) -> Plan:
-    return move(stored(source), stored(target), False, True)
+    return move(session, stored(source), stored(target), False, True)

@@ -5,17 +5,20 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Final
 
 from zkv import AsyncTransaction
+from zkv.client import for_gateway
+from zkv.errors import UsageError, WrongType
 from zkv.gateway import limits, table
 from zkv.gateway.accounts import Account
-from zkv.gateway.execution.database import execute_inside
-from zkv.gateway.execution.plans import Action, Plan, TransactionCommand, repeatable
+from zkv.gateway.execution.database import execute_inside, keys_of
+from zkv.gateway.execution.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand, repeatable
 from zkv.gateway.failures import quoted
 from zkv.gateway.formats.data import all_stored, integer
 from zkv.gateway.lua.pool import Interpreter
+from zkv.gateway.lua.quick_runs import MissedError
 from zkv.gateway.lua.store import digest_of
 from zkv.gateway.lua.values import to_lua
 from zkv.gateway.resp.replies import OK, CommandError, Reply
@@ -27,6 +30,12 @@ _LOG_LEVELS: Final = logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING
 _DIGEST: Final = re.compile(rb"[0-9a-f]{40}")
 _FLAGS: Final = frozenset((b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"))
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
+_BUFFERED: Final = frozenset(
+    b"""del hdel hincrby hmset hset hsetnx lpop lpush lrem ltrim rpop rpush sadd srem unlink xadd xtrim zadd zincrby
+    zrem zremrangebyrank zremrangebyscore""".split()
+)
+"""The writes that a quick run buffers. Once planned, they have an error reply only if a node rejects their call."""
+_COUNTING_KEYS: Final = b"del", b"exists", b"unlink"
 
 
 @command("eval", "write", "noscript", keys=NO_KEYS)
@@ -142,7 +151,8 @@ def _plan(
             raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
         run = _Run(session, tx, may_write and b"no-writes" not in (flags or ()))
         async with _lend(session, digest, code) as interpreter:
-            return await interpreter.run(digest, rest[:count], rest[count:], run.serve)
+            is_quick = session.quick_runs.begin(digest)
+            return await interpreter.run(digest, rest[:count], rest[count:], run.serve, is_quick=is_quick)
 
     return TransactionCommand(all_stored(rest[:count]), body, uses_other_keys=True)
 
@@ -166,8 +176,29 @@ class _Run:
         try:
             plan = self._plan_of(words)
         except CommandError as error:
-            return to_lua(error, number)
-        return to_lua(await execute_inside(plan, self._tx), number)
+            plan = error
+        name = words[0].lower()
+        if kind == b"call":
+            return to_lua(await self._execute(name, plan), number)
+        if not (name in _BUFFERED and self._buffer(plan)):
+            check_ignored(await self._execute(name, plan))
+        return None
+
+    async def _execute(self, name: bytes, plan: Plan) -> Reply:
+        if name in _COUNTING_KEYS and type(plan) is KeyCommands and len(plan.calls) < limits.PARALLEL_COMMANDS:
+            with suppress(UsageError, WrongType):  # the command reports its own errors
+                await for_gateway.any_exists(self._tx, keys_of(plan))  # reads them all in one round trip
+        return await execute_inside(plan, self._tx)
+
+    def _buffer(self, plan: Plan) -> bool:
+        """Leave a command to the commit in the form that it has in a batch. Return False if that is not possible."""
+        session = self._session
+        calls = [plan] if type(plan) is KeyCommand else plan.calls if type(plan) is KeyCommands else ()
+        if not 0 < len(calls) <= limits.DIRECT_ARGUMENTS:
+            return False
+        if session.host.dollars.at((session.database_number, calls[0].key)):  # a reader must be told a new entry's id
+            return False
+        return session.quick_runs.buffer(self._tx, *(call.send for call in calls))
 
     def _plan_of(self, request: Sequence[bytes]) -> Plan:
         try:
@@ -186,6 +217,12 @@ class _Run:
             if plan.inside is not None:
                 return plan.inside
         raise CommandError(f"ERR This Redis command is not allowed from script: '{found.name}'")
+
+
+def check_ignored(reply: Reply) -> None:
+    """Raise MissedError if the reply to an ignored call would have raised an error in the script."""
+    if type(reply) is CommandError:
+        raise MissedError
 
 
 def _as_from_script(error: CommandError, request: Sequence[bytes]) -> CommandError:

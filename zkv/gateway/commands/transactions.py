@@ -112,7 +112,9 @@ async def _execute(session: Session, queued: Queued) -> Reply:
 
     assert session.account is not None
     try:
-        replies, refusals = await session.postponed.commit(session.account, plan_and_execute, messages)
+        replies, refusals = await session.postponed.commit(
+            session.account, lambda: session.quick_runs.commit(plan_and_execute), messages
+        )
     except ConditionFailed as error:
         changed = error.changed if isinstance(error, WatchedKeyChanged) else None
         if changed is not None and _may_write_any(session, queued, plans, observed):

@@ -61,7 +61,7 @@ def main(lupa_folder: str, memory_bytes: int) -> None:
         b"sha1hex": lambda text: sha1(text, usedforsecurity=False).hexdigest().encode(),
         b"out_of_memory": OUT_OF_MEMORY,
     }
-    sources = {name.encode(): _source_of(name) for name in ("bit", "cjson", "cmsgpack", "struct")}
+    sources = {name.encode(): _source_of(name) for name in ("bit", "bytecode", "cjson", "cmsgpack", "struct")}
     answer = lua.execute(_source_of("sandbox"), lua.table_from(host), lua.table_from(sources))
 
     signal.signal(OUT_OF_TIME, signal.SIG_DFL)

@@ -82,21 +82,30 @@ class Interpreter:
         size = len(code) + limits.SCRIPT_OVERHEAD_BYTES
         if is_full := self._compiled_bytes + size > limits.COMPILED_SCRIPTS_BYTES:
             self._compiled, self._compiled_bytes = set(), 0
-        _, problem = await self._exchange(["compile", digest, code, is_full], limits.SCRIPT_S)
+        _, problem, _ = await self._exchange(["compile", digest, code, is_full], limits.SCRIPT_S)
         if problem:
             raise from_lua(problem)
         self._compiled.add(digest)
         self._compiled_bytes += size
 
     async def run(
-        self, digest: bytes, keys: Sequence[bytes], arguments: Sequence[bytes], serve: Callable[..., Awaitable[Any]]
+        self,
+        digest: bytes,
+        keys: Sequence[bytes],
+        arguments: Sequence[bytes],
+        serve: Callable[..., Awaitable[Any]],
+        *,
+        is_quick: bool,
     ) -> Reply:
         """Run a script that has been compiled, and return its reply. `serve` answers its requests."""
-        start = ["run", digest, keys, arguments, SYSTEM_RANDOM.getrandbits(31), limits.SCRIPT_REPLY_DEPTH]
+        start = ["run", digest, keys, arguments, SYSTEM_RANDOM.getrandbits(31), limits.SCRIPT_REPLY_DEPTH, is_quick]
         message = await self._exchange(start, limits.SCRIPT_S)
-        while self.is_busy:
+        while True:
+            for ignored_call in message.pop():
+                await serve(*ignored_call)
+            if not self.is_busy:
+                return from_lua(message[1])
             message = await self._exchange(await serve(*message))
-        return from_lua(message[1])
 
     def kill(self) -> int:
         """End the child, and return its exit status."""

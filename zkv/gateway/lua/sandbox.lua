@@ -12,9 +12,12 @@ local READ_ONLY = "Attempt to modify a readonly table"
 local NO_MEMORY = "not enough memory"
 local STACK_SLOTS = 8000 -- of a C function in Lua 5.1
 local LEFTOVER_KIB = 8 * 1024 -- Lua 5.1 does not collect garbage when it meets the limit of memory
+local UNSENT_CALLS, UNSENT_BYTES = 64, 64 * 1024
 
-local scripts = {} -- hash -> {chunk, tail_line}
+local scripts = {} -- hash -> {chunk, tail_line, ignoring_lines}
 local running, protocol -- the script, and the version of RESP that it has chosen
+local ignoring_lines -- in a quick run (quick_runs.py), the lines on which redis.call need not wait for its reply
+local unsent, unsent_bytes = {}, 0 -- such calls, which are the last item of the next message
 
 -- Errors
 
@@ -81,9 +84,23 @@ local cjson, reset_cjson = load_library("cjson")
 local struct, binary = load_library("struct")
 support.binary = binary
 local cmsgpack, encode, decode = load_library("cmsgpack")
+local ignoring_lines_of = load_library("bytecode")
+
+local function encode_with_unsent(message)
+  message[#message + 1] = unsent
+  unsent, unsent_bytes = {}, 0
+  return encode(message)
+end
 
 local function ask_gateway(message)
-  return (decode(call_host("exchange", encode(message)), 1))
+  return (decode(call_host("exchange", encode_with_unsent(message)), 1))
+end
+
+local function send_later(message)
+  message[1] = "ignored call"
+  for index = 3, #message do unsent_bytes = unsent_bytes + 1 + #message[index] end
+  if #unsent >= UNSENT_CALLS or unsent_bytes > UNSENT_BYTES then return ask_gateway(message) end
+  unsent[#unsent + 1] = message
 end
 
 local redis = {
@@ -96,7 +113,7 @@ local function refuse(message)
   error({err = "ERR " .. message})
 end
 
-function redis.pcall(...)
+local function call(send, ...)
   local count, message = select("#", ...), {"call", protocol, ...}
   if count == 0 then return {err = "ERR Please specify at least one argument for this redis lib call"} end
   for index = 3, count + 2 do
@@ -107,11 +124,15 @@ function redis.pcall(...)
       return {err = "ERR Lua redis lib command arguments must be strings or integers"}
     end
   end
-  return ask_gateway(message)
+  return send(message)
 end
 
+function redis.pcall(...) return call(ask_gateway, ...) end
+
 function redis.call(...)
-  local reply = redis.pcall(...)
+  local caller = ignoring_lines and debug.getinfo(2, "Sl")
+  local is_ignored = caller and caller.source == CHUNK_NAME and ignoring_lines[caller.currentline]
+  local reply = call(is_ignored and send_later or ask_gateway, ...)
   if type(reply) == "table" and reply.err then error(reply) end
   return reply
 end
@@ -228,6 +249,7 @@ function globals.unpack(list, first, last)
 end
 
 function globals.loadstring(source, name)
+  ignoring_lines = nil -- the new code may take the name of the script
   source = support.text(source, 1, "loadstring")
   if sub(source, 1, 1) == "\27" then return nil, "bytecode is not accepted" end
   local chunk, problem = within_limit(loadstring(source, support.text(name or source, 2, "loadstring")))
@@ -309,12 +331,15 @@ function handlers.compile(hash, source, forgets_others)
   if forgets_others then scripts = {} end
   local chunk, problem = globals.loadstring(source, CHUNK_NAME)
   if not chunk then return {err = "ERR Error compiling script (new function): " .. problem} end
-  scripts[hash] = {hash = hash, chunk = chunk, tail_line = tail_line_of(source)}
+  scripts[hash] = {
+    hash = hash, chunk = chunk, tail_line = tail_line_of(source), ignoring_lines = ignoring_lines_of(chunk),
+  }
   return false
 end
 
-function handlers.run(hash, keys, arguments, seed, depth)
+function handlers.run(hash, keys, arguments, seed, depth, is_quick)
   running, protocol, globals.KEYS, globals.ARGV = scripts[hash], 2, keys, arguments
+  ignoring_lines = is_quick and running.ignoring_lines
   math.randomseed(seed)
   local ok, result = within_limit(xpcall(function() return reply_of(running.chunk(), depth) end, describe))
   reset()
@@ -324,5 +349,5 @@ end
 
 return function(bytes)
   local message = decode(bytes, 1)
-  return encode({"done", handlers[message[1]](unpack(message, 2))})
+  return encode_with_unsent({"done", handlers[message[1]](unpack(message, 2))})
 end

@@ -10,8 +10,10 @@ from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.locks import AsyncLock
 from zkv.client.recipes.mirrors import MirrorOperations
 from zkv.core.node.storage.recent_pops import RecentPops
+from zkv.gateway.commands import scripts
 from zkv.gateway.commands.pops import ListPop
 from zkv.gateway.execution.database import Database
+from zkv.gateway.lua import quick_runs
 from zkv.gateway.outages.holder import Holder
 from zkv.gateway.outages.resends import AbandonedWrites
 from zkv.gateway.pubsub import subscriptions
@@ -31,6 +33,18 @@ def exec_ignores_watched_keys(patch: Patch) -> None:
 def rule_28_date_sent_as_duration(patch: Patch) -> None:
     """The gateway converts a date when its command arrives, so that a delay postpones the expiry."""
     patch.set(Expiry, "known_ttl_s", lambda self, client: self.left_s())
+
+
+@gateway_mutation
+def rule_48_script_misses_an_error(patch: Patch) -> None:
+    """A quick run commits although a call whose result the script ignores has failed."""
+    patch.set(scripts, "check_ignored", lambda reply: None)
+
+
+@gateway_mutation
+def rule_48_script_repeated_after_unknown_outcome(patch: Patch) -> None:
+    """A script gets an ordinary run although its quick run may have committed."""
+    patch.set(quick_runs, "may_run_again", lambda error: True)
 
 
 @gateway_mutation

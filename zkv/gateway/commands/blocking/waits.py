@@ -95,7 +95,7 @@ def blocking_move(
 
     A worker starts only the jobs that it has received, so the item of a client that has left must not stay in `target`.
     """
-    plan, until_s = move(source, target, from_left, to_left), deadline_after(wait_s)
+    plan, until_s = move(session, source, target, from_left, to_left), deadline_after(wait_s)
 
     async def run() -> Reply:
         reply = await _serve(session, "deque", [source], [plan], until_s())
