@@ -13,6 +13,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from importlib import import_module
 from pathlib import Path
+from pkgutil import iter_modules
 from types import ModuleType
 from typing import Any, Final
 
@@ -94,6 +95,8 @@ def _fields(record: Any) -> str:
 
 def kinds() -> Iterator[Row]:
     """Yield the number, the name and the body of every kind of message."""
+    for module in iter_modules(messages.__path__, f"{messages.__name__}."):
+        import_module(module.name)  # this registers its records
     records = {kind: record for record, kind in reversed(messages.KIND_OF.items())}  # the first of two records wins
     for kind, name in sorted(wire.KIND_NAMES.items()):
         yield kind, name + "*" * (kind in wire.LONG), f"`{_BODIES.get(kind) or _fields(records[kind])}`"

@@ -10,6 +10,7 @@ The two functions of a record are compiled once from source text, as `namedtuple
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from functools import cache
 from typing import Annotated, Any, Final, NamedTuple, get_args, get_type_hints
 
 from zkv.core.protocol import wire
@@ -27,6 +28,8 @@ class FieldCodec(NamedTuple):
     """An inline alternative to `read`: a Python expression over `{0}` that must be true."""
     is_column: bool = False
     """Whether the field has one item for each row, and must therefore be as long as the other columns."""
+    compile: Callable[[], FieldCodec] | None = None
+    """If set, it returns the real codec. A process then compiles only the records that it uses."""
 
 
 def number_up_to(maximum: int) -> FieldCodec:
@@ -112,7 +115,7 @@ def _codec_of(hint: Any) -> tuple[FieldCodec, bool]:
     for annotated in (hint, *get_args(hint)):
         for annotation in getattr(annotated, "__metadata__", ()):
             if isinstance(annotation, FieldCodec):
-                return annotation, type(None) in get_args(hint)
+                return annotation.compile() if annotation.compile else annotation, type(None) in get_args(hint)
     return _IDENTITY, False
 
 
@@ -131,8 +134,13 @@ def _as_list(item: object) -> list[Any]:
 
 def array_of(record: type[tuple[Any, ...]], form: Callable[[Any], RecordCodec] = as_array) -> FieldCodec:
     """Return the codec of a field that is an array of `record`, each in this `form`."""
-    fields_of, record_of = form(record)
-    return FieldCodec(lambda rows: list(map(fields_of, rows)), lambda item: list(map(record_of, _as_list(item))))
+
+    @cache
+    def compiled() -> FieldCodec:
+        fields_of, record_of = form(record)
+        return FieldCodec(lambda rows: list(map(fields_of, rows)), lambda item: list(map(record_of, _as_list(item))))
+
+    return FieldCodec(compile=compiled)
 
 
 def as_single_field(record: type[tuple[Any, ...]]) -> RecordCodec:
@@ -183,7 +191,7 @@ def with_optional_fields(record: type[tuple[Any, ...]], count: int) -> RecordCod
 
 def nested(record: type[tuple[Any, ...]]) -> FieldCodec:
     """Return the codec of a field that is an `open_ended` record."""
-    return FieldCodec(*open_ended(record))
+    return FieldCodec(compile=lambda: FieldCodec(*open_ended(record)))
 
 
 def as_nil(record: type[tuple[Any, ...]]) -> RecordCodec:

@@ -10,8 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import Load
-from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
 from zkv.runtime.files.atomic import sync_path, write_atomically
 from zkv.runtime.files.lock import LocksUnsupported, open_locked
@@ -31,6 +29,8 @@ from zkv.runtime.wal.segments import (
 
 if TYPE_CHECKING:
     from zkv.core.node.wal.port import WalPort
+    from zkv.core.protocol.messages import Load
+    from zkv.core.shardmap import ShardMap
 
 
 class Inspection(NamedTuple):

@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Mapping
 from heapq import nlargest
 from math import ceil, inf
-from statistics import median_low
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -101,7 +100,10 @@ def _busy_shards(context: NodeContext, traffic: Traffic) -> dict[int, int]:
     if max(rates.values(), default=0) < MIN_OPERATIONS_PER_S:
         return {}
     led = {number: rates.get(number, 0) for number, shard in enumerate(shards) if shard.primary == context.boot}
-    return _outliers(led, median_low(led.values()), sum(led.values()), MIN_OPERATIONS_PER_S) if led else {}
+    if not led:
+        return {}
+    median = sorted(led.values())[(len(led) - 1) // 2]  # `statistics` is slow to import
+    return _outliers(led, median, sum(led.values()), MIN_OPERATIONS_PER_S)
 
 
 def _outliers(figures: Mapping[int, int], median: int, total: int, minimum: int) -> dict[int, int]:

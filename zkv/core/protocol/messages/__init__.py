@@ -10,7 +10,7 @@ but the receiver must check that a shard, member or epoch exists.
 
 The shard map has its own encoding (`ShardMap.to_wire`, `Delta.to_wire`), because its parts are also stored in files.
 
-Import from this package, which registers all records and has the names of all its modules:
+Import from this package, which has the names of all its modules:
 
 - `encoding`: the codec of each record, and the types of fields that several messages share.
 - `clients`: handshakes, requests, replies, refusals and fragments.
@@ -23,11 +23,24 @@ Import from this package, which registers all records and has the names of all i
 """
 
 # ruff: noqa: F403
-from zkv.core.protocol.messages.admin import *
-from zkv.core.protocol.messages.batches import *
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from zkv.core.protocol.messages.clients import *
 from zkv.core.protocol.messages.encoding import *
 from zkv.core.protocol.messages.membership import *
-from zkv.core.protocol.messages.peers import *
-from zkv.core.protocol.messages.reports import *
-from zkv.core.protocol.messages.tenants import *
+
+if TYPE_CHECKING:
+    from zkv.core.protocol.messages.admin import *
+    from zkv.core.protocol.messages.batches import *
+    from zkv.core.protocol.messages.peers import *
+    from zkv.core.protocol.messages.reports import *
+    from zkv.core.protocol.messages.tenants import *
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import the modules that a client does not need when one of their names is first imported."""
+        for module in () if name.startswith("_") else ("admin", "reports", "tenants", "batches", "peers"):
+            if name in (names := vars(import_module(f"{__name__}.{module}"))):
+                return globals().setdefault(name, names[name])
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
