@@ -23,6 +23,8 @@ _SOCKET: Final = 0
 
 
 def _source_of(name: str) -> bytes:
+    if source := os.environb.get(f"SOURCE_{name}".encode()):  # a gateway of 0.5 passes none
+        return source
     with open(os.path.join(os.path.dirname(__file__), f"{name}.lua"), "rb") as file:
         return file.read()
 

@@ -28,6 +28,10 @@ from zkv.runtime.randomness import SYSTEM_RANDOM
 
 _INHERITED: Final = "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"
 """The variables that Python may need in order to start. A child gets no others, because they may hold secrets."""
+_FILES: Final = Path(child.__file__), *Path(child.__file__).parent.glob("*.lua")
+_SOURCES: Final = {f"SOURCE_{file.stem}": os.fsdecode(file.read_bytes()) for file in _FILES}
+"""A child gets its code in these variables, because `pip install` may replace the files while the gateway runs."""
+_PROGRAM: Final = "import os; exec(os.environb[b'SOURCE_child'])  # zkv.gateway.lua.child"
 
 
 class ScriptStopped(ZkvError):
@@ -40,13 +44,13 @@ class ScriptStopped(ZkvError):
 def _start_child(connection: socket.socket) -> subprocess.Popen[bytes]:
     if (lupa := find_spec("lupa")) is None or lupa.origin is None:
         raise CommandError("ERR scripts need the package lupa: install zkv[gateway] where the gateway runs")
-    arguments = [child.__file__, str(Path(lupa.origin).parents[1]), str(limits.SCRIPT_MEMORY_BYTES)]
+    arguments = ["-c", _PROGRAM, str(Path(lupa.origin).parents[1]), str(limits.SCRIPT_MEMORY_BYTES)]
     return subprocess.Popen(
         [sys.executable, "-I", "-S", *arguments],
         stdin=connection.fileno(),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
-        env={name: os.environ[name] for name in _INHERITED if name in os.environ},
+        env={name: os.environ[name] for name in _INHERITED if name in os.environ} | _SOURCES,
         start_new_session=True,  # Ctrl-C is for the gateway, which lets running scripts finish
     )
 
