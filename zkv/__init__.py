@@ -32,7 +32,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from zkv import _moved
+from zkv import _moved, _release
 
 if TYPE_CHECKING:
     from zkv.client import AsyncClient, CallReport, Client, CollectionInfo, DeleteResult, Entry, Event, Map, PutResult
@@ -83,6 +83,7 @@ if TYPE_CHECKING:
 __version__ = "0.6.0"
 
 _moved.install()
+_release.install()
 
 __all__ = [
     "AccessDenied",

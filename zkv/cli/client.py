@@ -7,15 +7,14 @@ commands subscribe to the shard map. `wait` and `lock` are here, and the other c
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any, Final
 
 import click
 
 from zkv import __version__
-from zkv.cli.commands.client import batches, collections, expiry, flag_forms, scans, transfer
+from zkv.cli.commands.client import flag_forms
 from zkv.cli.commands.client import keys as key_commands
-from zkv.cli.commands.client.flush import flush
-from zkv.cli.commands.client.queue import queue
 from zkv.cli.common.client_context import (
     REQUEST_LIMIT_S,
     ClientContext,
@@ -73,6 +72,26 @@ REDIS_NAMES: Final = {"set": "put KEY VALUE [--ttl SECONDS]", "expire": "touch K
 
 class _Operations(CommandGroup):
     """A command group that accepts --put and --get, and suggests the zkv equivalent of a Redis command."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        del self.commands  # click's empty table would hide the property
+
+    @cached_property
+    def commands(self) -> dict[str, click.Command]:  # type: ignore[override]
+        """All commands. Those for a single key run without importing the others."""
+        from zkv.cli.commands.client import batches, collections, expiry, scans, transfer
+        from zkv.cli.commands.client.flush import flush
+        from zkv.cli.commands.client.queue import queue
+
+        on_keys = *key_commands.COMMANDS, *expiry.COMMANDS, *batches.COMMANDS
+        on_prefixes = scans.keys, scans.scan, scans.range_, scans.count, flush, scans.watch
+        listed = *on_keys, *collections.COMMANDS, *on_prefixes, *transfer.COMMANDS, wait, lock, queue
+        return {str(command.name): command for command in listed}
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        on_one_key = {command.name: command for command in key_commands.COMMANDS}
+        return on_one_key.get(cmd_name) or self.commands.get(cmd_name)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         return super().parse_args(ctx, flag_forms.as_command(ctx, args))
@@ -187,10 +206,6 @@ def lock(
 
 
 main.params[:0] = [*flag_forms.OPTIONS, *common_options()]
-_ON_KEYS: Final = *key_commands.COMMANDS, *expiry.COMMANDS, *batches.COMMANDS
-_ON_PREFIXES: Final = scans.keys, scans.scan, scans.range_, scans.count, flush, scans.watch
-for _command in (*_ON_KEYS, *collections.COMMANDS, *_ON_PREFIXES, *transfer.COMMANDS, wait, lock, queue):
-    main.add_command(_command)
 
 if __name__ == "__main__":
     main()

@@ -12,6 +12,7 @@ from typing import Final, NoReturn
 import click
 
 from zkv import __version__
+from zkv._startup import quick_imports
 from zkv.cli.common.options import CONTEXT, CommandGroup
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import PROGRAM, SHORTCUTS
@@ -51,7 +52,8 @@ _WORDS_OF_OPTION: Final = {"--manager": 2, "--namespace": 2, "--secret": 2, "--t
 
 
 def _program(name: str) -> click.Command:
-    command: click.Command = importlib.import_module(f"zkv.cli.{name}").main
+    with quick_imports():
+        command: click.Command = importlib.import_module(f"zkv.cli.{name}").main
     return command
 
 
@@ -68,7 +70,11 @@ class _AllCommands(CommandGroup):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name in _PROGRAMS:
             return _program(cmd_name)
-        return self.commands.get(cmd_name) or _subcommands(SHORTCUTS.get(cmd_name, "client")).get(cmd_name)
+        if cmd_name in self.commands:
+            return self.commands[cmd_name]
+        group = _program(SHORTCUTS.get(cmd_name, "client"))
+        assert isinstance(group, click.Group)
+        return group.get_command(ctx, cmd_name)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Move leading options behind the name of the subcommand, which then validates them as its own."""

@@ -9,6 +9,8 @@ import click
 from click.core import ParameterSource
 
 from zkv import __version__
+from zkv._release import FOR_MEMBERS, keep_sources
+from zkv._startup import quick_imports
 from zkv.cli.common.options import CONTEXT, select_settings, setting_options, was_given
 from zkv.cli.common.server_command import ServerCommand
 from zkv.cli.common.unused_settings import log_unused_settings
@@ -73,8 +75,10 @@ def main(**options: Any) -> None:
         amends_changes_only=options["amend"] and ctx.get_parameter_source("amend") is ParameterSource.ENVIRONMENT,
     )
 
-    from zkv.runtime.manager.server import run  # imported late: --help and usage errors need not load ZeroMQ
+    with quick_imports():
+        from zkv.runtime.manager.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
+    keep_sources(FOR_MEMBERS)
     log_unused_settings(others_level=logging.INFO)
     run(config)
 

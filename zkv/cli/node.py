@@ -9,13 +9,14 @@ from zkv.runtime.signals import exit_on_signals_as_pid_1
 
 exit_on_signals_as_pid_1()  # before the other imports, which take most of the start-up time
 
-import gc
 import os
 from typing import Any
 
 import click
 
 from zkv import __version__
+from zkv._release import FOR_MEMBERS, keep_sources
+from zkv._startup import quick_imports
 from zkv.cli.common.options import (
     CONTEXT,
     MANAGER_HELP,
@@ -83,12 +84,10 @@ def main(**options: Any) -> None:
         options["secret"] = os.path.expanduser(location.secret)
     config = NodeConfig(**select_settings(NodeConfig, options))
 
-    gc.disable()  # the import creates many objects and hardly any garbage
-    from zkv.runtime.node.server import run  # imported late: --help and usage errors need not load ZeroMQ
+    with quick_imports():
+        from zkv.runtime.node.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
-    gc.freeze()
-    gc.enable()
-
+    keep_sources(FOR_MEMBERS)
     log_unused_settings(others_level=logging.INFO)
     run(config)
 

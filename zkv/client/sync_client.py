@@ -18,15 +18,15 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, TypeVar, TypeVarTuple, overload
 
+from zkv._release import FOR_CLIENTS, keep_sources
+from zkv._startup import is_deferring, on_first_use
 from zkv.client.arguments import checked_prefix
 from zkv.client.cached_reads import bind_cached_reads
 from zkv.client.collections.factories import BlockingCollections
 from zkv.client.contention.parking import Park
-from zkv.client.contention.shared import SharedState, shared_state_of
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
-from zkv.client.pipelines import Pipeline
 from zkv.client.plans import (
     Begin,
     Blocking,
@@ -44,16 +44,11 @@ from zkv.client.plans import (
 )
 from zkv.client.polling.first import FirstOperations
 from zkv.client.ranges import RangeOperations
-from zkv.client.recipes.locks import Lock
 from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import AckLevel, Entry, Key
 from zkv.client.scan import Scan, ScanOperations
-from zkv.client.transactions.arguments import BoundFunction
-from zkv.client.transactions.coordinator import Coordinator
-from zkv.client.transactions.function import check_call, run_blocking
 from zkv.client.translate import call_of, outcome_of
-from zkv.client.watch import Watch
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.read_cache import ReadCache
 from zkv.core.client.waits.results import store_doubt
@@ -66,6 +61,15 @@ from zkv.runtime.client.deferred_stops import run_deferring_stops
 from zkv.runtime.client.shared_connections import ConnectionRetired, acquire_connection
 from zkv.runtime.client.sync_connection import Connection
 from zkv.runtime.clock import now_ms
+
+with on_first_use():
+    from zkv.client.contention.shared import SharedState, shared_state_of
+    from zkv.client.pipelines import Pipeline
+    from zkv.client.recipes.locks import Lock
+    from zkv.client.transactions.arguments import BoundFunction
+    from zkv.client.transactions.coordinator import Coordinator
+    from zkv.client.transactions.function import check_call, run_blocking
+    from zkv.client.watch import Watch
 
 if TYPE_CHECKING:
     from zkv.client.recipes.caching import Cached, P, T
@@ -602,4 +606,6 @@ class Client(
 
 bind_cached_reads(Client)
 bind_operations(Client, Client._run)
+if not is_deferring():
+    keep_sources(FOR_CLIENTS)
 __all__: list[Literal["Client"]] = ["Client"]

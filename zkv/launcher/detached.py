@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from zkv._startup import own_process, quick_imports
 from zkv.errors import LaunchError
 from zkv.launcher.files.logfile import logger, logging_to
 from zkv.launcher.files.rundir import RunDir
@@ -123,7 +124,9 @@ def _read_reply(
 
 def main() -> None:
     """Run a launcher as the child process that the module docstring describes."""
-    from zkv.launcher.factory import create_supervisor
+    own_process()
+    with quick_imports():
+        from zkv.launcher.factory import create_supervisor
 
     spec = ClusterSpec.from_json(sys.stdin.readline())
 
@@ -137,7 +140,8 @@ def main() -> None:
         if spec.remote is not None and supervisor.phase == "starting":
             send_reply(True, says=line)
 
-    supervisor = create_supervisor(spec, on_ready=lambda status: send_reply(True, status=status), say=announce)
+    with quick_imports():
+        supervisor = create_supervisor(spec, on_ready=lambda status: send_reply(True, status=status), say=announce)
     try:
         if spec.bound_to_parent:
             supervisor.run(parent_fd=sys.stdin.fileno(), parent_pid=int(os.environ[PARENT_PID_ENV]))

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, overload
 
+from zkv._release import FOR_TOOLS, keep_sources
 from zkv.core.durations import Duration, parse_duration, seconds
 from zkv.core.units import as_bytes
 from zkv.errors import LaunchError, SettingError, TimedOut, UsageError, ZkvError
@@ -537,3 +538,6 @@ def _stop_cluster(owner_pid: int, launcher: DetachedLauncher, run_dir: RunDir, t
     launcher.wait()
     if temporary:
         run_dir.remove()
+
+
+keep_sources(FOR_TOOLS)

@@ -21,6 +21,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from zkv._release import FOR_LAUNCHERS, keep_sources
 from zkv.core.backups import LAUNCHER
 from zkv.core.shardmap import ShardMap
 from zkv.errors import LaunchError, SettingError
@@ -231,6 +232,7 @@ class Supervisor(ABC):
             self.manager_link = manager_link = ManagerRequests(
                 secret=self.spec.secret_file, post=self._loop.post, on_error=logger.warning
             )
+            keep_sources(FOR_LAUNCHERS)
             self._poll_readiness()
             self._repair(control)
             self._wait = self._new_wait()

@@ -36,6 +36,7 @@ from typing import Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
+from zkv._startup import own_process
 from zkv.cli.common.output import echo, lenient_output
 from zkv.cli.common.spelling import examples_as_typed, hints_as_typed
 from zkv.cli.common.times import TIME_HELP, Time
@@ -348,6 +349,8 @@ class Command(click.Command):
         return option
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
+        if not args and not kwargs:  # a program that embeds a command passes the arguments
+            own_process()
         with lenient_output():
             return super().main(*args, **kwargs)
 

@@ -6,14 +6,12 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from zkv._startup import on_first_use
 from zkv.client.arguments import check_atomic_options, checked_key, checked_keys, checked_ttl_ms, read_op
-from zkv.client.contention.shared import SharedState
 from zkv.client.namespaces import stored_key
 from zkv.client.operations.keys import KeyOperations
 from zkv.client.plans import FetchMap, Many, One, Plan, Procedure, Step, operation
 from zkv.client.results import AckLevel, DeleteResult, Key, PutResult, ReadMode
-from zkv.client.transactions.coordinator import execute_atomically
-from zkv.client.transactions.view import read_atomically
 from zkv.client.translate import call_error, error_of, rejection_of
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -22,6 +20,11 @@ from zkv.core.durations import Duration
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import UsageError, ZkvError
 from zkv.values import Encoding
+
+with on_first_use():
+    from zkv.client.contention.shared import SharedState
+    from zkv.client.transactions.coordinator import execute_atomically
+    from zkv.client.transactions.view import read_atomically
 
 if TYPE_CHECKING:
     from zkv.client import signatures

@@ -11,11 +11,11 @@ from collections.abc import Generator, Iterable, Sequence
 from math import inf
 from typing import Any, cast
 
+from zkv._startup import on_first_use
 from zkv.client.arguments import checked_key, checked_version
 from zkv.client.collections.calls import CollectionCalls, result_of
 from zkv.client.plans import FullClient, Many, One, Step, operation
 from zkv.client.polling.interests import Change, Item
-from zkv.client.polling.missing_key import MissingKeyWatch
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import call_error, live_version
@@ -27,6 +27,9 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
 from zkv.runtime.clock import now_s
 from zkv.values.codes import short
+
+with on_first_use():
+    from zkv.client.polling.missing_key import MissingKeyWatch
 
 
 class FirstOperations(CollectionCalls):

@@ -16,6 +16,7 @@ from zkv.client.plans import FetchMap, FullClient, Procedure
 from zkv.client.polling.polls import Row, RowWatch
 from zkv.client.polling.tokens import Tokens, layout_of
 from zkv.client.results import StoredKey
+from zkv.core.client.calls import TIMED_OUT, Failure
 from zkv.core.keys import PARTITION_TYPES, is_tuple
 from zkv.core.shardmap import ShardMap, shards_of
 
@@ -80,6 +81,13 @@ class KeyWatch(RowWatch):
             return ()
         events = events_of(value, stored_key(self._client.namespace, next(iter(watched))))
         return [event for event in events if event[2] in watched]
+
+
+class FailingKeyWatch(KeyWatch):
+    """A watch that raises the errors of an ordinary request, for example if a shard is lost."""
+
+    def _is_fatal(self, failure: Failure) -> bool:
+        return failure.kind != TIMED_OUT
 
 
 def divide_keys(client: FullClient, keys: Collection[StoredKey], shard_map: ShardMap) -> list[list[StoredKey]]:

@@ -15,6 +15,7 @@ cache_keys      derives a cache key from a function and its arguments
 mirrors         `Mirror` and `AsyncMirror`: local read-only copies of the keys with a prefix
 mapping         `Map`: the keys with a prefix as a mutable mapping
 update          `Client.update`: atomic read-modify-write of one key
+update_attempts the requests and retries of one update
 waits           `Client.wait`: waits until keys exist
 change_feed     a scan followed by a watch, which keeps mirrors up to date
 raw_ops         plans that bypass the client's encoding, read mode and acknowledgement level

@@ -7,18 +7,21 @@ from contextlib import suppress
 from itertools import compress
 from typing import Any, Final, cast
 
+from zkv._startup import on_first_use
 from zkv.client.arguments import checked_keys
 from zkv.client.namespaces import user_key
 from zkv.client.plans import FetchMap, FullClient, Many, Step, operation
-from zkv.client.polling.key_watch import KeyWatch, divide_keys
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import call_error
 from zkv.core import operations
-from zkv.core.client.calls import TIMED_OUT, Call, Failure
+from zkv.core.client.calls import Call
 from zkv.core.durations import Duration, seconds
 from zkv.core.shardmap import ShardMap
 from zkv.errors import TimedOut, Unavailable, UsageError, WatchLost, ZkvError
 from zkv.runtime.clock import now_s
+
+with on_first_use():
+    from zkv.client.polling.key_watch import FailingKeyWatch, divide_keys
 
 LEAST_CHECK_S: Final = 0.5
 """A request gets at least this timeout, even if the wait has less time left."""
@@ -83,7 +86,7 @@ class WaitOperations:
         """Remove the keys from `missing` as they are written, until none is left or the time is over."""
         client = cast("FullClient", self)
         shard_map = yield FetchMap(self._request_timeout_s(until_s))
-        watches = [_FailingKeyWatch(client, keys) for keys in divide_keys(client, missing, shard_map)]
+        watches = [FailingKeyWatch(client, keys) for keys in divide_keys(client, missing, shard_map)]
         try:
             for watch in watches:
                 yield from watch.start_steps(self._request_timeout_s(until_s))
@@ -106,13 +109,6 @@ class WaitOperations:
         if call.failures:
             raise call_error(call, self.manager)
         return list(call.columns()[1])
-
-
-class _FailingKeyWatch(KeyWatch):
-    """A watch that raises the errors of an ordinary request, for example if a shard is lost."""
-
-    def _is_fatal(self, failure: Failure) -> bool:
-        return failure.kind != TIMED_OUT
 
 
 def name_whole_wait(error: ZkvError, failure: str, limit_s: float) -> None:

@@ -26,6 +26,7 @@ from typing import Any, Final
 import msgpack
 
 from zkv import __version__
+from zkv._release import FOR_LAUNCHERS, keep_sources
 from zkv.core.protocol.wire import PROTOCOL
 from zkv.errors import SettingError, ZkvError
 from zkv.launcher.files.logfile import last_line
@@ -324,6 +325,7 @@ def _slurm_address(node: str) -> str:
 
 def main() -> None:
     """Run the agent until its launcher disconnects."""
+    keep_sources(FOR_LAUNCHERS)
     try:
         Agent().run()
     except OSError as error:
