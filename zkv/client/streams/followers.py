@@ -64,7 +64,10 @@ class _Waiter:
 class FollowerOperations(Generic[V]):
     """The implementation that `Follower` and `AsyncFollower` share."""
 
-    def __init__(self, owner: CollectionOwner, key: StoredKey, after: bytes | None, *, from_start: bool) -> None:
+    def __init__(
+        self, owner: CollectionOwner, key: StoredKey, after: bytes | None, *, from_start: bool, max_age_ms: int = 0
+    ) -> None:
+        del max_age_ms  # part of the released signature; losses are now found without it
         self._owner, self._key = owner, key
         self._position = after
         """None until a follower without `after` has started."""
