@@ -54,7 +54,7 @@ from zkv.core.protocol.messages import Row
 FREED_BYTES_PER_COST: Final = 2048
 """Freeing this many bytes of entries counts as much as copying one entry (see `chores`)."""
 FEW_ROWS: Final = 3
-"""So many writes of a transaction's step are applied faster one by one than as columns, also in joined steps."""
+"""So many writes are applied faster one by one than as columns, as are the joined steps of transactions."""
 _KEY_OVERHEAD_BYTES: Final = ENTRY_BYTES + BYTES_HEAD
 """The memory of a bytes key and its table slot, besides its length."""
 _TOMBSTONE_BYTES: Final = ENTRY_BYTES + size_of_stored(ABSENT)
@@ -90,7 +90,7 @@ class Store(StoreContents):
             )
         if is_member(keys[0]) and not (self.spilled_bytes or (expiries and any(expiries[:-1]))):
             return self._apply_call(shards, keys, versions, values, expiries)
-        if is_record(keys[-1]) and (len(keys) <= FEW_ROWS or is_record(keys[0]) or shards[0] != shards[-1]):
+        if len(keys) <= FEW_ROWS or (is_record(keys[-1]) and (is_record(keys[0]) or shards[0] != shards[-1])):
             until = expiries or [0] * len(keys)
             return sum(
                 map(self._apply_one, shards, keys, versions, values, until, map(pack_entry, versions, values, until))
@@ -362,7 +362,8 @@ class Store(StoreContents):
             add_to(self.tombstone_bytes, shard, -size if exists else size)
             self.key_counts.add(shard, key, 1 if exists else -1)
         if is_tuple(key):
-            self.bytes += KEY_BYTES * self.index.update(shard, key, exists=exists)
+            if exists != (former is not None and not was_tombstone):
+                self.bytes += KEY_BYTES * self.index.update(shard, key, exists=exists)
             if is_script(key):
                 former_bytes = 0 if former is None or was_tombstone else self.size_of_entry(key, former)
                 add_to(self.script_bytes, shard, (self.size_of_entry(key, entry) if exists else 0) - former_bytes)
