@@ -81,8 +81,10 @@ def checked_keys(keys: Sequence[Key]) -> Sequence[StoredKey]:
     if isinstance(keys, str | bytes):
         raise UsageError(f"keys must be a sequence of keys, not a single key: write [{keys!r}]")
     copied = list(keys)  # the caller may modify the sequence during the call
-    if types_in(copied) <= {str, bytes} and are_plain(copied, MAX_KEY_BYTES, (MARKER_BYTES,)):
+    if (kinds := types_in(copied)) <= {str, bytes} and are_plain(copied, MAX_KEY_BYTES, (MARKER_BYTES,)):
         return cast("list[StoredKey]", copied)
+    if kinds == {tuple}:
+        return list(map(checked_key, copied))
     try:
         checked: Sequence[StoredKey] | None = check_keys(copied)
     except UsageError:
@@ -103,7 +105,7 @@ def _packed(key: TupleKey) -> bytes:
         raise UsageError(f"the key {short(key)} is not valid Unicode (a lone surrogate): use bytes") from None
     except ValueError as error:
         raise UsageError(f"the tuple {short(key)} is not a valid key: {error}") from None
-    assert isinstance(key[0], str | bytes)
+    assert isinstance(key[0], (str, bytes))
     _reject_reserved(key[0])
     if len(packed) > MAX_KEY_BYTES:
         raise TooLarge(f"the key {short(key)} has {len(packed)} bytes when encoded, but the limit is {MAX_KEY_BYTES}")

@@ -66,7 +66,7 @@ NUMBER_BYTES: Final = 1 + _ORDERED.size
 
 def pack_tuple(key: TupleKey) -> bytes:
     """Return the stored form of a tuple key. Raises ValueError, with the reason, if the tuple is not a valid key."""
-    if not key or not isinstance(key[0], str | bytes):
+    if not key or not isinstance(key[0], (str, bytes)):
         raise ValueError("its first element, the partition, must be str or bytes")
     if len(key) > MAX_ELEMENTS:
         raise ValueError(f"it has {len(key)} elements, but the limit is {MAX_ELEMENTS}")
@@ -82,6 +82,8 @@ def pack_element(element: object) -> bytes:
     """Return the encoding of one element. Raises ValueError."""
     if isinstance(element, str):
         return b"%c%b\0\0" % (_TEXT, str.encode(element).replace(b"\0", b"\0\xff"))
+    if type(element) is int and -_SIGN <= element <= _ALL_BITS:
+        return pack_number(element)
     if isinstance(element, bytes):
         return b"%c%b\0\0" % (_BYTES, _escaped(element))
     if type(element) not in (int, float, bool) and isinstance(element, Integral):

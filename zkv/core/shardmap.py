@@ -134,6 +134,8 @@ def shard_of(key: str | bytes, shards: int) -> int:
     Of a tuple key, only the partition is hashed. Of a key in a one-shard namespace, only the tag is hashed, so all keys
     of `{shop}` and of `{shop}.1` have the same shard (SAFETY 59). An internal key names its shard (`zkv.core.keys`).
     """
+    if shards == 1:
+        return 0
     if isinstance(key, str):
         if key >= _AFTER_TAGGED or key < TAGGED:
             return xxhash.xxh3_64_intdigest(key.encode()) % shards
