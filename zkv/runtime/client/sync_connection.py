@@ -44,6 +44,7 @@ from zkv.runtime.client.shared_connections import (
 )
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams
+from zkv.runtime.transport.poller import READABLE
 
 CALLS_LIMIT: Final = 100_000
 """Maximum number of calls in flight on one connection."""
@@ -85,7 +86,7 @@ class PendingCall:
     @property
     def done(self) -> bool:
         """Whether the results have arrived."""
-        return self.call is not None and self.call.done
+        return self.call is not None and not self.call.pending
 
 
 class _Waiter(PendingCall):
@@ -376,7 +377,7 @@ class Connection(BaseConnection):
         frames = list(arrived)
         if events:
             self.links.drain(events, frames)
-            if any(ready == self._wakeups_fd for ready, _ in events):
+            if (self._wakeups_fd, READABLE) in events:
                 self._drain_wakeups()
         while self._inbox:
             self._submit(self._inbox.popleft())
@@ -445,7 +446,7 @@ class Connection(BaseConnection):
             self._close_sockets()
             sleepers = [*self._waiters.values(), *_waiters_in(self._inbox), *list(self._watchers)]
         else:
-            sleepers = self._first_sleeper()
+            sleepers = self._first_sleeper() if self._waiters else []
         self._hand_over(waiter, sleepers)
 
     def _first_sleeper(self) -> list[_Waiter]:
