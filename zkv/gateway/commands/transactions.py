@@ -12,7 +12,7 @@ from zkv.gateway import limits
 from zkv.gateway.commands.pubsub import check_right_to_publish
 from zkv.gateway.execution.budget import ReplyBudget
 from zkv.gateway.execution.database import keys_of, valid_keys
-from zkv.gateway.execution.pacing import in_portions
+from zkv.gateway.execution.pacing import collect
 from zkv.gateway.execution.plans import Action, KeyCommand, Plan
 from zkv.gateway.execution.watch_retries import MAX_WAIT_S
 from zkv.gateway.failures import reply_to, reply_to_exec
@@ -75,15 +75,11 @@ def _may_write_any(session: Session, queued: Queued, plans: Sequence[Plan], watc
 
 
 def _publishes(kind: Command) -> bool:
-    return kind.group == "pubsub" and "write" in kind.flags
+    return "write" in kind.flags and kind.group == "pubsub"
 
 
 async def _plan_all(session: Session, queued: Queued, budget: ReplyBudget) -> list[Plan]:
-    plans = [
-        budget.charge(queued_command.plan(session, request))
-        async for portion in in_portions(queued.requests)
-        for queued_command, request in portion
-    ]
+    plans = await collect(budget.charge(kind.plan(session, request)) for kind, request in queued.requests)
     plans = [plan.inside or plan if type(plan) is Action else plan for plan in plans]
     for plan, (_, request) in zip(plans, queued.requests, strict=True):
         if type(plan) is KeyCommand and not is_small(request, queued.size):

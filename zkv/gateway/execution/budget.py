@@ -30,12 +30,12 @@ class ReplyBudget:
 
 
 def _size_of(reply: Reply) -> int:
-    if isinstance(reply, bytes | str):
+    if isinstance(reply, (bytes, str)):
         return len(reply)
     if isinstance(reply, ByProtocol):  # both forms hold the same items, and only one is sent
         return _size_of(reply.resp2)
     if isinstance(reply, dict):
         reply = [*reply, *reply.values()]
-    if isinstance(reply, list | tuple):
+    if isinstance(reply, (list, tuple)):
         return sum(map(_size_of, reply)) + limits.ELEMENT_OVERHEAD_BYTES * len(reply)
     return 0

@@ -29,7 +29,7 @@ from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, TimedOut, TooLarge, UsageError, WrongType, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.execution.budget import RepliesTooLarge, ReplyBudget
-from zkv.gateway.execution.pacing import in_portions
+from zkv.gateway.execution.pacing import collect, in_portions
 from zkv.gateway.execution.plans import Action, Body, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.execution.watch_retries import WatchRetries
 from zkv.gateway.failures import WRONG_TYPE, is_lost_result, reply_to
@@ -87,6 +87,8 @@ def valid_keys(keys: Iterable[Name]) -> Iterator[StoredKey]:
 
 def keys_of(plan: Plan) -> Sequence[Name]:
     """Return the keys that a plan declares."""
+    if type(plan) is KeyCommand:
+        return [plan.key]
     return plan.keys if type(plan) is TransactionCommand else [call.key for call in _calls_of(plan)]
 
 
@@ -112,8 +114,7 @@ async def _wrong_type(plan: Plan, kv: AsyncClient | AsyncTransaction) -> Command
 async def _replies(calls: Sequence[KeyCommand], results: Sequence[Any], pipeline: AsyncPipeline | None) -> list[Reply]:
     """Return the replies to executed calls. If they are too large to be sent, undo the pops of `pipeline`."""
     try:
-        replies = map(ReplyBudget().charge, map(_converted, calls, results))
-        return [reply async for portion in in_portions(calls) for reply in islice(replies, len(portion))]
+        return await collect(map(ReplyBudget().charge, map(_converted, calls, results)))
     except RepliesTooLarge:
         if pipeline is not None:
             await for_gateway.undo_pops(pipeline)
@@ -246,7 +247,7 @@ class Database:
         if len(keys) > TRANSACTION_KEYS:  # the client would find that out only after much work
             raise TooLarge(f"a transaction may use at most {TRANSACTION_KEYS:,} keys, but this one has {len(keys):,}")
         calls = [call for plan in plans for call in _calls_of(plan)]
-        is_batch = not any(type(plan) is TransactionCommand for plan in plans)
+        is_batch = TransactionCommand not in map(type, plans)
         is_batch &= bool(calls) or not watched  # an empty batch is not sent
         replies = None
         if is_batch and len(calls) == 1 and calls[0].is_direct and not watched:
@@ -259,7 +260,7 @@ class Database:
                     raise
         if replies is not None:
             rest = iter(replies)
-            return [_combined(plan, list(islice(rest, len(_calls_of(plan))))) for plan in plans]
+            return [_combined(plan, rest) for plan in plans]
 
         async def run(tx: AsyncTransaction) -> list[Reply]:
             on_run()
@@ -364,9 +365,7 @@ class Database:
         return values if len(distinct) == len(keys) else list(map(dict(zip(distinct, values, strict=True)).get, keys))
 
     async def _send_batch(self, pipeline: AsyncPipeline, calls: Sequence[KeyCommand]) -> list[Any]:
-        async for portion in in_portions(calls):
-            for call in portion:
-                call.send(pipeline)
+        await collect(call.send(pipeline) for call in calls)
         results = await pipeline.execute()
         # An error of the batch is the result of every call. That of a single result, such as a value that cannot be
         # decoded, comes after the commit.
@@ -383,5 +382,8 @@ def is_final(call: KeyCommand) -> bool:
     return call.is_direct and (call.body is None or call.is_get)
 
 
-def _combined(plan: Plan, replies: list[Reply]) -> Reply:
-    return replies[0] if type(plan) is KeyCommand else plan.combine(replies) if type(plan) is KeyCommands else plan
+def _combined(plan: Plan, replies: Iterator[Reply]) -> Reply:
+    """Return the reply to a plan, and consume those to its calls."""
+    if type(plan) is KeyCommands:
+        return plan.combine(list(islice(replies, len(plan.calls))))
+    return next(replies) if type(plan) is KeyCommand else plan

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from itertools import islice
 from typing import Final, TypeVar
 
 from zkv.client.for_gateway import EXTRA_TIME
@@ -35,6 +36,16 @@ async def in_portions(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
         yield items[start : start + PORTION_ITEMS]
 
 
+async def collect(items: Iterator[T]) -> list[T]:
+    """Return a list of the items, and let other tasks run after each full portion has been computed."""
+    collected: list[T] = []
+    while True:
+        collected += (portion := list(islice(items, PORTION_ITEMS)))
+        if len(portion) < PORTION_ITEMS:
+            return collected
+        await asyncio.sleep(0)
+
+
 def allow_extra_time(has_left: Callable[[], bool]) -> None:
     """Let the transactions of the current task take longer if they are large.
 
@@ -43,9 +54,9 @@ def allow_extra_time(has_left: Callable[[], bool]) -> None:
     """
 
     def extra_ms(work: int, size: int) -> float:
-        work, size = max(work - limits.USUAL_WORK, 0), max(size - limits.USUAL_BYTES, 0)
-        if not (work or size) or has_left():
+        if (work <= limits.USUAL_WORK and size <= limits.USUAL_BYTES) or has_left():
             return 0.0
+        work, size = max(work - limits.USUAL_WORK, 0), max(size - limits.USUAL_BYTES, 0)
         return 1000 * min(work * limits.EXTRA_WORK_S + size / MIB * limits.EXTRA_MIB_S, limits.EXTRA_S)
 
     EXTRA_TIME.set(extra_ms)

@@ -108,6 +108,8 @@ def encode(reply: Reply, protocol: int, output: list[bytes]) -> None:
             output += b"$%d\r\n" % len(reply), reply, b"\r\n"
     elif kind is int:
         output.append(b":%d\r\n" % reply)
+    elif reply is OK:
+        output.append(b"+OK\r\n")
     elif kind is Status or kind is CommandError:
         line = str(reply).encode(errors="surrogateescape").translate(_ONE_LINE)
         output.append(b"%b%b\r\n" % (b"+" if kind is Status else b"-", line))
