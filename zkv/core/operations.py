@@ -76,7 +76,7 @@ RENEWED: Final = ExtType(19, b"")
 
 
 def _write(args: Arguments, result: Any = None) -> Outcome:
-    return Outcome(changes=True, value=args.value, result=result, expires_ms=args.expires_ms)
+    return wire.new_tuple(Outcome, (wire.OK, True, args.value, result, args.expires_ms))
 
 
 def _get(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:

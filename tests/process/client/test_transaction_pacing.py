@@ -4,9 +4,9 @@ import asyncio
 from collections import Counter
 
 from zkv import AsyncClient
-from zkv.client.collections import calls as calls_module
 from zkv.client.operations import keys
 from zkv.client.transactions import footprint
+from zkv.core.protocol.steps import StepResult
 
 COUNT = 3 * footprint.YIELD_OPS
 
@@ -40,7 +40,7 @@ def test_no_turn_of_the_loop_handles_all_keys(steady_cluster, monkeypatch):
 
     count_calls(footprint, "shard_of")
     count_calls(footprint.Footprint, "add_read")
-    count_calls(calls_module, "OpResult")
+    count_calls(StepResult, "version_of")
     count_calls(keys, "_write_result")
     asyncio.run(write_and_read(steady_cluster(1, shards=16).manager))
     assert len(most) == 4

@@ -38,9 +38,10 @@ def _unpacked(result: bytes | ExtType) -> Any:
 def step_replies(reply: OpResult, first_version: int | None = None) -> list[OpResult]:
     """Return the reply to each operation of a step or a series. A prepared step learns its `first_version` later."""
     step = StepResult(*_unpacked(reply.value))
-    step = step._replace(first_version=first_version or step.first_version)
+    if first_version:
+        step = StepResult(first_version, step.results)
     return [
-        OpResult(status, step.version_of(version, reply.version), result, reply.source)
+        wire.new_tuple(OpResult, (status, step.version_of(version, reply.version), result, reply.source))
         for status, version, result in step.results
     ]
 

@@ -9,9 +9,12 @@ import io
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zkv.client.transactions.iterators import Consumption, watched
+
+_PLAIN: Final = frozenset((str, bytes, int, float, bool, type(None), tuple, list, dict, set))
+"""The common types that are neither files nor iterators."""
 
 
 class _InputFile(NamedTuple):
@@ -58,8 +61,10 @@ class BoundFunction:
         self._function = function
         self.code_id: int | None = id(getattr(function, "__code__", type(function)))
         """The same for all calls of one function, even if it is a closure that is created for each."""
-        self._after = [self._add(value, f"argument {number} after `tx`") for number, value in enumerate(args, 1)]
-        self._kwargs = {name: self._add(value, f"the argument {name!r}") for name, value in kwargs.items()}
+        self._after, self._kwargs = args, kwargs
+        if not _PLAIN.issuperset(map(type, (*args, *kwargs.values()))):
+            self._after = [self._add(value, f"argument {number} after `tx`") for number, value in enumerate(args, 1)]
+            self._kwargs = {name: self._add(value, f"the argument {name!r}") for name, value in kwargs.items()}
 
     def __call__(self, tx: object) -> Any:
         return self._function(*self._before, tx, *self._after, **self._kwargs)

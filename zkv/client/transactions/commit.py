@@ -443,6 +443,8 @@ class TransactionAttempt:
             self._holding = held | dict.fromkeys(shares, op)
         self._may_have_committed = decides
         replies = yield from self._send(op, list(shares), values, timeout_s)
+        if op != operations.LOCK and all(map(_is_success, replies)):  # even a granted LOCK may report contention
+            return replies  # type: ignore[return-value]
         for shard, reply in zip(shares, replies, strict=True):
             if isinstance(reply, OpResult) and reply.status:
                 self._may_have_committed = False
@@ -529,6 +531,10 @@ class TransactionAttempt:
     def _all_replies(self, call: Call, shard_map: ShardMap) -> list[OpResult | ZkvError]:
         self._map = shard_map
         return replies_of(call, self._manager)
+
+
+def _is_success(reply: OpResult | ZkvError) -> bool:
+    return isinstance(reply, OpResult) and not reply.status
 
 
 def _is_still_locked(reply: OpResult) -> bool:

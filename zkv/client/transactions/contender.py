@@ -150,13 +150,13 @@ class Contender:
         """Take the turn that a footprint needs. Return whether another caller has probably made its reads stale."""
         if not footprint.ops:
             return False
-        keys, shards = footprint.keys, footprint.shares(self.shards)
+        shards = footprint.shares(self.shards)
         spans_shards = len(shards) > 1
         if not spans_shards and (self.expected_keys or self.is_watching_batch or not footprint.requests):
             return False  # a single step that is not run again needs no turn, and those of many callers share a request
         if self.is_watching_batch and any(map(self._shared.is_silent, shards)):
             return False
-        writes = written_keys(footprint.ops)
+        keys, writes = footprint.keys, written_keys(footprint.ops)
         if self.expected_keys:
             keys, writes = ([key for key in named if key not in self.expected_keys] for named in (keys, writes))
         # A transaction for a silent node would only wait in its room, and keep out those for other nodes.

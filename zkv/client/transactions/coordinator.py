@@ -40,6 +40,7 @@ from zkv.core import features, operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.key_names import name_of
 from zkv.core.protocol.steps import Op
+from zkv.core.protocol.wire import new_tuple
 from zkv.core.shardmap import ShardMap
 from zkv.errors import (
     AccessDenied,
@@ -64,6 +65,9 @@ ID_BYTES: Final = 16
 
 EXTRA_TIME: Final[ContextVar[Callable[[int, int], float] | None]] = ContextVar("zkv extra time", default=None)
 """The milliseconds by which a transaction may exceed its timeout, given the work and the size of its largest run."""
+
+_NOTHING: Final = Footprint()
+"""The footprint of a transaction that has not run or declared any keys. Nothing is ever added to it."""
 
 Body = Callable[[Footprint, TransactionAttempt], Generator[Step, Any, Any]]
 """A procedure that fills the footprint of an attempt, and returns the transaction's result."""
@@ -95,7 +99,7 @@ class Coordinator:
         self.conflicts = 0
         """The runs and commits that another write has made useless."""
         self.contender = Contender(self._shared, limit_ms, waits=waits)
-        self._declared = self._footprint = Footprint()
+        self._declared = self._footprint = _NOTHING
         self._extra_time, self._extra_ms = EXTRA_TIME.get() if waits else None, 0.0
         self._work = self._size = 0
         """The largest `Footprint.work` and `Footprint.size` of any run."""
@@ -140,8 +144,8 @@ class Coordinator:
             self.contender.shards = len(shard_map.shards)
             if self._shared.has_feature(features.GATEWAY_CALLS):
                 self._heavy = set()
-            self._footprint = Footprint(may_be_large=self._heavy is not None)
-            self._footprint.check_room(len(self._declared.ops))
+            if self._declared.ops:
+                Footprint(may_be_large=self._heavy is not None).check_room(len(self._declared.ops))
             if len(self._declared.ops) > YIELD_OPS:
                 yield from self._divide(self._declared, len(shard_map.shards))
             result, replies = yield from self._run_attempts(body, len(shard_map.shards))
@@ -320,19 +324,22 @@ class Coordinator:
                 return dict(enumerate(shared))
         if footprint.is_stale:
             raise Conflict
-        yield from attempt.drop_lost_locks(self._new_id)
-        yield from check_cluster(self.watched, self.left_s)
+        if attempt.has_asked_for_locks:
+            yield from attempt.drop_lost_locks(self._new_id)
+        if self.watched:
+            yield from check_cluster(self.watched, self.left_s)
         if ops or self.watched or (footprint.requests > 1 and (footprint.ranges or 0 in footprint.reads.values())):
             shares = footprint.by_shard(shards, ()) if footprint.ops and not ops else footprint.shares(shards)
             if only_read(ops):
                 replies = yield from self._commit_reads(footprint, shares, attempt)
                 yield from check_events(self._unchecked(footprint), shards, self.manager, self.left_s)
                 return replies
-            if unchecked := self._unchecked(footprint):  # the locks keep them missing from their check to the commit
+            if self.watched and (unchecked := self._unchecked(footprint)):
+                # The locks keep them missing from their check to the commit.
                 yield from attempt.restart(self._new_id)
                 yield from attempt.lock_until_commit(shares, self.contender.deadline_ms)
                 yield from check_events(unchecked, shards, self.manager, self.left_s)
-            return (yield from self._commit_shares(footprint, shares, attempt))
+            return (yield from self._commit_shares(footprint, shares, attempt, writes=True))
         if footprint.requests > 1 and (yield self._read_versions(footprint)) != list(footprint.reads.values()):
             raise Conflict
         yield from attempt.abort()
@@ -350,7 +357,7 @@ class Coordinator:
         namespace, unlockable = self._client.namespace, self._shared.unlockable
         if len(shares) == 1 or attempt.has_locks or (shares and namespace not in unlockable):
             try:
-                return (yield from self._commit_shares(footprint, shares, attempt))
+                return (yield from self._commit_shares(footprint, shares, attempt, writes=False))
             except AccessDenied:
                 if len(shares) > 1:
                     unlockable.add(namespace)
@@ -361,12 +368,11 @@ class Coordinator:
         return (yield from read_without_locks(attempt, shares, self._busy_shard, nodes_check_since=has_since))
 
     def _commit_shares(
-        self, footprint: Footprint, shares: Mapping[int, Share], attempt: TransactionAttempt
+        self, footprint: Footprint, shares: Mapping[int, Share], attempt: TransactionAttempt, *, writes: bool
     ) -> Generator[Step, Any, dict[int, OpResult]]:
-        writes = not all(only_read(share.ops) for share in shares.values())
         attempt.is_move = footprint.is_move()
-        home, needs_versions = self.contender.home_of(shares), footprint.needs_versions
-        began_ms = self._clock()
+        home = self.contender.home_of(shares) if len(shares) > 1 else None
+        needs_versions, began_ms = footprint.needs_versions, self._clock()
         try:
             replies = yield from attempt.commit(shares, writes=writes, needs_versions=needs_versions, home=home)
         except Conflict:
@@ -429,8 +435,7 @@ def execute_atomically(
         for number, plan in enumerate(plans, 1):
             if not number % YIELD_OPS:
                 yield Pause(0)
-            footprint.add_op(
-                Op(plan.op, stored_key(client.namespace, plan.key), plan.value, plan.operand or 0, plan.ttl_ms)
-            )
+            key = stored_key(client.namespace, plan.key)
+            footprint.add_op(new_tuple(Op, (plan.op, key, plan.value, plan.operand or 0, plan.ttl_ms)))
 
     return coordinator.run(body)

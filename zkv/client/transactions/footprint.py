@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
@@ -32,6 +33,7 @@ MAX_ITEMS_BYTES: Final = 32 * 1024
 """So many bytes of items count as one read or write. Beyond the maximum, the items of a call are large, not many."""
 YIELD_OPS: Final = 4096
 """A transaction lets other tasks run after it has handled this many reads or operations."""
+_KEY: Final = attrgetter("key")
 
 
 class Share(NamedTuple):
@@ -157,7 +159,8 @@ class Footprint:
             )
 
     def _grow(self, keys: int, size: int) -> None:
-        self.check_room(keys)
+        if self._keys + keys > self.most_keys:
+            self.check_room(keys)
         if self.size + size > self.most_bytes:
             raise TooLarge(
                 f"the keys and written values of a transaction may have at most {exact_size(self.most_bytes)}, "
@@ -165,7 +168,7 @@ class Footprint:
             )
         self._keys += keys
         self.size += size
-        self.work += max(keys, 1)
+        self.work += keys or 1
 
     @property
     def writes(self) -> bool:
@@ -175,7 +178,7 @@ class Footprint:
     @property
     def keys(self) -> list[StoredKey]:
         """The keys that it reads or writes, without ranges."""
-        return [*self.reads, *(step_op.key for step_op in self.ops)]
+        return [*self.reads, *map(_KEY, self.ops)]
 
     def shares(self, shards: int) -> dict[int, Share]:
         """Return `by_shard` for all operations. It is computed once, so no operation or range may follow."""

@@ -6,6 +6,7 @@ import inspect
 import warnings
 from collections.abc import Generator
 from contextvars import ContextVar
+from types import FunctionType
 from typing import Any, Final
 
 from zkv.client.plans import Invoke, PlanRunner, Step
@@ -25,17 +26,23 @@ _ENCLOSING: Final[ContextVar[tuple[TransactionOperations, ...]]] = ContextVar("z
 
 def check_call(client: object, function: Any) -> None:
     """Raise UsageError unless `function` can be the function of a transaction, and warn if it is nested in another."""
-    if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+    if not callable(function) or _yields(function):
         raise UsageError(
             f"function must be a callable that takes the transaction and does not yield, not {short(function)}"
         )
-    if any(tx._client is client and tx._is_open for tx in _ENCLOSING.get()):
+    if (enclosing := _ENCLOSING.get()) and any(tx._client is client and tx._is_open for tx in enclosing):
         warnings.warn(
             "transact() inside a transaction starts a separate one, which commits by itself and again whenever the "
             "outer function runs again: call the inner function with the outer `tx` instead",
             RuntimeWarning,
             stacklevel=3,
         )
+
+
+def _yields(function: Any) -> bool:
+    if type(function) is FunctionType:  # it has nothing that `inspect` would have to unwrap
+        return bool(function.__code__.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR))
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
 def run_function(
@@ -49,7 +56,8 @@ def run_function(
         try:
             _ENCLOSING.set((*enclosing, tx))
             result = yield Invoke(lambda: _call(function, tx))
-            _check_result(result, tx)
+            if result is not None:
+                _check_result(result, tx)
             yield from tx._finish()
         finally:
             tx._is_open = False

@@ -233,8 +233,16 @@ class Transaction(TransactionOperations, BlockingCollections, Blocking):
         >>> kv.transact(lambda tx: (tx.put("session", "ada", ttl_s=60), tx.put("session", "bob", if_absent=True)))
         (None, False)
         """
-        conditions: Any = {"if_absent": if_absent, "if_present": if_present, "if_version": if_version}
-        plan = self._buffer(self._put(key, value, ttl_s=ttl_s, keep_ttl=keep_ttl, **conditions))
+        put = self._put(
+            key,
+            value,
+            if_absent=if_absent,
+            if_present=if_present,
+            if_version=if_version,
+            ttl_s=ttl_s,
+            keep_ttl=keep_ttl,
+        )
+        plan = self._buffer(put)
         return None if plan is None else bool(self._run(plan))
 
     def delete(self, key: Key, *, if_version: int | None = None) -> bool | None:  # type: ignore[override]
@@ -324,8 +332,16 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         keep_ttl: bool = False,
     ) -> Any:
         """Store `value` under `key` when the transaction commits. Without a condition, `await` is optional."""
-        conditions: Any = {"if_absent": if_absent, "if_present": if_present, "if_version": if_version}
-        plan = self._buffer(self._put(key, value, ttl_s=ttl_s, keep_ttl=keep_ttl, **conditions))
+        put = self._put(
+            key,
+            value,
+            if_absent=if_absent,
+            if_present=if_present,
+            if_version=if_version,
+            ttl_s=ttl_s,
+            keep_ttl=keep_ttl,
+        )
+        plan = self._buffer(put)
         return Done() if plan is None else self._run(plan)
 
     @overload  # type: ignore[override]

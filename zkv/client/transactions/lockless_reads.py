@@ -24,10 +24,10 @@ from zkv.core.protocol.steps import Op, Read
 
 def only_read(ops: Iterable[Op]) -> bool:
     """Return whether none of these operations can change its key."""
-    return all(
-        VERBS[verb_of(op.value)].effect == READS if op.op == operations.COLLECTION else op.op not in operations.WRITES
-        for op in ops
-    )
+    for op in ops:
+        if VERBS[verb_of(op.value)].effect != READS if op.op == operations.COLLECTION else op.op in operations.WRITES:
+            return False
+    return True
 
 
 def read_without_locks(

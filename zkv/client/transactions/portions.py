@@ -25,7 +25,7 @@ PART_BYTES: Final = 256 * KIB
 
 def needs_parts(share: Share) -> bool:
     """Return whether a share has too many operations for one request."""
-    return CALL_KEYS * len(share.ops) > WAVE_KEYS and _weight(share.ops) > WAVE_KEYS
+    return CALL_KEYS * len(share.ops) > WAVE_KEYS and _load_of(share)[0] - len(share.reads) > WAVE_KEYS
 
 
 def fits_one_step(share: Share) -> bool:
@@ -49,7 +49,8 @@ def fits_one_wave(shares: Mapping[int, Share]) -> bool:
     """Return whether all shares can be sent at once."""
     keys = size = 0
     for share in shares.values():
-        keys, size = keys + _keys_of(share), size + _bytes_of(share)
+        own_keys, own_size = _load_of(share)
+        keys, size = keys + own_keys, size + own_size
         if keys > WAVE_KEYS or size > WAVE_BYTES:
             return False
     return True
@@ -60,7 +61,7 @@ def waves(shares: Mapping[int, Share]) -> Iterator[dict[int, Share]]:
     wave: dict[int, Share] = {}
     keys = size = 0
     for shard, share in shares.items():
-        own_keys, own_size = _keys_of(share), _bytes_of(share)
+        own_keys, own_size = _load_of(share)
         if wave and (keys + own_keys > WAVE_KEYS or size + own_size > WAVE_BYTES):
             yield wave
             wave, keys, size = {}, 0, 0
@@ -69,13 +70,10 @@ def waves(shares: Mapping[int, Share]) -> Iterator[dict[int, Share]]:
         yield wave
 
 
-def _weight(ops: Sequence[Op]) -> int:
-    return sum(CALL_KEYS if step_op.op == operations.COLLECTION else 1 for step_op in ops)
-
-
-def _keys_of(share: Share) -> int:
-    return len(share.reads) + _weight(share.ops)
-
-
-def _bytes_of(share: Share) -> int:
-    return sum(size_on_wire(step_op.value) for step_op in share.ops)
+def _load_of(share: Share) -> tuple[int, int]:
+    """Return what a share counts towards `WAVE_KEYS` and `WAVE_BYTES`."""
+    keys, size = len(share.reads), 0
+    for step_op in share.ops:
+        keys += CALL_KEYS if step_op.op == operations.COLLECTION else 1
+        size += size_on_wire(step_op.value)
+    return keys, size

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Generator, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, TypeVar, cast
 
 from zkv.client.namespaces import stored_key, user_key
@@ -67,7 +67,7 @@ class TransactionView:
         """Stored key that was read -> the node that replied, and the map that has its name."""
         self._calls: dict[StoredKey, CollectionWrites] = {}
         """Stored key that this attempt has written and used as a collection -> all its writes."""
-        self._write_counts: Counter[StoredKey] = Counter()
+        self._write_counts: dict[StoredKey, int] = defaultdict(int)
         self._evaluates_writes = False
         self._unreadable_streams: set[StoredKey] = set()
         """The stored keys on which the evaluation of a call raises `UnassignedIds`."""
@@ -272,9 +272,9 @@ class TransactionView:
         """Return the encoded values of checked keys, and fetch those that this attempt has not read or written."""
         self._check_open()
         stored = list(map(self._stored, keys))
-        unknown = ((name, key) for name, key in zip(stored, keys, strict=True) if name not in self._seen)
-        if lacking := {name: key for name, key in unknown if name not in self._calls}:
-            self._footprint.check_room(sum(name not in self._footprint.reads for name in lacking))
+        named = zip(stored, keys, strict=True)
+        if lacking := {name: key for name, key in named if name not in self._seen and name not in self._calls}:
+            self._footprint.check_room(len(set(lacking).difference(self._footprint.reads)))
             names = list(lacking)
             for start in range(0, len(names), YIELD_OPS):
                 yield from self._before_read(portion := names[start : start + YIELD_OPS])
@@ -390,9 +390,11 @@ class TransactionView:
     def _before_read(self, stored: Sequence[StoredKey] = ()) -> Generator[Step, Any, None]:
         """Wait for other transactions if that is better than a stale read, and keep the locks of this attempt."""
         self._check_open()
-        with suppress(Conflict):  # the locks are lost, which the commit will find; the function must not see this
+        try:
             yield from self._coordinator.contender.before_read(stored, self._attempt)
             yield from self._attempt.renew()
+        except Conflict:
+            pass  # the locks are lost, which the commit will find; the function must not see this
 
     def _stored(self, key: StoredKey) -> StoredKey:
         return stored_key(self._client.namespace, key)

@@ -88,10 +88,9 @@ def _since(reply: OpResult, shard_map: ShardMap, shard: int) -> int:
 
 def check_cluster(watched: WatchedKeys, left_s: Callable[[], float]) -> Generator[Step, Any, None]:
     """Raise `WatchedKeyChanged` if a key was observed in another cluster than the one that gets the next step."""
-    if watched:
-        shard_map: ShardMap = yield FetchMap(left_s())
-        if any(read.cluster != shard_map.cluster for read in watched.values()):
-            raise WatchedKeyChanged
+    shard_map: ShardMap = yield FetchMap(left_s())
+    if any(read.cluster != shard_map.cluster for read in watched.values()):
+        raise WatchedKeyChanged
 
 
 def check_versions(watched: WatchedKeys, manager: str, timeout_s: float) -> Many[None]:

@@ -42,7 +42,7 @@ Real = Annotated[float, FieldCodec(read=wire.real)]
 Text = Annotated[str, FieldCodec(test="type({0}) is str")]
 Flag = Annotated[bool, FieldCodec(test="type({0}) is bool")]
 Octets = Annotated[bytes, FieldCodec(test="type({0}) is bytes")]
-Numbers = Annotated[Sequence[int], FieldCodec(list, lambda item: [wire.number(element) for element in _as_list(item)])]
+Numbers = Annotated[Sequence[int], FieldCodec(list, lambda item: list(map(wire.number, _as_list(item))))]
 """An array of numbers."""
 Texts = Annotated[Sequence[str], FieldCodec(list, lambda item: [wire.text(element) for element in _as_list(item)])]
 Table = Annotated[dict[str, Any], FieldCodec(test="type({0}) is dict")]
@@ -101,7 +101,8 @@ def as_array(record: type[tuple[Any, ...]], own_length: Collection[str] = ()) ->
     body = "".join(f"    {step}\n" for step in steps)
     exec(
         f"def fields_of(one):\n    {fields}= one\n    return [{', '.join(packed)}]\n"
-        f"def record_of(body):\n    {fields}= listed(body)\n{body}    return new(record, ({fields}))\n",
+        f"def record_of(body):\n    {fields}= body if type(body) is list else listed(body)\n"
+        f"{body}    return new(record, ({fields}))\n",
         scope,
     )
     return RecordCodec(scope["fields_of"], scope["record_of"])

@@ -83,8 +83,9 @@ class TransactionStep(NamedTuple):
     """The part of a transaction in one shard."""
 
     reads: Annotated[Sequence[Read], array_of(Read, with_optional_last)]
-    ranges: Annotated[Sequence[RangeRead], array_of(RangeRead)]
-    ops: Annotated[Sequence[Op], array_of(Op)]
+    # MessagePack packs the records of these two fields as they are.
+    ranges: Annotated[Sequence[RangeRead], FieldCodec(read=array_of(RangeRead).read)]
+    ops: Annotated[Sequence[Op], FieldCodec(read=array_of(Op).read)]
     home: Number = 0
     participants: Numbers = ()
     """At the home, the other shards of the transaction."""
@@ -208,18 +209,18 @@ def read_step(packed: Any, shard: int, shards: int) -> TransactionStep:
         raise Malformed(f"invalid step: more than {STEP_OPS} operations with values must be sent in parts")
     if (step.grace_ms or 0) > GRACE_MS:
         raise Malformed(f"invalid step: its grace period may be at most {GRACE_MS} ms")
-    if step.home >= shards or len(step.participants) >= shards or max(step.participants, default=0) >= shards:
+    if step.home >= shards or (step.participants and max(len(step.participants), *step.participants) >= shards):
         raise Malformed("invalid step: it names a shard that does not exist")
     if step.decided is not None and not 0 < len(step.decided) <= TRANSACTION_ID_BYTES:
         raise Malformed(f"invalid step: the id of a transaction has 1 to {TRANSACTION_ID_BYTES} bytes")
     if step.home in step.participants:
         raise Malformed(f"invalid step: its home, shard {step.home}, must not be listed as a participant")
-    for key in (*map(_KEY, reads), *map(_KEY, ops), *map(_LOW, ranges)):
+    for key in {*map(_KEY, reads), *map(_KEY, ops), *map(_LOW, ranges)}:
         if is_internal(key) or shard_of(key, shards) != shard:
             raise Malformed("invalid step: a key is internal, or belongs to another shard")
     if ranges and not all(is_tuple(span.low) and span.high.startswith(partition_prefix(span.low)) for span in ranges):
         raise Malformed("invalid step: a range must lie within one partition")
-    return TransactionStep(reads, ranges, list(map(_checked, ops)), *step[3:])
+    return wire.new_tuple(TransactionStep, (reads, ranges, list(map(_checked, ops)), *step[3:]))
 
 
 def features_within(op: int, packed: bytes, ttl_ms: int = 0) -> set[str]:

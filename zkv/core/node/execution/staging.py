@@ -188,13 +188,15 @@ class Staging:
         if (value is not None or op in operations.STORING) and is_too_large(settings, key, value):
             return operations.TOO_LARGE
         expires_ms = ttl_ms and expiry_of(ttl_ms, cluster_ms)
-        arguments = Arguments(value, operand, expires_ms, settings.value_limit_bytes, cluster_ms)
+        arguments = wire.new_tuple(Arguments, (value, operand, expires_ms, settings.value_limit_bytes, cluster_ms))
         outcome = operations.EVALUATIONS[op](*entry, arguments)
         if outcome.changes and outcome.value is not None:
             self.may_grow = True
             self._adds_data |= op != operations.TOUCH
-        is_copied = outcome.value is not value and not inline.is_inline(outcome.value)
-        self.copied_bytes += size_of(outcome.result) + (size_of(outcome.value) if is_copied else 0)
+        if outcome.result is not None:
+            self.copied_bytes += size_of(outcome.result)
+        if outcome.value is not value and not inline.is_inline(outcome.value):
+            self.copied_bytes += size_of(outcome.value)
         return outcome
 
     def _call(self, step_op: Op, entry: Entry) -> Outcome:

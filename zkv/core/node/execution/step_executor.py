@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
@@ -52,6 +53,7 @@ from zkv.core.protocol.steps import (
 
 RANGE_KEY_BYTES: Final = 256
 """The validation of one key of a range counts as copying this many bytes."""
+_LENGTH: Final = attrgetter("length")
 
 
 class Writer(NamedTuple):
@@ -138,7 +140,7 @@ class StepExecutor:
         step: TransactionStep = request.values[at]
         if self._handled_bytes > MAX_REPLY_BYTES:
             raise Failed(wire.BUSY)
-        self._handled_bytes += RANGE_KEY_BYTES * sum(span.length for span in step.ranges)
+        self._handled_bytes += RANGE_KEY_BYTES * sum(map(_LENGTH, step.ranges))
         if step.decided is not None:
             self.has_seen_decided = True
             self._finish_decided(shard, internal_key(shard, step.decided), own)
@@ -155,15 +157,15 @@ class StepExecutor:
             raise Failed(wire.UNMET if wait_limit_ms(op, request.operands) else wire.BUSY)
         if op != operations.ATOMIC:
             self.before_lock(shard, claim)
-        intent = Intent(LOCKED, step.home, step.participants, [*claim.reads], [*claim.writes], claim.ranges)
+            intent = Intent(LOCKED, step.home, step.participants, [*claim.reads], [*claim.writes], claim.ranges)
         if op == operations.LOCK:
             has_waited = key in self.lock_queue.places
             return self.apply(writer, shard, [(key, intent.packed(), 0)], has_waited or None)
-        used = self._remove_due_entries(shard, step, claim, may_wait=self.lock_queue.may_wait(op, shard, key))
+        used = self._remove_due_entries(op, shard, key, step, claim)
         self._check_unwritten(shard, step)
         if not self._reads_are_current(shard, step):
             raise Failed(wire.CONFLICT)
-        staging, rows, results, returns_items = self._outcome_of(writer, shard, key, step)
+        staging, rows, results, returns_pops = self._outcome_of(writer, shard, key, step)
         staging.is_move = bool(step.is_move)
         if op == operations.PREPARE:
             intent = intent._replace(state=PREPARED, rows=rows, anchors=() if own is None else own.intent.anchors)
@@ -178,7 +180,6 @@ class StepExecutor:
             if prepared := self.state.storage.store.locks.find(shard, key):
                 prepared.growth, prepared.is_postponed = growth, is_postponed
             return result
-        returns_pops = staging.pops and returns_items
         if returns_pops and not self.state.storage.sessions.has_room_for_pop(writer.client, writer.batch):
             raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
         room.admit_writes(self.memory, staging, rows, used, None if own is None else key)
@@ -237,7 +238,9 @@ class StepExecutor:
 
     # --- evaluation ---------------------------------------------------------------------------------------------------
 
-    def _remove_due_entries(self, shard: int, step: TransactionStep, claim: Claim, *, may_wait: bool) -> list[Key]:
+    def _remove_due_entries(
+        self, op: int | bytes, shard: int, key: bytes, step: TransactionStep, claim: Claim
+    ) -> list[Key]:
         """Expire the entries that a step uses, before it is validated. Return the keys that must not be evicted."""
         if not (self.memory.is_active or self.expiration.is_behind):
             return []
@@ -245,7 +248,7 @@ class StepExecutor:
         for low, high, length, _ in step.ranges:
             keys += self.state.storage.store.index.select(shard, low, high, length + 1)
         if not self.access(shard, keys):
-            raise Failed(wire.BUSY if may_wait else wire.CONFLICT)
+            raise Failed(wire.BUSY if self.lock_queue.may_wait(op, shard, key) else wire.CONFLICT)
         return keys
 
     def access(self, shard: int, keys: Sequence[Key]) -> bool:
@@ -279,17 +282,18 @@ class StepExecutor:
     def _outcome_of(
         self, writer: Writer, shard: int, key: bytes, step: TransactionStep
     ) -> tuple[Staging, list[Row], list[Result], bool]:
-        """Evaluate a step, or conclude its parts. The last item says whether the result of a call is wanted."""
+        """Evaluate a step, or conclude its parts. The last item says whether the results may have popped items."""
         if step.staged is None:
             staging = Staging(self.primary, self.memory, shard)
-            returns_items = any(op.op == operations.COLLECTION and op.operand for op in step.ops)
-            return staging, staging.rows, self._evaluate(staging, step.ops), returns_items
+            results = self._evaluate(staging, step.ops)
+            returns_pops = staging.pops and any(op.op == operations.COLLECTION and op.operand for op in step.ops)
+            return staging, staging.rows, results, returns_pops
         parts = self._take_parts(writer, shard, key, step.staged)
         if not parts.is_current():
             raise Failed(wire.CONFLICT)
         self._keep_parts(writer, shard, key, parts)  # the step may have to wait for room
         self._handled_bytes += MAX_REPLY_BYTES + 1
-        return parts.staging, *parts.outcome(), parts.returns_items
+        return parts.staging, *parts.outcome(), parts.staging.pops and parts.returns_items
 
     def _evaluate(self, staging: Staging, ops: Sequence[Op]) -> list[Result]:
         """Stage the operations of a step, and return their results."""
@@ -299,7 +303,7 @@ class StepExecutor:
                 results.append(result := result_of(staging, step_op))
                 if step_op.op == operations.COLLECTION:
                     result_bytes += len(result[2] or b"")
-                if max(staging.copied_bytes, result_bytes) > SHARE_BYTES:
+                if staging.copied_bytes > SHARE_BYTES or result_bytes > SHARE_BYTES:
                     raise Failed(wire.TOO_LARGE, [index, None])
         finally:
             self._handled_bytes += staging.copied_bytes + staging.work_bytes
@@ -320,7 +324,7 @@ class StepExecutor:
         """
         own = self.state.storage.store.locks.find(shard, key)
         assert own is not None and step.staged is not None
-        self._remove_due_entries(shard, step, Claim.of(step), may_wait=False)
+        self._remove_due_entries(operations.LOCK, shard, key, step, Claim.of(step))
         self._check_unwritten(shard, step)
         parts = self._take_parts(writer, shard, key, step.staged)
         if not (self._reads_are_current(shard, step) and parts.is_current(step_op.key for step_op in step.ops)):
