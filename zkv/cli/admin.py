@@ -8,6 +8,7 @@ from zkv import __version__
 from zkv.cli.commands import datadir, dump, load, nodes, shards, status
 from zkv.cli.commands.backup import backup
 from zkv.cli.commands.namespaces import namespace
+from zkv.cli.commands.reshard import reshard
 from zkv.cli.commands.secret import secret
 from zkv.cli.commands.settings import set_settings
 from zkv.cli.commands.top import top
@@ -56,6 +57,7 @@ for _command in (
     *dump.COMMANDS,
     *load.COMMANDS,
     backup,
+    reshard,
     secret,
     user,
     namespace,

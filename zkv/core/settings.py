@@ -157,7 +157,7 @@ class ClusterSettings:
 
     nodes: int = setting("Number of nodes that must join before the cluster forms.", 5, low=1, high=4096)
     replicas: int = setting("Number of replicas of each shard, including its primary.", 3, low=1, high=16)
-    shards: int = setting("Number of shards that keys are hashed to. Cannot be changed later.", 1024, low=1, high=65536)
+    shards: int = setting("Number of shards that keys are hashed to. A change needs downtime.", 1024, low=1, high=65536)
     scatter_width: int = setting(
         (
             "Number of distinct peers that a primary replicates to. A higher value spreads the work after a failure; "

@@ -23,5 +23,6 @@ scratch        the temporary database of loads and imports
 tally          counts a command's writes by outcome
 atomic_file    an output file that appears only when it is complete
 shared_disk    keeps such a file from taking the disk space that nodes need
+resharding/    copies a whole cluster into one with another number of shards
 backups/       automatic backups
 """

@@ -20,5 +20,6 @@ local_cluster      `LocalCluster`, the Python interface to a detached launcher
 upgrade            rolling upgrade of a running cluster
 control/           the control socket, and requests to the manager
 files/             the run directory and the data directory
+resharding/        changes the number of shards before a start
 remote/            runs the processes on other machines
 """

@@ -13,6 +13,10 @@ def create_supervisor(
     spec: ClusterSpec, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]
 ) -> Supervisor:
     """Return a local or remote supervisor for `spec`. See `Supervisor` for the callbacks; `say` is its `announce`."""
+    if spec.private_nodes:
+        from zkv.launcher.resharding.supervisor import PrivateSupervisor
+
+        return PrivateSupervisor(spec, on_ready=on_ready, announce=say)
     if spec.remote is None:
         from zkv.launcher.local_supervisor import LocalSupervisor
 

@@ -92,6 +92,7 @@ class LocalCluster:
         log_format: str | None = None,
         restore: bool = False,
         fresh: bool = False,
+        reshard: bool = False,
         **settings: int | Duration | str,
     ) -> None:
         """Start the cluster.
@@ -119,6 +120,7 @@ class LocalCluster:
         ("disk"). `restore` confirms that `data_dir` is a copy or backup that this cluster should use. `fresh` deletes
         the data in it. With other `nodes` or `replicas` than before, the start waits until the data has moved, and
         drains surplus nodes. If that cannot be completed, the cluster runs, and a RuntimeWarning gives the reason.
+        Other `shards` than before are refused, unless `reshard` allows the change (docs/operating/resharding.md).
 
         `backup_dir` turns on automatic backups (docs/operating/backup.md). `backup_every` is their interval, in seconds
         or as text such as `"15m"`, and defaults to an hour. `backup_keep` is their number, and defaults to 24.
@@ -197,9 +199,13 @@ class LocalCluster:
                 self._run_dir.remove()
             raise
         try:
+            if reshard and built.previous and built.has_other_shards:
+                from zkv.launcher.resharding.change import change_shards
+
+                change_shards(built.spec, built.previous, lambda _: None)
             launcher = start_in_background(built.spec)
         except LaunchError:
-            if self._temporary and not self._run_dir.log(MANAGER).exists():  # there are no logs to keep
+            if self._temporary and not any(self.run_dir.rglob(f"{MANAGER}.log")):  # there are no logs to keep
                 self._run_dir.remove()
             raise
         self._names = [node["name"] for node in launcher.status["nodes"]]

@@ -22,6 +22,7 @@ from zkv.launcher.files.datadir import open_data_dir, spec_files
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.last_start import record_of_start
 from zkv.launcher.files.logfile import last_line, logger
+from zkv.launcher.files.switch import discard_replaced
 from zkv.launcher.fixed_ports import OF_NODES, port_flags
 from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, Process, python_command
@@ -72,6 +73,11 @@ class LocalSupervisor(Supervisor):
     def _start_processes(self, previous: dict[str, NodeTraits]) -> None:
         self._start_manager()
         self.nodes.start_all(previous)
+
+    def _finish_start(self) -> None:
+        if self.spec.data_dir is not None and not self.lacks_data:
+            discard_replaced(Path(self.spec.data_dir))
+        super()._finish_start()
 
     def _durable_files(self) -> dict[Path, Content]:
         if self._is_resuming and not self._has_run:  # do not store the options of a start that fails

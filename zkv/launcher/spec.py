@@ -186,6 +186,8 @@ class ClusterSpec:
     """Whether the run directory is removed if the cluster stops because the launcher's parent has exited."""
     start_timeout_s: float | None = None
     """Timeout for the start, until every shard is served; None to wait as long as there is progress."""
+    private_nodes: dict[str, NodeTraits] = field(default_factory=dict)
+    """If there are any, these nodes form a private cluster (`zkv.launcher.resharding`)."""
 
     def __post_init__(self) -> None:
         if self.web is not None:
@@ -303,6 +305,7 @@ class ClusterSpec:
             body["autoscale"] = Autoscale(**body["autoscale"])
         body["backup"] = body.get("backup") and BackupSchedule(**body["backup"])
         body["remote"] = body["remote"] and Remote(*body["remote"])
+        body["private_nodes"] = {name: NodeTraits(*row) for name, row in body.get("private_nodes", {}).items()}
         return cls(**body | {name: tuple(body[name]) for name in ("given_settings", "zones", "weights")})
 
 

@@ -10,6 +10,7 @@ zkv-admin:
     dump             dump
     load             load
     backup           backup
+    reshard          reshard dump, load
     secret           secret new, client, text, add, switch, retire
     users            user add, list, show, grant, revoke, export, remove; secret shared
     namespaces       namespace list, set

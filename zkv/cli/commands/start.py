@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+from click.core import ParameterSource
 
 from zkv.cli.commands.remote_options import build_remote, check_options, memory_limit_for, remote_options
 from zkv.cli.common.backup_options import backup_options
@@ -86,7 +87,7 @@ of some shards is missing, the cluster serves the others, and --detach exits wit
 
 Data is stored in the run directory, and the next start recovers it after `zkv-launch stop` or a crash. Options that
 are not given keep their values from the last start on this data. Use --fresh to start empty, and --restore to start
-from a copy or backup.
+from a copy or backup. With another number of --shards, the start first copies all data into a new cluster.
 
 A manager that crashes is restarted with the same port and state. When a node crashes, the other nodes take over its
 shards and re-replicate them; with --respawn, a new node replaces it under the same name. A node that was drained or
@@ -342,6 +343,7 @@ def start(
     **settings: Any,
 ) -> None:
     """Start a manager and N storage nodes."""
+    from zkv.launcher.files import switch
     from zkv.launcher.files.last_start import LastStart, data_dir_to_resume, read_last_start
     from zkv.launcher.files.spec_builder import build_spec
 
@@ -367,6 +369,8 @@ def start(
     if running_on.startswith("ssh:") and not (settings["on"] or "").startswith("ssh:"):
         raise CommandFailure(f"the cluster in {directory} still runs --on {running_on}: use another --run-dir", 2)
     last = LastStart() if data_dir or settings["on"] else read_last_start(directory)
+    if last.data_dir:
+        switch.recover(Path(last.data_dir))
     # `data_dir` keeps its ~, which with --on means the home directory on each of the other machines.
     local_dir = str(Path(os.path.expanduser(data_dir or directory.data)).absolute())
     kept = None if durability == "none" else local_dir
@@ -432,6 +436,16 @@ def start(
 
     show_progress = partial(echo, err=True)
     try:
+        if spec.logs.is_json and not detach:  # the format or the level may be that of the last start
+            log_output(context, spec.logs)
+        # ZKV_SHARDS may be meant for new clusters, so only the flag asks for a change.
+        is_asked = context.get_parameter_source("shards") is ParameterSource.COMMANDLINE
+        if is_asked and built.previous and built.has_other_shards:
+            from zkv.cli.common.signals import exit_on_signal
+            from zkv.launcher.resharding.change import change_shards
+
+            with exit_on_signal():
+                change_shards(spec, built.previous, show_progress)
         if detach:
             from zkv.launcher.detached import start_in_background
 
@@ -443,8 +457,6 @@ def start(
         else:
             from zkv.launcher.factory import create_supervisor
 
-            if spec.logs.is_json:  # the format or the level may be that of the last start
-                log_output(context, spec.logs)
             create_supervisor(spec, on_ready=ready, say=(lambda _: None) if spec.logs.is_json else echo).run(
                 on_progress=show_progress
             )

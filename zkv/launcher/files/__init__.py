@@ -10,6 +10,7 @@ data_check      refuses a start that could serve none of the stored data
 links           finds the links that lead from a copy to data that was not copied
 size_check      refuses a start with fewer nodes or more replicas if the data would not fit
 rollback        undoes the changes of a start that has failed
+switch          replaces the cluster by one with another number of shards
 ineffective     finds options that have no effect together with the others
 spec_recovery   rebuilds a lost `plan.json` from the other files
 disk_writer     writes durable files in a thread

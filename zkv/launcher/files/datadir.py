@@ -37,7 +37,7 @@ from zkv.runtime.wal.node_directory import adopt_copy, has_segments, is_copy
 from zkv.text.render import counted
 
 SPEC_VERSION: Final = 2
-"""Version 1 has no "version", "options", "origin", "run_dir" or "formed"."""
+"""Version 1 has no "version", "options", "origin", "run_dir" or "formed". Version 3 is the marker of `switch`."""
 SPEC_FILE: Final = "plan.json"
 LOCATIONS_FILE: Final = "places.json"
 """Says where the nodes' data is, if it is on other machines (`zkv.launcher.remote.data_locations`)."""
@@ -110,6 +110,11 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
         known = rebuild_spec_fields(directory, nodes)
         previous = known | {"secure": known.get("secure", secure) or was_secure or (directory / SECURE_MARKER).exists()}
     return previous | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
+
+
+def shards_of(previous: Mapping[str, Any]) -> int:
+    """Return the setting `shards` of a result of `previous_cluster`."""
+    return int(previous["settings"].get("shards", ClusterSettings().shards))
 
 
 def run_dir_of(data_dir: Path) -> str | None:
@@ -299,6 +304,13 @@ def _resumed_members(spec: ClusterSpec, data_dir: Path) -> dict[str, NodeTraits]
         raise LaunchError(f"a memory limit of {limit} bytes is too small: did you mean {limit}MiB?", exit_status=2)
     inherited = ClusterSettings().to_wire() | previous["settings"]
     other = [name for name in given if given[name] != inherited[name] and name not in (*CHANGEABLE, "nodes")]
+    if other == ["shards"] and spec.remote is None:
+        raise LaunchError(
+            f"{data_dir} holds the data of a cluster with shards = {inherited['shards']}, but this start has "
+            f"{given['shards']}: omit that setting to resume it. To change the number, give --shards on the command "
+            "line (in Python: reshard=True)",
+            exit_status=2,
+        )
     if other:
         what = "; ".join(f"{name} = {inherited[name]}, but this start has {given[name]}" for name in other)
         raise LaunchError(
@@ -328,4 +340,5 @@ __all__ = [
     "run_dir_of",
     "spec_files",
     "security_of",
+    "shards_of",
 ]

@@ -8,10 +8,11 @@
     user-NAME.secret the secret of a user, written by `zkv launch env --user NAME` (mode 0600)
     last-start.json where the data of the last cluster is (`zkv.launcher.files.last_start`)
     state/          the manager's state, if the cluster has no data directory
+    reshard/        the run directory of the private clusters of a change of shards, with their logs
     launcher.log    manager.log    server1.log …    and the previous cluster's logs: server1.log.old …
 
 Only `lock` shows whether a cluster is running here, because a killed launcher leaves the other files behind. A new
-start removes them, except for `data/`, `last-start.json` and the secrets of users.
+start removes them, except for `data/`, `reshard/`, `last-start.json` and the secrets of users.
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ class RunDir:
         self.data = self.path / "data"
         self.last_start_file = self.path / "last-start.json"
         self.state = self.path / "state"
+        self.private = self.path / "reshard"
         self.lock = DirectoryLock(self.path)
 
     def __str__(self) -> str:

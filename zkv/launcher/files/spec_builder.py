@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from zkv.core.settings import RESET_WARNING, ClusterSettings
-from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, security_of
+from zkv.launcher.files import switch
+from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, security_of, shards_of
 from zkv.launcher.files.resume import Options, resume
 from zkv.launcher.spec import MANAGER, ClusterSpec, Remote
 
@@ -25,6 +26,11 @@ class BuiltSpec(NamedTuple):
     """Messages about the options that could not be inherited."""
     warnings: list[str]
     """Messages about inherited options that can destroy data."""
+
+    @property
+    def has_other_shards(self) -> bool:
+        """Whether the start is refused unless `zkv.launcher.resharding` changes the cluster first."""
+        return self.previous is not None and shards_of(self.previous) != self.spec.cluster_settings().shards
 
 
 def build_spec(
@@ -50,6 +56,8 @@ def build_spec(
     Raises SettingError for invalid or conflicting options.
     """
     directory = data_dir or unused_data_dir
+    if directory is not None:
+        switch.recover(Path(directory))
     stored = None if directory is None else previous_cluster(directory)
     previous = None if options.fresh or data_dir is None else stored
     if previous and data_dir:

@@ -1,0 +1,41 @@
+"""Reports the progress of a change of shards, and waits for its clusters."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from zkv.errors import Unavailable
+from zkv.runtime.client.admin_link import with_retries
+from zkv.runtime.clock import now_s
+
+T = TypeVar("T")
+Say = Callable[[str], object]
+"""Shows a line to the operator."""
+_LINE_EVERY_S: Final = 2.0
+_POLL_S: Final = 0.05
+
+
+class Stage:
+    """Announces a stage at once, and reports its progress if it takes long."""
+
+    def __init__(self, say: Say, title: str) -> None:
+        self._say, self._title, self._said_s = say, title, now_s()
+        say(title)
+
+    def show(self, keys: int) -> None:
+        """Record how many keys are done."""
+        if now_s() - self._said_s >= _LINE_EVERY_S:
+            self._said_s = now_s()
+            self._say(f"{self._title}: {keys:,} keys so far")
+
+
+def wait_for(ask: Callable[[], T], what: str, timeout_s: float) -> T:
+    """Return the first result of `ask` that is true. Raises Unavailable."""
+    deadline_s = now_s() + timeout_s
+    while not (result := with_retries(ask)):
+        if now_s() >= deadline_s:
+            raise Unavailable(f"waited {timeout_s:g} s in vain for {what}")
+        time.sleep(_POLL_S)
+    return result
