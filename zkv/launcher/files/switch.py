@@ -43,10 +43,10 @@ def decide(data_dir: Path) -> None:
 
 def is_decided(data_dir: Path) -> bool:
     """Return whether a switch has been decided, and is not complete. Raises OSError."""
-    try:
-        return (data_dir / SPEC_FILE).read_bytes() == _MARKER
-    except FileNotFoundError:  # an operator may have deleted the marker
-        return (data_dir / NEW_DIR / SPEC_FILE).exists() and any(data_dir.glob(f"{REPLACED_DIR}/*"))
+    if not (data_dir / NEW_DIR / SPEC_FILE).exists():
+        return False
+    has_begun = any(data_dir.glob(f"{REPLACED_DIR}/*"))  # release 0.1 overwrites the marker before it refuses to start
+    return has_begun or (data_dir / SPEC_FILE).read_bytes() == _MARKER
 
 
 def settle(data_dir: Path) -> None:

@@ -46,7 +46,7 @@ def change_shards(spec: ClusterSpec, previous: Mapping[str, Any], say: Callable[
             checks.check_start(spec, previous, data_dir)
             run_dir.acquire()
             stack.callback(run_dir.release)
-            # Whatever would refuse the ordinary start must do so before the change.
+            # The ordinary checks of the options, the data and the port come before the change.
             unchanged = replace(spec, settings=spec.settings | {"shards": shards_of(previous)})
             stack.enter_context(open_data_dir(unchanged))
             stack.enter_context(reserve(spec.port))
