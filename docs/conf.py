@@ -52,6 +52,7 @@ NAVIGATION: Final = {
             "docs/operating/logs",
             "docs/operating/backup",
             "docs/operating/file-backup",
+            "docs/operating/resharding",
             "docs/operating/upgrading",
             "docs/operating/troubleshooting",
             "docs/operating/load-testing",

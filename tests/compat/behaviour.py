@@ -144,6 +144,8 @@ zkv admin verify backup.zkv --json
 zkv admin verify keys.jsonl --json
 zkv admin verify absent
 zkv admin recover backup.zkv
+zkv admin reshard dump successor --shards 2 --json
+zkv admin reshard load successor --json
 zkv queue put mail hello --json
 zkv queue --json
 zkv queue counts mail --json

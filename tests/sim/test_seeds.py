@@ -48,7 +48,7 @@ PART_RULES = {
     "transactions": (*range(42, 49), *range(50, 55), 58, 59, 68),
 }
 """The safety rules that only the seeds of one part exercise fully."""
-OTHER_RULES = (49, 56, 57, *range(60, 67))
+OTHER_RULES = (49, 56, 57, *range(60, 67), 73)
 """The rules of dumps, users, quotas, groups and cached reads."""
 EXTRA_SEEDS = range(1000, 1200)
 """Seeds that are run while coverage is incomplete."""

@@ -50,7 +50,7 @@ def fill(kv):
     call(kv, JOBS, "queue.take", 1, 300_000, None)
 
 
-def contents(kv):
+def contents(kv, without=()):
     """Return stored key -> (whether it expires, its value or items). Jobs are by due time, in units of five minutes."""
     found = {}
     for prefix in ALL_PREFIXES:
@@ -58,6 +58,8 @@ def contents(kv):
         while not scan.done:
             for page in kv._next_pages(scan):
                 for key, value, expiry in zip(page.keys, page.values, page.expiries or [0] * 512, strict=False):
+                    if key in without:
+                        continue
                     if header := header_of(value):
                         value = [item for items in ItemPages(kv, key, header.kind, stored=True) for item in items]
                         assert len(value) == header.length + (header.kind == STREAM)  # its bounds

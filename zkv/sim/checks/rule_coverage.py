@@ -102,6 +102,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     70: ("paused WALs resumed", "paused WALs excused"),
     71: ("disks filled", "WALs repaired in place", "writes after a full disk"),
     72: ("planned stops", "handovers confirmed"),
+    73: ("bank totals checked in dumps", "dump moments checked"),  # the launcher's part is not simulated
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

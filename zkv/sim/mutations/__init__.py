@@ -14,6 +14,7 @@
 - `timer_catalog`: mutations that make a change of the timers unsafe.
 - `restore_catalog`: mutations that break the recovery from a lost or restored manager or node.
 - `stop_catalog`: mutations that break the safety rule of planned stops.
+- `switch_catalog`: mutations that break the change of the number of shards.
 - `full_disk_catalog`: mutations that break the safety rules of full and failed disks.
 - `blind_catalog`: mutations that were written without knowledge of the checks. Their names begin with `unseen-`.
 - `result_catalog`: more of those, in the results of collections, queues, ranges and transactions.

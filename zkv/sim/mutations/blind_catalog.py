@@ -47,6 +47,7 @@ from zkv.sim.mutations import (  # noqa: F401
     restore_catalog,
     result_catalog,
     stop_catalog,
+    switch_catalog,
     timer_catalog,
     transaction_catalog,
     user_catalog,
