@@ -99,6 +99,8 @@ WATCH_PINS: Final = "watch-pins"
 """A WATCH may name its watch, and the replicas keep the events of open ones (`zkv.core.node.storage.watch_pins`)."""
 FIXED_EXPIRIES: Final = "fixed-expiries"
 """Nodes accept a cluster time in place of a TTL, and tell that time (`zkv.core.protocol.ttls`)."""
+COPIED_CLAIMS: Final = "copied-claims"
+"""Nodes execute `queue.set_claims` and `group.set_claims`."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -106,6 +108,7 @@ SUPPORTED: Final = frozenset(
         CACHED_READS,
         CATCH_UP,
         COLLECTIONS,
+        COPIED_CLAIMS,
         DIRECT_OUTCOMES,
         DISK_ROOM,
         DRAFTS,

@@ -14,6 +14,7 @@ preview        finds out what a load would do to a running cluster
 loading        sends those batches through a client
 sorting        assembles the collections of a dump from their members
 dumped_streams converts the members of a stream and its groups to the items of a copy
+kept_claims    lets workers keep their jobs when the number of shards changes
 rebuilding     turns copies of collections into calls
 old_clusters   writes collections to a cluster before zkv 0.5
 replacing      sends those calls, so that each collection replaces its key whole (pure)

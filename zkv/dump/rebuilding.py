@@ -59,6 +59,8 @@ class Copy(NamedTuple):
     expires_ms: int
     items: Callable[[], Iterator[Item]]
     """Each call starts at the first item."""
+    claims: Callable[[], Iterable[tuple[bytes, int]]] = tuple
+    """Returns the calls that let workers keep their jobs, as `calls_of` does. They follow those for the items."""
 
 
 def require_collections(kv: Client, namespace: str | None, kind: int = HASH) -> None:

@@ -39,7 +39,7 @@ def instalments_of(copy: Copy, *, if_absent: bool = False) -> Iterator[tuple[Ins
     """Yield the instalments of a copy, without their generation, each with its number of items."""
     calls: list[bytes] = []
     number = items = size = 0
-    for call, count in calls_of(copy):
+    for call, count in chain(calls_of(copy), copy.claims()):
         is_full = len(calls) == INSTALMENT_CALLS or items + count > rebuilding.CALL_ITEMS
         if calls and (is_full or size + len(call) > PAGE_BYTES):
             yield Instalment(0, number, calls, False, if_absent), items

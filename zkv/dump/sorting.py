@@ -33,6 +33,7 @@ from zkv.core.protocol.collections import (
 from zkv.core.protocol.streams import ENTRY
 from zkv.dump.dumped_streams import DumpedStream
 from zkv.dump.format import BadDump, Members
+from zkv.dump.kept_claims import claim_calls
 from zkv.dump.rebuilding import Copy
 
 _MEMBERS: Final = "SELECT suffix, value FROM members WHERE owner = ? AND suffix >= ? ORDER BY suffix"
@@ -43,8 +44,9 @@ _JOBS: Final = "SELECT id, state FROM jobs WHERE owner = ? ORDER BY sequence"
 class SortedCollections:
     """The collections of one dump, in a temporary database. `now_ms` returns the origin time."""
 
-    def __init__(self, db: sqlite3.Connection, now_ms: Callable[[], int]) -> None:
-        self._db = db
+    def __init__(self, db: sqlite3.Connection, now_ms: Callable[[], int], *, keeps_claims: bool = False) -> None:
+        """`zkv.dump.kept_claims` says when a load `keeps_claims`."""
+        self._db, self._keeps_claims = db, keeps_claims
         self._now_ms = now_ms
         db.execute("CREATE TABLE headers (owner, key, kind, length, expires_ms)")
         db.execute("CREATE TABLE members (owner, suffix, value, UNIQUE (owner, suffix))")
@@ -66,7 +68,10 @@ class SortedCollections:
     def __iter__(self) -> Iterator[Copy]:
         for owner, packed, kind, length, expires_ms in self._db.execute("SELECT * FROM headers"):
             key = msgpack.unpackb(packed)
-            yield Copy(key, kind, int(expires_ms), partial(self._all_items, owner, key, kind, int(length)))
+            copy = Copy(key, kind, int(expires_ms), partial(self._all_items, owner, key, kind, int(length)))
+            if self._keeps_claims:
+                copy = copy._replace(claims=partial(claim_calls, kind, partial(self._members, owner)))
+            yield copy
 
     def _all_items(self, owner: str, key: str | bytes, kind: int, length: int) -> Iterator[Item]:
         items = _complete(key, self._jobs(owner) if kind == QUEUE else self._items(owner, kind), length)

@@ -203,6 +203,7 @@ def _collection_writes(size):
         steady=[
             TAKE_ALL,
             verb("queue.take_with_causes", 100, HOUR_MS, None),
+            verb("queue.set_claims", [(names[0], 7)], True),
             verb("queue.cancel", names[0]),
             verb("queue.clear"),
         ],
@@ -239,6 +240,7 @@ def _group_writes(size):
     yield from _writes(
         [stream, group, read],
         steady=[
+            verb("group.set_claims", GROUP, [(entry_id, 7) for entry_id in ids]),
             verb("group.delete", GROUP),
             verb("stream.delete", ids[:1]),
             verb("consumer.delete", GROUP, b"a"),

@@ -216,7 +216,8 @@ def test_every_verb_on_fast_path_matches_general_path(monkeypatch: pytest.Monkey
         if is_special:
             bench.touch("P", S, 1000)
         draws = ([rng.choice(list(filter(check, ARGUMENTS))) for check in verb.arguments] for _ in range(2000))
-        needs_claims = verb.kind == QUEUE or name in ("group.extend", "group.release", "group.revive", "group.done")
+        by_claim = "group.extend", "group.release", "group.revive", "group.done", "group.set_claims"
+        needs_claims = verb.kind == QUEUE or name in by_claim
         is_any_enough = condition == "missing" or needs_claims  # claims cannot be guessed
         arguments = next(drawn for drawn in draws if is_any_enough or meets_items(bench, name, drawn))
         with monkeypatch.context() as patch:

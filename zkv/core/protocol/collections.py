@@ -334,6 +334,7 @@ VERBS: Final = {
     "group.pending": Verb(STREAM, READS, (_is_group, _is_bound), _GROUPS),
     "group.create": Verb(STREAM, GROWS, (_is_group, _optional(_is_id), _ENTRIES_READ, _is_flag), _GROUPS),
     "group.put": Verb(STREAM, GROWS, (_is_group, _RUNS, _COUNT), _GROUPS),
+    "group.set_claims": Verb(STREAM, GROWS, (_is_group, _ENTRY_CLAIMS), features.COPIED_CLAIMS),
     "group.seek": Verb(STREAM, CHANGES, (_is_group, _optional(_is_id), _ENTRIES_READ), _GROUPS),
     "group.delete": Verb(STREAM, CHANGES, (_is_group,), _GROUPS),
     "group.take": Verb(STREAM, CHANGES, (_is_group, _COUNT, _MS, _optional(_COUNT)), _GROUPS),
@@ -360,6 +361,7 @@ VERBS: Final = {
     "queue.add": Verb(
         QUEUE, GROWS, (_is_name, _is_value, _between(-MAX_PRIORITY, MAX_PRIORITY), _MS), feature=features.NAMED_JOBS
     ),
+    "queue.set_claims": Verb(QUEUE, GROWS, (_CLAIMS, _is_flag), features.COPIED_CLAIMS),
     "queue.cancel": Verb(QUEUE, CHANGES, (_is_name,), feature=features.NAMED_JOBS),
     "queue.take": Verb(QUEUE, CHANGES, (_COUNT, _MS, _optional(_COUNT))),
     "queue.extend": Verb(QUEUE, CHANGES, (_CLAIMS, _MS, _is_flag)),

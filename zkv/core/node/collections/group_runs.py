@@ -263,6 +263,10 @@ class ConsumerGroup:
         """Store a run that overlaps no other."""
         self._write(run, exists=True)
 
+    def set_claim(self, run: Run, claim: int) -> None:
+        """Replace the claim of a run, on which no index depends."""
+        self.stream.put(self.scope + RUN + run.last, run._replace(claim=claim).packed())
+
     def store_cause(self, entry_id: bytes, cause: bytes) -> None:
         """Store the cause of a run of one entry."""
         self.stream.put(self.scope + CAUSE + entry_id, cause)

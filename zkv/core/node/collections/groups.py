@@ -224,6 +224,15 @@ def put(group: ConsumerGroup, rows: Sequence[Sequence[Any]], trimmed: int) -> bo
     return True
 
 
+@verb
+def set_claims(group: ConsumerGroup, named: Claims) -> bool:
+    """Give the runs of a copy the claims of their originals. Each run is named by its last id."""
+    for last, claim in named:
+        if (run := next(group.runs(last), None)) is not None and run.last == last:
+            group.set_claim(run, claim)
+    return True
+
+
 def _line_of(row: PendingRun, ids: Sequence[bytes]) -> bytes:
     if not ids:
         return GONE

@@ -259,6 +259,14 @@ def add(queue: Collection, name: bytes, value: Any, priority: int, delay_ms: int
     return queue.length > length
 
 
+def set_claims(queue: Collection, named: Claims, are_taken: bool) -> None:
+    """Give the jobs of a copy the claims of their originals. `put` has stored those that `are_taken` as delayed."""
+    for name, claim in named:
+        if job := job_lines.find(queue, name):
+            line = TAKEN if are_taken and job.line.upper() == DELAYED else job.line
+            store(queue, name, job, job._replace(line=line, claim=claim))
+
+
 def _may_cancel(state: str) -> bool:
     return state != "taken"
 
