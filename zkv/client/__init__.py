@@ -9,6 +9,8 @@
     signatures      the overloads of operations, for type checkers
     generics        the base of the classes that accept type arguments
     translate       converts plans to calls of the client core, and failures to exceptions
+    current_map     keeps the plans that depend on a shard map from reaching another cluster
+    cursors         remembers for which number of shards `keys_page` has returned a cursor
     cached_reads    answers reads from the client's memory
     namespaces      adds the namespace prefix to keys, and strips it from replies
     pipelines       queues operations and sends them together

@@ -110,7 +110,19 @@ class One(Generic[T_co]):
 class Many(Generic[T_co]):
     """A plan for several operations that are sent in one call."""
 
-    __slots__ = ("ack", "finish", "keys", "op", "operands", "shards", "stored", "timeout_s", "ttls", "values")
+    __slots__ = (
+        "ack",
+        "cluster",
+        "finish",
+        "keys",
+        "op",
+        "operands",
+        "shards",
+        "stored",
+        "timeout_s",
+        "ttls",
+        "values",
+    )
 
     def __init__(
         self,
@@ -144,6 +156,8 @@ class Many(Generic[T_co]):
         """The target shards of operations whose `keys` are prefixes. If None, each key is routed to its own shard."""
         self.stored = stored
         """True if `keys` are already in stored form, so that the client must not add its namespace."""
+        self.cluster = 0
+        """The id of the only cluster that may get the call, or 0 for any (`zkv.client.current_map`)."""
 
 
 class FetchMap:

@@ -12,11 +12,14 @@ that are added or deleted during the scan may or may not be returned.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Sequence
+from functools import partial
 from itertools import chain, compress, repeat, zip_longest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
+from zkv.client import cursors
 from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.collections.elements import checked_count
+from zkv.client.current_map import only_in, with_map
 from zkv.client.namespaces import only_shard, stored_key, strip_namespace, user_key
 from zkv.client.plans import ClientIdentity, FetchMap, Many, Step, operation
 from zkv.client.results import Entry, Key, StoredKey
@@ -147,7 +150,19 @@ class ScanOperations:
         """
         if not isinstance(prefix, str | bytes) or checked_count(cursor, "cursor") >> CURSOR_BITS:
             raise UsageError("keys_page needs a str or bytes prefix, and 0 or a cursor that it has returned")
-        return _keys_page_steps(self, checked_prefix(prefix), cursor, checked_count(limit, "limit", 1), timeout_s)
+        checked, limit = checked_prefix(prefix), checked_count(limit, "limit", 1)
+
+        def steps(shard_map: ShardMap) -> Generator[Step, Any, tuple[list[Any], int]]:
+            listing, shards = hash((self.manager, self.namespace, checked)), len(shard_map.shards)
+            start = 0 if cursors.is_outdated(listing, cursor, shards) else cursor
+            keys, following = yield from _keys_page_steps(self, shard_map, checked, start, limit, timeout_s)
+            if start != cursor:
+                cursors.forget(listing, cursor)
+            if following:
+                cursors.remember(listing, following, shards)
+            return keys, following
+
+        return with_map(steps, timeout_s)
 
     @operation
     def count(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Generator[Step, Any, int]:
@@ -265,7 +280,7 @@ class Scan:
         """The shards that remain to be scanned page by page, in order. None during the multi-shard phase."""
         self.scan_id = SYSTEM_RANDOM.getrandbits(SCAN_ID_BITS)
         self._cluster = 0
-        """The id of the cluster being scanned, or 0 before the first request."""
+        """The id of the cluster being scanned, or 0 before the first reply."""
 
     @property
     def done(self) -> bool:
@@ -274,11 +289,12 @@ class Scan:
 
     def steps(self, client: ClientIdentity) -> Generator[Step, Any, list[ShardPage]]:
         """Fetch the next pages. A failure leaves the position unchanged, so the scan can be resumed."""
-        shard_map: ShardMap = yield FetchMap(self.timeout_s)
+        return with_map(partial(self._steps_under, client), self.timeout_s)
+
+    def _steps_under(self, client: ClientIdentity, shard_map: ShardMap) -> Generator[Step, Any, list[ShardPage]]:
         manager, namespace = client.manager, client.namespace  # only now, because connecting may set them
         if self._cluster not in (0, shard_map.cluster):
             raise Unavailable("the cluster was replaced by another one during the scan: discard the results and retry")
-        self._cluster = shard_map.cluster
         if self.position == {} and self._later:
             self.prefix, self.position, self.unscanned = self._later.pop(), None, None
             self.scan_id = SYSTEM_RANDOM.getrandbits(SCAN_ID_BITS)
@@ -311,6 +327,7 @@ class Scan:
         plan = multi_shard_plan(manager, self.mode, self.prefix, shard_groups, self.timeout_s)
         plan.stored = self.stored
         pages, left = yield plan
+        self._cluster = shard_map.cluster
         if not left:
             self.position = {}
         elif len(left) < sum(map(len, shard_groups)):
@@ -343,14 +360,15 @@ class Flush(Scan):
 
     def begin(self, client: ClientIdentity) -> Generator[Step, Any, None]:
         """Note the position of each shard. In a cluster with nodes before zkv 0.6, all listed keys will be deleted."""
+        return with_map(partial(self._begin_under, client), self.timeout_s)
 
+    def _begin_under(self, client: ClientIdentity, shard_map: ShardMap) -> Generator[Step, Any, None]:
         def finish(call: Call, _: ShardMap) -> Sequence[int]:
             if any(failure.kind != UNSUPPORTED for failure in call.failures.values()):
                 raise call_error(call, client.manager)
             return () if call.failures else call.columns()[0]
 
-        shard_map: ShardMap = yield FetchMap(self.timeout_s)
-        self._cluster, self._shards = shard_map.cluster, len(shard_map.shards)
+        self._cluster, self._shards, self._limits = shard_map.cluster, len(shard_map.shards), {}
         for prefix in (self.prefix, *self._later):
             only = only_shard(None if self.stored else client.namespace, prefix, self._shards)
             shards = list(range(self._shards)) if only is None else [only]
@@ -373,7 +391,7 @@ class Flush(Scan):
         deleted = 0
         while not self.done:
             for batch in (yield from self.next_batches(client)):
-                deleted += yield delete_plan(batch, count, self.timeout_s)
+                deleted += yield only_in(self._cluster, delete_plan(batch, count, self.timeout_s))
                 if progress is not None:
                     progress(deleted)
         return deleted
@@ -411,10 +429,9 @@ def delete_plan(
 
 
 def _keys_page_steps(
-    client: ClientIdentity, prefix: StoredKey, cursor: int, limit: int, timeout_s: Duration | None
+    client: ClientIdentity, shard_map: ShardMap, prefix: StoredKey, cursor: int, limit: int, timeout_s: Duration | None
 ) -> Generator[Step, Any, tuple[list[StoredKey], int]]:
     """Read ever longer runs of whole shards, until there are enough keys or a node has done enough for one request."""
-    shard_map: ShardMap = yield FetchMap(timeout_s)
     shards = len(shard_map.shards)
     only = only_shard(client.namespace, prefix, shards)
     lowest, stop = (0, shards) if only is None else (only, only + 1)

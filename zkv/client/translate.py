@@ -17,6 +17,7 @@ from zkv.core.client.calls import (
     DENIED,
     GONE,
     NOT_FORMED,
+    OTHER_CLUSTER,
     OUT_OF_DESCRIPTORS,
     REFUSED,
     UNAVAILABLE,
@@ -52,6 +53,10 @@ from zkv.values import Encoding
 from zkv.values.codes import short
 
 
+class ClusterReplaced(Unavailable):
+    """A call was not sent, because it was made from the map of an earlier cluster."""
+
+
 def error_of(failure: Failure, manager: str) -> ZkvError:
     """Return the exception for an operation that failed without a result."""
     unknown = failure.unknown
@@ -67,6 +72,8 @@ def error_of(failure: Failure, manager: str) -> ZkvError:
         kind = Unavailable
     elif failure.kind == UNAVAILABLE:
         kind = ShardUnavailable
+    elif failure.kind == OTHER_CLUSTER:
+        kind = ClusterReplaced
     elif failure.kind == DENIED:
         kind = AccessDenied
     elif failure.kind == UNSUPPORTED:
@@ -101,7 +108,16 @@ def call_of(plan: Any, now_ms: float, timeout_ms: float) -> Call:
         return single_call(plan, now_ms, deadline_ms)
     if type(plan) is Many:
         return Call(
-            plan.op, plan.keys, plan.values, now_ms, deadline_ms, plan.ack, plan.operands, plan.ttls, plan.shards
+            plan.op,
+            plan.keys,
+            plan.values,
+            now_ms,
+            deadline_ms,
+            plan.ack,
+            plan.operands,
+            plan.ttls,
+            plan.shards,
+            plan.cluster,
         )
     return Call(operations.GET, (), None, now_ms, deadline_ms, plan.ack)  # an empty call only fetches the map
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from zkv.client.arguments import checked_key
+from zkv.client.current_map import with_map
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import ClientIdentity, FetchMap, Procedure
+from zkv.client.plans import ClientIdentity, Procedure
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.client.results import Key
 from zkv.core import operations
@@ -16,30 +17,43 @@ from zkv.core.shardmap import ShardMap, shard_of
 
 def read_usage(client: ClientIdentity, namespaces: Sequence[str]) -> Procedure[tuple[list[NodeUsage], ShardMap]]:
     """Return the reply of each primary, and the shard map. Raises Unsupported if the cluster has nodes of zkv 0.3."""
-    shard_map: ShardMap = yield FetchMap(None)
-    shards = [owned[0] for owned in shard_map.by_primary.values() if owned]
-    columns = {"values": [",".join(namespaces)] * len(shards), "operands": [0] * len(shards), "shards": shards}
-    replies = raise_errors((yield raw_plan(client, operations.USAGE, [""] * len(shards), stored=True, **columns)))
-    by_node = {reply.source: NodeUsage(*reply.value) for reply in replies}  # after a failover, one node answers twice
-    return list(by_node.values()), shard_map
+
+    def steps(shard_map: ShardMap) -> Procedure[tuple[list[NodeUsage], ShardMap]]:
+        shards = [owned[0] for owned in shard_map.by_primary.values() if owned]
+        columns = {"values": [",".join(namespaces)] * len(shards), "operands": [0] * len(shards), "shards": shards}
+        replies = raise_errors((yield raw_plan(client, operations.USAGE, [""] * len(shards), stored=True, **columns)))
+        by_node = {
+            reply.source: NodeUsage(*reply.value) for reply in replies
+        }  # after a failover, one node answers twice
+        return list(by_node.values()), shard_map
+
+    return with_map(steps)
 
 
 def read_rooms(client: ClientIdentity, namespace: str) -> Procedure[list[Room]]:
     """Return each primary's limits for a namespace. Raises Unsupported if the cluster has nodes before zkv 0.5."""
-    shard_map: ShardMap = yield FetchMap(None)
-    shards = [owned[0] for owned in shard_map.by_primary.values() if owned]
-    keys, zeros = [stored_key(namespace, "")] * len(shards), [0] * len(shards)
-    replies = raise_errors((yield raw_plan(client, operations.ROOM, keys, operands=zeros, shards=shards, stored=True)))
-    return list({reply.source: Room(*reply.value) for reply in replies}.values())
+
+    def steps(shard_map: ShardMap) -> Procedure[list[Room]]:
+        shards = [owned[0] for owned in shard_map.by_primary.values() if owned]
+        keys, zeros = [stored_key(namespace, "")] * len(shards), [0] * len(shards)
+        replies = raise_errors(
+            (yield raw_plan(client, operations.ROOM, keys, operands=zeros, shards=shards, stored=True))
+        )
+        return list({reply.source: Room(*reply.value) for reply in replies}.values())
+
+    return with_map(steps)
 
 
 def read_size(client: ClientIdentity, key: Key) -> Procedure[int | None]:
     """Return the bytes that one replica uses for a key, or None if it is missing. Raises Unsupported likewise."""
-    shard_map: ShardMap = yield FetchMap(None)
-    stored = stored_key(client.namespace, checked_key(key))
-    shards = [shard_of(stored, len(shard_map.shards))]
-    (reply,) = raise_errors(
-        (yield raw_plan(client, operations.SIZE, [stored], operands=[0], shards=shards, stored=True))
-    )
-    size: int | None = reply.value
-    return size
+
+    def steps(shard_map: ShardMap) -> Procedure[int | None]:
+        stored = stored_key(client.namespace, checked_key(key))
+        shards = [shard_of(stored, len(shard_map.shards))]
+        (reply,) = raise_errors(
+            (yield raw_plan(client, operations.SIZE, [stored], operands=[0], shards=shards, stored=True))
+        )
+        size: int | None = reply.value
+        return size
+
+    return with_map(steps)

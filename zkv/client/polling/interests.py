@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from zkv.client.current_map import only_in
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import Awaiting, Begin, FetchMap, Invoke, Many, Procedure, WaitAny, WaitingClient
 from zkv.client.results import StoredKey
@@ -84,18 +85,20 @@ class Alarm:
 
 
 def wait_for(
-    client: WaitingClient, interests: Sequence[Interest], wait_s: float, alarm: Alarm | None = None
+    client: WaitingClient, interests: Sequence[Interest], wait_s: float, alarm: Alarm | None = None, cluster: int = 0
 ) -> Procedure[list[WakeUp | None]]:
     """Wait until some of the interests have a wake-up, and return that or None for each.
 
     All are None after `wait_s`, but at most `LONGEST_WAIT_S`, or when the alarm is set. Beside a wake-up, None says
     nothing about an interest, because its node may not have answered yet.
+
+    With the id of a `cluster`, a wait for a change ends in doubt in any other cluster.
     """
     wait_s = min(wait_s, LONGEST_WAIT_S)
     shard_map: ShardMap = yield FetchMap(None)
     shards = [shard_of(stored_key(client.namespace, interest.key), len(shard_map.shards)) for interest in interests]
     if client._shares_waits() or any(map(_details, interests)):
-        plan = _shared_plan(client, interests, shards, wait_s)
+        plan = only_in(cluster, _shared_plan(client, interests, shards, wait_s))
         (wake_ups,) = [(yield plan)] if alarm is None else (yield from _first_of(client, [plan], shard_map, alarm))
         return wake_ups or [None] * len(interests)
     return (yield from _await_separately(client, interests, shards, shard_map, wait_s, alarm or Alarm()))

@@ -7,12 +7,14 @@ which run at the same time (`divide_keys`).
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from functools import partial
 from itertools import chain, zip_longest
 from typing import Any, Final
 
+from zkv.client.current_map import with_map
 from zkv.client.events import events_of, oldest_tokens_plan, tokens_plan
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import FetchMap, FullClient, Procedure
+from zkv.client.plans import FullClient, Procedure
 from zkv.client.polling.polls import Row, RowWatch
 from zkv.client.polling.tokens import Tokens, layout_of
 from zkv.client.results import StoredKey
@@ -40,7 +42,10 @@ class KeyWatch(RowWatch):
 
     def start_steps(self, timeout_s: float | None = None, *, from_history: bool = False) -> Procedure[None]:
         """Start from now on, or with `from_history` from as far back as the nodes remember."""
-        shard_map: ShardMap = yield FetchMap(timeout_s)
+        return with_map(partial(self._start_under, timeout_s, from_history), timeout_s)
+
+    def _start_under(self, timeout_s: float | None, from_history: bool, shard_map: ShardMap) -> Procedure[None]:
+        self._watched = {}
         self._shard_of = _shards_by_key(self._client, self._shard_of, shard_map)
         for key, shard in self._shard_of.items():
             self._watched.setdefault(shard, set()).add(key)

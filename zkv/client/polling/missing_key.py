@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
+from zkv.client.current_map import only_in
 from zkv.client.events import watch_plan
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import FullClient, Many, One, Procedure
@@ -60,9 +61,7 @@ class MissingKeyWatch(KeyWatch):
         """Fetch the next events. Return True if the primary has confirmed that there were none for `wait_s`."""
         shard, until_s = self._shard_of[self._key], now_s() + wait_s
         plan = watch_plan([self._key], [self.token], [shard], self._columns, None)
-        cluster, (tokens, events, statuses, _) = yield as_shared_wait(plan, wait_s)
-        if cluster != self._cluster:
-            raise WatchLost("the watched cluster was replaced by another one")
+        tokens, events, statuses, _ = yield only_in(self._cluster, as_shared_wait(plan, wait_s))
         self._enqueue_events(shard, tokens[0], events[0])
         if statuses[0] != wire.OK:
             yield from wait_for_nodes(self._client, [self._key], until_s)
@@ -71,8 +70,10 @@ class MissingKeyWatch(KeyWatch):
 
     def _may_have_missed_steps(self) -> Procedure[bool]:
         """Start again from now on, and return False only if the lost events had no write to the key (SAFETY 10)."""
-        client, since = self._client, self.token
+        client, since, cluster = self._client, self.token, self._cluster
         yield from self.start_steps()
+        if self._cluster != cluster:
+            return True
         if not client._knows_feature(features.GATEWAY_CALLS):  # zkv 0.3 knows only the tombstones that it still has
             return bool(
                 (yield One(operations.EXISTS, self._key, lambda reply, _: reply.value or reply.version > since))
@@ -81,7 +82,10 @@ class MissingKeyWatch(KeyWatch):
         step = TransactionStep([Read(stored_key(client.namespace, self._key), 0, since)], [], [])
         keys = [internal_key(shard, _NO_TRANSACTION)]
         plan = Many(operations.ATOMIC, keys, self._columns, values=[packed(step)], shards=[shard], stored=True)
-        _, (_, _, statuses, _) = yield plan
+        try:
+            _, _, statuses, _ = yield plan
+        except WatchLost:
+            return True
         return bool(statuses[0] != wire.OK)
 
     def _events_of(self, shard: int, value: Any) -> Sequence[tuple[int, int, Any, Any]]:

@@ -15,6 +15,7 @@ from itertools import compress
 from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import checked_prefix, warn_if_pattern
+from zkv.client.current_map import only_in, with_map
 from zkv.client.events import events_of, tokens_plan, watch_plan
 from zkv.client.namespaces import only_shard, stored_key, user_key
 from zkv.client.plans import Begin, Cancel, FetchMap, FullClient, Many, Pause, Step, WaitAny
@@ -137,10 +138,11 @@ class WatchPolls:
 
         Raise WatchLost if `since` is from another cluster.
         """
+        if not self._tokens:
+            yield from with_map(self._begin_under)
+
+    def _begin_under(self, shard_map: ShardMap) -> Generator[Step, Any, None]:
         since = self._since
-        if self._tokens:
-            return
-        shard_map: ShardMap = yield FetchMap(None)
         count, layout, watch = len(shard_map.shards), layout_of(shard_map), self._pin_id()
         self._only_shard = only_shard(self._client.namespace, self._prefix, count)
         if since is not None:
@@ -210,6 +212,10 @@ class WatchPolls:
                 shard=self._lost_shard,
             )
 
+    def _raise_if_replaced(self, shard_map: ShardMap | None) -> None:
+        if shard_map is not None and shard_map.version and shard_map.cluster != self._cluster:
+            raise WatchLost("the watched cluster was replaced by another one: start a new watch")
+
     def _fetch_steps(self, left_s: float, others: Sequence[WatchPolls] = ()) -> Generator[Step, Any, None]:
         """Poll the nodes that have no poll in flight, then wait for a reply. Do the same for the started `others`."""
         watches = (self, *others)
@@ -220,8 +226,7 @@ class WatchPolls:
         try:
             if self._map is None or not self._map.version:
                 self._map = yield FetchMap(min(self._client.timeout_s, max(left_s, BACKOFF_S)))
-            if self._map.cluster != self._cluster:
-                raise WatchLost("the watched cluster was replaced by another one: start a new watch")
+            self._raise_if_replaced(self._map)
             polls, wait_s = [], left_s
             for watch in watches:
                 yield from watch._send_polls_steps(self._map)
@@ -241,6 +246,7 @@ class WatchPolls:
             yield Pause(min(BACKOFF_S, left_s))
             return
         if not self._closed:
+            self._raise_if_replaced(self._map)
             for watch in watches:
                 watch._map = self._map
                 yield from watch._collect_steps()
@@ -293,7 +299,7 @@ class WatchPolls:
                 whole = layout.groups[group]
                 if shards is not whole and len(shards) == len(whole) and set(shards).issuperset(whole):
                     shards = whole
-                plan = self._poll_plan(shards, self._backoff.get(due[0]))
+                plan = only_in(self._cluster, self._poll_plan(shards, self._backoff.get(due[0])))
                 self._polls[key] = _Poll((yield Begin(plan)), shards, now_s)
 
     def _poll_plan(self, shards: Sequence[int], backoff: tuple[int, float] | None) -> Many[Call]:
@@ -466,13 +472,12 @@ class RowWatch(WatchPolls):
             self._advance_silently(poll)
         shards = list(self._watched_shards(len(self._tokens)))
         for _ in range(MAX_CATCH_UP_ROUNDS):
-            if (yield FetchMap(None)).cluster != self._cluster:
-                break
+            self._raise_if_replaced((yield FetchMap(None)))
             tokens = [self._tokens[shard] for shard in shards]
             plan = watch_plan(self._prefixes_of(shards), tokens, shards, self._columns, None, self._pin_id())
             plan.ack = wire.WATCH_NO_WAIT
-            cluster, (versions, values, statuses, _) = yield plan
-            if wire.GONE in statuses or cluster != self._cluster:
+            versions, values, statuses, _ = yield only_in(self._cluster, plan)
+            if wire.GONE in statuses:
                 break
             for reply in zip(shards, versions, values, strict=True):
                 self._enqueue_events(*reply)
@@ -485,10 +490,11 @@ class RowWatch(WatchPolls):
                 return
         raise WatchLost("the keys change faster than the watch can follow: raise --watch-history")
 
-    def _columns(self, call: Call, shard_map: ShardMap) -> tuple[int, Any]:
+    def _columns(self, call: Call, shard_map: ShardMap) -> Any:
+        self._raise_if_replaced(shard_map)
         if call.failures:
             raise call_error(call, self._client.manager)
-        return shard_map.cluster, call.columns()
+        return call.columns()
 
     def take_rows(self) -> list[Row]:
         """Remove and return the events that have been fetched."""

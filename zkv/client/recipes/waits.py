@@ -90,6 +90,7 @@ class WaitOperations:
         try:
             for watch in watches:
                 yield from watch.start_steps(self._request_timeout_s(until_s))
+                watch._raise_if_replaced(shard_map)  # the keys must then be divided again
             found = yield from self._check_steps(missing, until_s)  # only now, so that no put is missed
             while missing and (left_s := until_s - now_s()) > 0:
                 for watch in watches:

@@ -18,7 +18,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from zkv.client.collections.base import checked_wait_s
-from zkv.client.collections.calls import CollectionCalls, versioned_call_plan
+from zkv.client.collections.calls import CollectionCalls, call_plan, result_of
 from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, FetchMap, Pause, Procedure, Step, bind_operations, operation
 from zkv.client.polling.interests import Alarm, Change, wait_for
@@ -48,11 +48,12 @@ STARTING: Final[set[weakref.ref[AsyncFollower]]] = set()
 """The asyncio followers that have not started yet. A client starts its own before it adds an entry to their stream."""
 
 
-def _view_of(call: Sequence[Any], result: Any, version: int, observed_s: float) -> View:
+def _view_of(call: Sequence[Any], result: Any, version: int, observed_s: float, cluster: int, shards: int) -> View:
+    when_and_where = version, observed_s, observed_s, cluster, shards
     if call[0] == "stream.read":
-        return View(StreamPage(*result), None, version, observed_s, observed_s)
+        return View(StreamPage(*result), None, *when_and_where)
     page, (since, anchor, ended) = result
-    return View(StreamPage(*page), Lineage(since, anchor, EndedStream(*ended)), version, observed_s, observed_s)
+    return View(StreamPage(*page), Lineage(since, anchor, EndedStream(*ended)), *when_and_where)
 
 
 class _Waiter:
@@ -214,14 +215,18 @@ class FollowerOperations(Generic[V]):
             call = self._call_for(BRIEF_ITEMS)
             version = seen.version - seen.page.has_more  # the wait for an older version ends at once, but is shared
             client, wait_s, began_s = cast("WaitingClient", self._owner), min(left_s, WAIT_S), now_s()
-            (change,) = yield from wait_for(client, [Change(self._key, version, call)], wait_s, self._alarm)
+            (change,) = yield from wait_for(
+                client, [Change(self._key, version, call)], wait_s, self._alarm, seen.cluster
+            )
             if self._closed:
                 return True
             if change is None:
                 self._seen = seen._replace(confirmed_s=began_s + wait_s)
                 return True
             if change.is_known:
-                self._accept(_view_of(call, change.result, change.version, change.observed_s))
+                self._accept(
+                    _view_of(call, change.result, change.version, change.observed_s, seen.cluster, seen.shards)
+                )
                 return False  # another follower may have received this page some time ago
         self._is_in_doubt = True
         self._accept((yield from self._read_steps(BRIEF_ITEMS, None if seen is None and left_s == inf else READ_S)))
@@ -238,10 +243,11 @@ class FollowerOperations(Generic[V]):
         if self._seen is None:
             yield FetchMap(timeout_s)  # a new client learns the features with its first map
         call = self._call_for(limit)
-        plan = versioned_call_plan(self._key, call)
-        plan.timeout_s = timeout_s
-        result, version = yield plan
-        return _view_of(call, result, version, now_s())
+        plan = call_plan(self._key, call)
+        plan.timeout_s, plan.finish = timeout_s, lambda *both: both
+        reply, shard_map = yield plan
+        result = result_of(reply, self._key, shard_map)
+        return _view_of(call, result, reply.version, now_s(), shard_map.cluster, len(shard_map.shards))
 
     def _accept(self, view: View) -> None:
         """Take the entries of a page that was read after the position. Raises EntriesLost, and takes none then."""

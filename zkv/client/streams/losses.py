@@ -29,6 +29,9 @@ class View(NamedTuple):
     observed_s: float
     confirmed_s: float
     """Until when the stream is known to have stayed as the page describes it."""
+    cluster: int = 0
+    shards: int = 0
+    """The id of the cluster that has returned the page, and its number of shards."""
 
     @property
     def has_begun(self) -> bool:
@@ -37,6 +40,9 @@ class View(NamedTuple):
 
     def continues(self, before: View) -> bool:
         """Return whether an earlier view shows the same stream, and not another one of its name."""
+        if self.shards != before.shards:  # the stream was copied, and begins where it had been trimmed by then
+            is_copy = ZERO_ID < self.page.origin <= max(before.page.last, self.page.trimmed)
+            return before.has_begun and is_copy
         if self.lineage and before.lineage and self.lineage.anchor != before.lineage.anchor:
             return False
         return self.has_begun and self.page.origin == before.page.origin

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core import operations
 from zkv.core.protocol import wire
+from zkv.core.shardmap import ShardMap
 
 _DEADLINE_MS: Final = attrgetter("deadline_ms")
 
@@ -51,6 +52,8 @@ OUT_OF_DESCRIPTORS: Final = "helpless"
 """This process cannot open any more connections."""
 GONE: Final = "gone"
 """The whole cluster is gone; another cluster may have replaced it."""
+OTHER_CLUSTER: Final = "other cluster"
+"""The call was made from the map of another cluster, and has not been sent."""
 
 
 class OpResult(NamedTuple):
@@ -76,6 +79,7 @@ class Call:
         "_columns",
         "ack",
         "batches",
+        "cluster",
         "count",
         "deadline_ms",
         "failures",
@@ -103,6 +107,7 @@ class Call:
         operands: Sequence[int] | None = None,
         ttls: Sequence[int] | None = None,
         shards: Sequence[int] | None = None,
+        cluster: int = 0,
     ) -> None:
         self.op = op
         """One operation for all keys, or one for each."""
@@ -115,6 +120,8 @@ class Call:
         """Times to live in milliseconds (0 for no expiry), or None if no operation has one."""
         self.shards = shards
         """The shards of operations that read whole shards, or None if the keys determine the shards."""
+        self.cluster = cluster
+        """The id of the only cluster that may get the call, or 0 for any."""
         self.started_ms = started_ms
         self.deadline_ms = deadline_ms
         self.ack = ack
@@ -155,6 +162,10 @@ class Call:
         if len(self.failures) < self.count:
             unknown |= any(batch.number for batch in self.batches)
         return self.failures[min(self.failures)]._replace(unknown=unknown)
+
+    def fits(self, shard_map: ShardMap) -> bool:
+        """Return False if the call was made from the map of another cluster (SAFETY 2)."""
+        return self.cluster in (0, shard_map.cluster) and max(self.shards or (0,)) < len(shard_map.shards)
 
     @property
     def can_resubmit(self) -> bool:

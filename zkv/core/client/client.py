@@ -137,6 +137,7 @@ class ClientCore:
             and call.count == 1
             and primaries
             and call.shards is None
+            and not call.cluster
             and not (gate.holds_keys and gate.missing_for_keys(call.keys))
         ):
             # The common case: queue the operation for the next request to its node, without further routing.

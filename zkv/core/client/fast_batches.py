@@ -61,7 +61,8 @@ class FastBatches:
             not 1 < call.count <= FAST_BATCH_OPS
             or not ((op in _OPS or call.shards is not None) if isinstance(op, int) else _OPS.issuperset(op))
             or (isinstance(op, bytes) and operations.GET in op and len(set(call.keys)) < call.count)
-            or (call.shards is not None and not (starts_watch(op, call.values) and max(call.shards) < len(primaries)))
+            or (call.shards is not None and not starts_watch(op, call.values))
+            or ((call.cluster or call.shards) and not call.fits(state.map))
             or not primaries
             or ((state.gate.closed_ops or state.gate.holds_keys) and state.gate.missing(call))
             or (call.values is not None and any(map(is_long, call.values)))

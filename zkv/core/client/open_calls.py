@@ -8,7 +8,7 @@ from typing import Final
 
 from zkv.core import features, operations
 from zkv.core.client import failure_outcome
-from zkv.core.client.calls import UNAVAILABLE, UNREACHABLE, Batch, Call, Failure
+from zkv.core.client.calls import OTHER_CLUSTER, UNREACHABLE, Batch, Call, Failure
 from zkv.core.client.gathering import Gatherer
 from zkv.core.client.liveness import REPORT_AFTER_MS, Liveness
 from zkv.core.client.routing import Router
@@ -67,8 +67,8 @@ class OpenCalls:
                 self.state.tick_due = True
                 continue
             # The call stays pending until it is routed, because other threads can check `done` at any time.
-            if call.shards is not None and max(call.shards, default=0) >= len(self.state.map.shards):
-                failure = Failure(UNAVAILABLE, "the cluster was replaced and does not have these shards", unknown=False)
+            if (call.cluster or call.shards) and not call.fits(self.state.map):
+                failure = Failure(OTHER_CLUSTER, "the cluster was replaced during the call: retry it", unknown=False)
             if failure is not None:
                 call.failures = dict.fromkeys(range(call.count), failure)
             else:

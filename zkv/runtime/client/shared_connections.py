@@ -404,6 +404,8 @@ def acquire_connection(
     was replaced. Raises the same errors as `open_connection`.
     """
     name = (kind, manager, cluster, *options.items())
+    if not cluster and (earlier := _shared.get(name)) is not None and earlier.for_waits and earlier.map.version:
+        _shared.pop(name, None)  # it was opened in an earlier outage
     while True:
         connection = _shared.get(name)
         if connection is None:

@@ -14,6 +14,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from zkv.client.collections.calls import result_of
+from zkv.client.current_map import only_in
 from zkv.client.namespaces import user_key
 from zkv.client.plans import FetchMap
 from zkv.client.recipes.queues.layout import KEY_PREFIX, QueueKeys, queue_name
@@ -136,22 +137,24 @@ def list_queues(kv: Client, namespace: str | None = None) -> Listing | None:
     The list is not a snapshot. If only some shards are unavailable, it has the queues of the others. A
     `namespace` lets the nodes skip the queues of other namespaces, but the list may still have some of those.
     """
-    listing, count = Listing(), len(kv._run(FetchMap(None)).shards)
+    listing, shard_map = Listing(), kv._run(FetchMap(None))
+    cluster, count = shard_map.cluster, len(shard_map.shards)
     only = shard_of_namespace(namespace, count)
+    wanted = range(count) if only is None else (only,)
     try:
-        rows, sizes = _read_index(kv, operations.QUEUES, namespace, range(count) if only is None else (only,), listing)
+        rows, sizes = _read_index(kv, cluster, operations.QUEUES, namespace, wanted, listing)
     except Unsupported:
         return None
     listing.queues = {queue: QueueSummary(*row) for key, *row in rows if (queue := _queue_under(key))}
     listing.entries = sum(sizes.values())
     with suppress(Unsupported):
-        rows, _ = _read_index(kv, operations.GROUPS, namespace, sizes.keys(), listing)  # only the available shards
+        rows, _ = _read_index(kv, cluster, operations.GROUPS, namespace, sizes.keys(), listing)  # the available shards
         listing.groups = dict(sorted((group for row in rows for group in _groups_of(kv, *row)), key=_order_of))
     return listing
 
 
 def _read_index(
-    kv: Client, op: int, namespace: str | None, wanted: Iterable[int], listing: Listing
+    kv: Client, cluster: int, op: int, namespace: str | None, wanted: Iterable[int], listing: Listing
 ) -> tuple[list[Any], dict[int, int]]:
     """Return the rows of QUEUES or GROUPS, and the version of each shard that has replied. Set `listing.error`."""
     found, sizes, scope = list[Any](), dict[int, int](), "" if namespace is None else prefix_of(namespace)
@@ -160,7 +163,7 @@ def _read_index(
         shards = list(islice(cursors, SHARDS_AT_ONCE))
         operands = [cursors.pop(shard) for shard in shards]
         plan = raw_plan(kv, op, [scope] * len(shards), operands=operands, shards=shards, stored=True)
-        for shard, reply in zip(shards, kv._run(plan), strict=True):
+        for shard, reply in zip(shards, kv._run(only_in(cluster, plan)), strict=True):
             if isinstance(reply, Unsupported):
                 raise reply
             if isinstance(reply, ZkvError):

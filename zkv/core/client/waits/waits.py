@@ -177,12 +177,14 @@ class Waits:
 
     def _start(self, call: Call, room: int) -> int:
         """Create the interests of a new call unless there are more than `room`, and return their number."""
-        assert call.shards is not None
-        wanted = list(_interests_of(call, self.state.map)) if max(call.shards) < len(self.state.map.shards) else []
+        if not call.fits(self.state.map):
+            store_doubt(call)
+            self._finish_by(call, call.started_ms + DOUBT_MS)
+            return 0
+        wanted = list(_interests_of(call, self.state.map))
         needed = sum(identity not in self._shared for _, _, identity, _ in wanted)
-        if needed > room or not wanted:
-            failure = Failure(REFUSED, TOO_MANY, False) if wanted else Failure(UNAVAILABLE, "no such shard", False)
-            self.fail([call], failure)
+        if needed > room:
+            self.fail([call], Failure(REFUSED, TOO_MANY, False))
             return 0
         for _, _, identity, positions in wanted:
             if identity is not None and (recent := self._recent.get(identity, self.state.now_ms)) is not None:
