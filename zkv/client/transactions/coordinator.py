@@ -16,6 +16,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
+from zkv.client.current_map import may_be_misrouted
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import Committer, FetchMap, Many, One, Pause, Step
 from zkv.client.results import StoredKey
@@ -58,6 +59,8 @@ from zkv.runtime.randomness import SYSTEM_RANDOM
 OPTIMISTIC_ATTEMPTS: Final = 2
 GROUP_ATTEMPTS: Final = 3
 """After this many runs that no commit group has committed, a transaction commits alone."""
+MISROUTED_ATTEMPTS: Final = 4
+"""A node refuses a request as a whole, so the wrong shard of one transaction can also fail the attempt of another."""
 FIRST_BACKOFF_MS: Final = 1.0
 MAX_BACKOFF_MS: Final = 32.0
 """After a conflict, the client sleeps for a random time up to the backoff, which doubles between these bounds."""
@@ -113,6 +116,9 @@ class Coordinator:
         """The shard that has rejected an operation of this transaction, perhaps only because of a stale read."""
         self._was_refused = False
         """Whether a commit has lacked memory, rights or a feature, and no run's reads have been validated since."""
+        self._later_map: ShardMap | None = None
+        """The new map, if the number of shards has changed since the transaction began."""
+        self._misrouted = 0
 
     def declare(self, keys: Iterable[StoredKey]) -> None:
         """Expect the body to read and write these stored keys, so that even its first run waits for its turn."""
@@ -149,7 +155,7 @@ class Coordinator:
             if len(self._declared.ops) > YIELD_OPS:
                 yield from self._divide(self._declared, len(shard_map.shards))
             result, replies = yield from self._run_attempts(body, len(shard_map.shards))
-            return Committed(result, [replies[place] for place in range(len(replies))], shard_map)
+            return Committed(result, [replies[place] for place in range(len(replies))], self._later_map or shard_map)
         finally:
             self.contender.ticket.release()
 
@@ -201,9 +207,11 @@ class Coordinator:
                     raise WatchedKeyChanged(changed=attempt.written_key) from None
                 if not self._waits:
                     raise contender.timed_out() from None
-            except Exception:
+            except Exception as error:
                 yield from self._abort(attempt)
-                raise
+                if not (may_be_misrouted(error) and (yield from self._follow_shards(footprint))):
+                    raise
+                shards = contender.shards
             except BaseException:  # includes GeneratorExit, which means that the caller was interrupted
                 if attempt.has_locks:
                     self._client._clean_up(attempt.abort())
@@ -213,6 +221,16 @@ class Coordinator:
             debug("retrying a transaction after conflict %s", self.conflicts)
             failures += 1
             yield Pause(min(self._rng.uniform(0, backoff_ms) / 1000, self.left_s()))
+
+    def _follow_shards(self, footprint: Footprint) -> Generator[Step, Any, bool]:
+        """Return whether an attempt may have been refused because the number of shards has changed, and adopt that."""
+        shard_map: ShardMap = yield FetchMap(None)
+        if len(shard_map.shards) != self.contender.shards:
+            self.contender.shards, self._later_map = len(shard_map.shards), shard_map
+            self._busy_shard = self._rejected_in = None
+            footprint.forget_shares()
+        self._misrouted += 1
+        return self._later_map is not None and self._misrouted <= MISROUTED_ATTEMPTS
 
     def _new_id(self) -> bytes:
         return self._rng.randbytes(ID_BYTES)

@@ -186,6 +186,10 @@ class Footprint:
             self._shares = self.by_shard(shards, self.ops)
         return self._shares
 
+    def forget_shares(self) -> None:
+        """Let `shares` be computed again, for another number of shards."""
+        self._shares = None
+
     def divide(self, shards: int) -> Iterator[None]:
         """Compute the result of `shares` in advance, and yield wherever the caller should let other tasks run."""
         shares: dict[int, Share] = defaultdict(_empty_share)

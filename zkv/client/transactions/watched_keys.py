@@ -17,6 +17,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from zkv.client.collections.calls import step_replies
+from zkv.client.current_map import with_map
 from zkv.client.plans import Committer, FetchMap, Many, Step
 from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import TransactionAttempt
@@ -65,9 +66,14 @@ def observe(
         footprint.add_op(Op(operations.EXISTS, key))
     if not footprint.ops:
         return []
-    shard_map: ShardMap = yield FetchMap(timeout_s)
-    shares = footprint.shares(len(shard_map.shards))
     attempt = TransactionAttempt(rng.randbytes(16), client.manager, shared.decided, lambda: timeout_s, shared.clock)
+    return (yield from with_map(partial(_observe_under, footprint, attempt), timeout_s))
+
+
+def _observe_under(
+    footprint: Footprint, attempt: TransactionAttempt, shard_map: ShardMap
+) -> Generator[Step, Any, list[WatchedKey]]:
+    shares = footprint.by_shard(len(shard_map.shards), footprint.ops)
     return [
         WatchedKey(
             step_op.key,
