@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from zkv.core.client.calls import Call
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.shards.disk_rejoin import DiskRejoin
 from zkv.core.manager.state import map_adoption
@@ -151,3 +152,9 @@ def rule_67_backup_wins_against_newer_disk(patch: Patch) -> None:
 def rule_67_segments_of_stale_copy_deleted(patch: Patch) -> None:
     """Compaction deletes the segments that hold a stale copy."""
     patch.set(WalPort, "held_segments", lambda self: frozenset())
+
+
+@mutation
+def rule_02_shards_of_another_cluster_read(patch: Patch) -> None:
+    """A client sends a scan that it has made from the map of one cluster to the cluster that has replaced it."""
+    patch.set(Call, "fits", lambda self, shard_map: True)

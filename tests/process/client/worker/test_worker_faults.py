@@ -26,6 +26,20 @@ def test_worker_starts_continues_and_stops_during_outages(start, port, tmp_path)
     worker.finish()
 
 
+def test_worker_continues_after_changes_of_the_number_of_shards(start, port, tmp_path):
+    worker = start(f"127.0.0.1:{port}", "jobs:mark --queue q --queue other")
+    for shards in (2, 16, 1):
+        with (
+            LocalCluster(1, 1, shards=shards, reshard=True, port=port, data_dir=tmp_path / "data", **STEADY) as cluster,
+            cluster.client(timeout_s=WAIT_S) as kv,
+        ):
+            kv.queue("q").put(shards)
+            eventually(lambda kv=kv: not any(kv.queue("q").counts().values()), "the job is done")
+            assert kv.get(f"done:{shards}") == 1
+    worker.terminate()
+    worker.finish()
+
+
 @pytest.mark.slow
 def test_second_signal_ends_a_worker_that_cannot_give_its_job_back(start):
     with LocalCluster(1, 1, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
