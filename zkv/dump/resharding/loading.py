@@ -51,7 +51,7 @@ def load_cluster(
     now_ms = ClusterTime(wait_for(link.cluster_ms, "the cluster time", timeout_s)).now_ms
     stage = Stage(say, f"loading {counted(manifest.keys, 'key')} into the new cluster")
     with temporary_database() as db:
-        collections = SortedCollections(db, now_ms)
+        collections = SortedCollections(db, now_ms, keeps_claims=True)
         batches = all_entries(directory / DUMP_FILE, collections)
         loaded = write_batches(
             kv, batches, now_ms, if_absent=False, show=stage.show, tally=WriteTally(), collections=collections
