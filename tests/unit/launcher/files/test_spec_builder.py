@@ -55,6 +55,8 @@ class Launched(BaseException):
 
 @pytest.fixture(autouse=True)
 def no_launcher(monkeypatch, tmp_path):
+    monkeypatch.setattr("zkv.launcher.resharding.change.change_shards", lambda *arguments: None)
+
     def launch(spec, *arguments):
         raise Launched(spec)
 
