@@ -83,9 +83,8 @@ class TransactionStep(NamedTuple):
     """The part of a transaction in one shard."""
 
     reads: Annotated[Sequence[Read], array_of(Read, with_optional_last)]
-    # MessagePack packs the records of these two fields as they are.
-    ranges: Annotated[Sequence[RangeRead], FieldCodec(read=array_of(RangeRead).read)]
-    ops: Annotated[Sequence[Op], FieldCodec(read=array_of(Op).read)]
+    ranges: Annotated[Sequence[RangeRead], array_of(RangeRead)]
+    ops: Annotated[Sequence[Op], array_of(Op)]
     home: Number = 0
     participants: Numbers = ()
     """At the home, the other shards of the transaction."""
