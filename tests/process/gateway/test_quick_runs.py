@@ -56,6 +56,12 @@ local run = coroutine.wrap(function() | redis.call('lpop', 'l') | coroutine.yiel
 for n = 1, 99 do | redis.call('rpush', n == 70 and 'text' or 'l', n) | end
 redis.call('rpush', 'l', 1) | redis.call('rpush', 'l', | ('x'):rep(2^17)) | redis.call('rpush', 'l', 2)
 redis.call('xadd', 'x', '18446744073709551615-18446744073709551615', 'a', 1) | redis.call('xadd', 'x', '*', 'a', 1)
+redis.call('hincrbyfloat', 'h', 'f', 1.5) | redis.call('hincrby', 'h', 'f', 1) | redis.call('del', 'l')
+redis.call('zadd', 'z', 'inf', 'a') | redis.call('zincrby', 'z', '-inf', 'a') | redis.call('del', 'z')
+redis.call('pexpire', 'l', 9e8) | redis.call('lpop', 'l', 2) | redis.call('lpush', 'l', 1) return redis.call('ttl', 'l')
+pcall(rawset, _G, 'type', redis.call) | redis.call('sadd', 's', (type('lpop', 'l')))
+redis.call('lpush', 'text', 1) | redis.call('rename', 'l', 'text')
+redis.call('lpush', 'text', 1) | redis.call('expire', 'text', -1)
 """.strip().splitlines()
 IGNORING = """
 local errors = {}
@@ -65,6 +71,18 @@ for index, request in ipairs(cmsgpack.unpack(ARGV[1])) do
   end)}
 end
 return errors
+"""
+MIXED = """
+local replies = {}
+for index, request in ipairs(cmsgpack.unpack(ARGV[1])) do
+  if index % 2 == 1 then
+    redis.call(unpack(request))
+  else
+    local reply = redis.pcall(unpack(request))
+    replies[index / 2] = type(reply) == 'table' and (reply.err and 'error' or #reply) or type(reply)
+  end
+end
+return replies
 """
 
 
@@ -93,6 +111,27 @@ def test_effects_of_random_ignored_calls_equal_those_of_redis(ask, redis, group,
         request = "eval", IGNORING, 0, msgpack.packb(requests, use_bin_type=False)
         assert [row[0] for row in ask(*request)] == [row[0] for row in redis(*request)], requests
     assert data_of(ask) == data_of(redis)
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("ZKVTEST_SEEDS", "1"))))
+@pytest.mark.parametrize("group", GROUPS)
+def test_calls_see_the_ignored_calls_before_them(ask, redis, group, seed):
+    rng = random.Random(f"{group} {seed}")
+    for _ in range(30):
+        requests = [random_request(rng, GROUPS[group].TEMPLATES) for _ in range(4)]
+        request = "eval", MIXED, 0, msgpack.packb(requests, use_bin_type=False)
+        ours, theirs = ask(*request), redis(*request)
+        assert ours == theirs or (error_of(ours) and error_of(theirs)), requests
+    assert data_of(ask) == data_of(redis)
+
+
+def test_watch_notices_the_same_ignored_writes_as_in_redis(ask, redis):
+    def commits(client, words):
+        script = ["eval", "redis.call(unpack(ARGV))", 0, *words]
+        return client.pipeline([*DATA, ["watch", words[1]], script, ["multi"], ["ping"], ["exec"]])[-1]
+
+    for command in ("del none", "del l", "lpop none", "hdel h x", "hsetnx h t 1", "lrem l 0 x", "sadd none 1"):
+        assert commits(ask, command.split()) == commits(redis, command.split()), command
 
 
 def test_rule_48_error_of_an_ignored_call_ends_the_script(ask):
