@@ -86,7 +86,7 @@ class Interpreter:
         size = len(code) + limits.SCRIPT_OVERHEAD_BYTES
         if is_full := self._compiled_bytes + size > limits.COMPILED_SCRIPTS_BYTES:
             self._compiled, self._compiled_bytes = set(), 0
-        _, problem, _ = await self._exchange(["compile", digest, code, is_full], limits.SCRIPT_S)
+        _, (_, problem) = await self._exchange(["compile", digest, code, is_full], limits.SCRIPT_S)
         if problem:
             raise from_lua(problem)
         self._compiled.add(digest)
@@ -103,13 +103,13 @@ class Interpreter:
     ) -> Reply:
         """Run a script that has been compiled, and return its reply. `serve` answers its requests."""
         start = ["run", digest, keys, arguments, SYSTEM_RANDOM.getrandbits(31), limits.SCRIPT_REPLY_DEPTH, is_quick]
-        message = await self._exchange(start, limits.SCRIPT_S)
+        ignored_calls, message = await self._exchange(start, limits.SCRIPT_S)
         while True:
-            for ignored_call in message.pop():
+            for ignored_call in ignored_calls:
                 await serve(*ignored_call)
             if not self.is_busy:
                 return from_lua(message[1])
-            message = await self._exchange(await serve(*message))
+            ignored_calls, message = await self._exchange(await serve(*message))
 
     def kill(self) -> int:
         """End the child, and return its exit status."""
@@ -117,7 +117,8 @@ class Interpreter:
         self._writer.transport.abort()
         return self.process.wait()
 
-    async def _exchange(self, message: Any, limit_s: float = 0.0) -> list[Any]:
+    async def _exchange(self, message: Any, limit_s: float = 0.0) -> tuple[list[Any], list[Any]]:
+        """Send a message, and return the ignored calls that the script has made meanwhile, and the answer."""
         data = msgpack.packb(message, use_bin_type=False)
         self.is_busy = True
         try:
@@ -132,8 +133,11 @@ class Interpreter:
             raise TimedOut("the script's process did not get enough processor time", outcome_unknown=False) from None
         except (EOFError, OSError):
             raise ScriptStopped(_reason_for(self.kill())) from None
+        ignored_calls: list[Any] = []
+        if answer[0] == b"after":
+            _, ignored_calls, answer = answer
         self.is_busy = answer[0] != b"done"
-        return answer
+        return ignored_calls, answer
 
 
 def _reason_for(status: int) -> str:

@@ -17,7 +17,7 @@ local UNSENT_CALLS, UNSENT_BYTES = 64, 64 * 1024
 local scripts = {} -- hash -> {chunk, tail_line, ignoring_lines}
 local running, protocol -- the script, and the version of RESP that it has chosen
 local ignoring_lines -- in a quick run (quick_runs.py), the lines on which redis.call need not wait for its reply
-local unsent, unsent_bytes = {}, 0 -- such calls, which are the last item of the next message
+local unsent, unsent_bytes = {}, 0 -- such calls, which travel with the next message
 
 -- Errors
 
@@ -86,8 +86,9 @@ support.binary = binary
 local cmsgpack, encode, decode = load_library("cmsgpack")
 local ignoring_lines_of = load_library("bytecode")
 
+-- Only a quick run changes the form of a message, because a gateway of 0.5 runs this file after `pip install`.
 local function encode_with_unsent(message)
-  message[#message + 1] = unsent
+  if #unsent > 0 then message = {"after", unsent, message} end
   unsent, unsent_bytes = {}, 0
   return encode(message)
 end
