@@ -76,7 +76,10 @@ class LocalSupervisor(Supervisor):
 
     def _finish_start(self) -> None:
         if self.spec.data_dir is not None and not self.lacks_data:
-            discard_replaced(Path(self.spec.data_dir))
+            try:
+                discard_replaced(Path(self.spec.data_dir))
+            except OSError as error:
+                logger.error(f"cannot delete the cluster that a change of shards has replaced: {error}")
         super()._finish_start()
 
     def _durable_files(self) -> dict[Path, Content]:

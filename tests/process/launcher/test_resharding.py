@@ -13,6 +13,7 @@ from tests.support.collections import call, contents, fill
 from zkv import AccessDenied, Client, LocalCluster
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.core import operations
+from zkv.core.disk_room import FULL
 from zkv.core.manager.effects import Persist
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.protocol.wire import epoch_of
@@ -264,3 +265,53 @@ def test_cluster_time_continues_and_keys_may_expire_on_the_way(started, tmp_path
     monkeypatch.setattr(change, "dump_cluster", dump_with_brief_keys)
     with started(shards=3, reshard=True) as (cluster, _), admin(cluster) as link:
         assert eventually(link.cluster_ms, "cluster time") > anchor.cluster_ms + 10**9
+
+
+def test_change_that_is_killed_twice_leaves_one_whole_cluster(started, tmp_path, monkeypatch):
+    with started(1, shards=1) as (_, kv):
+        kv.mput(KEYS)
+    # The first successor never serves, so the cluster that it has replaced is still there during the second change.
+    for shards, step in ((2, "local_cluster.start_in_background"), (3, "files.switch.decide")):
+        with monkeypatch.context() as patch:
+            patch.setattr(f"zkv.launcher.{step}", Mock(side_effect=SystemExit))
+            with pytest.raises(SystemExit), started(shards=shards, reshard=True):
+                pass
+    with started() as (cluster, kv):
+        assert (cluster.health()["shards"], kv.count()) == (2, len(KEYS))
+
+
+def test_disk_that_fills_after_the_load_is_named_as_the_cause(started, monkeypatch):
+    def fill_disk(kv, link, *_):
+        status = link.status() | {"health": "degraded"}
+        status["nodes"][0]["disk_trouble"] = FULL
+        monkeypatch.setattr(AdminLink, "status", lambda _: status)
+
+    with started(1, shards=1):
+        pass
+    monkeypatch.setattr(loading, "_verify", fill_disk)
+    with pytest.raises(LaunchError, match="disk of the new server1"), started(shards=2, reshard=True):
+        pass
+
+
+def test_files_that_the_successor_would_lack_are_not_deleted(started, tmp_path):
+    with started(1, shards=1):
+        pass
+    for name in ("manager/my.secret", "manager/manager.sqlite.damaged1", "server1/backup.zkv", "server1/users.csv"):
+        (file := tmp_path / "data" / name).touch()
+        with pytest.raises(LaunchError, match=name), started(shards=2, reshard=True):
+            pass
+        file.unlink()
+    (tmp_path / "data/server1/options.json.0123abcd.new").touch()  # from a node that was killed
+    with started(shards=2, reshard=True) as (cluster, kv):
+        assert (cluster.health()["shards"], kv.count()) == (2, 0)
+
+
+def test_replaced_cluster_that_cannot_be_deleted_blocks_only_the_next_change(started, tmp_path):
+    with started(1, shards=1) as (_, kv):
+        kv.mput(KEYS)
+    shutil.copytree(tmp_path / "data/server1", tmp_path / "replaced/server1")
+    (tmp_path / "data/.zkv-replaced").symlink_to(tmp_path / "replaced")  # unlike a permission, this also stops root
+    with pytest.raises(LaunchError), started(shards=2, reshard=True):
+        pass
+    with started() as (cluster, kv):
+        assert (cluster.health()["shards"], kv.count()) == (1, len(KEYS))

@@ -34,7 +34,6 @@ _POLL_S: Final = 0.02
 def decide(data_dir: Path) -> None:
     """Make the complete successor the cluster of a locked data directory. Call `settle` next. Raises OSError."""
     new = data_dir / NEW_DIR
-    discard_replaced(data_dir)
     (data_dir / REPLACED_DIR).mkdir(mode=0o700)
     for path in (*new.rglob("*"), new, new.parent, data_dir):
         sync_path(path)
@@ -99,5 +98,11 @@ def recover(data_dir: Path) -> None:
 
 
 def discard_replaced(data_dir: Path) -> None:
-    """Delete the cluster that a switch has replaced. Call this only once all shards have been served without it."""
-    shutil.rmtree(data_dir / REPLACED_DIR, ignore_errors=True)
+    """Delete the cluster that a switch has replaced. Raises OSError.
+
+    Call this only once all shards have been served without it. It must precede the building of another successor,
+    because `is_decided` would take these files for the beginning of that switch.
+    """
+    if (data_dir / REPLACED_DIR).exists():
+        shutil.rmtree(data_dir / REPLACED_DIR)
+        sync_path(data_dir)

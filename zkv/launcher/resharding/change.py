@@ -82,6 +82,7 @@ def _build_successor(
 
     changes = {name: spec.settings[name] for name in spec.given_settings if name in ("shards", "overflow", *LIVE)}
     with _serving(old) as (kv, link):
+        switch.discard_replaced(data_dir)
         manifest = dump_cluster(
             kv, link, dump_dir, changes | {"nodes": old.nodes}, say=say, timeout_s=_TIMEOUT_S, wal_copies=old.replicas
         )

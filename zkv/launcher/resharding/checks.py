@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,11 @@ from zkv.runtime.wal.node_directory import inspect
 from zkv.text.render import byte_count
 
 _BY_HAND = "use `zkv admin reshard` (docs/operating/resharding.md)"
+_REPLACEABLE = re.compile(
+    r"(lock|format|extent|incomplete|options\.json|users|reserve|[0-9]{8}\.(wal|log)"
+    r"|manager\.sqlite(-wal|-shm|-journal)?)(\.[0-9a-f]{8})?(\.new)?"
+)
+"""The working files of a node or a manager, and their temporary forms. A successor replaces no other file."""
 
 
 def check_start(spec: ClusterSpec, previous: Mapping[str, Any], data_dir: Path) -> None:
@@ -29,8 +35,8 @@ def check_start(spec: ClusterSpec, previous: Mapping[str, Any], data_dir: Path) 
     for directory in (data_dir / name for name in (MANAGER, *previous["members"])):
         if directory.is_symlink() or os.path.ismount(directory):
             raise UsageError(f"{directory} is a link or a mount point, which the launcher cannot replace: {_BY_HAND}")
-        if aside := sorted(directory.glob("damaged*")):
-            raise UsageError(f"{aside[0]} would be deleted with the old cluster: move it elsewhere")
+        if others := sorted(path for path in directory.glob("*") if not _REPLACEABLE.fullmatch(path.name)):
+            raise UsageError(f"{others[0]} would be deleted with the old cluster: move it elsewhere")
 
 
 def check_machine(data_bytes: int, nodes: int) -> None:
