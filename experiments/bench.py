@@ -39,6 +39,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "planned_changes": [("elasticity/planned_changes.py", 900)],
     "maintenance": [("elasticity/maintenance.py", 400)],
     "layouts": [("speed/layouts.py", 200)],
+    "resharding": [("elasticity/resharding.py", 400)],
     "deployments": [("speed/deployments.py", 150)],
     "cached_reads": [("speed/cached_reads.py", 400)],
     "gateway": [("gateway/speed.py --rounds 3", 400)],

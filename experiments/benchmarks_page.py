@@ -28,6 +28,7 @@ WIDTH: Final = 120
 USED: Final = (
     "calls",
     "layouts",
+    "resharding",
     "deployments",
     "cached_reads",
     "gateway",
@@ -199,6 +200,16 @@ def layouts() -> str:
         for shards, side in (("1,024", "zkv"), ("1", "one shard"))
     ]
     return table(["call", "shards", *CALLERS.values()], rows)
+
+
+def resharding() -> str:
+    line = recorded("resharding")[-1]
+    restart, more, fewer = map(number, line["down_s"].values())
+    return paragraph(
+        f"With {line['keys']:,} values of {line['value_bytes']} bytes, a [change](operating/resharding.md) from one "
+        f"shard to 1,024 keeps this cluster down for {more} seconds, and the way back for {fewer}. An ordinary restart "
+        f"takes {restart} seconds. Each time lasts from `zkv stop` until `zkv start` returns."
+    )
 
 
 def deployments() -> str:
@@ -489,6 +500,7 @@ def page() -> str:
     parts = (
         calls,
         layouts,
+        resharding,
         deployments,
         cached_rates,
         cached_writes,

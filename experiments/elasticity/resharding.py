@@ -5,7 +5,7 @@ Each line of progress is printed with its time, and all keys are read after each
 
 \b
     python experiments/elasticity/resharding.py
-    python experiments/elasticity/resharding.py --keys 100000 --ttl 3600
+    python experiments/elasticity/resharding.py --keys 100000 --ttl 3600 --no-record
 
 Exit status 1 if a start fails or a key differs.
 """
@@ -23,6 +23,7 @@ from typing import Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.record import experiment, record
 from zkv import Client
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.processes import child_environment, python_command
@@ -55,13 +56,13 @@ def batches(keys: int, value_bytes: int) -> Iterator[dict[str, bytes]]:
         yield {f"key:{number}": (b"%d" % number).ljust(value_bytes) for number in numbers}
 
 
-@click.command(help=__doc__)
+@experiment(__doc__)
 @click.option("--keys", default=1_000_000, show_default=True)
 @click.option("--value-bytes", default=100, show_default=True)
 @click.option("--ttl", type=float, help="Give every key this time to live, in seconds.")
 @click.option("--quick", is_flag=True, help="Smoke test: a thousand keys.")
 def main(keys: int, value_bytes: int, ttl: float | None, quick: bool) -> None:
-    keys = 1000 if quick else keys
+    keys, down_s = 1000 if quick else keys, {}
     with tempfile.TemporaryDirectory(prefix="zkv-resharding-") as run_dir:
         try:
             with start(run_dir, 1) as kv:
@@ -71,11 +72,14 @@ def main(keys: int, value_bytes: int, ttl: float | None, quick: bool) -> None:
                 began_s = time.monotonic()
                 launch(run_dir, "stop")
                 with start(run_dir, shards) as kv:
-                    click.echo(f"{title}: {keys:,} keys, down for {time.monotonic() - began_s:.1f} s")
+                    down_s[title] = time.monotonic() - began_s
+                    click.echo(f"{title}: {keys:,} keys, down for {down_s[title]:.1f} s")
                     if any(kv.mget(list(batch)) != list(batch.values()) for batch in batches(keys, value_bytes)):
                         sys.exit("some keys differ")
         finally:
             launch(run_dir, "stop")
+    if not quick:
+        record("resharding", keys=keys, value_bytes=value_bytes, down_s=down_s)
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ NEED_NO_CLUSTER = (
     "admin secret",
 )
 WAIT_FOR_A_CLUSTER = ("node", "web", "gateway", "worker", "admin backup")
+NEED_A_DUMPED_CLUSTER = ("admin reshard load",)
 ARGUMENTS = {
     "cas": "a 1 --version 1",
     "touch": "a --ttl 1",
@@ -42,6 +43,7 @@ ARGUMENTS = {
     "admin adopt-shards": "1",
     "admin reset-shards": "1",
     "admin load": shlex.quote(str(ROOT / "tests/compat/fixtures/676ffb17/dump.zkv")),
+    "admin reshard dump": "new --shards 2",
     "admin user add": "shop --write shop --output file",
     "admin user grant": "shop --write shop",
     "admin user revoke": "shop --write shop",
@@ -55,6 +57,7 @@ NAMES = [
     name
     for path in all_paths()
     if not (name := " ".join(path)).startswith(("client", *NEED_NO_CLUSTER, *WAIT_FOR_A_CLUSTER))
+    and name not in NEED_A_DUMPED_CLUSTER
     and (name == "bench" or not isinstance(find_command(*path), click.Group))
 ]
 
