@@ -57,7 +57,13 @@ def dump_cluster(
     anchor = Anchor(wait_for(link.cluster_ms, "the cluster time", timeout_s), wall_us() // 1000)
     stage = Stage(say, "dumping the old cluster")
     with AtomicFile(directory / DUMP_FILE, leaves_room=True) as file:
-        done = dump(kv, file, cluster_ms=anchor.cluster_ms, date_ms=anchor.wall_ms, show=lambda at: stage.show(at.keys))
+        done = dump(
+            kv,
+            file,
+            cluster_ms=anchor.cluster_ms,
+            date_ms=anchor.wall_ms,
+            show=lambda at: stage.show(at.bytes, "bytes"),
+        )
         file.commit()
 
     status = link.status()

@@ -83,7 +83,7 @@ def _verify(kv: Client, link: AdminLink, directory: Path, say: Say, timeout_s: f
     """Dump the successor, and raise ZkvError unless it has the contents of the old cluster."""
     stage = Stage(say, "dumping the new cluster")
     with AtomicFile(directory / _SECOND_DUMP, leaves_room=True) as file:
-        dump(kv, file, show=lambda at: stage.show(at.keys))
+        dump(kv, file, show=lambda at: stage.show(at.bytes, "bytes"))
         file.commit()
     now_ms = wait_for(link.cluster_ms, "the cluster time", timeout_s)
     stage = Stage(say, "comparing the two clusters")

@@ -24,11 +24,11 @@ class Stage:
         self._say, self._title, self._said_s = say, title, now_s()
         say(title)
 
-    def show(self, keys: int) -> None:
-        """Record how many keys are done."""
+    def show(self, count: int, unit: str = "keys") -> None:
+        """Record how much is done."""
         if now_s() - self._said_s >= _LINE_EVERY_S:
             self._said_s = now_s()
-            self._say(f"{self._title}: {keys:,} keys so far")
+            self._say(f"{self._title}: {count:,} {unit} so far")
 
 
 def wait_for(ask: Callable[[], T], what: str, timeout_s: float) -> T:
