@@ -20,7 +20,7 @@ def is_outdated(listing: Hashable, cursor: int, shards: int) -> bool:
 
 
 def forget(listing: Hashable, cursor: int) -> None:
-    """Forget a cursor, which another process may return anew."""
+    """Forget a cursor, which another process may return again."""
     _SHARDS.pop((listing, cursor), None)
 
 

@@ -101,7 +101,7 @@ class LockState:
         return None if may_be_handed and not (handled or failure.is_takeover) else failure
 
     def note_failure(self, subject: Caller | BaseException, *, is_takeover: bool = False) -> None:
-        """Remember that a caller, or whoever handles an error, does not hold the lock."""
+        """Remember that a caller, or the code that handles an error, does not hold the lock."""
         self.failures[subject] = Failure(self._last_claim, is_takeover)
 
     # --- changes of the local owner -----------------------------------------------------------------------------------

@@ -4,7 +4,7 @@
     .zkv-replaced/      the old cluster, until the successor has served
 
 The data directory itself cannot be renamed, because it may be a mount point or hold other files. One rename therefore
-decides the switch: it replaces `plan.json` by a marker. Whoever finds that marker moves the remaining directories, and
+decides the switch: it replaces `plan.json` by a marker. The next start then moves the remaining directories, and
 the new `plan.json` last. The marker has a version that earlier releases refuse, so none of them starts on a mixture.
 """
 
