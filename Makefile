@@ -121,7 +121,7 @@ release: $(VENV)/.docs ## Run all tests, also with the lowest versions; then bui
 	@$(INSTALL) uwsgi $(TORCH)
 	@$(MAKE) --no-print-directory test FULL=1
 	@$(MAKE) --no-print-directory test-lowest
-	@$(PY) launch/release.py $(PYTHONS)
+	@$(PY) .ci/release.py $(PYTHONS)
 
 bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.md and the report (an hour; ONLY=calls)
 	@$(INSTALL) --editable '.[experiments]'
@@ -137,7 +137,7 @@ figures: $(STAMP) ## Draw results/figures/ from results/ and run the notebooks (
 	@$(PY) experiments/notebooks/figures.py
 	@$(PY) experiments/notebooks/run.py
 
-report: figures ## Write docs/REPORT.md from docs/report/ and results/
+report: figures ## Write docs/REPORT.md from docs/tools/report/ and results/
 	@$(PY) experiments/report.py
 
 format: $(VENV)/.test ## Bring all code into its one form
@@ -154,19 +154,19 @@ lint: ruff $(STAMP) ## Run ruff and mypy
 settings: reference
 
 reference: $(STAMP) ## Write the pages in docs/reference/, and the tables of the protocol and the gateway
-	@$(PY) -m docs.reference
-	@$(PY) docs/protocol_tables.py
-	@$(PY) docs/gateway_table.py
+	@$(PY) -m docs.tools.reference
+	@$(PY) docs/tools/protocol_tables.py
+	@$(PY) docs/tools/gateway_table.py
 
 site: $(VENV)/.docs ## Make the documentation's site from README.md, docs/, examples/ and results/: build/site/index.html
 	@rm -rf build/site
-	@$(PY) -m sphinx --quiet --fail-on-warning --fresh-env -c docs -d build/doctrees . build/site
+	@$(PY) -m sphinx --quiet --fail-on-warning --fresh-env -c docs/tools -d build/doctrees . build/site
 
 pdf: $(VENV)/.docs ## Make a PDF of the report: build/zkv-report.pdf (PAGE=docs/REPORT.md)
-	@$(PY) docs/pdf.py $(PAGE) build/zkv-report.pdf
+	@$(PY) docs/tools/pdf.py $(PAGE) build/zkv-report.pdf
 
 screenshots: $(STAMP) ## Take the picture of the web page in docs/pictures/ (needs Chromium)
-	@$(PY) docs/screenshots.py
+	@$(PY) docs/tools/screenshots.py
 
 clean: ## Remove the environment and what the tools left behind
 	rm -rf $(VENV) $(LOWEST_VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -1,6 +1,6 @@
 """Write docs/benchmarks.md and the README's headline figures from results/. No experiment is run.
 
-The text of the page is in benchmarks_page.txt, where `$name` stands for the value of the function of that name below.
+The text of the page is in `TEMPLATE`, where `$name` stands for the value of the function of that name below.
 Each figure of the headline is also in the section of the page to which it links.
 """
 
@@ -20,7 +20,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # import from this repositor
 from experiments.shared.percentiles import RunTooShort, publishable
 from experiments.shared.record import ROOT, recorded
 
-TEMPLATE: Final = Path(__file__).with_suffix(".txt")
+TEMPLATE: Final = ROOT / "docs" / "tools" / "benchmarks_page.txt"
 PAGE: Final = ROOT / "docs" / "benchmarks.md"
 README: Final = ROOT / "README.md"
 HEADLINE: Final = re.compile(r"(?<=<!-- headline figures -->\n).*?(?=<!-- end of headline figures -->)", re.DOTALL)

@@ -9,7 +9,7 @@ import sys
 import click
 import pytest
 
-from docs import commands
+from docs.tools import commands
 from tests.docs.pages import ROOT
 from tests.process.support import WAIT_S, environment
 from zkv.sim.__main__ import main as simulator
@@ -69,7 +69,7 @@ def test_page_is_current_in_another_environment(tmp_path):
         "PYTHONUTF8": "1",
     }
     generated = subprocess.run(
-        [sys.executable, "-c", "from docs import commands; print(commands.to_markdown(), end='')"],
+        [sys.executable, "-c", "from docs.tools import commands; print(commands.to_markdown(), end='')"],
         cwd=ROOT,
         env=environment() | changes,
         capture_output=True,

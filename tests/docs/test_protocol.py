@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import pytest
 import xxhash
 
-from docs.protocol_tables import PAGE, TABLE, cells, kinds, updated
+from docs.tools.protocol_tables import PAGE, TABLE, cells, kinds, updated
 from zkv import values
 from zkv.core import operations, shardmap
 from zkv.core.client.calls import Call

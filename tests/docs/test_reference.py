@@ -8,7 +8,7 @@ import pytest
 from markdown_it import MarkdownIt
 
 import zkv
-from docs import commands, gateway_table, integrations, markup, reference
+from docs.tools import commands, gateway_table, integrations, markup, reference
 from tests.docs.pages import ROOT
 from zkv import codecs, pytest_plugin
 from zkv.cli.common import options

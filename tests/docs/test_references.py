@@ -32,7 +32,7 @@ RULES: Final = dict(re.findall(r"(?ms)^### (\d+)\. (.*?)(?=^##|\Z)", SAFETY))
 PAGES: Final = sorted(
     path
     for path in (*ROOT.glob("*.md"), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.md")))
-    if path.parent != ROOT / "docs" / "report"  # pieces of docs/REPORT.md
+    if path.parent != ROOT / "docs" / "tools" / "report"  # pieces of docs/REPORT.md
 )
 PROGRAMS: Final = sorted(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
 MADE_UP: Final = {"NAME.py", "hello.py", "app.py", "results/EXPERIMENT.jsonl"}

@@ -1,4 +1,4 @@
-"""docs/REPORT.md matches docs/report/ and results/, and contains no hard-coded measurement."""
+"""docs/REPORT.md matches docs/tools/report/ and results/, and contains no hard-coded measurement."""
 
 from __future__ import annotations
 

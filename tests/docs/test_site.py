@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from docs.markup import anchor
+from docs.tools.markup import anchor
 from tests.docs.test_references import PAGES
 from tests.process.support import WAIT_S, environment
 
@@ -63,7 +63,7 @@ class Html(HTMLParser):
 
 def test_every_page_of_the_site_is_whole(tmp_path: Path) -> None:
     require("furo", "myst_parser")
-    options = ("--quiet", "--fail-on-warning", "-c", "docs", "-d", tmp_path / "doctrees")
+    options = ("--quiet", "--fail-on-warning", "-c", "docs/tools", "-d", tmp_path / "doctrees")
     assert run("-m", "sphinx", *options, ".", tmp_path / "site") == (0, "")
     pages = {path: Html(path) for path in (tmp_path / "site").rglob("*.html")}
     assert {"index", "client", "counter", "failover"} <= {path.stem for path in pages}
@@ -87,7 +87,7 @@ def test_a_pdf_has_tables_code_and_figures_and_no_broken_link(tmp_path: Path) ->
     require("typst")
     pdf, page = tmp_path / "page.pdf", tmp_path / "page.md"
     for name in ("docs/internals/architecture.md", "docs/REPORT.md"):
-        assert run("docs/pdf.py", name, pdf) == (0, "")
+        assert run("docs/tools/pdf.py", name, pdf) == (0, "")
         assert pdf.read_bytes().startswith(b"%PDF-")
     page.write_text("# A page\n\n[A link](#nowhere)\n")
-    assert run("docs/pdf.py", page, pdf) == (1, f"{page}: label `<nowhere>` does not exist in the document\n")
+    assert run("docs/tools/pdf.py", page, pdf) == (1, f"{page}: label `<nowhere>` does not exist in the document\n")

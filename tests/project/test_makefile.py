@@ -124,7 +124,7 @@ def release(make, tmp_path):
         (tmp_path / "git").chmod(0o755)
         with suppress(subprocess.CalledProcessError):
             make("release")
-        return "launch/release.py" in (tmp_path / "calls").read_text()
+        return ".ci/release.py" in (tmp_path / "calls").read_text()
 
     return release
 
@@ -132,7 +132,7 @@ def release(make, tmp_path):
 def test_release_runs_all_tiers_and_the_lowest_versions_before_it_builds(release, tmp_path):
     assert release()
     assert (tmp_path / "tiers").read_text().split() == [".venv:all", ".venv-lowest:", ".venv-lowest:"]
-    assert (tmp_path / "calls").read_text().splitlines()[-1] == "launch/release.py"
+    assert (tmp_path / "calls").read_text().splitlines()[-1] == ".ci/release.py"
 
 
 @pytest.mark.parametrize("tool", ["ruff", "mypy", "pytest"])

@@ -7,7 +7,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from docs.commands import all_commands
+from docs.tools.commands import all_commands
 from tests.support.wording import check_wording
 from zkv.cli.common.times import SlurmTime, Time
 from zkv.core.locations import parse_location

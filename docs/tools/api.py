@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 import zkv
-from docs import markup
+from docs.tools import markup
 from zkv import errors
 
 HEAD: Final = f"""\

@@ -9,9 +9,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from docs import api, commands, integrations, settings
+from docs.tools import api, commands, integrations, settings
 
-FOLDER: Final = Path(__file__).with_name("reference")
+FOLDER: Final = Path(__file__).parents[1] / "reference"
 PAGES: Final = {
     "api.md": api.to_markdown,
     "integrations.md": integrations.to_markdown,

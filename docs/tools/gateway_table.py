@@ -12,7 +12,7 @@ from typing import Final
 import zkv.gateway.server  # noqa: F401 - fills the table
 from zkv.gateway.table import COMMANDS
 
-PAGE: Final = Path(__file__).parent / "reference" / "gateway.md"
+PAGE: Final = Path(__file__).parents[1] / "reference" / "gateway.md"
 TABLE: Final = re.compile(r"(?<=<!-- from code: commands -->\n)(?:\|.*\n)*")
 
 

@@ -11,7 +11,7 @@ import shutil
 from pathlib import Path
 from typing import Any, Final
 
-from docs.pages import to_markdown
+from docs.tools.pages import to_markdown
 from zkv import __version__
 
 NAVIGATION: Final = {
@@ -107,7 +107,7 @@ include_patterns = [
     "experiments/notebooks/*.ipynb",
     "launch/**.md",
 ]
-exclude_patterns = ["docs/report/*"]  # templates of docs/REPORT.md
+exclude_patterns = ["docs/tools/report/*"]  # templates of docs/REPORT.md
 source_suffix = dict.fromkeys([".md", ".py", ".ipynb"], "markdown")
 myst_heading_anchors = 4
 highlight_language = "text"

@@ -1,4 +1,4 @@
-"""Convert a Markdown page to PDF: `python docs/pdf.py docs/REPORT.md build/zkv-report.pdf`, as `make pdf` does.
+"""Convert a Markdown page to PDF: `python docs/tools/pdf.py docs/REPORT.md build/zkv-report.pdf`, as `make pdf` does.
 
 The page is translated to Typst, whose Python package includes its fonts and needs neither network access nor system
 libraries. Links within the page and to the web are kept. A link to another file is followed by that file's path.
@@ -18,7 +18,7 @@ from markdown_it.tree import SyntaxTreeNode
 
 from zkv import __version__
 
-ROOT: Final = Path(__file__).resolve().parents[1]
+ROOT: Final = Path(__file__).resolve().parents[2]
 LINE_PT: Final = 470
 """Width of the text."""
 LETTER: Final = 0.602

@@ -8,12 +8,12 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
+sys.path.insert(0, str(Path(__file__).parents[2]))
 from tests.support.browser import CHROMIUM, MISSING, browsing
 from tests.support.load import loaded
 from zkv import LocalCluster
 
-PICTURES: Final = Path(__file__).with_name("pictures")
+PICTURES: Final = Path(__file__).parents[1] / "pictures"
 
 
 def take_picture() -> None:

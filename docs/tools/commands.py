@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from docs import markup
+from docs.tools import markup
 from zkv.cli.common.spelling import PROGRAM, as_typed, examples_as_typed
 from zkv.cli.common.times import TIME_HELP, Time
 from zkv.cli.main import main as zkv

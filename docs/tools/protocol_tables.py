@@ -23,7 +23,7 @@ from zkv.core.protocol import collections, messages, wire
 from zkv.core.protocol.collections import VERBS
 from zkv.values import codes
 
-PAGE: Final = Path(__file__).parent / "internals" / "protocol.md"
+PAGE: Final = Path(__file__).parents[1] / "internals" / "protocol.md"
 TABLE: Final = re.compile(r"(<!-- from code: (?P<name>\w+) -->\n(?:\|.*\n){2})(?P<rows>(?:\|.*\n)*)")
 
 Row = tuple[object, ...]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from docs import commands, markup
+from docs.tools import commands, markup
 from zkv.cli.common import options
 from zkv.cli.common.spelling import as_typed
 from zkv.core import limits

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import zkv
-from docs import api, markup
+from docs.tools import api, markup
 
 HEAD: Final = f"""\
 # Fixtures, codecs and integrations
