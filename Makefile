@@ -128,8 +128,8 @@ bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.m
 	@$(PY) experiments/bench.py $(ONLY)
 
 soak: $(STAMP) ## Run the chaos test and the simulator for MINUTES=10 each, and put the results in the report
-	@$(PY) experiments/soak/campaign.py --minutes $(MINUTES)
-	@$(PY) experiments/soak/prove.py --minutes $(MINUTES)
+	@$(PY) experiments/soak/campaign.py --minutes $(MINUTES) --record
+	@$(PY) experiments/soak/prove.py --minutes $(MINUTES) --record
 	@$(PY) experiments/report.py
 
 figures: $(STAMP) ## Draw results/figures/ from results/ and run the notebooks (no experiment is run)

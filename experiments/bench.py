@@ -2,7 +2,8 @@
 
 This is `make bench`. It takes about an hour on two cores, and the machine must be otherwise idle. With NAMES,
 only those experiments run. A failure does not stop the others; the summary at the end lists it, and the exit status
-is 1. An experiment that records nothing keeps its previous results.
+is 1. The summary also lists the speed targets that were missed, which do not affect the exit status. An experiment that
+records nothing keeps its previous results.
 
 \b
     python experiments/bench.py
@@ -15,15 +16,17 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[1]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import RESULTS, ROOT
+from experiments.shared.record import RECORD, RESULTS, ROOT
+from experiments.shared.verdict import MISSED_FILE_VARIABLE, MISSED_STATUS
 
 Script = tuple[str, int]
 """A script in experiments/ with its arguments, and its timeout in seconds, which is well above its usual duration."""
@@ -36,9 +39,8 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "acknowledgement": [("failures/acknowledgement.py --deaths 3", 140)],
     "striping": [("failures/striping.py", 140)],
     "elasticity": [("elasticity/elasticity.py --keys 100000 --trials 1", 100)],
-    "planned_changes": [("elasticity/planned_changes.py", 900)],
+    "planned_changes": [(f"elasticity/planned_changes.py --callers {callers}", 900) for callers in (1, 4, 100)],
     "maintenance": [("elasticity/maintenance.py", 400)],
-    "layouts": [("speed/layouts.py", 200)],
     "resharding": [("elasticity/resharding.py", 400)],
     "deployments": [("speed/deployments.py", 150)],
     "cached_reads": [("speed/cached_reads.py", 400)],
@@ -92,17 +94,25 @@ STOP_S: Final = 10.0
 """How long a script may take to stop its clusters after an interrupt."""
 
 
-def run(step: Script) -> tuple[str, float, str]:
-    """Run a step. Return its command, its duration in seconds, and why it failed, or "" if it succeeded."""
-    command, timeout_s = step
-    click.echo(f"\n== {command}")
-    began_s = time.monotonic()
-    words = [sys.executable, *f"experiments/{command}".split()]
-    process = subprocess.Popen(words, cwd=ROOT, stdin=subprocess.DEVNULL, process_group=0)
+class Outcome(NamedTuple):
+    """How a step has ended."""
+
+    command: str
+    took_s: float
+    failure: str
+    """Why the step failed, or "" if it succeeded."""
+    missed: list[str]
+    """The speed targets that it missed, with their figures."""
+
+
+def execute(words: list[str], variables: dict[str, str], timeout_s: int) -> str:
+    """Run a script, and return why it failed, or "" if it succeeded."""
+    command = [sys.executable, *words]
+    process = subprocess.Popen(command, cwd=ROOT, env=os.environ | variables, stdin=subprocess.DEVNULL, process_group=0)
     try:
-        failure = f"exit status {process.returncode}" if process.wait(timeout_s) else ""
+        return "" if process.wait(timeout_s) in (0, MISSED_STATUS) else f"exit status {process.returncode}"
     except subprocess.TimeoutExpired:
-        failure = f"timed out after {timeout_s} s"
+        return f"timed out after {timeout_s} s"
     finally:
         if process.poll() is None:
             process.send_signal(signal.SIGINT)
@@ -111,16 +121,24 @@ def run(step: Script) -> tuple[str, float, str]:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-    return command, time.monotonic() - began_s, failure
 
 
-def run_experiment(name: str) -> list[tuple[str, float, str]]:
+def run(step: Script, *options: str) -> Outcome:
+    command, timeout_s = step
+    click.echo(f"\n== {command}")
+    began_s = time.monotonic()
+    with tempfile.NamedTemporaryFile("r", encoding="utf-8") as missed:
+        failure = execute([*f"experiments/{command}".split(), *options], {MISSED_FILE_VARIABLE: missed.name}, timeout_s)
+        return Outcome(command, time.monotonic() - began_s, failure, missed.read().splitlines())
+
+
+def run_experiment(name: str) -> list[Outcome]:
     """Run the steps of an experiment on an empty results file, so that no line of an earlier run remains."""
     file = RESULTS / f"{name}.jsonl"
     previous = file.read_bytes() if file.exists() else None
     file.unlink(missing_ok=True)
     try:
-        return [run(step) for step in EXPERIMENTS[name]]
+        return [run(step, RECORD) for step in EXPERIMENTS[name]]
     finally:
         if previous is not None and not file.exists():
             file.write_bytes(previous)
@@ -132,10 +150,12 @@ def main(names: tuple[str, ...]) -> None:
     outcomes = [outcome for name in names or EXPERIMENTS for outcome in run_experiment(name)]
     outcomes += map(run, DOCUMENTS)
     click.echo()
-    for command, took_s, failure in outcomes:
+    for command, took_s, failure, _ in outcomes:
         click.echo(f"{took_s:5.0f} s  {command}{f'  FAILED: {failure}' if failure else ''}")
-    failures = sum(bool(failure) for *_, failure in outcomes)
-    click.echo(f"{sum(took_s for _, took_s, _ in outcomes):5.0f} s  in total, {failures} failed")
+    failures = sum(bool(outcome.failure) for outcome in outcomes)
+    click.echo(f"{sum(outcome.took_s for outcome in outcomes):5.0f} s  in total, {failures} failed")
+    if missed := [f"  {outcome.command}: {text}" for outcome in outcomes for text in outcome.missed]:
+        click.echo("\n".join(["\nMissed speed targets:", *missed]))
     sys.exit(1 if failures else 0)
 
 

@@ -27,7 +27,6 @@ HEADLINE: Final = re.compile(r"(?<=<!-- headline figures -->\n).*?(?=<!-- end of
 WIDTH: Final = 120
 USED: Final = (
     "calls",
-    "layouts",
     "resharding",
     "deployments",
     "cached_reads",
@@ -192,11 +191,12 @@ def calls() -> str:
 
 
 def layouts() -> str:
-    per_s = {(line["call"], line["callers"]): line["per_s"] for line in recorded("layouts")}
+    per_s = {(line["call"], line["callers"]): line["per_s"] for line in lines_of("calls", secret=False)}
     names = CALLS | {"two-shards": "transaction on two accounts"}
     rows = [
         [names[call], shards, *(relative(per_s[call, callers], side, "Redis") for callers in CALLERS)]
-        for call in dict.fromkeys(call for call, _ in per_s)
+        for call in CALLS
+        if "one shard" in per_s[call, "one"]
         for shards, side in (("1,024", "zkv"), ("1", "one shard"))
     ]
     return table(["call", "shards", *CALLERS.values()], rows)

@@ -17,9 +17,10 @@ its calls in all rounds. The benchmarks page shows it only if these have taken t
 
 \b
     python experiments/elasticity/maintenance.py
-    python experiments/elasticity/maintenance.py --rounds 1 --no-record
+    python experiments/elasticity/maintenance.py --rounds 1
 
-Exit status 1 if a count is wrong, or if the other client reads a wrong value or gets an error.
+Exit status 1 if a count is wrong, or if the other client reads a wrong value or gets an error. Exit status 3 if a step
+needs a larger multiple of Redis's CPU time than `MAX_CPU_RATIOS` allows, or more than triples the other client's p99.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ import random
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -45,10 +46,13 @@ from experiments.memory.bulk.stores import processor_s
 from experiments.shared import redis_servers
 from experiments.shared.filling import key_of
 from experiments.shared.record import experiment, record
+from experiments.shared.verdict import conclude
 from tests.support.measuring import summary
 
 BATCH: Final = 1000
 STEADY: Final = Load(per_s=200, callers=1)
+MAX_CPU_RATIOS: Final = {"rejoin": 1.2, "replace": 1.6, "dump": 4, "flush": 15, "free": 10}
+MAX_P99_RATIO: Final = 3
 
 
 class Sample(NamedTuple):
@@ -126,6 +130,16 @@ def figures(samples: list[Sample]) -> dict[str, float]:
     return found
 
 
+def missed_targets(steps: dict[str, dict[str, dict[str, float]]]) -> Iterator[str]:
+    usual_ms = steps["calls"]["zkv"]["p99_ms"]
+    for step, most in MAX_CPU_RATIOS.items():
+        ours, theirs = steps[step]["zkv"], steps[step]["Redis"]
+        if (ratio := ours["cpu_s"] / theirs["cpu_s"]) > most:
+            yield f"{step}: the CPU time is {ratio:.2f} times Redis's, not {most:g}"
+        if (ratio := ours.get("p99_ms", 0) / usual_ms) > MAX_P99_RATIO:
+            yield f"{step}: the other client's p99 is {ratio:.2f} times its usual one, not {MAX_P99_RATIO}"
+
+
 @experiment(__doc__)
 @click.option("--keys", type=click.IntRange(3 * BATCH), default=120_000, show_default=True)
 @click.option("--shards", type=click.IntRange(1), default=24, show_default=True)
@@ -148,6 +162,7 @@ def main(keys: int, shards: int, rounds: int, seconds: float) -> None:
         for side, row in (found | ratios).items():
             click.echo(f"{step:9}{side:13}" + "  ".join(f"{name} {value}" for name, value in row.items()))
     record("maintenance", keys=keys, members=members, shards=shards, rounds=rounds, steps=steps)
+    conclude(list(missed_targets(steps)))
 
 
 if __name__ == "__main__":

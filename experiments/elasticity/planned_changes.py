@@ -15,9 +15,9 @@ drained node.
 
 \b
     python experiments/elasticity/planned_changes.py
-    python experiments/elasticity/planned_changes.py --keys 100000 --callers 100 --no-record
+    python experiments/elasticity/planned_changes.py --keys 100000 --callers 100
 
-Exit status 1 if a call fails, a key is lost, or a planned change delays a call for longer than the SIGKILL does.
+Exit status 1 if a call fails or a key is lost, and 3 if a planned change delays a call for longer than the SIGKILL.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from experiments.memory.bulk.stores import LIMIT_S, wait_until
 from experiments.shared.filling import fill
 from experiments.shared.healing import LOOK_S, REPORT_S, Meter
 from experiments.shared.record import experiment, record
+from experiments.shared.verdict import conclude
 from zkv import LocalCluster
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.upgrade import RollingUpgrade
@@ -124,9 +125,13 @@ def main(keys: int, callers: int) -> None:
                 raise click.ClickException(f"there are {found} keys instead of {keys}")
     steps = trial.steps
     record("planned_changes", key=["callers"], keys=keys, callers=callers, per_s=PER_S, steps=steps)
-    if slower := [step for step in planned if steps[step]["longest_ms"] > steps["SIGKILL"]["longest_ms"]]:
-        click.echo(f"a call took longer than after the SIGKILL during: {', '.join(slower)}")
-    sys.exit(1 if slower or any(row["failed"] for row in steps.values()) else 0)
+    crash_ms = steps["SIGKILL"]["longest_ms"]
+    missed = [
+        f"{step}: the longest call takes {steps[step]['longest_ms']:,.0f} ms, and after a SIGKILL {crash_ms:,.0f} ms"
+        for step in planned
+        if steps[step]["longest_ms"] > crash_ms
+    ]
+    conclude(missed, is_wrong=any(row["failed"] for row in steps.values()))
 
 
 if __name__ == "__main__":

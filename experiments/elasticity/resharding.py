@@ -5,7 +5,7 @@ Each line of progress is printed with its time, and all keys are read after each
 
 \b
     python experiments/elasticity/resharding.py
-    python experiments/elasticity/resharding.py --keys 100000 --ttl 3600 --no-record
+    python experiments/elasticity/resharding.py --keys 100000 --ttl 3600
 
 Exit status 1 if a start fails or a key differs.
 """

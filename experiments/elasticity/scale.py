@@ -7,7 +7,7 @@ Times are CPU time, or virtual time that includes the manager's CPU time.
 
 \b
     python experiments/elasticity/scale.py
-    python experiments/elasticity/scale.py --nodes 100 --no-record
+    python experiments/elasticity/scale.py --nodes 100
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 One cluster of three nodes and three replicas has gateways for the namespace `redis` and for `{redis}`, which lives in
 one shard. Redis has two replicas, and does not wait for them. Pipelines come from redis-py, and `redis-benchmark` uses
 50 connections. RQ's `SimpleWorker` does not fork for each job. BullMQ adds and processes each job with Lua scripts.
-Each figure is the median of the rounds. The exit status is 1 if a ratio in one shard is below its limit.
+Each figure is the median of the rounds. The exit status is 3 if a ratio in one shard is below its limit.
 
 BullMQ is measured only if Node.js finds it: run `npm install bullmq ioredis` outside the repository, and set NODE_PATH
 to the folder `node_modules` there.
@@ -14,7 +14,7 @@ exit status is 1 if this checkout reaches less than 95 % of the other's rate. Th
 
 \b
     python experiments/gateway/speed.py
-    python experiments/gateway/speed.py --rounds 2 --no-record
+    python experiments/gateway/speed.py --rounds 2
     python experiments/gateway/speed.py --against HEAD~10
 """
 
@@ -41,6 +41,7 @@ from experiments.gateway.processes import checkout_of, start_gateway, start_gate
 from experiments.shared.record import ROOT, experiment, record
 from experiments.shared.redis_servers import start_redis, versions
 from experiments.shared.turns import interleave, timed
+from experiments.shared.verdict import conclude
 from tests.support.processes import Children, free_ports
 from zkv import LocalCluster
 from zkv.launcher.ports import HOST
@@ -126,9 +127,9 @@ def medians(rates: Mapping[str, list[float]]) -> dict[str, float]:
     return {side: round(median(found), 1) for side, found in rates.items()}
 
 
-def compare_with_redis(rounds: int) -> bool:
-    """Measure and record a spread namespace and one in one shard. Return whether the latter misses a limit."""
-    peers, has_missed = versions(), False
+def compare_with_redis(rounds: int) -> list[str]:
+    """Measure and record a spread namespace and one in one shard. Return the limits that the latter misses."""
+    peers, missed = versions(), []
     with LocalCluster(3, 3) as cluster, Children() as children:
         redis_port = start_redis(children, 2)
 
@@ -138,30 +139,32 @@ def compare_with_redis(rounds: int) -> bool:
                 start_gateway(
                     children, f"gateway{port}", cluster.manager, port, "--namespace", NAMESPACES[side], *options
                 )
-            return ports | {"redis": redis_port}
+            return ports
 
         usual, by_key = start_gateways(), start_gateways("--order", "key")
-        rows: list[tuple[str, Measure, dict[str, int]]] = []
+        groups: list[tuple[Measure, dict[str, dict[str, int]]]] = []  # rows that share their figure of Redis
         for command, arguments in (("SET", (VALUE,)), ("GET", ())):
-            rows += [
-                (f"100 {command}s", partial(pipelined, command, arguments), usual),
-                (f"100 {command}s, `--order key`", partial(pipelined, command, arguments), by_key),
-                (f"`redis-benchmark` {command}", partial(benchmark, command), usual),
-            ]
-        rows += [("RQ `enqueue`", enqueue, usual), ("RQ `SimpleWorker`", work_off, usual)]
+            orders = {f"100 {command}s": usual, f"100 {command}s, `--order key`": by_key}
+            groups.append((partial(pipelined, command, arguments), orders))
+            groups.append((partial(benchmark, command), {f"`redis-benchmark` {command}": usual}))
+        groups += [(enqueue, {"RQ `enqueue`": usual}), (work_off, {"RQ `SimpleWorker`": usual})]
         if version := bullmq_version():
-            rows.append(("BullMQ job", bullmq_jobs, usual))
+            groups.append((bullmq_jobs, {"BullMQ job": usual}))
             peers["bullmq"] = version
         else:
             click.echo("BullMQ is skipped, because Node.js does not find it. See --help.")
-        for name, measure, ports in rows:
-            per_s = medians(take_turns(measure, ports, rounds))
-            ratios = {side: per_s[side] / per_s["redis"] for side in NAMESPACES}
-            has_missed |= ratios["one shard"] < ONE_SHARD_LIMITS.get(name, 0)
-            shown = ", ".join(f"{NAMESPACES[side]} {per_s[side]:,.0f} ({ratios[side]:.3f})" for side in NAMESPACES)
-            click.echo(f"{name}: Redis {per_s['redis']:,.0f} a second, {shown}")
-            record("gateway", row=name, per_s=per_s, peers=peers)
-    return has_missed
+        for measure, rows in groups:
+            gateways = {f"{name}, {side}": port for name, ports in rows.items() for side, port in ports.items()}
+            found = medians(take_turns(measure, gateways | {"redis": redis_port}, rounds))
+            for name in rows:
+                per_s = {side: found[f"{name}, {side}"] for side in NAMESPACES} | {"redis": found["redis"]}
+                ratios = {side: per_s[side] / per_s["redis"] for side in NAMESPACES}
+                if ratios["one shard"] < (least := ONE_SHARD_LIMITS.get(name, 0)):
+                    missed.append(f"{name} in one shard: the rate is {ratios['one shard']:.3f} of Redis's, not {least}")
+                shown = ", ".join(f"{NAMESPACES[side]} {per_s[side]:,.0f} ({ratios[side]:.3f})" for side in NAMESPACES)
+                click.echo(f"{name}: Redis {per_s['redis']:,.0f} a second, {shown}")
+                record("gateway", row=name, per_s=per_s, peers=peers)
+    return missed
 
 
 def compare_checkouts(other: str, rounds: int) -> bool:
@@ -190,7 +193,9 @@ def compare_checkouts(other: str, rounds: int) -> bool:
 @click.option("--rounds", type=click.IntRange(min=1), default=7, show_default=True, help="Turns for each side.")
 @click.option("--against", metavar="FOLDER|COMMIT", help="Compare with this version of zkv instead of Redis.")
 def main(rounds: int, against: str | None) -> None:
-    sys.exit(compare_with_redis(rounds) if against is None else compare_checkouts(against, rounds))
+    if against is not None:
+        sys.exit(compare_checkouts(against, rounds))
+    conclude(compare_with_redis(rounds))
 
 
 if __name__ == "__main__":

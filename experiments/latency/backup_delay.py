@@ -6,9 +6,9 @@ continue for as long without a backup, which is the baseline.
 
 \b
     python experiments/latency/backup_delay.py
-    python experiments/latency/backup_delay.py --think-ms 0 --no-record     # writers that saturate the machine
+    python experiments/latency/backup_delay.py --think-ms 0     # writers that saturate the machine
 
-Exit status 1 if the longest write during the backup took over 100 ms more than the median write of the baseline.
+Exit status 3 if the longest write during the backup took over 100 ms more than the median write of the baseline.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import fill, key_of, value_of
 from experiments.shared.record import ROOT, experiment, record
+from experiments.shared.verdict import conclude
 from zkv import AsyncClient, LocalCluster
 
 KEYS: Final = 1_000_000
@@ -96,7 +97,8 @@ def main(keys: int, think_ms: float) -> None:
     for phase, figures in found.items():
         click.echo(f"{phase}: {', '.join(f'{name} {value}' for name, value in figures.items())}")
     record("backup_delay", keys=keys, writers=WRITERS, think_ms=think_ms, **found)
-    sys.exit(int(found["backup"]["longest_ms"] - found["baseline"]["p50_ms"] > TARGET_MS))
+    delay_ms = found["backup"]["longest_ms"] - found["baseline"]["p50_ms"]
+    conclude([f"a write is delayed by {delay_ms:,.0f} ms, not {TARGET_MS:g}"] if delay_ms > TARGET_MS else [])
 
 
 if __name__ == "__main__":

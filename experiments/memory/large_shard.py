@@ -19,14 +19,14 @@ expire       Write the keys again, with TTLs that end in the same second, and wa
 
 For each phase, the script reports the longest call of each client, the longest step of a node in processor time, and
 the peak resident memory of the largest node. Steps in which Python resized the shard's dict are reported separately. It
-exits with status 1 if another step took longer than 50 ms, or if a client got an error or a wrong value.
+exits with status 1 if a client got an error or a wrong value, and with 3 if another step took longer than 50 ms.
 
 A full run takes a few minutes.
 
 \b
     python experiments/memory/large_shard.py
-    python experiments/memory/large_shard.py --keys 100000 --no-record
-    python experiments/memory/large_shard.py --phase failover --phase restart --dead-ms 8000 --no-record
+    python experiments/memory/large_shard.py --keys 100000
+    python experiments/memory/large_shard.py --phase failover --phase restart --dead-ms 8000
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ from experiments.memory.timed_node import TimedStep
 from experiments.shared.filling import STEP, fill
 from experiments.shared.healing import LOOK_S, wait_healthy
 from experiments.shared.record import experiment, record
+from experiments.shared.verdict import conclude
 from tests.support.load import Load, loaded
 from tests.support.memory_workloads import peak_bytes
 from tests.support.processes import Children
@@ -300,8 +301,12 @@ def main(keys: int, value_bytes: int, names: tuple[str, ...], dead_ms: int) -> N
     for error in sorted(set(found["errors"]))[:5]:
         click.echo(error)
     record("large_shard", quick=bool(names), keys=keys, value_bytes=value_bytes, dead_ms=dead_ms, **found)
-    is_slow = any(phase["longest_step_ms"] > LONGEST_STEP_MS for phase in found["phases"])
-    sys.exit(1 if is_slow or found["errors"] or found["lost"] else 0)
+    missed = [
+        f"{phase['phase']}: the longest step takes {phase['longest_step_ms']:g} ms, not {LONGEST_STEP_MS:g}"
+        for phase in found["phases"]
+        if phase["longest_step_ms"] > LONGEST_STEP_MS
+    ]
+    conclude(missed, is_wrong=bool(found["errors"] or found["lost"]))
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ lifecycle  Load, dump, restart all processes, replace a killed node and flush, b
 
 \b
     python experiments/memory/many_keys.py --rounds 3
-    python experiments/memory/many_keys.py --part latency --size 1000000 --step scan --one-shard --no-record
+    python experiments/memory/many_keys.py --part latency --size 1000000 --step scan --one-shard
     python experiments/memory/many_keys.py --part lifecycle --size 5000000
 
 Exit status 1 if a count is wrong, or if the other client reads a wrong value or gets an error outside the restart.

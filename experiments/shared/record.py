@@ -21,7 +21,7 @@ import click
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "results"
-NO_RECORD: Final = "--no-record"
+RECORD: Final = "--record"
 
 _written: set[str] = set()
 """The lines that this process has recorded. They belong to one run, so they never replace each other."""
@@ -47,9 +47,8 @@ def _machine() -> dict[str, Any]:
 
 def experiment(text: str | None) -> Callable[[Callable[..., None]], click.Command]:
     """Return a decorator that makes a function the command of a script, with `text` as its help."""
-    option = click.Option(
-        [f"--record/{NO_RECORD}"], default=True, expose_value=False, help="Save the results in results/."
-    )
+    purpose = "Replace the previous run in results/. Without this option, the results are only printed."
+    option = click.Option([f"{RECORD}/--no-record"], default=False, expose_value=False, help=purpose)
     return click.command(help=text, params=[option])
 
 
@@ -71,21 +70,22 @@ def recorded(name: str) -> list[dict[str, Any]]:
 
 
 def record(name: str, *, key: Sequence[str] = (), **figures: Any) -> None:
-    """Save one result in the experiment's file, unless the command line has --no-record.
+    """Save one result in the experiment's file, if the command line has --record.
 
     `key` names the fields that identify a configuration. The result replaces the lines of earlier runs that have the
     same values in these fields, or all of them if there is no key. A quick run never replaces a full run.
     """
-    if NO_RECORD in sys.argv:
+    if RECORD not in sys.argv or "--no-record" in sys.argv:
         return
     import msgpack
     import zmq
 
     RESULTS.mkdir(exist_ok=True)
+    arguments = [word for word in sys.argv[1:] if word != RECORD]
     line = {
         "experiment": name,
         "when": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
-        "command": " ".join(["python", str(Path(sys.argv[0]).resolve().relative_to(ROOT)), *sys.argv[1:]]),
+        "command": " ".join(["python", str(Path(sys.argv[0]).resolve().relative_to(ROOT)), *arguments]),
         "commit": _commit(),
         "machine": _machine(),
         "versions": {

@@ -12,14 +12,14 @@ copies, for which it does not wait. The modules in speed/caching/ describe the m
 redis-py's cache needs Redis 7.4 or later, and redis.asyncio has none. Name such a server with --redis-server if the one
 on the PATH is older. Otherwise that cache is left out.
 
-The exit status is 1 if a target is missed. With one caller on one node, cached reads must reach 50 times the rate of
+The exit status is 3 if a target is missed. With one caller on one node, cached reads must reach 50 times the rate of
 redis-py if nothing is written, and 3 times if 5 % of the operations write other keys. With 50 % writes, they must reach
-0.7 of the rate without the cache. No write may take more than 50 ms while the reader is stopped, and no read of zkv may
-be stale. A quick run checks only the last target.
+0.7 of the rate without the cache. No write may take more than 50 ms while the reader is stopped. A quick run has no
+targets. The exit status is 1 if a read of zkv is stale.
 
 \b
     python experiments/speed/cached_reads.py
-    python experiments/speed/cached_reads.py --quick --part rates --redis-server redis-8/src/redis-server --no-record
+    python experiments/speed/cached_reads.py --quick --part rates --redis-server redis-8/src/redis-server
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
 from experiments.shared.record import experiment, record
+from experiments.shared.verdict import conclude
 from experiments.speed.caching import rates, stale_reads, write_delays
 from experiments.speed.caching.stores import CACHED, REDIS, UNCACHED, Deployment, Redis, Stores
 from experiments.speed.contention import selection
@@ -91,15 +92,19 @@ def describe(line: Line) -> str:
     return f"{line['nodes']} nodes, {line['callers']} callers, {line['mix']}, per second: {sides}"
 
 
+def is_wrong(line: Line) -> bool:
+    """Return whether zkv has given a stale read."""
+    return line["part"] == "stale" and line["stale"][CACHED] > 0
+
+
 def missed(line: Line, *, quick: bool = False) -> str:
     """Return a sentence about the target that a result misses, or "" if it misses none."""
-    if line["part"] == "stale":
-        return f"{line['stale'][CACHED]} reads were stale" if line["stale"][CACHED] else ""
-    if quick:
+    if quick or line["part"] == "stale":
         return ""
     if line["part"] == "writes":
         longest_ms = max(line["ms"]["stopped"])
-        return f"a write took {longest_ms:.0f} ms while the reader was stopped" if longest_ms > MAX_WRITE_MS else ""
+        text = f"while the reader is stopped, a write takes {longest_ms:.0f} ms, not {MAX_WRITE_MS:g}"
+        return text if longest_ms > MAX_WRITE_MS else ""
     side, least = RATIOS.get(line["mix"], ("", 0.0))
     if (line["nodes"], line["callers"]) != (1, 1) or side not in line["per_s"]:
         return ""
@@ -125,14 +130,12 @@ def missed(line: Line, *, quick: bool = False) -> str:
 def main(parts: Sequence[str], nodes: int, secret: bool, quick: bool, program: str) -> None:
     redis = find_redis(program)
     peers = redis_servers.versions(program) if redis else {}
-    misses: list[str] = []
+    lines = []
     for line in measure(parts or PARTS, Deployment(nodes, nodes, secret), redis, quick=quick):
         click.echo(describe(line))
         record("cached_reads", key=KEY, quick=quick, **line, peers=peers)
-        misses += filter(None, [missed(line, quick=quick)])
-    for text in misses:
-        click.echo(f"MISSED {text}")
-    sys.exit(bool(misses))
+        lines.append(line)
+    conclude([text for line in lines if (text := missed(line, quick=quick))], is_wrong=any(map(is_wrong, lines)))
 
 
 if __name__ == "__main__":

@@ -13,11 +13,14 @@ beside   one thread, while another process waits for a lock and reads a key ten 
 
 Threads and tasks share one client of zkv. With redis-py, each has its own connection, which is its fastest setting.
 A turn takes a tenth of a second, or three tenths with tasks. A ratio is zkv's median rate divided by that of Redis.
-The exit status is 1 if a call fails.
+Calls that are the same on Redis, such as `put` and `gateway-set`, take turns with each other and share Redis's figure.
+For some calls, a second cluster with one shard takes part too.
+
+The exit status is 1 if a call fails, and 3 if one caller on one shard stays below a ratio in `ONE_SHARD_TARGETS`.
 
 \b
     python experiments/speed/calls.py
-    python experiments/speed/calls.py --call get --call counter --secret --no-record
+    python experiments/speed/calls.py --call get --call counter --secret
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ from experiments.gateway.processes import password_of
 from experiments.shared import redis_servers
 from experiments.shared.record import experiment, record
 from experiments.shared.turns import Turn, interleave
+from experiments.shared.verdict import conclude
 from experiments.speed.contention import selection
 from experiments.speed.everyday import workloads
 from experiments.speed.everyday.bystander import bystander
@@ -47,8 +51,14 @@ from tests.support.processes import Children
 from zkv import AsyncClient, LocalCluster
 
 CALLERS: Final = ("one", "threads", "tasks", "beside")
+KEY: Final = ("call", "callers", "secret")
 THREADS: Final = 4
 TIMEOUT_S: Final = 60.0
+ONE_SHARD_CALLS: Final = ("put", "mget-5", "two-shards", "counter")
+ONE_SHARD_TARGETS: Final = {"mget-5": 0.55, "two-shards": 0.18}
+
+Rates = dict[str, list[float]]
+"""The calls per second in each turn, by side."""
 
 
 class Clients(NamedTuple):
@@ -80,13 +90,12 @@ class Stores:
             behind_gateway.mput(workloads.ITEMS)
 
     @contextmanager
-    def turns(self, name: str, callers: str) -> Iterator[dict[str, Turn]]:
-        """Provide the turn of each side, and run the other client if the callers need one."""
-        workload = WORKLOADS[name]
-        turns = {
-            "zkv": self._turn(workload.zkv, self.gateway if workload.uses_gateway else self.zkv, callers),
-            "Redis": self._turn(workload.redis, self.redis, callers),
-        }
+    def turns(self, names: Sequence[str], callers: str) -> Iterator[dict[str, Turn]]:
+        """Provide the turns of a group of calls and of Redis, and run the other client if the callers need one."""
+        turns = {"Redis": self._turn(WORKLOADS[names[0]].redis, self.redis, callers)}
+        for name in names:
+            workload = WORKLOADS[name]
+            turns[name] = self._turn(workload.zkv, self.gateway if workload.uses_gateway else self.zkv, callers)
         other = bystander(self._cluster.manager, self._cluster.secret, self._redis_options)
         with other if callers == "beside" else nullcontext():
             yield turns
@@ -104,6 +113,41 @@ class Stores:
         return Clients([self._stack.enter_context(link) for link in links], pool)
 
 
+def groups_of(calls: Sequence[str]) -> list[list[str]]:
+    """Group the calls that are the same on Redis."""
+    groups: dict[Call, list[str]] = {}
+    for name in dict.fromkeys(calls):
+        groups.setdefault(WORKLOADS[name].redis, []).append(name)
+    return list(groups.values())
+
+
+def measure(spread: Stores, single: Stores, group: list[str], callers: str, rounds: int) -> dict[str, Rates]:
+    """Return the rates of each call of a group. The cluster of `single` has one shard."""
+    with ExitStack() as stack:
+        turns = stack.enter_context(spread.turns(group, callers))
+        if in_one_shard := [name for name in group if name in ONE_SHARD_CALLS]:
+            single_turns = stack.enter_context(single.turns(in_one_shard, callers))
+            turns |= {f"{name}, one shard": single_turns[name] for name in in_one_shard}
+        per_s = interleave(turns, rounds)
+    rates = {name: {"zkv": per_s[name], "Redis": per_s["Redis"]} for name in group}
+    for name in in_one_shard:
+        rates[name]["one shard"] = per_s[f"{name}, one shard"]
+    return rates
+
+
+def show(name: str, callers: str, per_s: Rates) -> None:
+    ours, theirs, *in_one_shard = map(median, per_s.values())
+    ratios = "".join(f"{rate / theirs:11.3f}" for rate in (ours, *in_one_shard))
+    click.echo(f"{name:13}{callers:9}{ours:10,.1f}{theirs:10,.1f}{ratios}")
+
+
+def missed_targets(name: str, callers: str, per_s: Rates) -> Iterator[str]:
+    if callers == "one" and name in ONE_SHARD_TARGETS:
+        ratio = median(per_s["one shard"]) / median(per_s["Redis"])
+        if ratio < ONE_SHARD_TARGETS[name]:
+            yield f"{name} with one shard: the rate is {ratio:.3f} of Redis's, not {ONE_SHARD_TARGETS[name]}"
+
+
 @experiment(__doc__)
 @selection("call", list(WORKLOADS))
 @click.option("--callers", "kinds", type=click.Choice(CALLERS), multiple=True, default=CALLERS, help="May be repeated.")
@@ -113,16 +157,17 @@ def main(calls: Sequence[str], kinds: Sequence[str], rounds: int, secret: bool) 
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
     common = {"secret": secret, "peers": redis_servers.versions()}
-    click.echo(f"{'call':13}{'callers':9}{'zkv/s':>10}{'Redis/s':>10}{'ratio':>8}")
+    click.echo(f"{'call':13}{'callers':9}{'zkv/s':>10}{'Redis/s':>10}{'ratio':>11}{'one shard':>11}")
+    missed: list[str] = []
     with ExitStack() as stack:
-        stores = Stores(stack, secret=secret)
-        for name in calls or WORKLOADS:
-            for callers in (kind for kind in kinds if WORKLOADS[name].is_concurrent or kind in ("one", "beside")):
-                with stores.turns(name, callers) as turns:
-                    per_s = interleave(turns, rounds)
-                ours, theirs = map(median, per_s.values())
-                click.echo(f"{name:13}{callers:9}{ours:10,.1f}{theirs:10,.1f}{ours / theirs:8.3f}")
-                record("calls", key=("call", "callers", "secret"), call=name, callers=callers, per_s=per_s, **common)
+        spread, single = Stores(stack, secret=secret), Stores(stack, secret=secret, shards=1)
+        for group in groups_of(calls or list(WORKLOADS)):
+            for callers in (kind for kind in kinds if WORKLOADS[group[0]].is_concurrent or kind in ("one", "beside")):
+                for name, per_s in measure(spread, single, group, callers, rounds).items():
+                    show(name, callers, per_s)
+                    missed += missed_targets(name, callers, per_s)
+                    record("calls", key=KEY, call=name, callers=callers, per_s=per_s, **common)
+    conclude(missed)
 
 
 if __name__ == "__main__":

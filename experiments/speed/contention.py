@@ -29,7 +29,7 @@ The part `namespaces` runs only if it is named. It compares the namespace `shop`
 shard, and a gateway for `redis` with one for `{redis}`. By default, it gives the workload `enqueue` to 1, 32 and 100
 threads, and to as many connections of the gateway. The other parts leave out that workload by default.
 
-The exit status is 1 if a total is wrong or a target is missed. Up to 128 callers, no call may fail, and the rate must
+The exit status is 1 for a wrong total and 3 for a missed target. Up to 128 callers, no call may fail, and the rate must
 be at least half of one caller's. With 32 threads on a queue, no call may take over a second. With more callers, the
 rate must be at least 0.7 of that with 128. Under overload, it must be 0.7 of the normal rate, and no outcome may be
 unknown. WATCH and redis-py's lock retry in the client, so they are not judged where Redis misses a target too.
@@ -39,7 +39,7 @@ The whole run takes about fifteen minutes. A partial run replaces only the resul
 
 \b
     python experiments/speed/contention.py
-    python experiments/speed/contention.py --part callers --workload order --mode tasks --callers 128 --no-record
+    python experiments/speed/contention.py --part callers --workload order --mode tasks --callers 128
     python experiments/speed/contention.py --part namespaces --seconds 1
 """
 
@@ -56,6 +56,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
 from experiments.shared.record import experiment, record
+from experiments.shared.verdict import conclude
 from experiments.speed.contended import redis_workloads, targets
 from experiments.speed.contended.callers import Store
 from experiments.speed.contended.testbed import Outcome, Setup, Testbed, summary
@@ -80,13 +81,15 @@ Figures = dict[str, Any]
 
 
 def in_turn(bed: Testbed, workload: str, setups: Iterable[Setup], seconds: float, rounds: int) -> dict[Setup, Figures]:
-    """Measure the setups in alternating order, and return the summary of each."""
+    """Measure the setups in alternating order, and return the summary of each. A wrong total ends the run."""
     outcomes: dict[Setup, list[Outcome]] = {setup: [] for setup in setups}
     for number in range(rounds):
         for setup, found in list(outcomes.items())[:: -1 if number % 2 else 1]:
             turn_s = seconds * (PROCESS_TURNS if setup.callers_are == "processes" else 1)
             if sum(outcome.seconds for outcome in found) < 2 * rounds * turn_s:
                 found.append(bed.measure(workload, setup, turn_s))
+                if not found[-1].is_consistent:
+                    raise click.ClickException(f"the totals of the workload {workload} are wrong with {setup}")
     return {setup: summary(found) for setup, found in outcomes.items()}
 
 
@@ -179,7 +182,7 @@ POSITIVE: Final = click.FloatRange(min=0, min_open=True)
 @click.option("--timeout", "timeout_s", type=POSITIVE, default=1.0, show_default=True, help="Under overload, in s.")
 @click.option("--pause", "pause_s", type=click.FloatRange(min=0), default=0.5, show_default=True, help="Likewise.")
 @click.option("--redis/--no-redis", "with_redis", default=True, help="Measure Redis too, if it is installed.")
-@click.option("--secret", is_flag=True, help="Give zkv a secret and a WAL, and Redis a log. Use it with --no-record.")
+@click.option("--secret", is_flag=True, help="Give zkv a secret and a WAL, and Redis a log. Do not add --record.")
 def main(
     *,
     parts: Sequence[str],
@@ -211,9 +214,7 @@ def main(
             for mode in modes or MODES:
                 if mode in ("tasks", "threads") and is_measured(workload, mode):
                     missed += overload(bed, workload, mode, timeout_s, pause_s)
-    for text in missed:
-        click.echo(f"MISSED {text}")
-    sys.exit(bool(missed))
+    conclude(missed)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ and is called through gRPC. Its transaction commits if the revisions of both key
 
 \b
     python experiments/speed/deployments.py
-    python experiments/speed/deployments.py --rounds 3 --no-record
+    python experiments/speed/deployments.py --rounds 3
 """
 
 from __future__ import annotations

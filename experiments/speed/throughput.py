@@ -10,7 +10,7 @@ time that the client, the nodes, and the nodes of the waiting clusters used. It 
 
 \b
     python experiments/speed/throughput.py
-    python experiments/speed/throughput.py --client batched --replicas 3 --runs 1 --no-record
+    python experiments/speed/throughput.py --client batched --replicas 3 --runs 1
 """
 
 from __future__ import annotations

@@ -27,11 +27,15 @@ def rate(mix, cached, side, callers=1):
         ({"part": "writes", "ms": {"stopped": [22, 50]}}, False),
         ({"part": "writes", "ms": {"stopped": [22, 22, 51]}}, True),
         ({"part": "stale", "stale": {CACHED: 0, REDIS_CACHED: 9}}, False),
-        ({"part": "stale", "stale": {CACHED: 1}}, True),
     ],
 )
 def test_each_missed_target_is_reported(line, is_missed):
     assert bool(cached_reads.missed(line)) == is_missed
+    assert not cached_reads.is_wrong(line)
+
+
+def test_stale_read_is_a_wrong_result():
+    assert cached_reads.is_wrong({"part": "stale", "stale": {CACHED: 1}})
 
 
 @pytest.mark.parametrize("mix", rates.MIXES.values(), ids=list(rates.MIXES))

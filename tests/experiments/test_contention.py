@@ -1,7 +1,11 @@
 """The contention experiment notices wrong totals and missed targets."""
 
+from types import SimpleNamespace
+
+import click
 import pytest
 
+from experiments.speed import contention
 from experiments.speed.contended import targets
 from experiments.speed.contended.workload import Calls, are_balances_right
 
@@ -24,6 +28,12 @@ def test_one_shard_is_judged_by_its_share_of_redis(per_s, misses):
     assert len(list(targets.missed_in_one_shard("enqueue", "threads", sides))) == misses
 
 
+def test_wrong_total_ends_the_run():
+    bed = SimpleNamespace(measure=lambda *_: contention.Outcome([], 0, is_consistent=False))
+    with pytest.raises(click.ClickException):
+        contention.in_turn(bed, "lock", [contention.Setup(None, "tasks", 1)], 1, 1)
+
+
 def test_balances_must_be_those_of_the_committed_transfers():
     assert are_balances_right([-1, 0, 1, 0, 0, 0, 0], Calls([0, 1], []))
     assert not are_balances_right([-1, 1, 0, 0, 0, 0, 0], Calls([0, 1], []))
@@ -40,7 +50,6 @@ def test_balances_must_be_those_of_the_committed_transfers():
         ({128: figures(60, failures={"TimedOut": 1})}, 1),
         ({512: figures(50, failures={"TimedOut": 1})}, 0),
         ({512: figures(40)}, 1),
-        ({512: figures(60, consistent=False)}, 1),
     ],
 )
 def test_each_missed_target_is_reported(changes, misses):

@@ -16,6 +16,12 @@ def test_benchmarks_page_shows_each_call():
     assert benchmarks_page.CALLS.keys() == WORKLOADS.keys()
 
 
+@pytest.mark.parametrize("same", [("put", "gateway-set"), ("get", "gateway-get"), ("one-shard", "two-shards")])
+def test_benchmarks_page_has_one_figure_for_the_same_call_of_redis(same):
+    (_, _, first), (_, _, second) = (benchmarks_page.call_row(call, ()) for call in same)
+    assert first == second
+
+
 def test_accounts_of_a_transfer_are_in_different_shards():
     assert all(shard_of(source, SHARDS) != shard_of(target, SHARDS) for source, target in ACCOUNTS)
 

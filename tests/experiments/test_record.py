@@ -10,7 +10,7 @@ from experiments.shared import record
 @pytest.fixture(autouse=True)
 def results(tmp_path, monkeypatch):
     monkeypatch.setattr(record, "RESULTS", tmp_path)
-    monkeypatch.setattr(sys, "argv", [str(record.ROOT / "experiments" / "some.py")])
+    monkeypatch.setattr(sys, "argv", [str(record.ROOT / "experiments" / "some.py"), "--record"])
 
 
 def run(*lines, key=()):
@@ -38,9 +38,11 @@ def test_quick_run_does_not_replace_full_run():
     assert run({"quick": True, "x": 4}) == [3]
 
 
-def test_no_record_flag_writes_nothing():
-    sys.argv.append(record.NO_RECORD)
-    assert run({"x": 1}) == []
+@pytest.mark.parametrize("arguments", [[], ["--runs", "1"], ["--no-record"], ["--record", "--no-record"]])
+def test_trial_run_keeps_the_recorded_results(arguments):
+    run({"x": 1})
+    sys.argv[1:] = arguments
+    assert run({"x": 2}) == [1]
 
 
 def test_truncated_line_is_reported_with_file_and_number(tmp_path):
