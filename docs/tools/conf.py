@@ -16,7 +16,13 @@ from zkv import __version__
 
 NAVIGATION: Final = {
     "README": {
-        "Getting started": ["docs/tutorial", "docs/guarantees", "docs/comparison", "examples/README"],
+        "Getting started": [
+            "docs/tutorial",
+            "docs/guarantees",
+            "docs/known-problems",
+            "docs/comparison",
+            "examples/README",
+        ],
         "Guides": [
             "docs/guide/client",
             "docs/guide/errors",
