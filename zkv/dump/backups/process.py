@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 log.addHandler(logging.NullHandler())  # a single backup prints its outcome instead of a log
 
 REPORT_S: Final = 10.0
-"""Interval at which the report is repeated."""
+"""Interval at which the report is repeated, so that a manager that has lost its state learns of the schedule again."""
 FIRST_RETRY_S: Final = 5.0
 MAX_RETRY_S: Final = 600.0
 """The delay after a failure doubles up to this limit, or up to the interval if that is shorter."""

@@ -1,4 +1,9 @@
-"""Check offline whether the node directories under a path hold a complete replica of every shard."""
+"""Check offline whether the node directories under a path hold a complete replica of every shard.
+
+Each node records in its file `extent` how far its WAL reaches. The copy of a stopped node must reach that far. A good
+copy of a running node may end earlier, because `extent` can be copied later than the segments. It counts as truncated
+only if it ends where the original cannot have ended: neither between two records nor at a multiple of `PAGE_BYTES`.
+"""
 
 from __future__ import annotations
 
