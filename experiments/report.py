@@ -18,7 +18,7 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))  # if this is run as a script
-from experiments.report_values import EXPERIMENTS, PARTS, Records, table  # noqa: E402
+from experiments.report_values import EXPERIMENTS, PARTS, Records, defaults  # noqa: E402
 from experiments.shared.percentiles import RunTooShort  # noqa: E402
 from experiments.shared.record import Damaged, recorded  # noqa: E402
 
@@ -45,8 +45,6 @@ def text() -> str:
     """Return the template with all included files expanded."""
 
     def piece(found: re.Match[str]) -> str:
-        if found[1] == "measured":
-            return found[0]  # `report` fills it in
         if found[1].startswith("trace_"):
             return trace(found[1].removeprefix("trace_").replace("_", "-"))
         file = PIECES / f"{found[1]}.md"
@@ -69,12 +67,17 @@ def trace(name: str) -> str:
 
 
 def results(experiment: str) -> Records:
-    """Return the records that the report uses. Quick runs count only if there are no others. Raises Wrong."""
+    """Return the records that the report uses. Raises Wrong.
+
+    A quick run counts only if there is no full run, or if it has found a violation.
+    """
     part = PARTS.get(experiment)
     records = [record for record in recorded(experiment) if part is None or record.get("part") == part]
     if not records:
         raise Wrong(f"results/{experiment}.jsonl has no {part or 'recorded'} result: {_remedy(experiment)}")
-    return [record for record in records if not record.get("quick")] or records
+    if all(record.get("quick") for record in records):
+        return records
+    return [record for record in records if not record.get("quick") or record.get("violations")]
 
 
 def _remedy(experiment: str) -> str:
@@ -83,7 +86,7 @@ def _remedy(experiment: str) -> str:
 
 def values() -> dict[str, str]:
     """Return the text of every placeholder. Raises Wrong."""
-    found: dict[str, str] = {}
+    found = {f"default_{name}": value for name, value in defaults().items()}
     for experiment, compute in EXPERIMENTS.items():
         try:
             found |= {f"{experiment}_{name}": value for name, value in compute(results(experiment)).items()}
@@ -91,18 +94,6 @@ def values() -> dict[str, str]:
             problem = f"results/{experiment}.jsonl lacks a field or configuration that the report needs ({error!r})"
             raise Wrong(f"{problem}: {_remedy(experiment)}") from None
     return found
-
-
-def measured() -> str:
-    """Return a table with the command and the results file of each experiment."""
-    files = {record["command"]: f"results/{name}.jsonl" for name in EXPERIMENTS for record in results(name)}
-    return table(["command", "results"], ([f"`{command}`", f"`{file}`"] for command, file in files.items()))
-
-
-def unexplained(template: str) -> list[int]:
-    """Return the simulator's failed seeds that neither the template nor docs/tools/report/settled.md names."""
-    named = set(re.findall(r"\d+", template + (PIECES / "settled.md").read_text()))
-    return [seed for record in results("prove") for seed in record["failed_seeds"] if str(seed) not in named]
 
 
 def typed(template: str) -> list[str]:
@@ -120,9 +111,6 @@ def report() -> str:
     known = values()
     if missing := {name for name in _NUMBER.findall(template) if name not in known}:
         raise Wrong(f"report_values.py does not compute these placeholders: {', '.join(sorted(missing))}")
-    if seeds := unexplained(template):
-        raise Wrong(f"explain the violations of these seeds in docs/tools/report/violations.md: {', '.join(map(str, seeds))}")
-    template = template.replace("{{measured}}", measured())
     return HEAD + _NUMBER.sub(lambda found: known[found[1]], template).strip() + "\n"
 
 

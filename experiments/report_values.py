@@ -6,7 +6,6 @@ placeholder `${experiment_x}`. Tables have one row or column for each configurat
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from typing import Any, Final
@@ -14,26 +13,14 @@ from typing import Any, Final
 from experiments import benchmarks_page
 from experiments.shared.ordering import SIGNIFICANCE, differ, speedups, wins
 from experiments.shared.percentiles import publishable
+from zkv.client.options import DEFAULT_TIMEOUT_S
+from zkv.core.client.sending import ATTEMPT_MS
+from zkv.core.settings import ClusterSettings
 
 Records = Sequence[dict[str, Any]]
 Values = dict[str, str]
 
-SELECTION_POLICIES: Final = {
-    "random": "random",
-    "capacity": "weighted by capacity",
-    "sticky": "sticky",
-    "zkv": "zkv",
-    "zkv_hedged": "zkv, hedged",
-}
-RETRY_POLICIES: Final = {"at_once": "immediate", "pauses": "backoff", "budget": "backoff and budget"}
-RETRY_VARIANTS: Final = {
-    "in_order": "arrival order",
-    "new_first": "retries last",
-    "late_counts": "arrival order, late replies accepted",
-    "both": "retries last, late replies accepted",
-}
 THROUGHPUT_CLIENTS: Final = {"single": "single calls", "batched": "batches"}
-EXPIRY_METHODS: Final = {"wheel": "timing wheel", "scan": "full scan"}
 
 
 def number(value: float, unit: str = "") -> str:
@@ -65,6 +52,18 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join([lines[0], "|---" * len(header) + "|", *lines[1:]])
 
 
+def defaults() -> Values:
+    """Return the default timers, which fill the placeholders `${default_x}`."""
+    settings = ClusterSettings()
+    return {
+        "heartbeat": number(settings.heartbeat_ms, "ms"),
+        "suspect": number(settings.suspect_ms, "ms"),
+        "dead": number(settings.dead_ms, "ms"),
+        "attempt": number(ATTEMPT_MS, "ms"),
+        "call": duration(DEFAULT_TIMEOUT_S),
+    }
+
+
 def throughput(records: Records) -> Values:
     """Return the conditions of the chart, the costs of an operation, and how well the bars can be told apart."""
     lines = {(line["client"], line["replicas"]): line for line in records}
@@ -84,7 +83,6 @@ def throughput(records: Records) -> Values:
         "waiting": percent(max(line["cpu_us"]["waiting"] * line["per_s"] for line in records) / 1e6 / cores),
         "gain": number(batched["per_s"] / single["per_s"]),
         "costs": _throughput_costs(series),
-        **{f"groups_{count}": str(lines["batched", count]["groups"]) for count in (3, 5)},
         **{f"streams_{count}": str(lines["batched", count]["groups"] * (count - 1)) for count in (3, 5)},
         **_throughput_comparisons(series),
     }
@@ -144,109 +142,33 @@ def latency(records: Records) -> Values:
 
 
 def cleanup(records: Records) -> Values:
-    """Return the costs of both methods at the largest number of keys."""
-    rows = records[-1]["rows"]
-    keys = max(row["keys"] for row in rows)
-    chosen = sorted((row for row in rows if row["keys"] == keys), key=lambda row: row["writes_per_s"])
-    return {
-        "keys": counted(keys, "key"),
-        "table": table(
-            ["writes per second", "method", "longest pause", "CPU time per second", "most expired keys in memory"],
-            (
-                [
-                    number(row["writes_per_s"]),
-                    EXPIRY_METHODS[row["way"]],
-                    number(row["longest_ms"], "ms"),
-                    number(row["busy_ms_per_s"], "ms"),
-                    f"{row['most_overdue']:,}",
-                ]
-                for row in chosen
-            ),
-        ),
-    }
-
-
-def balancing(records: Records) -> Values:
-    """Return the mean latency of each selection policy."""
-    medians = records[-1]["medians"]
-    states = list(medians["zkv"])
-    return {
-        "table": table(
-            ["mean latency", *("all healthy" if state == "healthy" else f"one {state}" for state in states)],
-            (
-                [label, *(number(medians[policy][state]["mean_ms"], "ms") for state in states)]
-                for policy, label in SELECTION_POLICIES.items()
-            ),
-        )
-    }
+    """Return the number of keys in the chart."""
+    return {"keys": counted(max(row["keys"] for row in records[-1]["rows"]), "key")}
 
 
 def retries(records: Records) -> Values:
-    """Return the outcome of each retry policy."""
+    """Return the outcome of immediate retries and of zkv's policy."""
     line = records[-1]
-
-    def row(policy: str, variant: str) -> list[str]:
-        found = line["found"][policy][variant]
-        return [
-            RETRY_POLICIES[policy],
-            RETRY_VARIANTS[variant],
-            percent(found["answered_part"]),
-            number(found["tries_per_request"]),
-            "no recovery" if found["recovered_s"] is None else number(found["recovered_s"], "s"),
-        ]
-
-    shown = [(policy, "in_order") for policy in RETRY_POLICIES]
-    shown += [("budget", "late_counts"), ("at_once", "new_first"), ("budget", "both")]
+    immediate = line["found"]["at_once"]["in_order"]
     return {
         "load": percent(line["load"]),
         "stall": duration(line["still_s"]),
-        "wasted": percent(line["found"]["at_once"]["in_order"]["wasted_part"]),
-        "table": table(
-            ["retries", "queueing", "requests answered", "attempts per request", "recovery time"],
-            (row(*cells) for cells in shown),
-        ),
+        "wasted": percent(immediate["wasted_part"]),
+        "answered_immediate": percent(immediate["answered_part"]),
+        "answered_zkv": percent(line["found"]["budget"]["late_counts"]["answered_part"]),
     }
 
 
 def memory(records: Records) -> Values:
     """Return the hit rates of the first eviction workload."""
     row = records[-1]["rows"][0]
-    hits = {policy: f"{100 * row[policy]:.1f} %" for policy in ("zkv", "exact_lru", "random")}
-    return hits | {"limit": percent(row["part"])}
+    return {policy: f"{100 * row[policy]:.1f} %" for policy in ("zkv", "exact_lru", "random")}
 
 
 def striping(records: Records) -> Values:
-    """Return the medians for each scatter width."""
+    """Return the size of the cluster."""
     line = records[-1]
-    rows = line["rows"]
-    widths = sorted({row["width"] for row in rows})
-
-    def medians(field: str) -> list[float]:
-        return [statistics.median(row[field] for row in rows if row["width"] == width) for width in widths]
-
-    return {
-        "nodes": counted(line["nodes"], "node"),
-        "keys": counted(line["keys"], "key"),
-        "table": table(
-            ["scatter width", *map(str, widths)],
-            [
-                ["time to restore all replicas", *(number(duration_s, "s") for duration_s in medians("healed_s"))],
-                [
-                    "mean latency before the crash",
-                    *(number(latency_ms, "ms") for latency_ms in medians("mean_before_ms")),
-                ],
-                [
-                    "mean latency during recovery",
-                    *(number(latency_ms, "ms") for latency_ms in medians("mean_during_ms")),
-                ],
-                [
-                    f"pairs of nodes (of {rows[0]['pairs']}) whose simultaneous loss loses data",
-                    *(f"{pairs:.0f}" for pairs in medians("fatal_pairs")),
-                ],
-                ["keys lost with such a pair", *map(percent, medians("lost_part"))],
-            ],
-        ),
-    }
+    return {"nodes": counted(line["nodes"], "node"), "keys": counted(line["keys"], "key")}
 
 
 def respawn(records: Records) -> Values:
@@ -287,47 +209,23 @@ def respawn(records: Records) -> Values:
     }
 
 
-def relative_latency(line: dict[str, Any], mode: str, percentile: str) -> float:
-    """Return a percentile of the puts in an acknowledgement mode, divided by that of the default mode."""
-    latencies = publishable(line["latency"], line["seconds"], "acknowledgement")
-    return latencies[mode][percentile] / latencies["all"][percentile]
-
-
 def acknowledgement(records: Records) -> Values:
-    """Return the latency and the lost writes of both modes."""
-    line = records[-1]
+    """Return the length of a run, and the lost writes of both modes."""
+    line = publishable(records[-1], records[-1]["seconds"], "acknowledgement")
 
     def lost(trials: Records) -> str:
         return f"{sum(trial['lost'] for trial in trials):,} of {sum(trial['acknowledged'] for trial in trials):,}"
 
-    modes = ("all", "primary")
     return {
-        "trials": counted(line["deaths"], "trial"),
         "duration": duration(line["seconds"]),
-        "cut": f"{line['cut_ms']:g} ms",
-        "lost": lost(line["killed"]["all"] + line["cut_off"]["all"]),
-        "table": table(
-            ["", *(f'`ack="{mode}"`' for mode in modes)],
-            [
-                ["median latency of a put", *(percent(relative_latency(line, mode, "p50_ms")) for mode in modes)],
-                ["p99 latency of a put", *(percent(relative_latency(line, mode, "p99_ms")) for mode in modes)],
-                ["acknowledged writes lost: crash", *(lost(line["killed"][mode]) for mode in modes)],
-                ["acknowledged writes lost: partition, then crash", *(lost(line["cut_off"][mode]) for mode in modes)],
-            ],
-        ),
+        **{f"lost_{mode}": lost(line["killed"][mode] + line["cut_off"][mode]) for mode in ("all", "primary")},
     }
 
 
 def elasticity(records: Records) -> Values:
-    """Return the steps of the last trial, which is also the one in the figure."""
-    quiet, join, drain, total = records[-1]["rows"]
+    """Return the outcome of the last trial, which is also the one in the figure."""
+    _, join, _, total = records[-1]["rows"]
     return {
-        "keys": counted(records[-1]["keys"], "key"),
-        "join": number(join["took_s"], "s"),
-        "drain": number(drain["took_s"], "s"),
-        "mean_before": number(quiet["mean_ms"], "ms"),
-        "mean_join": number(join["mean_ms"], "ms"),
-        "mean_drain": number(drain["mean_ms"], "ms"),
         "sent": f"{join['sent']:,}",
         "minimum": f"{join['least']:,}",
         "errors": counted(total["errors"], "failed call"),
@@ -365,75 +263,34 @@ def stress(records: Records) -> Values:
     return {"table": table(head, ([name, *(column[name] for column in columns)] for name in columns[0]))}
 
 
+def prove(records: Records) -> Values:
+    """Return the totals of the simulator's runs."""
+    return {
+        "runs": _total(line["seeds"] for line in records),
+        "duration": duration(3600 * sum(line["simulated_hours"] for line in records)),
+        "operations": _total(line["operations"] for line in records),
+        "faults": _total(sum(line["faults"].values()) for line in records),
+        "violations": _total(line["violations"] for line in records),
+    }
+
+
 def campaign(records: Records) -> Values:
-    """Return the summary of the chaos test."""
-    line = records[-1]
-    nouns = {
-        "operations": "operation",
-        "faults": "fault",
-        "lost": "lost write",
-        "stale": "stale read",
-        "doubled": "duplicated write",
-        "other": "other violation",
-        "unknown": "write",
-    }
-    return {field: counted(line[field], noun) for field, noun in nouns.items()} | {
-        "duration": duration(line["seconds"]),
-        "cached_reads": _cached_reads_paragraph(line["cached_reads"]) if "cached_reads" in line else "",
-        "bank": _bank_paragraph(line["bank"]) if "bank" in line else "",
-        "warehouse": _warehouse_paragraph(line["warehouse"]) if "warehouse" in line else "",
-        "gateways": _gateways_paragraph(line["gateways"]) if "gateways" in line else "",
+    """Return the totals of the chaos test's runs. The violations are those of all its workloads."""
+    undecided = sum(line[part]["undecided"] for line in records for part in ("warehouse", "gateways") if part in line)
+    caveat = f"\nThe checks could not decide the order of the calls in {counted(undecided, 'group')} of keys."
+    return {
+        "runs": str(len(records)),
+        "duration": duration(sum(line["seconds"] for line in records)),
+        "operations": _total(line["operations"] for line in records),
+        "faults": _total(line["faults"] for line in records),
+        "violations": _total(len(line["violations"]) for line in records),
+        "unknown": counted(sum(line["unknown"] for line in records), "write"),
+        "undecided": caveat if undecided else "",
     }
 
 
-def _cached_reads_paragraph(cached: dict[str, Any]) -> str:
-    return (
-        f"\n\nThe operations include {counted(cached['hits'], 'read')} that two clients answered from their caches.\n"
-        "Meanwhile the keys were written, alone and in transactions, and some of them expired. These clients were\n"
-        f"paused {counted(cached['clients_paused'], 'time')} during their reads."
-    )
-
-
-def _bank_paragraph(bank: dict[str, Any]) -> str:
-    return (
-        "\n\nIn the same run, other clients transferred money between accounts and audited the total.\n"
-        f"They committed {counted(bank['transactions'], 'transaction')}, including "
-        f"{counted(bank['audits'], 'audit')}, and met {counted(bank['conflicts'], 'conflict')}.\n"
-        f"These clients were killed {counted(bank['clients_killed'], 'time')} and paused "
-        f"{counted(bank['clients_paused'], 'time')}. The checks found {counted(bank['wrong_totals'], 'wrong total')},\n"
-        f"{counted(bank['cycles'], 'dependency cycle')} and {counted(bank['locks_left'], 'lock')} left behind."
-    )
-
-
-def _warehouse_paragraph(warehouse: dict[str, Any]) -> str:
-    operations = sum(counts["alone"] + counts["in_transactions"] for counts in warehouse["types"].values())
-    wrong, undecided = warehouse["item_violations"] + warehouse["job_violations"], warehouse["undecided"]
-    return (
-        f"\n\nA third group of clients ran {counted(operations, 'operation')} on ranges, collections and a work\n"
-        f"queue, alone and in {counted(warehouse['transactions'], 'transaction')}, and completed\n"
-        f"{counted(warehouse['jobs']['completed'], 'job')}. They were killed "
-        f"{counted(warehouse['clients_killed'], 'time')}, and an exception from a timer signal interrupted\n"
-        f"{counted(warehouse['timer_exceptions'], 'transaction')}. The checks found {counted(wrong, 'wrong result')}."
-        + (
-            f"\nThey could not decide the order of the calls in {counted(undecided, 'group')} of keys."
-            if undecided
-            else ""
-        )
-    )
-
-
-def _gateways_paragraph(gateways: dict[str, Any]) -> str:
-    transactions = gateways["transfers"] + gateways["audits"] + gateways["list_transactions"]
-    calls, undecided = gateways["container_calls"] + gateways["backlog_calls"], gateways["undecided"]
-    return (
-        f"\n\nRedis clients used the same cluster through two gateways{' with TLS' * gateways['tls']}. They completed\n"
-        f"{counted(gateways['single_commands'], 'command')} on strings, {counted(transactions, 'transaction')} and "
-        f"{counted(calls, 'call')} on lists and sorted sets.\n"
-        f"A gateway was killed {counted(gateways['gateways_killed'], 'time')}. "
-        f"The checks found {counted(gateways['wrong_results'], 'wrong result')}."
-        + f"\nThey could not decide the order of the calls on {counted(undecided, 'key')}."
-        * bool(undecided)
-    )
+def _total(counts: Iterable[int]) -> str:
+    return f"{sum(counts):,}"
 
 
 EXPERIMENTS: Final[dict[str, Callable[[Records], Values]]] = {
@@ -444,7 +301,6 @@ EXPERIMENTS: Final[dict[str, Callable[[Records], Values]]] = {
         balance,
         latency,
         cleanup,
-        balancing,
         retries,
         memory,
         striping,
@@ -452,6 +308,7 @@ EXPERIMENTS: Final[dict[str, Callable[[Records], Values]]] = {
         acknowledgement,
         elasticity,
         stress,
+        prove,
         campaign,
     )
 }

@@ -27,15 +27,7 @@ import click
 ROOT: Final = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))  # if this is run as a script
 from experiments import benchmarks_page  # noqa: E402
-from experiments.report_values import (  # noqa: E402
-    EXPIRY_METHODS,
-    RETRY_POLICIES,
-    RETRY_VARIANTS,
-    SELECTION_POLICIES,
-    counted,
-    number,
-    relative_latency,
-)
+from experiments.report_values import counted, number  # noqa: E402
 from experiments.shared.ordering import wins  # noqa: E402
 from experiments.shared.percentiles import RunTooShort, publishable  # noqa: E402
 from experiments.shared.record import Damaged, recorded  # noqa: E402
@@ -43,6 +35,22 @@ from experiments.shared.record import Damaged, recorded  # noqa: E402
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+
+SELECTION_POLICIES: Final = {
+    "random": "random",
+    "capacity": "weighted by capacity",
+    "sticky": "sticky",
+    "zkv": "zkv",
+    "zkv_hedged": "zkv, hedged",
+}
+RETRY_POLICIES: Final = {"at_once": "immediate", "pauses": "backoff", "budget": "backoff and budget"}
+RETRY_VARIANTS: Final = {
+    "in_order": "arrival order",
+    "new_first": "retries last",
+    "late_counts": "arrival order, late replies accepted",
+    "both": "retries last, late replies accepted",
+}
+EXPIRY_METHODS: Final = {"wheel": "timing wheel", "scan": "full scan"}
 
 FIGURES: Final = ROOT / "results" / "figures"
 Line = dict[str, Any]
@@ -343,6 +351,12 @@ def striping(drawn: Figure, line: Line) -> None:
     )
 
 
+def relative_latency(line: Line, mode: str, percentile: str) -> float:
+    """Return a percentile of the puts in an acknowledgement mode, divided by that of the default mode."""
+    latencies = publishable(line["latency"], line["seconds"], "acknowledgement")
+    return latencies[mode][percentile] / latencies["all"][percentile]
+
+
 @figure("acknowledgement", size=(8.4, 3.4))
 def acknowledgement(drawn: Figure, line: Line) -> None:
     colours = {"all": BLUE, "primary": ORANGE}
@@ -373,16 +387,11 @@ def acknowledgement(drawn: Figure, line: Line) -> None:
 def elasticity(drawn: Figure, line: Line) -> None:
     axes = drawn.subplots()
     steps = [row for row in line["rows"] if "mean_ms" in row]
-    names = [f"{row['step']}\n(took {number(row['took_s'], 's')})" if "took_s" in row else "before" for row in steps]
-    series = {
-        "mean": ([row["mean_ms"] for row in steps], BLUE),
-        "longest": ([row["longest_ms"] for row in steps], GREY),
-    }
-    bars(axes, names, series)
-    axes.set_ylabel("latency, ms")
+    names = [row["step"] if "took_s" in row else "before" for row in steps]
+    bars(axes, names, {"": ([row["mean_ms"] for row in steps], BLUE)})
+    axes.set_ylabel("mean latency, ms")
     axes.set_title(f"Latency while nodes join and leave: 5 nodes, {line['keys']:,} keys")
     axes.margins(y=0.2)
-    axes.legend(ncols=2, loc="upper left")
 
 
 # --- throughput -----------------------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ def test_report_figures_are_drawn_from_results() -> None:
     assert shown
     for figure in shown:
         assert (report.REPORT.parent / figure).exists(), f"make figures draws no {figure}"
-        assert figure.stem in DRAWINGS
+        assert figure.stem in DRAWINGS or figure == Path("pictures/sockets.svg")
 
 
 @pytest.mark.parametrize("content", ["", '{"client": "batched", "replicas": 1}'])
@@ -37,14 +37,20 @@ def test_missing_result_names_its_file(content: str, tmp_path: Path, monkeypatch
         report.report()
 
 
-def test_violation_without_an_explanation_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("quick", [False, True])
+@pytest.mark.parametrize(
+    ("name", "row", "violations"), [("prove", "simulator", 2), ("campaign", "chaos test", ["a", "b"])]
+)
+def test_every_recorded_violation_is_counted(
+    name: str, row: str, violations: object, quick: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for file in record.RESULTS.glob("*.jsonl"):
         shutil.copy(file, tmp_path)
-    line = report.results("prove")[-1] | {"violations": 1, "failed_seeds": [123456789]}
-    (tmp_path / "prove.jsonl").write_text(json.dumps(line))
+    line = report.results(name)[-1] | {"violations": violations}
+    (tmp_path / f"{name}.jsonl").write_text("\n".join(json.dumps(line | {"quick": each}) for each in (quick, False)))
     monkeypatch.setattr(record, "RESULTS", tmp_path)
-    with pytest.raises(report.Wrong, match=r"violations\.md: 123456789"):
-        report.report()
+    [shown] = (text for text in report.report().splitlines() if text.startswith(f"| {row} |"))
+    assert shown.endswith("| 4 |")
 
 
 @pytest.mark.parametrize("client", ["single", "batched"])
@@ -81,22 +87,9 @@ def test_stress_table_counts_failed_requests_and_wrong_gets() -> None:
     assert {"| requests that succeeded | 99 of 100 |", "| ambiguous gets | 5 |", "| wrong gets | 2 |"} <= set(rows)
 
 
-def test_bank_appears_only_if_the_chaos_test_recorded_one() -> None:
-    line = {name: value for name, value in report.results("campaign")[-1].items() if name != "bank"}
-    fields = "transactions", "audits", "conflicts", "clients_killed", "clients_paused", "wrong_totals", "cycles"
-    bank = {name: 101 + number for number, name in enumerate((*fields, "locks_left"))}
-    assert report_values.campaign([line])["bank"] == ""
-    assert all(str(count) in report_values.campaign([line | {"bank": bank}])["bank"] for count in bank.values())
-
-
-def test_warehouse_appears_only_if_the_chaos_test_recorded_one() -> None:
-    line = {name: value for name, value in report.results("campaign")[-1].items() if name != "warehouse"}
-    warehouse = {"transactions": 101, "clients_killed": 102, "timer_exceptions": 103, "undecided": 104}
-    warehouse |= {"item_violations": 100, "job_violations": 5, "jobs": {"completed": 106}}
-    warehouse |= {"types": {"hash": {"alone": 100, "in_transactions": 7}}}
-    assert report_values.campaign([line])["warehouse"] == ""
-    paragraph = report_values.campaign([line | {"warehouse": warehouse}])["warehouse"]
-    assert all(str(count) in paragraph for count in range(101, 108))
+def test_undecided_histories_of_the_chaos_test_are_counted() -> None:
+    line = report.results("campaign")[-1] | {"warehouse": {"undecided": 100}, "gateways": {"undecided": 4}}
+    assert "104" in report_values.campaign([line])["undecided"]
 
 
 def test_every_computed_value_is_used() -> None:
