@@ -73,7 +73,8 @@ def record(name: str, *, key: Sequence[str] = (), **figures: Any) -> None:
     """Save one result in the experiment's file, if the command line has --record.
 
     `key` names the fields that identify a configuration. The result replaces the lines of earlier runs that have the
-    same values in these fields, or all of them if there is no key. A quick run never replaces a full run.
+    same values in these fields, or all of them if there is no key. A quick run replaces a full run only if it has
+    found a violation.
     """
     if RECORD not in sys.argv or "--no-record" in sys.argv:
         return
@@ -106,7 +107,7 @@ def _replace(name: str, line: dict[str, Any], key: Sequence[str]) -> None:
         for old in lines
         if json.dumps(old) not in _written and all(old.get(field) == line.get(field) for field in key)
     ]
-    if line.get("quick") and not all(old.get("quick") for old in previous):
+    if line.get("quick") and not line.get("violations") and not all(old.get("quick") for old in previous):
         return
     _written.add(json.dumps(line))
     partial = RESULTS / f"{name}.partial"

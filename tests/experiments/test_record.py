@@ -36,6 +36,7 @@ def test_quick_run_does_not_replace_full_run():
     assert run({"quick": True, "x": 2}) == [2]
     assert run({"quick": False, "x": 3}) == [3]
     assert run({"quick": True, "x": 4}) == [3]
+    assert run({"quick": True, "violations": 1, "x": 5}) == [5]
 
 
 @pytest.mark.parametrize("arguments", [[], ["--runs", "1"], ["--no-record"], ["--record", "--no-record"]])
