@@ -54,6 +54,7 @@ from zkv.errors import (
     ZkvError,
 )
 from zkv.runtime.client.debug_log import debug
+from zkv.runtime.client.deferred_stops import is_from_handler
 from zkv.runtime.randomness import SYSTEM_RANDOM
 
 OPTIMISTIC_ATTEMPTS: Final = 2
@@ -252,7 +253,8 @@ class Coordinator:
         except (Conflict, ClosedError):
             raise
         except Exception as error:
-            yield from self._validate_for(error, footprint, attempt, shards)
+            if not is_from_handler(error):  # a signal would not be repeated in the next run
+                yield from self._validate_for(error, footprint, attempt, shards)
             raise
         self.contender.after_run(footprint)
         for key, version, since, _ in self.watched.values():

@@ -6,11 +6,9 @@ The signals belong to the application. Without a handler, SIGTERM ends the proce
 from __future__ import annotations
 
 import sys
-from itertools import chain, pairwise
-from traceback import walk_tb
 from typing import Final
 
-from zkv.runtime.client.deferred_stops import STOP_SIGNALS
+from zkv.runtime.client.deferred_stops import STOP_SIGNALS, is_from_handler
 
 STOP_STATUSES: Final = None, 0, *(128 + number for number in STOP_SIGNALS)
 """Any other exit status is a failure of the job."""
@@ -26,7 +24,7 @@ def is_stop(error: BaseException | None) -> bool:
         isinstance(error, KeyboardInterrupt)
         or _is_cancellation(error)
         or (isinstance(error, SystemExit) and error.code in STOP_STATUSES)
-        or _is_from_stop_handler(error)
+        or is_from_handler(error, STOP_SIGNALS)
     )
 
 
@@ -40,21 +38,3 @@ def _is_cancellation(error: BaseException) -> bool:
     except RuntimeError:  # a blocking worker
         return False
     return task is not None and task.cancelling() > 0
-
-
-def _is_from_stop_handler(error: BaseException) -> bool:
-    """Return whether a handler of one of `STOP_SIGNALS` has raised an exception.
-
-    A handler is recognised by its arguments, the signal and the frame that it has interrupted. `signal.getsignal` would
-    miss one that is wrapped, or that has uninstalled itself.
-    """
-    for interrupted, frame in pairwise(frame for frame, _ in walk_tb(error.__traceback__)):
-        values = chain.from_iterable(
-            value[-2:] if type(value) is tuple else (value,) for value in frame.f_locals.values()
-        )
-        if any(
-            second is interrupted and isinstance(first, int) and first in STOP_SIGNALS
-            for first, second in pairwise(values)
-        ):
-            return True
-    return False
