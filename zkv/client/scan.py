@@ -143,7 +143,8 @@ class ScanOperations:
         hint. A page can have a few thousand keys more, because small shards are returned whole, and it can be empty
         although more pages follow. A key that exists throughout the listing is returned at least once.
 
-        A cursor is an int below 2**52, and another client can continue with it.
+        A cursor is an int below 2**52, and another client can continue with it. After a change of the number of shards,
+        start again with 0, because an earlier cursor may skip keys.
 
         >>> kv.keys_page("no such prefix")
         ([], 0)

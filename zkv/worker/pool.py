@@ -24,6 +24,7 @@ from zkv.worker.starting import IMPORT_S, RESTART_S, START_ERRORS, start_child, 
 
 MAX_PROCESSES: Final = 256
 MAX_SHARED_PROCESSES: Final = 5
+"""The child of an async function, and those that start beside it. Beyond this, jobs wait for the long ones to end."""
 CHECK_S: Final = 0.1
 BESIDE_RETRY_S: Final = 30.0
 """The time between attempts to start a child beside a shared one."""

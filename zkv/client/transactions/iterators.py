@@ -4,7 +4,8 @@ An iterator does not tell how far it has advanced, so the function gets a proxy 
 for a source of ids, and loses data for a source of rows. A run that reaches the end has wanted all items, so that is an
 error; a run that takes only some gets a warning.
 
-There is no warning for `itertools.count` and `cycle`.
+There is no warning for `itertools.count` and `cycle`. An iterator is not checked if it is in a closure or in another
+object, or has special methods such as `__len__`.
 """
 
 from __future__ import annotations
