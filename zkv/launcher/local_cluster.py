@@ -121,6 +121,7 @@ class LocalCluster:
         the data in it. With other `nodes` or `replicas` than before, the start waits until the data has moved, and
         drains surplus nodes. If that cannot be completed, the cluster runs, and a RuntimeWarning gives the reason.
         Other `shards` than before are refused, unless `reshard` allows the change (docs/operating/resharding.md).
+        If `replicas` was never given, it rises with `nodes` up to its default.
 
         `backup_dir` turns on automatic backups (docs/operating/backup.md). `backup_every` is their interval, in seconds
         or as text such as `"15m"`, and defaults to an hour. `backup_keep` is their number, and defaults to 24.

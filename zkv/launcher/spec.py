@@ -188,6 +188,8 @@ class ClusterSpec:
     """Timeout for the start, until every shard is served; None to wait as long as there is progress."""
     private_nodes: dict[str, NodeTraits] = field(default_factory=dict)
     """If there are any, these nodes form a private cluster (`zkv.launcher.resharding`)."""
+    wanted_replicas: int | None = None
+    """The number of replicas that the user gave, or else the default, if `replicas` is lower for lack of nodes."""
 
     def __post_init__(self) -> None:
         if self.web is not None:

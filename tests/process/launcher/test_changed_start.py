@@ -47,6 +47,14 @@ def test_resized_cluster_has_all_replicas_when_the_start_returns(tmp_path):
             assert has_data(cluster)
 
 
+def test_cluster_of_one_node_gets_the_default_replicas_when_it_grows(tmp_path):
+    store(tmp_path, 1, None)
+    with LocalCluster(3, data_dir=tmp_path) as cluster:
+        cluster.kill("server1")
+        cluster.kill("server2")
+        assert has_data(cluster)
+
+
 def test_shrink_that_cannot_fit_is_refused_and_changes_no_file(tmp_path):
     store(tmp_path, 3, 2, memory_limit="2200KiB")
     before = files_in(tmp_path)

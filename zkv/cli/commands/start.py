@@ -137,8 +137,8 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     show_envvar=True,
     metavar="K",
     help=(
-        "Replicas of each key, at most N. K replicas survive K - 1 simultaneous node failures.  [default: 3, or N if "
-        "that is lower, or from --shard-map]"
+        "Replicas of each key, at most N. K replicas survive K - 1 simultaneous node failures.  [default: as last "
+        "given, or 3, or N if that is lower, or from --shard-map]"
     ),
 )
 @click.option(

@@ -71,8 +71,8 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
     """Describe the cluster that stored its data in a directory, or return None if there is none.
 
     The result has the `STORED_FIELDS`, the "members" with their `NodeTraits`, and the number of "nodes". If they were
-    recorded, it also has the launcher's "options" and whether the directory "is_copy". Raises SettingError if a newer
-    release wrote the directory.
+    recorded, it also has the launcher's "options", the "wanted_replicas" and whether the directory "is_copy". Raises
+    SettingError if a newer release wrote the directory.
     """
     directory = Path(data_dir)
     stored = _read_spec_file(directory)
@@ -93,6 +93,8 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
         found |= {name: NodeTraits(*traits) for name, traits in stored["members"].items()}  # even if lost on disk
         if stored.get("resizing"):
             previous["resizing"] = True
+        if "wanted_replicas" in stored:
+            previous["wanted_replicas"] = int(stored["wanted_replicas"])
         if "options" in stored:
             options = {name: stored["options"][name] for name in _OPTIONS}
             optional = _GATEWAY_OPTIONS + _LATER_OPTIONS
@@ -166,13 +168,25 @@ def merge_spec_fields(previous: Mapping[str, Any] | None, settings: Mapping[str,
     elif not fields.get("secure"):
         fields["secret"] = ""
     if given.get("replicas") is None:
-        if 0 < fields["nodes"] < min(inherited.get("nodes", 0), inherited.get("replicas", 0)):
-            raise SettingError(
-                f"the cluster keeps {inherited['replicas']} copies of each key, and each copy needs its own node: to "
-                f"shrink it to {counted(fields['nodes'], 'node')}, also give --rep {fields['nodes']}"
-            )
-        fields["replicas"] = min(inherited.get("replicas", defaults.replicas), fields["nodes"])
+        fields |= _derive_replicas(previous or {}, fields["nodes"], may_rise=given.get("nodes") is not None)
     return fields | {"settings": {**inherited.get("settings", {}), **settings}}
+
+
+def _derive_replicas(previous: Mapping[str, Any], nodes: int, *, may_rise: bool) -> dict[str, int]:
+    """Return the fields for the replicas of a start that gives no number. Raises SettingError if it would drop copies.
+
+    The number rises only if `may_rise`, because a plain restart must not need more memory than the cluster had. Data
+    of release 0.5 and earlier has no "wanted_replicas", so its number counts as given.
+    """
+    last = previous.get("replicas", ClusterSettings().replicas)
+    if 0 < nodes < min(previous.get("nodes", 0), previous.get("replicas", 0)):
+        raise SettingError(
+            f"the cluster keeps {last} copies of each key, and each copy needs its own node: to "
+            f"shrink it to {counted(nodes, 'node')}, also give --rep {nodes}"
+        )
+    wanted = max(last, previous.get("wanted_replicas", 0))
+    replicas = min(wanted if may_rise else last, nodes)
+    return {"replicas": replicas} | ({"wanted_replicas": wanted} if replicas < wanted else {})
 
 
 def spec_files(
@@ -195,6 +209,7 @@ def spec_files(
         "run_dir": str(Path(spec.run_dir).resolve()),
         "formed": formed,
         **({"resizing": True} if resizing else {}),
+        **({"wanted_replicas": spec.wanted_replicas} if spec.wanted_replicas else {}),
     }
     files = {Path(spec.data_dir, SPEC_FILE): Content(json.dumps(content).encode())}
     if spec.secure:

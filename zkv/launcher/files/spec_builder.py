@@ -97,6 +97,11 @@ def build_spec(
     inherits_reset = spec.cluster_settings().on_loss == "reset" and "on_loss" not in settings
     if stored and not previous and options.backup.directory is None and "backup" in stored.get("options", {}):
         resumed.notes.append("this cluster makes no backups, because it does not inherit the last one's --backup-dir")
+    if previous and resumed.replicas is None and spec.replicas < previous.get("replicas", 0):
+        resumed.notes.append(
+            f"too few nodes are left for {previous['replicas']} replicas, so the cluster keeps {spec.replicas} until "
+            "you start it with more --nodes"
+        )
     return BuiltSpec(spec, previous, resumed.kept, resumed.notes, [RESET_WARNING] if inherits_reset else [])
 
 

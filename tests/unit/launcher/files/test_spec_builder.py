@@ -221,3 +221,59 @@ def test_fixed_ports_are_kept_until_they_are_turned_off(tmp_path):
         path.write_bytes(content.data)
     assert spec_of_command(tmp_path, "").ports == {"map_port": 5552, "port_range": "5560-5579"}
     assert spec_of_command(tmp_path, "--map-port 0 --port-range=").ports == {}
+
+
+def store_start(run_dir, flags, nodes_at_stop=None):
+    """Leave the files of a cluster that was started with these flags and then stopped, and return its spec."""
+    spec = spec_of_command(run_dir, flags)
+    members = {f"server{number + 1}": NodeTraits() for number in range(nodes_at_stop or spec.nodes)}
+    shutil.rmtree(spec.data_dir, ignore_errors=True)
+    for name in members:
+        (run_dir / "data" / name).mkdir(parents=True)
+        (run_dir / "data" / name / "00000001.log").touch()
+    for path, content in spec_files(spec, members, formed=True).items():
+        path.write_bytes(content.data)
+    return spec
+
+
+@pytest.mark.parametrize(
+    "starts",
+    [
+        {"--nodes 1": 1, "--nodes 3": 3},
+        {"--nodes 1": 1, "": 1, "--nodes 2": 2, "--nodes 5": 3},
+        {"--nodes 1 --rep 1": 1, "--nodes 3": 1},
+        {"--nodes 2": 2, "--rep 2": 2, "--nodes 5": 2},
+        {"--nodes 4 --rep 4": 4, "--nodes 5": 4},
+    ],
+    ids=", ".join,
+)
+def test_replicas_follow_the_nodes_unless_they_were_given(tmp_path, starts):
+    specs = {flags: store_start(tmp_path, flags) for flags in starts}
+    assert {flags: spec.replicas for flags, spec in specs.items()} == starts
+    assert {spec.cluster_settings().shards for spec in specs.values()} == {1024}
+
+
+def test_default_replicas_do_not_fall_with_the_given_nodes(tmp_path):
+    store_start(tmp_path, "--nodes 2")
+    assert run_start(tmp_path, "--nodes 1").exit_code == 2
+
+
+def test_plain_restart_of_a_grown_cluster_adds_no_replicas(tmp_path):
+    store_start(tmp_path, "--nodes 1", nodes_at_stop=3)
+    assert store_start(tmp_path, "").replicas == 1
+    assert spec_of_local_cluster(tmp_path, nodes=3).replicas == 3
+
+
+def test_replicas_that_a_forced_drain_has_cost_are_reported_and_return_with_the_nodes(tmp_path):
+    store_start(tmp_path, "--nodes 4 --rep 4", nodes_at_stop=2)
+    built = build_spec(Options(), run_dir=str(tmp_path), data_dir=str(tmp_path / "data"), default_port=0)
+    assert any("--nodes" in note for note in built.notes)
+    assert [store_start(tmp_path, flags).replicas for flags in ("", "--nodes 5")] == [2, 4]
+
+
+def test_replicas_of_an_earlier_release_count_as_given(tmp_path):
+    store_start(tmp_path, "--nodes 1")
+    plan = json.loads((tmp_path / "data/plan.json").read_text())
+    del plan["wanted_replicas"]
+    (tmp_path / "data/plan.json").write_text(json.dumps(plan))
+    assert [store_start(tmp_path, flags).replicas for flags in ("", "--nodes 3")] == [1, 1]
