@@ -47,8 +47,11 @@ def child_environment() -> dict[str, str]:
     """Return the environment for a child process, in which it imports the same `zkv` and knows its parent's pid.
 
     ZKV_ variables are not inherited: the launcher passes settings as flags, and a variable might conflict with them.
+    The exception is ZKV_DEBUG, which has no flag.
     """
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("ZKV_")}
+    environment = {
+        name: value for name, value in os.environ.items() if name == "ZKV_DEBUG" or not name.startswith("ZKV_")
+    }
     home = Path(zkv.__file__).resolve().parent.parent
     if home.name not in ("site-packages", "dist-packages"):  # a checkout that is not installed
         paths = [str(home), *environment.get("PYTHONPATH", "").split(os.pathsep)]
