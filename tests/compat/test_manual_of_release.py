@@ -27,6 +27,8 @@ pytestmark = pytest.mark.process
 
 EXAMPLE_PAGES = "*.md", ":!docs/reference/api.md", ":!docs/reference/integrations.md"
 """The generated pages have signatures, and examples that run as docstrings."""
+SCRATCH = re.compile(r'^(?:\$ unset [\w ]+\n)?\$ .*cd "\$(?:\(mktemp -d\)|OLDPWD)".*\n', re.MULTILINE)
+"""The lines that enter and leave a scratch directory. A page that differs only in these need not run twice."""
 ONLY_DATA_IS_SAFE = (
     "docs/operating/running.md",
     "any one of 2 zones can fail safely; …",
@@ -77,7 +79,8 @@ def is_todays_page(release, page):
 
 
 def code_in(blocks):
-    return [(block.kind, block.text) for block in blocks if block.kind != "text" and not block.not_run]
+    code = [(block.kind, SCRATCH.sub("", block.text)) for block in blocks if block.kind != "text" and not block.not_run]
+    return [(kind, text) for kind, text in code if text]
 
 
 def is_todays_example(release, name):

@@ -1,7 +1,7 @@
 """Runs the pages and the example programs of a manual, which may be that of a release, with today's code.
 
 All blocks of a page run in one shell. Where possible, the shell has a network namespace of its own, so that a page can
-use the default port, as its reader does.
+use fixed ports, as its reader does.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ class Shell:
     """A bash in a new directory that links to the folders of `root`, so that commands work as they do there."""
 
     def __init__(self, root: Path, directory: Path) -> None:
+        self._scratch = directory.with_name(f"{directory.name}-scratch")
+        self._scratch.mkdir()
         directory.mkdir()
         for path in root.iterdir():
             if path.is_dir() and not path.name.startswith("."):
@@ -68,6 +70,8 @@ class Shell:
             bufsize=0,
             start_new_session=True,
         )
+        # A page leaves its scratch directory behind, whereas a file that is left in TMPDIR fails the test.
+        self.run(f'mktemp() {{ TMPDIR={shlex.quote(str(self._scratch))} command mktemp "$@"; }}')
 
     def run(self, command: str) -> tuple[str, int]:
         """Run a command; returns what it prints, and its exit status."""
@@ -85,6 +89,10 @@ class Shell:
             printed += piece
         return printed[: end.start()].decode(errors="replace"), int(end[1])
 
+    def working_directory(self) -> Path:
+        """The directory that the shell is in now."""
+        return Path(self.run("printf '\\0%s\\0.' \"$PWD\"")[0].split("\0")[1])  # a background job may print too
+
     def _read(self, deadline: float) -> bytes:
         """The next piece of output; empty at the deadline, or if the shell has ended."""
         assert self._bash.stdout is not None
@@ -92,25 +100,32 @@ class Shell:
         return os.read(self._bash.stdout.fileno(), 65536) if ready else b""
 
     def close(self) -> None:
-        """End the shell, and a cluster that a failed page left running."""
+        """End the shell and the clusters that a failed page left running."""
         self._bash.communicate()
-        if Path("~/.zkv/default/cluster.json").expanduser().exists():
-            subprocess.run([sys.executable, "-m", "zkv.cli.launch", "stop"], env=environment(), check=False)
+        for run_dir in (Path("~/.zkv/default").expanduser(), *self._scratch.glob("*/run")):
+            if (run_dir / "cluster.json").exists():
+                stop = [sys.executable, "-m", "zkv.cli.launch", "stop", f"--run-dir={run_dir}"]
+                subprocess.run(stop, env=environment(), check=False)
+
+
+def runnable_blocks(path: str) -> list[Block]:
+    """The blocks of a page that run with it."""
+    return [block for block in blocks_of(path) if block.kind != "text" and not block.not_run]
 
 
 def errors_of_page(root: Path, page: str, directory: Path, variables: str | None = None) -> list[str]:
     """Run a page of the manual in `root`, and return what was wrong. `variables` are exported in its shell."""
     path = str(root / page)
-    blocks = [block for block in blocks_of(path) if block.kind != "text" and not block.not_run]
+    blocks = runnable_blocks(path)
     if not blocks:
         return []
     with closing(Shell(root, directory)) as shell:
         if variables:
             shell.run(f"export {variables}")
-        return [*played(path, blocks, shell, directory)]
+        return [*played(path, blocks, shell)]
 
 
-def played(page: str, blocks: list[Block], shell: Shell, directory: Path) -> Iterator[str]:
+def played(page: str, blocks: list[Block], shell: Shell) -> Iterator[str]:
     """Run the blocks in turn; yields what was wrong, each with its place."""
     comparison = Comparison()
     python = shlex.join([sys.executable, "-W", "error", str(ROOT / "tests" / "docs" / "pages.py"), page])
@@ -119,7 +134,7 @@ def played(page: str, blocks: list[Block], shell: Shell, directory: Path) -> Ite
         place = f"{page}:{block.line}"
         try:
             if block.file:
-                (directory / block.file).write_text(block.text, encoding="utf-8")
+                (shell.working_directory() / block.file).write_text(block.text, encoding="utf-8")
             elif block.kind == "console":
                 for line, command, shown in block.commands:
                     place = f"{page}:{line}"

@@ -14,7 +14,9 @@ import pytest
 
 from tests.docs import runner
 from tests.docs.pages import ROOT, blocks_of
-from tests.docs.runner import Shell, errors_of_page, played
+from tests.docs.reader import Reader
+from tests.docs.runner import Shell, played
+from tests.process.support import own_network
 
 PAGES: Final = [
     str(path.relative_to(ROOT))
@@ -72,11 +74,38 @@ def test_no_code_is_left_out(page: str) -> None:
     assert not [file for file in files if not any(file in command for command in commands)], "no command runs this"
 
 
+@pytest.fixture(scope="session")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The home directory that all pages share."""
+    return tmp_path_factory.mktemp("home")
+
+
+@pytest.fixture
+def reader(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Reader:
+    monkeypatch.setenv("HOME", str(home))
+    return Reader(home, tmp_path)
+
+
 @pytest.mark.process
 @pytest.mark.parametrize("page", [pytest.param(page, marks=[pytest.mark.slow] * (page in SLOW)) for page in PAGES])
-def test_page(page: str, tmp_path: Path) -> None:
-    if wrong := errors_of_page(ROOT, page, tmp_path / "page", SETTINGS.get(page)):
+def test_page(page: str, reader: Reader) -> None:
+    if wrong := reader.repeat_readme() if page == "README.md" else reader.follow(page, SETTINGS.get(page)):
         pytest.fail("\n".join(wrong), pytrace=False)
+
+
+@pytest.mark.process
+def test_page_that_disturbs_the_reader_is_found(reader: Reader, tmp_path: Path) -> None:
+    commands = {
+        "changes the reader's cluster": "echo >> ~/.zkv/default/launcher.log",
+        "leaves files": "touch backup.zkv",
+        "leaves variables": "export ZKV_PORT=0",
+        "ends in another directory": "cd ..",
+    }
+    if own_network():
+        commands["connects to the reader's ports"] = "cat < /dev/tcp/127.0.0.1/6379"
+    page = tmp_path / "careless.md"
+    page.write_text("```console\n" + "".join(f"$ {command}\n" for command in commands.values()) + "```\n")
+    assert {line.split(": ")[1] for line in reader.follow(str(page))} == commands.keys()
 
 
 @pytest.mark.process
@@ -85,8 +114,8 @@ def test_what_is_wrong_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     Path(page).write_text(WRONG, encoding="utf-8")
     *others, last = blocks_of(page)
     with closing(Shell(ROOT, tmp_path / "page")) as shell:
-        found = "".join(played(page, others, shell, tmp_path / "page"))
+        found = "".join(played(page, others, shell))
         assert re.findall(r"wrong\.md:(\d+: \S.*)", found) == ["4: the comment says 3, and it is 2", "15: $ echo 1"]
         assert 'wrong.md", line 8, in' in found
         monkeypatch.setattr(runner, "LIMIT_S", 0.1)
-        assert "wrong.md:20 hangs" in "".join(played(page, [last], shell, tmp_path / "page"))
+        assert "wrong.md:20 hangs" in "".join(played(page, [last], shell))

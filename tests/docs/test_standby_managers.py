@@ -21,5 +21,5 @@ def test_a_standby_takes_over_as_the_page_shows(tmp_path):
     blocks = [block for block in blocks_of(PAGE) if "test_standby_managers.py" in (block.not_run or "")]
     assert len(blocks) == 2
     with closing(Shell(ROOT, tmp_path / "page")) as shell:
-        wrong = [*played(PAGE, blocks, shell, tmp_path / "page")]
+        wrong = [*played(PAGE, blocks, shell)]
     assert not wrong, "\n".join(wrong)
