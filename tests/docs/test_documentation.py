@@ -31,7 +31,6 @@ SETTINGS: Final = {
     "docs/operating/backup.md": "ZKV_SHARDS=16",  # these pages start several clusters
     "docs/operating/file-backup.md": "ZKV_SHARDS=16",
     "docs/operating/security.md": "ZKV_SHARDS=16",
-    "docs/reference/backups.md": "ZKV_SHARDS=16",
 }
 KINDS: Final = {"console", "python", "pycon", "json", "ini", "text"}
 
