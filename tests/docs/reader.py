@@ -21,7 +21,7 @@ import os, select, socket, sys
 
 listeners = [socket.create_server(("127.0.0.1", port)) for port in (5550, 6379, 8550)]
 shell = os.getppid()
-if os.fork() == 0:  # not a job of the shell, because pages kill all of those
+if os.fork() == 0:  # the command returns once the ports are bound
     while os.path.exists(f"/proc/{shell}/cwd"):
         for listener in select.select(listeners, [], [], 0.2)[0]:
             print(listener.getsockname()[1], flush=True)
@@ -50,6 +50,7 @@ class Reader:
             if own_network():
                 assert shell.run(f"python -c {shlex.quote(HOLD_PORTS)} > {shlex.quote(str(connections))}") == ("", 0)
                 shell.run("export ZKV_MANAGER=tcp://127.0.0.1:5550")
+            shell.run("tail --pid=$$ -f /dev/null > /dev/null 2>&1 & own_job=$!")
             exported = _exported(shell)
             saved = {Path(page).name, *(block.file for block in blocks), *(file.name for file in start.iterdir())}
             wrong = [*played(path, blocks, shell)]
@@ -60,6 +61,8 @@ class Reader:
             }
             if not wrong:  # the shell has ended if a command hung
                 traces["leaves variables"] = _exported(shell) - exported
+                printed, status = shell.run("kill $own_job && ! wait $own_job")
+                traces["kills the reader's job"] = {printed} if status else set()
                 traces["ends in another directory"] = {str(shell.working_directory())} - {str(start)}
         return wrong + [f"{page}: {what}: {sorted(found)}" for what, found in traces.items() if found]
 

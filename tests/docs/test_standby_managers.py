@@ -17,7 +17,7 @@ PAGE = "docs/operating/managers.md"
 @pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))
 def test_a_standby_takes_over_as_the_page_shows(tmp_path):
     if not own_network():
-        pytest.skip("the page uses etcd's default ports, so it needs a network namespace")
+        pytest.skip("the page uses fixed ports, so it needs a network namespace")
     blocks = [block for block in blocks_of(PAGE) if "test_standby_managers.py" in (block.not_run or "")]
     assert len(blocks) == 2
     with closing(Shell(ROOT, tmp_path / "page")) as shell:
