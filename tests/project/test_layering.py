@@ -19,7 +19,7 @@ FILES = {
     for path in PACKAGE.rglob("*.py")
 }
 LAYERS = (
-    {"errors", "codecs", "_moved", "_release", "_startup"},
+    {"errors", "codecs", "_moved", "_release", "_signals", "_startup"},
     {"core"},
     {"values", "runtime", "checkers"},
     {"text"},

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgpack
 from msgpack import ExtType
 
+from zkv._signals import is_interruption
 from zkv.core.columns import types_in
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import ProtocolError, TooLarge, UsageError, WrongType, ZkvError
@@ -169,6 +170,8 @@ class Typed:
             try:
                 return encoded_by(self._codec, value)
             except UsageError as error:
+                if is_interruption(error):
+                    raise
                 codec_error = error
         form = BASE_FORMS[type(value)]
         if codec_error is not None and loses_hash(type(value)):

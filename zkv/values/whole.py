@@ -8,12 +8,12 @@ that a reader without the codec still gets them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgpack import ExtType
 
+from zkv._signals import is_interruption
 from zkv.core.settings import ClusterSettings
 from zkv.errors import TooLarge, UsageError
 from zkv.values.attributes import OBJECT, PREFIX
@@ -45,8 +45,11 @@ COMPARED: Final = "the items of a deque are compared by their fields: make them 
 
 def encode_whole(encode: _Encode, value: Any, limit_bytes: int, codec: Codec | None) -> Wire:
     """Return the wire form of `value`, with all attributes that can be stored."""
-    with suppress(UsageError):  # if the fields have caused it, it is raised again below
+    try:
         return encode(value, min(limit_bytes, LIMIT_BYTES), codec, _Pass(encode, codec, {}).pack)
+    except UsageError as error:  # if the fields have caused it, it is raised again below
+        if is_interruption(error):
+            raise
     return encode(value, limit_bytes, codec, partial(omit_attributes, _LARGE))
 
 
@@ -119,7 +122,9 @@ class _Pass:
             return _Verdict(attribute, str(failure))
         except TooLarge:
             return _Verdict(attribute, _LARGE)
-        except Exception:  # noqa: BLE001 - a lazy container runs the application's code
+        except Exception as error:  # a lazy container runs the application's code
+            if is_interruption(error):
+                raise
             return _Verdict(attribute, _UNSUPPORTED)
         if self._added_levels >= LEVELS_LIMIT:
             return _Verdict(attribute, _CYCLIC)
@@ -130,7 +135,9 @@ class _Pass:
     def _offer(self, value: Any) -> ExtType | None:
         try:
             return None if self._codec is None else encoded_by(self._codec, value)
-        except UsageError:
+        except UsageError as error:
+            if is_interruption(error):
+                raise
             return None
 
     def _omit(self, reason: str, value: Any, names: Iterable[str], packed: Any) -> Any:
@@ -156,9 +163,12 @@ def _defines_pickling(kind: type) -> bool:
 
 def _is_hash_of(value: Any, attribute: Any) -> bool:
     """Return whether an attribute memoises the object's hash. A small number is rather an id that serves as one."""
-    with suppress(Exception):
+    try:
         return type(attribute) is int and abs(attribute) >= 2**32 and hash(value) == attribute
-    return False
+    except Exception as error:
+        if is_interruption(error):
+            raise
+        return False
 
 
 def _is_record(packed: Any) -> bool:

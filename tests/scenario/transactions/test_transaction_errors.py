@@ -281,8 +281,9 @@ def test_cancel_runs_again_if_its_job_is_taken_at_the_time_of_the_commit(clock):
     assert results == [True, False]
 
 
+@pytest.mark.parametrize("is_wrapped", [True, False])
 @pytest.mark.parametrize("is_signal", [True, False])
-def test_run_with_stale_read_discards_its_own_exception_but_not_that_of_a_signal_handler(is_signal):
+def test_run_with_stale_read_discards_its_own_exception_but_not_that_of_a_signal_handler(is_signal, is_wrapped):
     layout = Layout(("s", S2), ("t", T2))
 
     def interrupt(*_):
@@ -293,7 +294,12 @@ def test_run_with_stale_read_discards_its_own_exception_but_not_that_of_a_signal
         if not tx.get(layout.flag):
             assert layout.migrate()
             tx.get(layout.data)  # a single read would be consistent
-            (signal.raise_signal if is_signal else interrupt)(signal.SIGUSR1)
+            try:
+                (signal.raise_signal if is_signal else interrupt)(signal.SIGUSR1)
+            except TimeoutError as error:
+                if is_wrapped:
+                    raise TimeoutError from error
+                raise
         return "skipped"
 
     previous = signal.signal(signal.SIGUSR1, interrupt)

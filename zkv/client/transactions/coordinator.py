@@ -16,6 +16,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
+from zkv._signals import is_interruption
 from zkv.client.current_map import may_be_misrouted
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import Committer, FetchMap, Many, One, Pause, Step
@@ -54,7 +55,6 @@ from zkv.errors import (
     ZkvError,
 )
 from zkv.runtime.client.debug_log import debug
-from zkv.runtime.client.deferred_stops import is_from_handler
 from zkv.runtime.randomness import SYSTEM_RANDOM
 
 OPTIMISTIC_ATTEMPTS: Final = 2
@@ -253,7 +253,7 @@ class Coordinator:
         except (Conflict, ClosedError):
             raise
         except Exception as error:
-            if not is_from_handler(error):  # a signal would not be repeated in the next run
+            if not is_interruption(error):  # a signal would not be repeated in the next run
                 yield from self._validate_for(error, footprint, attempt, shards)
             raise
         self.contender.after_run(footprint)

@@ -9,9 +9,7 @@ from __future__ import annotations
 import signal
 import sys
 import threading
-from collections.abc import Callable, Container
-from itertools import chain, pairwise
-from traceback import walk_tb
+from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, TypeVar
 
@@ -82,20 +80,3 @@ def run_deferring_stops(work: Callable[[], T], undo: Callable[[T], object] | Non
                 undo(result)
         raise
     return result
-
-
-def is_from_handler(error: BaseException, signals: Container[int] = range(1, signal.NSIG)) -> bool:
-    """Return whether a handler of one of `signals` has raised an exception.
-
-    A handler is recognised by its arguments, the signal and the frame that it has interrupted. `signal.getsignal` would
-    miss one that is wrapped, or that has uninstalled itself.
-    """
-    for interrupted, frame in pairwise(frame for frame, _ in walk_tb(error.__traceback__)):
-        values = chain.from_iterable(
-            value[-2:] if type(value) is tuple else (value,) for value in frame.f_locals.values()
-        )
-        if any(
-            second is interrupted and isinstance(first, int) and first in signals for first, second in pairwise(values)
-        ):
-            return True
-    return False

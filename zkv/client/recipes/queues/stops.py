@@ -8,7 +8,8 @@ from __future__ import annotations
 import sys
 from typing import Final
 
-from zkv.runtime.client.deferred_stops import STOP_SIGNALS, is_from_handler
+from zkv._signals import is_from_handler
+from zkv.runtime.client.deferred_stops import STOP_SIGNALS
 
 STOP_STATUSES: Final = None, 0, *(128 + number for number in STOP_SIGNALS)
 """Any other exit status is a failure of the job."""
