@@ -97,12 +97,19 @@ def build_spec(
     inherits_reset = spec.cluster_settings().on_loss == "reset" and "on_loss" not in settings
     if stored and not previous and options.backup.directory is None and "backup" in stored.get("options", {}):
         resumed.notes.append("this cluster makes no backups, because it does not inherit the last one's --backup-dir")
-    if previous and resumed.replicas is None and spec.replicas < previous.get("replicas", 0):
-        resumed.notes.append(
-            f"too few nodes are left for {previous['replicas']} replicas, so the cluster keeps {spec.replicas} until "
-            "you start it with more --nodes"
-        )
+    if previous and resumed.replicas is None and spec.replicas != previous.get("replicas", spec.replicas):
+        resumed.notes.append(_describe_change_of_replicas(previous["replicas"], spec.replicas))
     return BuiltSpec(spec, previous, resumed.kept, resumed.notes, [RESET_WARNING] if inherits_reset else [])
+
+
+def _describe_change_of_replicas(old: int, new: int) -> str:
+    """Return the note for a start that changes the number of replicas although the user gave none."""
+    if new < old:
+        return (
+            f"too few nodes are left for {old} replicas, so the cluster keeps {new} until you start it with more "
+            "--nodes"
+        )
+    return f"the number of replicas rises from {old} to {new}, which needs more memory; --rep {old} lowers it again"
 
 
 def _resizes(options: Options, fields: Mapping[str, Any], previous: Mapping[str, Any]) -> bool:

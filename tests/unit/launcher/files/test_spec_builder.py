@@ -264,6 +264,14 @@ def test_plain_restart_of_a_grown_cluster_adds_no_replicas(tmp_path):
     assert spec_of_local_cluster(tmp_path, nodes=3).replicas == 3
 
 
+@pytest.mark.parametrize("replicas", [None, 3])
+def test_rise_of_the_replicas_is_reported_unless_it_was_given(tmp_path, replicas):
+    store_start(tmp_path, "--nodes 1", nodes_at_stop=3)
+    options = Options(nodes=3, replicas=replicas)
+    built = build_spec(options, run_dir=str(tmp_path), data_dir=str(tmp_path / "data"), default_port=0)
+    assert any("--rep 1" in note for note in built.notes) == (replicas is None)
+
+
 def test_replicas_that_a_forced_drain_has_cost_are_reported_and_return_with_the_nodes(tmp_path):
     store_start(tmp_path, "--nodes 4 --rep 4", nodes_at_stop=2)
     built = build_spec(Options(), run_dir=str(tmp_path), data_dir=str(tmp_path / "data"), default_port=0)
