@@ -17,8 +17,8 @@ pauses    Record every garbage collection of a node with 5,000,000 keys while it
     python experiments/memory/memory.py --quick
     python experiments/memory/memory.py --part bytes --runs 5
 
-Exit status 1 if the accounted memory was off by more than a quarter, a hit rate was more than 0.02 below exact LRU, or
-a collection took more than 10 ms.
+Exit status 1 if the accounted memory was off by more than a quarter. Exit status 3 if a hit rate was more than 0.02
+below exact LRU, or a collection took more than 10 ms.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from experiments.shared import redis_servers
 from experiments.shared.filling import STEP, fill, key_of, value_of
 from experiments.shared.healing import wait_healthy
 from experiments.shared.record import experiment, record
+from experiments.shared.verdict import conclude
 from tests.support.measuring import median_of, rss_bytes
 from tests.support.processes import Children
 from zkv import Client, LocalCluster
@@ -299,7 +300,8 @@ def main(part: str, quick: bool, **options: Any) -> None:
         small = {"keys": 200_000, "runs": 1, "cached_keys": 50_000, "accesses": 100_000, "pause_keys": 250_000}
         options |= small | {"seconds": 2.0}
     settings = Settings(**options)
-    good = True
+    is_wrong = False
+    missed = []
 
     def note(name: str, found: dict[str, Any]) -> None:
         record("memory", key=("part",), part=name, quick=quick, settings=settings._asdict(), **found)
@@ -310,7 +312,7 @@ def main(part: str, quick: bool, **options: Any) -> None:
             for size, figures in of.items():
                 click.echo(f"{side}, values of {size} bytes: {figures}")
         ratios = [figures["account_to_rss"] for figures in found["medians"]["zkv"].values()]
-        good &= all(RATIO[0] <= ratio <= RATIO[1] for ratio in ratios)
+        is_wrong = not all(RATIO[0] <= ratio <= RATIO[1] for ratio in ratios)
         note("bytes", found)
     if part in ("eviction", "recorded"):
         rows = []
@@ -318,14 +320,16 @@ def main(part: str, quick: bool, **options: Any) -> None:
             for share in PARTS:
                 rows.append(evict(skew, share, settings))
                 click.echo(", ".join(f"{name} {figure}" for name, figure in rows[-1].items()))
-                good &= rows[-1]["zkv"] >= rows[-1]["exact_lru"] - BELOW_LRU
+                if rows[-1]["zkv"] < (target := rows[-1]["exact_lru"] - BELOW_LRU):
+                    missed.append(f"hit rate, skew {skew}, {share:.0%} of the data: {rows[-1]['zkv']} ({target:.3f})")
         note("eviction", {"rows": rows})
     if part == "pauses":
         rows = measure_pauses(settings)
         for row in rows:
             click.echo(", ".join(f"{name} {figure}" for name, figure in row.items() if name != "drawn"))
-        good &= rows[0]["longest_ms"] <= PAUSE_LIMIT_MS
-    sys.exit(0 if good else 1)
+        if rows[0]["longest_ms"] > PAUSE_LIMIT_MS:
+            missed.append(f"longest garbage collection: {rows[0]['longest_ms']} ms ({PAUSE_LIMIT_MS})")
+    conclude(missed, is_wrong=is_wrong)
 
 
 if __name__ == "__main__":
