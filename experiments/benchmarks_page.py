@@ -533,7 +533,8 @@ def headline() -> str:
 
     caption = (
         f"In these {link('everyday calls', 'everyday-calls')}, both stores log each write and wait for three copies. "
-        "Redis is called through redis-py. There is one caller, or 100 asyncio tasks in the last column."
+        "Redis is called through redis-py. There is one caller, or 100 asyncio tasks in the last column. A ratio above "
+        "1 means that zkv is faster."
     )
     head = ["calls per second", "zkv", "Redis", "ratio", f"ratio with {CALLERS['tasks']}"]
     rates = table(head, (call_row(call, ("one", "tasks")) for call in HEADLINE_CALLS))
@@ -542,8 +543,8 @@ def headline() -> str:
     crash, stop = (number(lines_of("failover", part="trials", fault=fault)[-1]["p50_ms"]) for fault in list(FAULTS)[:2])
     items = (
         f"{link('Cached reads', 'cached-reads')} are {relative(reads, cached, redis)} times as fast as redis-py, and "
-        f"{relative(reads, cached, redis_cached)} times as fast as its own cache. With 5 % writes, these ratios fall "
-        f"to {relative(mixed, cached, redis)} and {relative(mixed, cached, redis_cached)}.",
+        f"{relative(reads, cached, redis_cached)} times as fast as its client-side cache. With 5 % writes, these "
+        f"ratios fall to {relative(mixed, cached, redis)} and {relative(mixed, cached, redis_cached)}.",
         f"A {link('failover', 'failover')} takes {crash} ms after a crash, and {stop} ms if a node stops responding.",
     )
     return f"\n{paragraph(caption)}\n\n{rates}\n\n{bullets(items)}\n"
