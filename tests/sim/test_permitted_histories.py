@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -18,6 +19,7 @@ from zkv.sim.disk import SimDisk
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.recipes.part import RecipePart
 from zkv.sim.variants.disk_run import DiskCluster
+from zkv.sim.variants.standby_run import StandbyCluster
 
 
 def until(sim, condition):
@@ -122,3 +124,24 @@ async def test_lock_ends_early_only_if_cluster_time_drifts_more_than_the_manual_
             second_token = await part.kv.lock("report").acquire(0)
     assert first.held == is_early
     assert second_token > first_token
+
+
+def test_heir_may_stop_while_the_state_store_saves_its_handover():
+    class Cluster(StandbyCluster, DiskCluster):
+        def send_to_store(self, sender, request, decided):
+            send = partial(super().send_to_store, sender, request, decided)
+            if sender.core.state.stops.handover_version in {change.delta.version for change in decided if change.delta}:
+                self.nodes["server2"].terminate()
+                self.clock.after(100.0, send)
+            else:
+                send()
+
+    sim = Cluster(1, ClusterSettings(nodes=2, replicas=2, shards=1))
+    call(sim, operations.PUT, "old")
+    sim.nodes["server1"].terminate()
+    until(sim, lambda: len(sim.map.shards[0].replicas) == 1)
+    assert len(sim.manager.core.state.roster.stopping) == 2
+    until(sim, lambda: not any(node.alive for node in sim.nodes.values()))
+    for name in list(sim.nodes):
+        sim.start_node(name)
+    assert call(sim, operations.GET) == "old"

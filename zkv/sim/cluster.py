@@ -31,6 +31,7 @@ from zkv.core.shardmap import DEAD, Shard, ShardMap, shard_of
 from zkv.sim.checks.after_step import StepChecker
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.connection_order import OrderChecker
+from zkv.sim.checks.handovers import CheckedManager
 from zkv.sim.checks.in_step import CheckedClient, CheckedNode
 from zkv.sim.checks.kept_copies import CopyChecker
 from zkv.sim.checks.lease_safety import LeaseChecker
@@ -65,7 +66,7 @@ class SimCluster:
     """One simulated cluster. Subclasses may replace the classes of the cores."""
 
     node_class: type[Node] = CheckedNode
-    manager_class: type[RandomManager] = RandomManager
+    manager_class: type[RandomManager] = CheckedManager
     client_class: type[ClientCore] = CheckedClient
     has_drives = False
     """Whether nodes have disks, from which they recover their data after a restart."""

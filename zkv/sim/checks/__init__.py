@@ -4,6 +4,7 @@
 - `in_step`: subclasses of the cores that check states which do not outlast a step.
 - `committed_state`: committed writes are on all in-sync replicas, and only they are visible.
 - `kept_copies`: no complete copy is discarded before it has been replaced.
+- `handovers`: a stopping node leaves a shard only to a replica that stays.
 - `diverged_sides`: the steps of the manual recover the data after maps have diverged.
 - `lease_safety`: leases and takeovers never allow two nodes to serve one shard.
 - `cache_safety`: an entry that a client would serve from its cache is current, and no primary would write it.

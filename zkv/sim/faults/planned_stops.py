@@ -1,4 +1,4 @@
-"""Ask one node, several or all of them to stop, start them again, and check their handovers (SAFETY 72)."""
+"""Ask one node, several or all of them to stop, start them again, and check that they exit in time (SAFETY 72)."""
 
 from __future__ import annotations
 
@@ -9,9 +9,7 @@ from typing import Final
 
 from zkv.checkers.violations import Violation
 from zkv.core.derived_timers import handover_ms
-from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.protocol.messages import WritesPart
-from zkv.core.shardmap import UP, Delta, ShardMap
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import NodeProcess
 
@@ -21,18 +19,6 @@ STAGGER_MS: Final = (0.0, 0.0, 30.0, 300.0)
 AWAY_MS: Final = (5.0, 50.0, 500.0, 2000.0)
 REBOOT_SHARE: Final = 0.25
 """The fraction of the exits after which the manager stops too, as it does on a machine that reboots."""
-
-
-def check_handover(state: ClusterState, old: ShardMap, delta: Delta) -> None:
-    """Check that a map which hands over shards leaves each to a replica that stays, and gives away no last WAL."""
-    if delta.version != state.stops.handover_version:
-        return
-    members, stopping = state.map.members, state.roster.stopping
-    for number, entry in delta.shards.items():
-        staying = [members[boot] for boot in entry.replicas if members[boot].state == UP and boot not in stopping]
-        needs_wal = any(members[boot].disk for boot in old.shards[number].replicas if boot not in entry.replicas)
-        if not any(member.disk or not needs_wal for member in staying):
-            raise Violation("discarded-copy", f"a stopping node has left shard {number} without an heir: {entry}")
 
 
 class PlannedStops:

@@ -36,7 +36,7 @@ from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.backups import Backups
 from zkv.sim.faults.full_disks import FullDisks
-from zkv.sim.faults.planned_stops import PlannedStops, check_handover
+from zkv.sim.faults.planned_stops import PlannedStops
 from zkv.sim.processes import WALL_MS, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 from zkv.sim.run import Part, mixes_freely
 from zkv.sim.variants.disaster_run import DisasterRun
@@ -112,8 +112,6 @@ class DiskCluster(SimCluster):
         for shard, entry in effect.delta.shards.items() if effect.delta and self.volumes else ():
             if copy := self.by_boot[entry.primary].core.state.storage.stale.copies.get(shard):
                 self.commit_checker.resume_from(shard, entry.primary, copy.report.position)
-        if effect.delta is not None and self.manager_state is not None:
-            check_handover(self.manager.core.state, self.manager_state.map, effect.delta)
         super().persist(effect)
         if self.on_new_timeline and effect.delta is not None and effect.delta.version != effect.delta.base + 1:
             self.on_new_timeline()
