@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -97,19 +97,23 @@ def build_spec(
     inherits_reset = spec.cluster_settings().on_loss == "reset" and "on_loss" not in settings
     if stored and not previous and options.backup.directory is None and "backup" in stored.get("options", {}):
         resumed.notes.append("this cluster makes no backups, because it does not inherit the last one's --backup-dir")
-    if previous and resumed.replicas is None and spec.replicas != previous.get("replicas", spec.replicas):
-        resumed.notes.append(_describe_change_of_replicas(previous["replicas"], spec.replicas))
+    if previous and resumed.replicas is None:
+        resumed.notes.extend(_notes_on_replicas(spec, previous.get("replicas", spec.replicas)))
     return BuiltSpec(spec, previous, resumed.kept, resumed.notes, [RESET_WARNING] if inherits_reset else [])
 
 
-def _describe_change_of_replicas(old: int, new: int) -> str:
-    """Return the note for a start that changes the number of replicas although the user gave none."""
-    if new < old:
-        return (
-            f"too few nodes are left for {old} replicas, so the cluster keeps {new} until you start it with more "
-            "--nodes"
+def _notes_on_replicas(spec: ClusterSpec, last: int) -> Iterator[str]:
+    """Yield a note if a start that gives no number of replicas can lose copies or keys by changing it.
+
+    Without eviction, a rise is harmless, because the start is refused if the further copies do not fit.
+    """
+    if spec.replicas < last:
+        yield (
+            f"too few nodes are left for {last} replicas, so the cluster keeps {spec.replicas} until you start it with "
+            "more --nodes"
         )
-    return f"the number of replicas rises from {old} to {new}, which needs more memory; --rep {old} lowers it again"
+    elif spec.replicas > last and spec.cluster_settings().eviction != "none":
+        yield f"the number of replicas rises from {last} to {spec.replicas}, so the nodes may have to evict keys"
 
 
 def _resizes(options: Options, fields: Mapping[str, Any], previous: Mapping[str, Any]) -> bool:

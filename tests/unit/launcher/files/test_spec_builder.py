@@ -264,12 +264,12 @@ def test_plain_restart_of_a_grown_cluster_adds_no_replicas(tmp_path):
     assert spec_of_local_cluster(tmp_path, nodes=3).replicas == 3
 
 
-@pytest.mark.parametrize("replicas", [None, 3])
-def test_rise_of_the_replicas_is_reported_unless_it_was_given(tmp_path, replicas):
-    store_start(tmp_path, "--nodes 1", nodes_at_stop=3)
+@pytest.mark.parametrize(("replicas", "eviction", "notes"), [(None, "lru", 1), (3, "lru", 0), (None, "none", 0)])
+def test_rise_of_the_replicas_is_reported_if_it_was_not_given_and_can_evict_keys(tmp_path, replicas, eviction, notes):
+    store_start(tmp_path, f"--nodes 1 --memory-limit 64MiB --eviction {eviction}", nodes_at_stop=3)
     options = Options(nodes=3, replicas=replicas)
     built = build_spec(options, run_dir=str(tmp_path), data_dir=str(tmp_path / "data"), default_port=0)
-    assert any("--rep 1" in note for note in built.notes) == (replicas is None)
+    assert len(built.notes) == notes
 
 
 def test_replicas_that_a_forced_drain_has_cost_are_reported_and_return_with_the_nodes(tmp_path):
