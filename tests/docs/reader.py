@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.docs.pages import ROOT
-from tests.docs.runner import Shell, errors_of_page, played, runnable_blocks
+from tests.docs.runner import Shell, played, runnable_blocks
 from tests.process.support import own_network
 
 HOLD_PORTS: Final = """
@@ -69,7 +69,10 @@ class Reader:
     def repeat_readme(self) -> list[str]:
         """Run the README, the only page that uses the reader's cluster, a second time. Returns what was wrong."""
         self._create_cluster()
-        wrong = errors_of_page(ROOT, "README.md", self._directory / "page")
+        # After the kill in the first run, any node may be the primary of the key.
+        blocks = [b._replace(text=b.text.replace("OK, server3", "OK, server…")) for b in runnable_blocks("README.md")]
+        with closing(Shell(ROOT, self._directory / "page")) as shell:
+            wrong = [*played("README.md", blocks, shell)]
         with closing(Shell(ROOT, self._directory / "check")) as shell:
             printed, _ = shell.run("zkv start --detach > /dev/null 2>&1 && zkv get mine --raw")
         return wrong if printed.strip() == "precious" else [*wrong, f"README.md: the reader's key is lost: {printed}"]

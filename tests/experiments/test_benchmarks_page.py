@@ -77,7 +77,8 @@ def test_every_figure_under_speed_in_the_readme_is_in_the_section_that_it_links_
     for section in benchmarks_page.PAGE.read_text(encoding="utf-8").split("\n## ")[1:]:
         heading, _, text = section.partition("\n")
         sections[heading.lower().replace(" ", "-")] = set(FIGURE.findall(text))
-    speed = benchmarks_page.README.read_text(encoding="utf-8").partition("\n## Speed\n")[2].partition("\n## ")[0]
+    speed = benchmarks_page.README.read_text(encoding="utf-8").partition("\n## Speed\n")[2]
+    speed = speed.partition("<!-- end of headline figures -->")[0]
     for claim in speed.split("\n- "):
         (anchor,) = LINK.findall(claim)
         figures = set(FIGURE.findall(claim))

@@ -143,6 +143,7 @@ TURNED_ON = {
     "--eviction lru --overflow disk": {"eviction": "lru", "overflow": "disk"},
     "--on-loss reset --loss-grace 600": {"on_loss": "reset", "loss_grace_s": 600},
     "--fill-bytes-per-s 50000000": {"fill_bytes_per_s": 50_000_000},
+    "--dead-ms 30000": {"dead_ms": 30_000},
     "--respawn --no-manager-restart": {"respawn": True, "manager_restart": False},
     "--autoscale 3:3": {"autoscales": True},
     "--log-level warning --log-format json": {"log_level": "warning", "log_format": "json"},
