@@ -305,6 +305,14 @@ async def test_clients_that_time_out_leave_few_copies_and_no_late_write(part):
     await part.run_trials([Timeouts(part).outage] * 8)
 
 
+@holding_queues
+async def test_trial_of_an_outage_loses_the_requests_on_direct_connections(part):
+    part.sim.direct.is_enabled = True
+    part.timeout_s = 0.1  # a client then deletes its list before the outage ends
+    await part.run_trials([Timeouts(part).outage] * 16)
+    assert part.sim.counters["direct connections broken"]
+
+
 @pytest.mark.parametrize("mode", ["always", "never"])
 def test_trial_of_a_pipeline_accepts_a_lost_result_if_the_nodes_keep_none(mode, monkeypatch):
     @on_host(GatewayPart, ClusterSettings(nodes=1, replicas=1, shards=1), hold=mode, orders_by_key=False, timeout_s=3.0)

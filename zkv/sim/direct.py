@@ -145,6 +145,12 @@ class DirectNetwork:
         if (connection := self.connections.get((opener, node))) is not None:
             self._break(connection)
 
+    def drop_requests(self, opener: Pid) -> None:
+        """Break the connections on which frames of `opener` are under way, even those that it has closed."""
+        for connection in self._by_route.values():
+            if connection.opener.pid == opener and connection.in_flight[connection.node]:
+                self._break(connection)
+
     def _open(self, opener: SimulatedProcess, node: NodeProcess) -> None:
         connection = SimulatedConnection(opener, node, next(self._numbers))
         self.connections[opener.pid, node.pid] = self._by_route[connection.route] = connection

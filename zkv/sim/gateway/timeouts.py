@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from zkv.sim.gateway.servers import Servers
@@ -63,11 +64,16 @@ class Timeouts:
         expect(abs(late_ms) < 1500 * self._part.timeout_s, f"after {script}, the key expires {late_ms} ms late")
 
     async def outage(self) -> None:
-        """Cut off one gateway or both. The network keeps no request, so only a gateway could deliver one late."""
+        """Cut off one gateway or both. The network keeps no request, so only a gateway could deliver one late.
+
+        A direct connection would deliver its requests when the partition ends, which SAFETY 69 permits.
+        """
         part, dated = self._part, f"rq:{self._part.unique()}"
         await self._insist(f"SET {dated} 1")
         frames, duration_s = self._rng.choice(("requests", "requests", "replies")), min(6 * part.timeout_s, 2.0)
         for host in part.targets[self._rng.randrange(2) :]:
+            for pid in host.link_pids if frames == "requests" else ():
+                part.sim.clock.after(1000 * duration_s, partial(part.sim.direct.drop_requests, pid))
             part.block(host, frames, duration_s, drops=True)
         pushes = asyncio.gather(*map(self.resend, PUSHES))
         keys, *_ = await asyncio.gather(pushes, self.expire_at(dated), asyncio.sleep(duration_s + 1.0))
