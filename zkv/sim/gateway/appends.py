@@ -84,9 +84,13 @@ class Appends:
         if is_held:
             self._counters["commands held beyond their deadline"] += taken_s > limits.DEADLINE_S
             part.require(reply != "TRYAGAIN" or taken_s > 2 * limits.DEADLINE_S, "unexpected-error", problem)
-            # A node may have dropped the result for lack of memory, and waiting would not bring it back.
-            if reply == "UNKNOWN" and "the result is lost" not in reply.text and part.has_steady_time:
+            if reply == "UNKNOWN" and not self._is_beyond_waiting(reply.text) and part.has_steady_time:
                 part.require(taken_s > 0.9 * limits.HELD_CALL_S, "unexpected-error", problem)
+
+    def _is_beyond_waiting(self, error: str) -> bool:
+        """Return whether a node has dropped a write's result for lack of memory, or the whole cluster was killed."""
+        was_killed = self._counters["crashes of all nodes"] > 0 and "no process of the cluster is reachable" in error
+        return was_killed or "the result is lost" in error
 
     async def pipeline(self, commands: list[Command] | None = None) -> None:
         """Send commands together. They must take effect in their order, or with `orders_by_key` in that of each key."""
