@@ -35,7 +35,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "throughput": [("speed/throughput.py --runs 5", 1200)],
     "calls": [("speed/calls.py", 700)],
     "latency": [("latency/latency.py", 180)],
-    "balancing": [("latency/balancing.py --runs 3 --seconds 0.3", 160)],
+    "balancing": [("latency/balancing.py --runs 3", 400)],
     "acknowledgement": [("failures/acknowledgement.py --deaths 3", 140)],
     "striping": [("failures/striping.py", 140)],
     "elasticity": [("elasticity/elasticity.py --keys 100000 --trials 1", 100)],
