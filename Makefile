@@ -123,7 +123,7 @@ release: $(VENV)/.docs ## Run all tests, also with the lowest versions; then bui
 	@$(MAKE) --no-print-directory test-lowest
 	@$(PY) .ci/release.py $(PYTHONS)
 
-bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.md and the report (an hour; ONLY=calls)
+bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.md and the report (80 minutes; ONLY=calls)
 	@$(INSTALL) --editable '.[experiments]'
 	@$(PY) experiments/bench.py $(ONLY)
 
