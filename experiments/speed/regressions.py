@@ -2,7 +2,7 @@
 
 Each commit runs its own scripts in a temporary checkout, so uncommitted changes are not measured and results/ does not
 change. For each row, the script prints the median and the range of both commits' rates, and the ratio of the medians.
-If the ranges overlap, the run does not show a difference. A round takes about three minutes.
+If the ranges overlap, the run does not show a difference. A round takes about five minutes.
 
 \b
     python experiments/speed/regressions.py 67b0c9e3
