@@ -146,7 +146,7 @@ class DirectNetwork:
             self._break(connection)
 
     def drop_requests(self, opener: Pid) -> None:
-        """Break the connections on which frames of `opener` are under way, even those that it has closed."""
+        """Break the connections on which frames of `opener` are in flight, even those that it has closed."""
         for connection in self._by_route.values():
             if connection.opener.pid == opener and connection.in_flight[connection.node]:
                 self._break(connection)
