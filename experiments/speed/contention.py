@@ -134,6 +134,9 @@ def by_callers(
     plans = {mode: setups_of(stores_of(bed, part, mode), mode, counts) for mode in measured}
     judge = targets.missed_by_callers if part == "callers" else targets.missed_in_one_shard
     setups = [setup for plan in plans.values() for series in plan.values() for setup in series.values()]
+    for setup in dict.fromkeys(setups):
+        if setup.callers == 1:
+            bed.measure(workload, setup, seconds)  # a warm-up: the gateway's first script must start an interpreter
     found = in_turn(bed, workload, sorted(setups, key=lambda setup: setup.callers), seconds, rounds)
     missed = []
     for mode, plan in plans.items():
