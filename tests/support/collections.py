@@ -11,6 +11,8 @@ KEYS = 13
 LONGEST = bytes(MEMBER_BYTES)
 """The field or member that is longest when packed."""
 JOBS = QueueKeys("jobs").collection
+HOUR_MS = 3_600_000
+"""The unit in which due times are compared. A test must take less than half of it."""
 
 
 def call(kv, key, *arguments):
@@ -43,15 +45,15 @@ def fill(kv):
     jobs = [[b"z", "held", 9, 0, 0, False], [b"y", "one", 0, 0, 2, False], [b"\xff", "two", 0, 0, 0, False]]
     jobs += [
         [b"w", "urgent", 5, 0, 0, False],
-        ["cart:é".encode(), "later", -7, 900_000, 1, False],
+        ["cart:é".encode(), "later", -7, 3 * HOUR_MS, 1, False],
         [b"x", "dead", 0, 0, 5, True],
     ]
     call(kv, JOBS, "queue.put", jobs)
-    call(kv, JOBS, "queue.take", 1, 300_000, None)
+    call(kv, JOBS, "queue.take", 1, HOUR_MS, None)
 
 
 def contents(kv, without=()):
-    """Return stored key -> (whether it expires, its value or items). Jobs are by due time, in units of five minutes."""
+    """Return stored key -> (whether it expires, its value or items). Jobs are by due time, in hours."""
     found = {}
     for prefix in ALL_PREFIXES:
         scan = Scan(wire.SCAN_ENTRIES, prefix, stored=True)
@@ -64,7 +66,7 @@ def contents(kv, without=()):
                         value = [item for items in ItemPages(kv, key, header.kind, stored=True) for item in items]
                         assert len(value) == header.length + (header.kind == STREAM)  # its bounds
                         if header.kind == QUEUE:
-                            value = [(*job[:3], round(job[3] / 300_000), *job[4:]) for job in value]
+                            value = [(*job[:3], round(job[3] / HOUR_MS), *job[4:]) for job in value]
                             value.sort(key=lambda job: job[3])
                     found[key] = bool(expiry), value
     return found

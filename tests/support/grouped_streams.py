@@ -1,11 +1,10 @@
 """A stream whose groups have entries in every state, for the tests of whatever stores or copies it."""
 
-from tests.support.collections import call
+from tests.support.collections import HOUR_MS, call
 from zkv.client.recipes.queues.causes import cause_of
 from zkv.core.protocol.groups import GROUP_NAME_BYTES, ConsumerPage, GroupCounts, PendingRun, StreamInfo
 from zkv.core.protocol.streams import MAX_ID, ZERO_ID, StreamPage, pack_id
 
-HOUR_MS = 3_600_000
 CAUSE = cause_of(ValueError("é" * 400))
 """Large enough to be spilled."""
 PYTHON, REDIS, IDLE = b"billing", b"\xff" * GROUP_NAME_BYTES, b"sixteen bytes..."
