@@ -10,6 +10,7 @@ from zkv import AsyncClient, WatchLost
 from zkv.core import features
 from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.limits import PINNED_EVENTS
+from zkv.core.node.peers import streams
 from zkv.core.node.storage import watch_pins
 from zkv.core.node.waits.watch import REPLY_BYTES
 from zkv.core.settings import ClusterSettings
@@ -68,6 +69,25 @@ def test_rule_55_watch_outlives_other_writes_and_its_primary(move):
         assert await drain(quiet) == []
 
     run()
+
+
+@pytest.mark.parametrize("is_resumed", [False, True], ids=["new", "resumed"])
+@pytest.mark.parametrize("window", ["WINDOW_BATCHES", "WINDOW_BYTES"])
+@on_cluster(nodes=2, replicas=2, shards=1)
+async def test_rule_55_watch_that_starts_under_backpressure_outlives_its_primary(part, monkeypatch, window, is_resumed):
+    kv, sim, primary = part.kv, part.sim, part.sim.map.shards[0].primary
+    async with kv.watch("order:") as earlier:
+        since = earlier.position if is_resumed else None
+    await asyncio.sleep(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(streams, window, 0)
+        watch = await start(kv, "order:", since=since)
+        assert await drain(watch) == []
+    await kv.put("order:1", 1)
+    await fill_history(kv)
+    sim.crash_node(sim.by_boot[primary].name)
+    await kv.put("order:1", 2, timeout_s=30)
+    assert await drain(watch) == [1, 2]
 
 
 @pytest.mark.parametrize("timeout_s", [0, 0.00001, 1])

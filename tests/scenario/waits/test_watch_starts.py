@@ -6,6 +6,7 @@ from msgpack import ExtType
 from tests.scenario.harness import S, T
 from tests.scenario.shared_waits import DOUBT, WAITING, outcome, position, waiting_cluster, watch
 from zkv.core import operations
+from zkv.core.node.peers import streams
 from zkv.core.node.waits import prefixes, recent_keys
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WatchesPart, packed
@@ -43,6 +44,33 @@ def test_start_gets_no_column_unless_the_node_serves_every_listed_shard(other):
 
 def listed(prefixes, code=WATCH_LIST):
     return ExtType(code, packed(WatchesPart([0], True, [1] * len(prefixes), prefixes)))
+
+
+@pytest.mark.parametrize("limit", ["BATCHES", "BYTES"])
+def test_starts_add_nothing_to_a_stream_whose_reserve_is_used_up(limit, monkeypatch):
+    bench = waiting_cluster()
+    monkeypatch.setattr(streams, f"WINDOW_{limit}", 0)
+    monkeypatch.setattr(streams, f"RESERVE_{limit}", 1)
+    batches = bench.hold("P", "B", "BATCH")
+    starts = [start(bench, listed([""])) for _ in range(5)]
+    assert len(bench.node("P").state.peers.outgoing[bench.boot("B")].unacked) == 1
+    bench.heal(batches)
+    assert [started.status for started in starts] == ["OK"] * 5
+
+
+def test_starts_in_the_reserve_do_not_starve_the_writes(monkeypatch):
+    bench = waiting_cluster()
+    monkeypatch.setattr(streams, "WINDOW_BATCHES", 2)
+    batches = bench.hold("P", "B", "BATCH")
+    for _ in range(6):
+        start(bench, listed([""]))
+    assert bench.put("P", S, "refused").status == "BUSY"
+    bench.release(batches, 1)
+    admitted = bench.put("P", S, "admitted")
+    assert bench.put("P", S, "refused").status == "BUSY"
+    bench.heal(batches)
+    assert admitted.status == "OK"
+    assert not bench.node("P").state.peers.outgoing[bench.boot("B")].reserved
 
 
 WRONG_VALUES = [b"\0", -7, "7", BOTH * 2, ExtType(WATCH_LIST, b""), listed([""], 3), listed([b""]), listed([""] * 65)]

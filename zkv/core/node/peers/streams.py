@@ -29,6 +29,10 @@ WINDOW_BATCHES: Final = 4096
 WINDOW_BYTES: Final = 64 * 1024 * 1024
 """Limits on unacknowledged batches. Beyond either, the sender refuses writes that would go to this peer. An append
 counts as its whole value."""
+RESERVE_BATCHES: Final = 4096
+RESERVE_BYTES: Final = 64 * 1024 * 1024
+"""Room beyond the window for batches that open and close watches. Without room, the peer is not told of a watch. The
+last batch of writes may already have exceeded the window by its own size."""
 RESEND_MS: Final = 100.0
 """Retransmission timeout, in addition to one round trip. It doubles, up to `RESEND_MAX_MS`, until an acknowledgement
 arrives.
@@ -58,6 +62,7 @@ class OutStream:
         "resend_upto",
         "resent_ms",
         "resent_seq",
+        "reserved",
         "round_trip",
         "sent_seq",
         "synced_seq",
@@ -80,6 +85,8 @@ class OutStream:
         """(sequence number, size of the bases that its suffixes extend) for the frames in `unacked` that have any."""
         self.omitted_bytes = 0
         """The sum of those sizes. It counts against `WINDOW_BYTES`, because the tails hold whole values."""
+        self.reserved: deque[int] = deque()
+        """The sequence numbers of the frames in `unacked` that count against the reserve instead of the window."""
         self.window = SendWindow()
         self.waiting: deque[bytes] = deque()
         """The newest frames of `unacked`, which wait for the window, a retransmission or the direct connection."""
@@ -111,7 +118,13 @@ class OutStream:
     @property
     def full(self) -> bool:
         """Whether so much is unacknowledged that writes for this peer must be refused (backpressure)."""
-        return len(self.unacked) >= WINDOW_BATCHES or self.bytes + self.omitted_bytes >= WINDOW_BYTES
+        batches = len(self.unacked) - len(self.reserved)
+        return batches >= WINDOW_BATCHES or self.bytes + self.omitted_bytes >= WINDOW_BYTES
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether there is room in the window or in the reserve beyond it."""
+        return not self.full or (len(self.reserved) < RESERVE_BATCHES and self.bytes < WINDOW_BYTES + RESERVE_BYTES)
 
     @property
     def _is_retransmitting(self) -> bool:
@@ -161,6 +174,15 @@ class OutStream:
         self.omitted.append((self.last_seq, size))
         self.omitted_bytes += size
 
+    def record_notice(self) -> None:
+        """Record that the batch that was just pushed has no writes.
+
+        If it exceeds the window, it counts against the reserve. Such batches could otherwise keep the window full, and
+        starve the writes.
+        """
+        if len(self.unacked) - len(self.reserved) > WINDOW_BATCHES:
+            self.reserved.append(self.last_seq)
+
     def take_sendable(self, now_ms: float) -> list[bytes]:
         """Remove and return the waiting batches that now fit into the window. They take the DEALER."""
         frames: list[bytes] = []
@@ -195,6 +217,8 @@ class OutStream:
             self.bytes -= len(unacked.popleft()[1])
         while self.omitted and self.omitted[0][0] <= received:
             self.omitted_bytes -= self.omitted.popleft()[1]
+        while self.reserved and self.reserved[0] <= received:
+            self.reserved.popleft()
         self.progress_ms = self.timer_ms = now_ms
         self.interval_ms = RESEND_MS
         return True

@@ -271,6 +271,9 @@ class Primary:
                 self._record_omitted(group)
             if writes := [part for part in group.parts if type(part) is WritesPart]:
                 state.storage.tails.keep(group.source, self.counter, writes)
+            else:
+                for peer in group.receivers:
+                    state.peers.outgoing[peer].record_notice()
             group.parts = []
             if not group.members:
                 self._advance_commit(group)  # a sole replica commits immediately

@@ -44,13 +44,18 @@ class OpenWatches:
             return {}  # a watch only reads, and so must be able to start
         waits = {}
         for group in primary.groups:
-            if group.receivers and (own := group.shards & shards) and not primary.has_full_stream(group):
+            if group.receivers and (own := group.shards & shards) and self._has_reserve(group):
                 primary.notify(group, part._replace(shards=sorted(own)))
                 waits[group] = primary.counter + 1
         if waits:
             primary.counter += 1  # so that the commit of an earlier batch does not pass for this one's
             state.timer.request()
         return waits
+
+    def _has_reserve(self, group: ReplicaGroup) -> bool:
+        """Return whether all streams of a group can take a change of watches, even if they refuse writes."""
+        outgoing = self.state.peers.outgoing
+        return all(outgoing[peer].has_reserve for peer in group.receivers if peer in outgoing)
 
     def open_rows(
         self, watches: Sequence[int] | None, prefixes: Sequence[Key], shards: Sequence[int], rows: Iterable[int]
