@@ -28,7 +28,17 @@ def copy_of(version, name, directory):
         secret.chmod(0o600)
     for plan in copy.rglob("plan.json"):  # as if the release had written it here
         set_origin(plan, os.path.realpath(plan.parent), plan.parent.stat().st_ino, socket.gethostname())
+        if plan.parent.name == "disk":
+            set_last_data_dir(plan.parent.parent, plan.parent)
     return copy
+
+
+def set_last_data_dir(run_dir, data_dir):
+    """Replace the data directory that the `last-start.json` of a run directory names."""
+    file = run_dir / "last-start.json"
+    fields = json.loads(file.read_bytes())
+    assert "data_dir" in fields
+    file.write_text(json.dumps(fields | {"data_dir": str(data_dir)}), encoding="utf-8")
 
 
 def set_origin(file, path, inode, host):

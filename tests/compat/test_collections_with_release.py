@@ -13,7 +13,7 @@ from functools import partial
 
 import pytest
 
-from tests.compat.releases import ROOT, is_available, source_of
+from tests.compat.releases import RELEASES, ROOT, is_available, source_of
 from tests.compat.support import server
 from tests.compat.test_upgrade import launch
 from tests.process.support import (
@@ -110,7 +110,7 @@ def test_release_0_2_sees_collections_by_default(cluster, kv):
 
 
 @pytest.mark.parametrize("kv", [0], indirect=True)
-@pytest.mark.parametrize("commit", ["af4916d", "e55a988b", "9dc49daa", "676ffb17", "67b0c9e3"])
+@pytest.mark.parametrize("commit", RELEASES[1:])
 def test_dump_of_a_release_has_an_inline_hash_whole_or_fails(cluster, kv, commit, tmp_path):
     fields, file = {"user": "ada", "visits": 3}, str(tmp_path / "dump")
     kv.hash("session").update(fields)

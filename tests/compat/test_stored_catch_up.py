@@ -5,11 +5,22 @@ import shutil
 import pytest
 
 from tests.compat import wal_contents
-from tests.compat.support import WAIT_S, copy_of, versions_with
+from tests.compat.releases import LAST, RELEASES
+from tests.compat.support import FIXTURES, WAIT_S, copy_of, versions_with
 from zkv import LocalCluster
-from zkv.core.node.storage.wal_records import EntriesRemoved, ShardsKept
+from zkv.core.node.storage.wal_records import RECORD_TYPES, EntriesRemoved, ShardsKept
+from zkv.core.protocol.messages import UnwantedPart
 
 pytestmark = pytest.mark.process
+
+
+def test_fixtures_of_the_last_release_have_every_wal_record_from_number_16_on():
+    assert set(RELEASES[6:]) <= set(versions_with("catch-up"))
+    run_dir = FIXTURES / LAST / "catch-up" / "run"
+    # This part has a number because nodes send it to each other. Its receiver logs `EntriesRemoved` instead.
+    logged = set(RECORD_TYPES[16:]) - {UnwantedPart}
+    assert logged <= set(map(type, wal_contents.records_in(run_dir)))
+    assert "0.6" in (run_dir / "data" / "server1" / "format").read_text().split()
 
 
 @pytest.mark.filterwarnings("ignore:.*server2:RuntimeWarning")

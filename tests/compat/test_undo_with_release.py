@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.compat.releases import is_available, source_of
+from tests.compat.releases import RELEASES, is_available, source_of
 from tests.compat.test_upgrade import launch
 from tests.process.support import STEADY, WAIT_S, as_flags, run, succeed
 from zkv import Client
@@ -12,7 +12,7 @@ from zkv import Client
 pytestmark = pytest.mark.process
 
 
-@pytest.mark.parametrize("release", ["e55a988b", "9dc49daa", "676ffb17", "67b0c9e3"])
+@pytest.mark.parametrize("release", RELEASES[2:])
 def test_flush_is_saved_and_undone_in_cluster_of_release(release, tmp_path):
     if not is_available(release):
         pytest.skip("needs git history and click 8.4")

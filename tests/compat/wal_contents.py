@@ -15,7 +15,7 @@ OPEN_TRANSACTIONS = [(False, False), (False, False), (True, False), (True, True)
 
 def records_in(run_dir):
     """Yield the records of all nodes from segments of format 3 (`zkv.runtime.wal.segments`)."""
-    for segment in sorted(run_dir.glob("data/server*/*.wal")):
+    for segment in sorted(run_dir.glob("*/server*/*.wal")):
         data, offset = segment.read_bytes(), SEGMENT_HEADER_BYTES
         while offset < len(data):
             length, _ = RECORD_HEADER.unpack_from(data, offset)

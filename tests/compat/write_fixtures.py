@@ -20,9 +20,21 @@ from contextlib import chdir
 from importlib.util import find_spec
 from pathlib import Path
 
+import msgpack
+
 from tests.compat import contents, interface, tenant_data, write_data_types
 from tests.compat.releases import ROOT, extract
-from tests.compat.support import FIXTURES, WAIT_S, cli, cli_json, etcd_call, server, set_origin, write_json
+from tests.compat.support import (
+    FIXTURES,
+    WAIT_S,
+    cli,
+    cli_json,
+    etcd_call,
+    server,
+    set_last_data_dir,
+    set_origin,
+    write_json,
+)
 
 
 def store_values(kv):
@@ -246,10 +258,43 @@ def write_catch_up(target, scratch):
     set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
 
 
-def copy_run_directory(run_dir, target):
-    shutil.copytree(run_dir / "data", target / "run" / "data")
-    shutil.copy(run_dir / "lock", target / "run")
-    for lock in target.glob("run/data/server*/lock"):
+def write_resharded(target, scratch):
+    """Write what 0.6 added: a resharded directory that `last-start.json` names, and files with `attribute_data`."""
+    from tests.compat import attribute_data
+    from zkv import LocalCluster
+    from zkv.codecs import PickleCodec
+
+    run_dir = scratch / "resharded"
+    target.mkdir()
+    places = {"run_dir": run_dir, "data_dir": run_dir / "disk"}
+    with (
+        LocalCluster(2, 2, shards=1, secure=True, **places) as cluster,
+        cluster.client(timeout_s=WAIT_S, codec=PickleCodec()) as kv,
+    ):
+        attribute_data.store(kv)
+        lock = kv.lock("released")
+        facts = {"token_before_resharding": lock.acquire()}
+        lock.release()
+    with LocalCluster(shards=4, reshard=True, **places) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        flags = "--manager", cluster.manager, "--secret", cluster.secret
+        for _ in range(10):  # with this much history, the stop rewrites the WALs
+            kv.put("deleted", bytes(100_000))
+        kv.delete("deleted")
+        cli("admin", "dump", target / "dump.zkv", *flags)
+        cli("client", "export", target / "export.jsonl", *flags)
+        facts["version"] = kv.entry("dataclass").version
+        facts["cluster"] = cli_json("admin", "status", *flags)[0]["cluster"]
+    write_json(target / "facts.json", facts)
+    copy_run_directory(run_dir, target, "disk")
+    set_origin(target / "run/disk/plan.json", "/srv/zkv/disk", 1, "host1")
+    set_last_data_dir(target / "run", "/srv/zkv/disk")
+
+
+def copy_run_directory(run_dir, target, data_name="data"):
+    shutil.copytree(run_dir / data_name, target / "run" / data_name)
+    for file in (run_dir / "lock", *run_dir.glob("last-start.json")):
+        shutil.copy(file, target / "run")
+    for lock in target.glob("run/*/server*/lock"):
         lock.unlink()  # it holds an inode number and the machine's boot id
 
 
@@ -289,9 +334,11 @@ def write_places(target):
 
 def check_anonymous(target, scratch):
     """Fail if a file names this machine or one of its directories."""
+    host = socket.gethostname()  # it may be a common word, so only a whole string of JSON or MessagePack counts
+    names = (*map(os.fsencode, (scratch, ROOT, sys.prefix, f'"{host}"')), msgpack.packb(host))
     for path in filter(Path.is_file, target.rglob("*")):
-        for name in (scratch, ROOT, sys.prefix, f'"{socket.gethostname()}"'):
-            assert os.fsencode(name) not in path.read_bytes(), f"{path.relative_to(target)} contains {name}"
+        for name in names:
+            assert name not in path.read_bytes(), f"{path.relative_to(target)} contains {name}"
 
 
 def write_all(target):
@@ -307,6 +354,7 @@ def write_all(target):
             write_outage(target / "outage", Path(scratch))
         if version >= (0, 6):
             write_catch_up(target / "catch-up", Path(scratch))
+            write_resharded(target / "resharded", Path(scratch))
     if (target / "run").exists():  # these features are as old as data directories
         write_etcd(target)
         write_places(target)

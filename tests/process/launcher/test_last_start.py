@@ -123,7 +123,7 @@ def test_unreadable_record_is_refused_until_the_directory_is_given(run_dir, disk
     assert_resumes(run_dir, disk / "secret", f"--data-dir={disk}")
 
 
-@pytest.mark.parametrize("release", [RELEASES[2], RELEASES[-1]])
+@pytest.mark.parametrize("release", [RELEASES[2], *RELEASES[5:]])
 def test_data_directory_that_a_release_has_recorded_is_resumed(release, run_dir, tmp_path):
     if not is_available(release):
         pytest.skip("needs git history and click 8.4")
