@@ -19,8 +19,8 @@ OLD, NEW = dict.fromkeys(KEYS, "old"), dict.fromkeys(KEYS, "new")
 class Cluster(ManagedCluster):
     has_drives = True
 
-    def __init__(self, nodes, seed=1):
-        super().__init__(seed, nodes=nodes, replicas=nodes, scatter_width=max(1, nodes - 1))
+    def __init__(self, nodes, seed=1, **settings):
+        super().__init__(seed, nodes=nodes, replicas=nodes, scatter_width=max(1, nodes - 1), **settings)
         self.form()
         self.writer = self.client()
         assert self.write(OLD) == {wire.OK}
@@ -95,6 +95,16 @@ def test_rule_70_one_failed_disk_fails_no_write():
     cluster = Cluster(3)
     cluster.drives["server1"].is_failing = True
     assert cluster.write(NEW) == cluster.write(KEYS) == {wire.OK}
+
+
+@pytest.mark.parametrize("size", [10, 300_000, 2_000_000])
+@pytest.mark.parametrize("name", ["server1", "server2"])  # one is the key's primary, and the other its backup
+def test_rule_70_one_full_disk_delays_a_write_only_until_the_handover(name, size):
+    cluster = Cluster(2, suspect_ms=20_000, dead_ms=60_000)
+    cluster.fill(name)
+    assert cluster.write({KEYS[0]: bytes(size)}, 10_000.0) <= {wire.OK, wire.NO_ROOM}
+    cluster.advance(3000.0)
+    assert cluster.write(dict.fromkeys(KEYS[:4], bytes(size)), 10_000.0) == {wire.OK}
 
 
 def test_wal_that_has_missed_maps_while_it_was_paused_is_not_taken_for_a_backup():

@@ -14,6 +14,7 @@ sends a frame or executes an operation.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from typing import Final
 
 from zkv.core import features, quotas
 from zkv.core.keys import is_internal
@@ -44,6 +45,11 @@ from zkv.core.protocol.messages import Load, SuffixesPart, WritesPart
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, ShardMap
+
+_NEED_NO_WAL: Final = frozenset((wire.BATCH, wire.FRAGMENT_ACK))
+"""The frames that promise nothing about the WAL. A batch only proposes writes, and its stream would send it again
+anyway. A FRAGMENT_ACK is never repeated, and without it the sender's later frames can wait for `dead_ms`.
+"""
 
 
 class WalPort:
@@ -304,9 +310,8 @@ class WalPort:
         if not self._is_retracted:
             return frames
         self._is_retracted = False
-        # A batch only proposes writes, and its stream would send it again anyway.
         return [
-            (to, frame) for to, frame in frames if to in (MANAGER, PUBLISH) or frame[wire.KIND_OFFSET] == wire.BATCH
+            (to, frame) for to, frame in frames if to in (MANAGER, PUBLISH) or frame[wire.KIND_OFFSET] in _NEED_NO_WAL
         ]
 
     # --- compaction ---------------------------------------------------------------------------------------------------
