@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from pathlib import Path
 from typing import Final
 
 from zkv.errors import ZkvError
+from zkv.runtime.files.reserve import free_bytes
 
 USABLE_SPACE: Final = 0.9
 """The fraction of the free space in its directory that the file may take."""
@@ -35,4 +36,4 @@ def _free_bytes() -> int:
     """Return the free space where SQLite puts temporary files (https://sqlite.org/tempfiles.html)."""
     directories = os.environ.get("SQLITE_TMPDIR"), os.environ.get("TMPDIR"), "/var/tmp", "/usr/tmp", "/tmp"
     usable = (path for path in directories if path and os.path.isdir(path) and os.access(path, os.W_OK | os.X_OK))
-    return shutil.disk_usage(next(usable, ".")).free
+    return free_bytes(Path(next(usable, ".")))

@@ -47,6 +47,8 @@ def mount(mount_namespace, tmp_path):
         path.mkdir(parents=True)
         if kind == "tmpfs":
             mount_or_skip("-t", "tmpfs", "-o", f"size={size_mib}m", "tmpfs", path)
+        elif kind == "ramfs":
+            mount_or_skip("-t", "ramfs", "ramfs", path)
         else:
             if not shutil.which("mkfs.ext4"):
                 pytest.skip("mkfs.ext4 is not installed")

@@ -7,6 +7,7 @@ import random
 import shutil
 import tempfile
 import threading
+import warnings
 import zlib
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -39,6 +40,12 @@ def keys_for(prefix, size_mib):
 
 def batches(keys):
     return [keys[at : at + BATCH_KEYS] for at in range(0, len(keys), BATCH_KEYS)]
+
+
+def hide_limits(monkeypatch):
+    """Make the processes that start from now on see a large disk, so that a small one acts as a quota."""
+    monkeypatch.setenv("ZKVTEST_HIDE_LIMITS", "1")
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("hooks")), prepend=os.pathsep)
 
 
 class Disk:
@@ -189,7 +196,9 @@ class Cluster:
         self.local.close()
 
     def start(self):
-        self.local = self._start(nodes=None, replicas=None)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "disk: ", RuntimeWarning)  # it may still be full
+            self.local = self._start(nodes=None, replicas=None)
 
     def restart_and_check(self, how):
         """Restart all processes after a "stop" or a "kill", and check the data."""

@@ -161,7 +161,7 @@ def test_refused_or_failed_change_leaves_the_old_cluster(started, tmp_path, monk
 
     assert refused() == refused(reshard=True, ack="primary") == refused(reshard=True, restore=True) == 2
     for module, name, fault, status in (
-        (room, "shutil", Mock(disk_usage=lambda _: Mock(free=2**20)), 2),
+        (room, "free_bytes", lambda _: 2**20, 2),
         (checks, "available_bytes", lambda: 2**20, 2),
         (loading, "write_batches", lose_a_key, 3),
     ):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -11,6 +10,7 @@ from zkv.core.disk_room import LEAVE_FREE
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE
 from zkv.dump.resharding.manifest import Manifest
 from zkv.errors import UsageError
+from zkv.runtime.files.reserve import free_bytes
 from zkv.text.render import byte_count, counted
 
 Status = Mapping[str, Any]
@@ -54,7 +54,8 @@ def check_disk(directory: Path, status: Status, wal_copies: int) -> None:
     sizes = ((node["bytes"] + node["away_bytes"], node["log_bytes"]) for node in running_nodes(status))
     replica_bytes = _of_one_replica(sum(min(held, logged or held) for held, logged in sizes), status)
     needed = (_DUMPS + wal_copies) * replica_bytes + LEAVE_FREE.copies_bytes
-    if needed > (free := shutil.disk_usage(directory).free):
+    free = free_bytes(directory)
+    if needed > free:
         raise UsageError(
             f"the disk of {directory} needs about {byte_count(needed)} of free space, and has {byte_count(free)}: "
             "free some space"

@@ -18,13 +18,20 @@ UNIT_BYTES: Final = 64 * 1024
 """A reserve changes by multiples of this size, which cover whole blocks."""
 UNRESERVED_BYTES: Final = 8 * 1024 * 1024
 """The free space that reserves should leave as they grow, so that further processes can start on the same disk."""
-KEPT_FILE: Final = "reserve"
-"""The file in which a stopped process keeps its reserves. It has no content of any value."""
+KEPT_FILES: Final = ("reserve", "reserve2")
+"""The files in which a stopped process keeps its reserves. They have no content of any value."""
+UNLIMITED_BYTES: Final = 2**60
+"""The free space that is assumed for a file system that reports no size, such as ramfs or some FUSE file systems."""
 
 
 def free_bytes(file: int | Path) -> int:
-    """Return the free space of the file system that holds a descriptor or path. Raises OSError."""
+    """Return the free space of the file system that holds a descriptor or path. Raises OSError.
+
+    A write may find less: most quotas do not show here, and neither does the limit of a file system without a size.
+    """
     found = os.statvfs(file)
+    if not found.f_blocks:
+        return UNLIMITED_BYTES
     return found.f_bavail * found.f_frsize
 
 
@@ -51,7 +58,7 @@ class Reserve:
             self.is_refused = False
             return
         with self._lock, suppress(OSError):
-            self._file = self._file or tempfile.TemporaryFile(buffering=0, dir=self._directory)  # noqa: SIM115
+            self._file = self._file or _open_unnamed(self._directory)
             fd, is_refused = self._file.fileno(), False
             units = min(size - self.bytes, free_bytes(fd) - leave_bytes) // UNIT_BYTES
             end = self.bytes + units * UNIT_BYTES
@@ -85,19 +92,47 @@ class Reserve:
             if file is not None:
                 file.close()
 
+    def keep(self, name: str) -> None:
+        """Close the reserve, and hold its space until the next start in the file `name`, one of `KEPT_FILES`."""
+        size = self.bytes
+        if self._file is None or not size:
+            return
+        try:
+            _give_name(self._file, self._directory / name)
+        except OSError:  # the space must be allocated again, and another process may take it first
+            self.close()
+            with suppress(OSError), open(self._directory / name, "wb") as file:
+                allocate(file.fileno(), 0, min(size, free_bytes(self._directory)))
+        self.close()
 
-def keep_space(directory: Path, size: int) -> None:
-    """Hold the space of closed reserves until the next start, if the disk is short of it."""
-    with suppress(OSError):
-        if size and 0 < (free := free_bytes(directory)) < size + LEAVE_FREE.copies_bytes:
-            with open(directory / KEPT_FILE, "wb") as file:
-                allocate(file.fileno(), 0, min(size, free))
+
+def is_short_of_space(directory: Path) -> bool:
+    """Return whether the free space is so low that a process should keep its reserves when it stops."""
+    try:
+        return free_bytes(directory) < LEAVE_FREE.copies_bytes
+    except OSError:
+        return False
 
 
 def release_kept_space(directory: Path) -> None:
-    """Free what `keep_space` has held."""
-    with suppress(OSError):
-        (directory / KEPT_FILE).unlink()
+    """Free what `Reserve.keep` has held."""
+    for name in KEPT_FILES:
+        with suppress(OSError):
+            (directory / name).unlink()
+
+
+def _open_unnamed(directory: Path) -> IO[bytes]:
+    """Return a new file without a name. Unlike a `TemporaryFile`, it can get one later on most Linux file systems."""
+    if hasattr(os, "O_TMPFILE"):
+        with suppress(OSError):
+            return open(os.open(directory, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b", buffering=0)
+    return tempfile.TemporaryFile(buffering=0, dir=directory)
+
+
+def _give_name(file: IO[bytes], path: Path) -> None:
+    """Link a result of `_open_unnamed` to a path. Raises OSError."""
+    # The absolute source makes the kernel ignore `src_dir_fd`. Without it, Python would not follow the link in /proc.
+    os.link(f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno())
 
 
 def _round_up(size: int) -> int:

@@ -44,6 +44,8 @@ def _is_worthwhile(wal: WalWriter, node: WalPort) -> bool:
     live_bytes = node.live_bytes()
     if live_bytes > MAX_LIVE_BYTES or node.has_spilled or wal.watchdog.slow_ms:
         return False
+    if wal.reserves.has_hidden_limit:  # the free space is unknown, and the copy could use up the reserve
+        return False
     has_room = wal.free_bytes() - live_bytes >= LEAVE_FREE.copies_bytes
     return has_room and wal.size() > SIZE_RATIO * live_bytes + MIN_HISTORY_BYTES
 

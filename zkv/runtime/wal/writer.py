@@ -36,7 +36,7 @@ from zkv.core.node.entries import WalLocation
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.files.atomic import sync_path, write_atomically
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
-from zkv.runtime.files.reserve import NO_SPACE, UNRESERVED_BYTES, free_bytes, keep_space, release_kept_space
+from zkv.runtime.files.reserve import NO_SPACE, UNRESERVED_BYTES, free_bytes, release_kept_space
 from zkv.runtime.system import sync_file
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal import segments as layout
@@ -460,13 +460,16 @@ class WalWriter:
             content = content[self._with_reserves(partial(os.write, fd, content), len(content), both=both_reserves) :]
 
     def _with_reserves(self, call: Callable[[], int], size: int, *, both: bool) -> int:
-        """Return the result of a system call that needs `size` bytes, releasing reserves until it finds them."""
+        """Return the result of a system call that needs `size` bytes, making room until it finds them."""
         for _ in range(RELEASE_ATTEMPTS):
             try:
                 return call()
             except OSError as error:
                 if error.errno not in NO_SPACE:
                     raise
+            self.reserves.on_refusal()
+            if self._unlink_retired() or self.reserves.spare.release(size):
+                continue
             has_released = self.reserves.release(size, both=both)
             self.room = LEAVE_FREE.room(0, self.reserves.appends.bytes)
             if not has_released:
@@ -522,14 +525,35 @@ class WalWriter:
             self._extent = extent
         self._delete_retired()
 
-    def _delete_retired(self, *, everything: bool = False) -> None:
-        with self._segments_lock:
-            retired = [segment for segment in self._retired if segment[0] < self._extent.first]
-            most_bytes = max(RETIRED_BYTES, self.size())
+    def _deletable(self) -> list[tuple[int, int, float]]:
+        """Return the retired segments that neither a restart nor a stale copy needs. This takes no lock."""
+        retired = [segment for segment in self._retired.copy() if segment[0] < self._extent.first]
         held = self.held | self._synced_held
-        retired = [segment for segment in retired if not any(segment[0] in numbers for numbers in held)]
+        return [segment for segment in retired if not any(segment[0] in numbers for numbers in held)]
+
+    def _unlink_retired(self) -> bool:
+        """Delete the files that are kept only for file backups, and return whether there were any. Raises OSError.
+
+        The caller may hold any lock, so the segments stay in `_retired` until `_delete_retired` removes them.
+        """
+        if not self._lock.is_held():  # the path may now lead to the files of another node
+            return False
+        has_deleted = False
+        for number, _, _ in self._deletable():
+            with suppress(FileNotFoundError):
+                self._file(number).unlink()
+                has_deleted = True
+        return has_deleted
+
+    def _delete_retired(self, *, everything: bool = False) -> None:
+        retired = self._deletable()
         if not retired:
             return
+        with self._segments_lock:
+            most_bytes = max(RETIRED_BYTES, self.size())
+        self.reserves.look_for_hidden_limit()
+        if self.reserves.has_hidden_limit:
+            most_bytes = 0
         kept_bytes = sum(size for _, size, _ in retired)
         most_bytes = min(most_bytes, int(RETIRED_PART * (self.free_bytes() - LEAVE_FREE.copies_bytes)))
         for segment in retired:
@@ -675,10 +699,9 @@ class WalWriter:
             if self.failure is not None:
                 logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
         self.watchdog.close()
-        reserved_bytes = self.reserves.size(both=True)
-        self.reserves.close()
         if not remove and self._lock.is_held():
-            keep_space(self.path, reserved_bytes)
+            self.reserves.keep_if_needed()
+        self.reserves.close()
         close_all(self._fd, *self._unsynced, *(self._pinned or {}).values())
         self._fd, self._unsynced, self._pinned = -1, [], None
         if remove and self._lock.is_held():

@@ -1,6 +1,7 @@
 """With this folder on PYTHONPATH, a process waits in the middle of an activity while the test fills the disk.
 
 A compaction of little data is too short to be caught from outside. See `Breakpoint` in `tests.process.disks.support`.
+`hide_limits` there uses this folder to imitate a quota.
 """
 
 import itertools
@@ -38,5 +39,12 @@ def install(directory):
     setattr(owner, method, wait_and_call)
 
 
+def statvfs_of_large_disk(file, real=os.statvfs):
+    found = real(file)
+    return os.statvfs_result((*found[:2], 2**28, 2**27, 2**27, *found[5:]))
+
+
+if "ZKVTEST_HIDE_LIMITS" in os.environ:
+    os.statvfs = statvfs_of_large_disk
 if "ZKVTEST_BREAKPOINT" in os.environ:
     install(Path(os.environ["ZKVTEST_BREAKPOINT"]))

@@ -21,7 +21,7 @@ from zkv.core.manager.state.election import HEAD
 from zkv.core.manager.state.pages import FORMAT, DamagedState, Pages, StatePages
 from zkv.errors import SettingError, UsageError
 from zkv.runtime.files.lock import LocksUnsupported, check_record_locks
-from zkv.runtime.files.reserve import UNIT_BYTES, Reserve, keep_space, release_kept_space
+from zkv.runtime.files.reserve import KEPT_FILES, UNIT_BYTES, Reserve, is_short_of_space, release_kept_space
 from zkv.runtime.manager.stores import format4
 from zkv.runtime.manager.stores.interface import StoreUnavailable
 
@@ -178,9 +178,12 @@ class Sqlite:
             self._reserve.resize(RESERVE_BYTES, leave_bytes=_LEAVE_BYTES)
 
     def close(self) -> None:
-        reserve, self._reserve = self._reserve, None
-        if reserve is not None:
-            reserve.close()  # first, because SQLite's last checkpoint may need the space
-        self._db.close()
-        if reserve is not None and self._has_written:
-            keep_space(Path(self._path).parent, RESERVE_BYTES)
+        self._db.close()  # if the last checkpoint finds no room, SQLite keeps its WAL file for the next start
+        reserve = self._reserve
+        if reserve is None:
+            return
+        self._reserve = None
+        if self._has_written and is_short_of_space(Path(self._path).parent):
+            reserve.resize(RESERVE_BYTES)
+            reserve.keep(KEPT_FILES[0])
+        reserve.close()
