@@ -7,6 +7,7 @@ exits for any reason, the launcher and all its processes exit too.
 from __future__ import annotations
 
 import os
+import shlex
 import time
 import warnings
 import weakref
@@ -121,7 +122,8 @@ class LocalCluster:
         the data in it. With other `nodes` or `replicas` than before, the start waits until the data has moved, and
         drains surplus nodes. If that cannot be completed, the cluster runs, and a RuntimeWarning gives the reason.
         Other `shards` than before are refused, unless `reshard` allows the change (docs/operating/resharding.md).
-        If `replicas` was never given, it rises with `nodes` up to its default.
+        If `replicas` was never given, it rises with `nodes` up to its default. If a disk is too full for writes, the
+        cluster serves reads, and a RuntimeWarning names the nodes that refuse writes.
 
         `backup_dir` turns on automatic backups (docs/operating/backup.md). `backup_every` is their interval, in seconds
         or as text such as `"15m"`, and defaults to an hour. `backup_keep` is their number, and defaults to 24.
@@ -216,7 +218,9 @@ class LocalCluster:
         self.secret: str = built.spec.secret_file
         self.dashboard: str | None = launcher.status.get("web", {}).get("address")
         self.gateway_url: str | None = launcher.status.get("gateway", {}).get("address")
-        self._finalizer = weakref.finalize(self, _stop_cluster, os.getpid(), launcher, self._run_dir, self._temporary)
+        self._finalizer = weakref.finalize(
+            self, _stop_cluster, os.getpid(), launcher, self._run_dir, self._temporary, data_path
+        )
         notes = [*built.warnings, *built.notes]
         notes += [f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items()]
         try:
@@ -465,7 +469,11 @@ class LocalCluster:
         self._modify(do="restart")
 
     def close(self) -> None:
-        """Stop the cluster, and return when all its processes have exited. Idempotent."""
+        """Stop the cluster, and return when all its processes have exited. Idempotent.
+
+        If the cluster has a `data_dir`, a RuntimeWarning names the nodes that could not save their data there, for
+        example because the disk has failed. Nodes that had exited before are not reported.
+        """
         self._finalizer()
 
     def __enter__(self) -> LocalCluster:
@@ -474,7 +482,7 @@ class LocalCluster:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.close()
+        self._finalizer()  # not through `close`, so that a warning names the caller's line in both cases
 
     def __repr__(self) -> str:
         state = self.manager if self._finalizer.alive else "closed"
@@ -534,17 +542,34 @@ class LocalCluster:
         return call(self._run_dir, request, timeout_s=timeout_s)
 
 
-def _stop_cluster(owner_pid: int, launcher: DetachedLauncher, run_dir: RunDir, temporary: bool) -> None:
+def _stop_cluster(
+    owner_pid: int, launcher: DetachedLauncher, run_dir: RunDir, temporary: bool, data_dir: str | None
+) -> None:
     if os.getpid() != owner_pid:
         return  # a forked child of the owner must not stop the cluster
     try:
-        call(run_dir, {"do": "stop"}, timeout_s=60.0)
+        outcome = call(run_dir, {"do": "stop"}, timeout_s=60.0)
     except LaunchError:
-        pass  # the launcher has already exited, or is stopped below
+        outcome = {}  # the launcher has already exited, or is stopped below
     launcher.close_pipes()
     launcher.wait()
     if temporary:
         run_dir.remove()
+    if data_dir is not None:  # last, because the program may turn warnings into exceptions
+        for problem in _describe_unsaved(outcome, data_dir):
+            warnings.warn(problem, RuntimeWarning, stacklevel=4)
+
+
+def _describe_unsaved(outcome: dict[str, Any], data_dir: str) -> Iterator[str]:
+    """Yield a message for each part of the data directory that a stop with this reply could not bring up to date."""
+    if not_saved := outcome.get("not_saved"):
+        yield (
+            f"not every node has saved its data ({'; '.join(not_saved.values())}): run "
+            f"`zkv admin verify {shlex.quote(data_dir)}`. Data may be lost unless every shard has a complete replica"
+        )
+    for file, why in outcome.get("unsaved", {}).items():
+        if Path(file).is_relative_to(data_dir):
+            yield f"{file} could not be written ({why}): the next start may lack recent changes"
 
 
 keep_sources(FOR_TOOLS)

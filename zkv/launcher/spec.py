@@ -27,6 +27,7 @@ from zkv.runtime.manager.placement_file import read_layout
 
 __all__ = [
     "BACKUP",
+    "DISK",
     "HOLD_MODES",
     "MANAGER",
     "RESIZE",
@@ -45,6 +46,8 @@ BACKUP: Final = "backup"
 """The name of the process that makes automatic backups."""
 HOLD_MODES: Final = ("auto", "always", "never")
 """The values of a gateway's option `--hold`."""
+DISK: Final = "disk"
+"""The subject of the warning that some nodes refuse writes because of their disks."""
 RESIZE: Final = "resize"
 """The subject of the warning that a start has not reached its new numbers of nodes and replicas."""
 

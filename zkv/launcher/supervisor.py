@@ -23,6 +23,7 @@ from typing import Any, Final, Literal
 
 from zkv._release import FOR_LAUNCHERS, keep_sources
 from zkv.core.backups import LAUNCHER
+from zkv.core.disk_room import REWRITING
 from zkv.core.shardmap import ShardMap
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.autoscale import AutoscaleLoop
@@ -50,7 +51,7 @@ from zkv.launcher.services import (
     reserve_for_gateway,
     reserve_usual,
 )
-from zkv.launcher.spec import BACKUP, MANAGER, RESIZE, ClusterSpec, NodeTraits
+from zkv.launcher.spec import BACKUP, DISK, MANAGER, RESIZE, ClusterSpec, NodeTraits
 from zkv.launcher.start_wait import StartWait
 from zkv.runtime.files.origin import origin_of
 from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
@@ -363,8 +364,17 @@ class Supervisor(ABC):
             return
         if "doubt" in status:
             self._warnings[MANAGER] = status["doubt"]
+        self._warn_of_disks(status)
         logger.info("every shard is served")
         self._enter_running()
+
+    def _warn_of_disks(self, status: dict[str, Any]) -> None:
+        """Add a warning if the manager's status shows nodes that refuse writes. A rewrite ends by itself."""
+        troubled = [node for node in status["nodes"] if node.get("disk_trouble", "") not in ("", REWRITING)]
+        if troubled:
+            from zkv.core.manager.membership.disk_reports import describe
+
+            self._warnings[DISK] = ". ".join(describe(node["name"], node["disk_trouble"]) for node in troubled)
 
     def _enter_running(self) -> None:
         empty = set()

@@ -82,6 +82,51 @@ def test_moved_directory_is_refused_until_its_new_location_is_given_once(run_dir
     assert_resumes(run_dir, moved / "secret")
 
 
+@pytest.mark.parametrize("last", ["stored", "in memory", "of release 0.6"])
+def test_default_directory_without_its_disk_is_refused_until_that_is_back(run_dir, tmp_path, last):
+    with started(run_dir) as kv:
+        kv.put("color", "green")
+    if last == "in memory":
+        LocalCluster(1, shards=4, run_dir=run_dir, **STEADY).close()
+    elif last == "of release 0.6":
+        (run_dir / "last-start.json").write_text('{"version": 1}')
+    data = run_dir / "data"
+    away = data.rename(tmp_path / "away")
+    data.symlink_to(tmp_path / "unmounted")
+    assert start(run_dir).returncode == 2
+    data.unlink()
+    data.mkdir()
+    assert_refused(run_dir, naming="--fresh")
+    away.rename(data)
+    assert_resumes(run_dir, "")
+
+
+def test_deliberate_ways_to_start_empty_work_and_warn_unless_fresh_is_given(run_dir):
+    def warns(*flags):
+        done = start(run_dir, *flags)
+        assert done.returncode == 0, done.stderr
+        succeed("launch", "stop", "--yes", f"--run-dir={run_dir}")
+        return "Warning: this is a new, empty cluster" in done.stdout
+
+    def empty():
+        shutil.rmtree(data)
+        data.mkdir()
+
+    data = run_dir / "data"
+    data.mkdir(parents=True)
+    assert not warns("--durability=none")
+    assert not warns()
+    shutil.rmtree(data)
+    assert start(run_dir, "--restore").returncode == 2  # a start that fails creates the folder
+    assert warns()
+    shutil.rmtree(data)
+    assert warns()
+    empty()
+    assert warns(f"--data-dir={data}")
+    empty()
+    assert not warns("--fresh")
+
+
 def test_fresh_leaves_the_last_data_directory_alone_and_keeps_encryption(run_dir, disk):
     before = files_in(disk)
     for flags in (["--fresh"], []):

@@ -31,7 +31,7 @@ from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
 from zkv.launcher.fixed_ports import PORT_OPTIONS
-from zkv.launcher.spec import HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
+from zkv.launcher.spec import DISK, HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.logs.options import LogOptions
 from zkv.text.render import counted
 
@@ -344,7 +344,7 @@ def start(
 ) -> None:
     """Start a manager and N storage nodes."""
     from zkv.launcher.files import switch
-    from zkv.launcher.files.last_start import LastStart, data_dir_to_resume, read_last_start
+    from zkv.launcher.files.last_start import LastStart, data_dir_to_resume, read_last_start, was_last_used
     from zkv.launcher.files.spec_builder import build_spec
 
     for line in describe_unknown_variables():
@@ -430,6 +430,8 @@ def start(
     if spec.data_dir == last.data_dir:
         built.kept.insert(0, f"--data-dir {shlex.quote(last.data_dir)}")
     notes += _inheritance_notes(built, options) + _last_start_notes(last, spec)
+    if kept and not fresh and built.previous is None and was_last_used(kept, directory):
+        notes.insert(0, _NEW_CLUSTER.format(data_dir=kept))
 
     def ready(status: dict[str, Any]) -> None:
         _print_ready(spec, status, notes, detached=detach, has_old_data=built.previous is not None)
@@ -512,6 +514,10 @@ def _resolve_remote(
 
 
 _MISSING_DATA: Final = "Some shards are not served because their data is missing. `zkv status` says what to do."
+_NEW_CLUSTER: Final = (
+    "Warning: this is a new, empty cluster, because the data of the last one is missing from {data_dir}. If you have "
+    "not deleted that data, stop this cluster and mount the disk."
+)
 
 
 def _names_other_cluster(named: str | None, manager: str) -> bool:
@@ -537,8 +543,9 @@ def _print_ready(
         copies = f"with shards placed by {spec.shard_map}"
     is_resized = RESIZE not in status.get("warnings", ())
     size = counted(spec.nodes if is_resized else len(status["nodes"]), "node")
+    is_ready = is_resized and "lacks_data" not in status and DISK not in status.get("warnings", ())
     lines = [
-        f"A cluster of {size} {copies} is {'ready' if is_resized and 'lacks_data' not in status else 'running'}.",
+        f"A cluster of {size} {copies} is {'ready' if is_ready else 'running'}.",
         *(f"{name} was drained: its data has moved to the other nodes." for name in status.get("drained", ())),
         *([as_typed(_MISSING_DATA)] if "lacks_data" in status else []),
         *(f"Warning: {name}: {why}" for name, why in status.get("warnings", {}).items()),

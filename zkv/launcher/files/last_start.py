@@ -2,7 +2,7 @@
 
 The fields of `last-start.json` are those of `LastStart`. A field that has its default is omitted, so a run directory
 whose data is in `data/` names no path, and can be moved or copied. Releases before 0.6 wrote only "data_dir", which was
-null for a cluster in memory.
+null for a cluster in memory. Release 0.6 did not write "used_default".
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _VERSION: Final = 1
 
 
 class LastStart(NamedTuple):
-    """What a run directory knows about its clusters, apart from the one in `data/`."""
+    """What a run directory knows about its clusters, even while their data is unavailable."""
 
     data_dir: str = ""
     """The directory of the last cluster that stored data; "" if that is `data/`."""
@@ -36,6 +36,8 @@ class LastStart(NamedTuple):
     secure: bool = False
     secret: str = ""
     """These two fields of the spec are repeated here, because `data_dir` may become unavailable."""
+    used_default: bool = False
+    """Whether the last cluster that stored data did so in `data/`."""
 
     def security(self) -> Mapping[str, Any]:
         """Return the fields of the spec that keep a cluster encrypted if it replaces the last one."""
@@ -60,7 +62,7 @@ def read_last_start(run_dir: RunDir) -> LastStart:
             return LastStart(in_memory=True)
         last = LastStart(**{name: stored[name] for name in LastStart._fields if name in stored})
         if all(type(value) is type(default) for value, default in zip(last, LastStart(), strict=True)):
-            return last
+            return last if last.data_dir or last.in_memory else last._replace(used_default=True)
     raise SettingError(
         f"cannot read {file}, which records where the data of the last cluster is: give that directory with --data-dir "
         f"(the default is {run_dir.data})"
@@ -73,9 +75,10 @@ def record_of_start(spec: ClusterSpec, run_dir: RunDir) -> Content:
     if spec.data_dir is None:
         last = last._replace(in_memory=True)
         with suppress(SettingError):
-            last = last._replace(data_dir=read_last_start(run_dir).data_dir)
+            before = read_last_start(run_dir)
+            last = last._replace(data_dir=before.data_dir, used_default=before.used_default)
     elif (real := os.path.realpath(spec.data_dir)) == os.path.realpath(run_dir.data):
-        last = LastStart()
+        last = LastStart(used_default=True)
     else:
         # A symbolic link is kept, so that it can follow the data. A path with ".." would need the working directory.
         last = last._replace(data_dir=real if ".." in Path(spec.data_dir).parts else spec.data_dir)
@@ -89,6 +92,8 @@ def data_dir_to_resume(last: LastStart, run_dir: RunDir, *, restore: bool) -> st
     Raises SettingError if the start might otherwise serve another cluster than the user means.
     """
     if not last.data_dir:
+        if last.used_default and not restore:  # a restore has its own check for missing data
+            _check_default_is_mounted(run_dir)
         return str(run_dir.data)
     has_data, dangling = False, ""
     with suppress(OSError):
@@ -116,3 +121,28 @@ def data_dir_to_resume(last: LastStart, run_dir: RunDir, *, restore: bool) -> st
             "with an empty directory"
         )
     raise SettingError(f"the last cluster in {run_dir} stored its data in {last.data_dir}, but {problem}")
+
+
+def _check_default_is_mounted(run_dir: RunDir) -> None:
+    """Raise SettingError if `data/` looks like a mount point or a link whose disk is missing."""
+    if not os.path.lexists(run_dir.data):
+        return  # deleting the folder is a documented way to start a new cluster
+    if os.path.exists(run_dir.data / "lock"):
+        return  # a launcher has used this very directory, so `check_data` can judge it
+    with suppress(OSError):
+        if has_node_data(run_dir.data):
+            return
+    raise SettingError(
+        f"the last cluster in {run_dir} stored its data in {run_dir.data}, but no data can be read there: mount its "
+        "disk, or give its new location with --data-dir. To start an empty cluster, add --fresh"
+    )
+
+
+def was_last_used(data_dir: str, run_dir: RunDir) -> bool:
+    """Return whether the last cluster of a run directory that stored data is known to have done so in `data_dir`."""
+    try:
+        last = read_last_start(run_dir)
+    except SettingError:
+        return False
+    recorded = str(run_dir.data) if last.used_default else last.data_dir
+    return bool(recorded) and os.path.realpath(recorded) == os.path.realpath(data_dir)
