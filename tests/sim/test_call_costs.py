@@ -9,7 +9,6 @@ import csv
 import os
 import sys
 from collections import Counter
-from types import SimpleNamespace
 
 import pytest
 
@@ -123,7 +122,7 @@ class QuietPrograms(Programs):
         self.sim.direct.is_enabled = True
         self.sim.direct.latency_ms = self.sim.network.latency_ms = (0.1, 0.1)
         for node in self.sim.nodes.values():
-            node.core.fast_path_rng = SimpleNamespace(random=lambda: 1)  # as in production, always try the fast path
+            node.core.withheld_share = 0.0  # as in production, always try the fast path
 
 
 async def measure(meter, kv, operation):

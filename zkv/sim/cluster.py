@@ -72,6 +72,8 @@ class SimCluster:
     """Whether nodes have disks, from which they recover their data after a restart."""
     has_wrong_clocks = True
     """Whether wall clocks jump by hours, and the other clocks drift as far apart as `drift_margin` allows."""
+    has_boot_clocks = False
+    """Whether managers can identify their machine's clock, and often restart on the same machine."""
 
     def __init__(
         self, seed: int, settings: ClusterSettings, *, drift: float | None = None, forwarded: bool = False

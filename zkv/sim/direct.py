@@ -215,7 +215,7 @@ class DirectNetwork:
                 return
             connection.owes_reply &= not is_reply
             self._sim.counters["direct frames after the close"] += not connection.is_ready
-            source = connection.node.boot if is_reply else connection.route
+            source = DirectPeer(connection.node.boot) if is_reply else connection.route
             if not self._deliver(sender.pid, receiver.pid, (source, frames.popleft()[1])):
                 self._break(connection)
         frames.clear()

@@ -20,6 +20,7 @@ from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
+from zkv.core.disk_room import PAUSED
 from zkv.core.epochs import MINUTE_MS, ORIGIN_MS
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, StoredState
 from zkv.core.node.entries import StoredEntry, WalLocation, expires_ms_of, location_of, pack_entry, version_of
@@ -27,9 +28,10 @@ from zkv.core.node.events import DirectChanged, Event, StopRequested, ValuesRead
 from zkv.core.node.node import Node
 from zkv.core.node.replication.takeover import Takeover
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import MANAGER, PUBLISH
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address, DirectPeer
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
+from zkv.sim.direct_loop import DirectLoop, is_direct
 from zkv.sim.disk import SimDisk
 from zkv.sim.faults import forged_frames
 from zkv.sim.faults.random_reconfig import RandomManager
@@ -45,6 +47,8 @@ MAX_EPOCHS: Final = 1000
 """An upper bound of the number of epochs in a run."""
 STEP_DELAY_MS: Final = (0.01, 0.4)
 """Range of the time that a frame waits for its receiver's next step. Frames that wait together share a step."""
+SAME_MACHINE_SHARE: Final = 0.5
+"""The fraction of a manager's restarts after which it has the same boot clock, in clusters with `has_boot_clocks`."""
 MAX_SILENT_STEPS: Final = 3000
 """How many steps in a row a node may ask for its next step at once without sending anything."""
 
@@ -79,6 +83,7 @@ class SimulatedProcess:
         self.offset_ms = sim.rng.uniform(0.0, 1e6)
         self.born_ms = sim.clock.now_ms
         self.inbox: list[tuple[Any, bytes]] = []
+        """(source, frame) of the frames that have arrived. A reply on a direct connection comes from a `DirectPeer`."""
         self.direct_changes: list[DirectChanged] = []
         """The direct connections that have become usable or have been closed since the last step."""
         self.alive = True
@@ -135,7 +140,9 @@ class SimulatedProcess:
 
     def drain(self) -> list[tuple[Any, bytes]]:
         """Remove and return all frames in the inbox."""
-        frames, self.inbox = self.inbox, []
+        # A core does not learn on which connection a peer has replied.
+        frames = [(int(source) if type(source) is DirectPeer else source, frame) for source, frame in self.inbox]
+        self.inbox = []
         return frames
 
     def pause(self) -> None:
@@ -210,8 +217,9 @@ class NodeProcess(SimulatedProcess):
         """Whether the power fails in the next step that may send batches before its WAL records are synced."""
         self.drive = sim.drives.setdefault(name, SimDisk()) if sim.drives is not None else None
         """The node's disk, or None if it has none."""
-        self._read: list[tuple[bytes, bytes | None]] = []
-        """Values that were read from the disk, to be passed to the next step."""
+        self.events: list[Event] = []
+        """The events for the next full step, other than `direct_changes`."""
+        self._direct_loop = DirectLoop()
         self.wal: WalDriver | None = None
         self.knows_time = False
         """Whether the node knew cluster time at the last check."""
@@ -227,30 +235,71 @@ class NodeProcess(SimulatedProcess):
 
     def step(self) -> None:
         now_ms = self.now_ms()
-        clock = count(now_ms, self.sim.work_ms).__next__ if self.sim.work_ms else self.clock
-        found, self._read = self._read, []
-        events: list[Event] = [ValuesRead(found), *self.direct_changes]
-        self.direct_changes.clear()
-        if self.is_terminated and not self.core.state.is_stopping:
-            events.append(StopRequested())
         if self.core.state.storage.overflow.max_bytes:
             self.core.state.storage.overflow.max_bytes = self.sim.spill_bytes
+        if self._direct_loop.is_running(now_ms) and any(is_direct(source) for source, _ in self.inbox):
+            self._direct_step(now_ms)
+        else:
+            self._full_step(now_ms)
+        if self.core.next_wake_ms <= now_ms or (self.wal is not None and self.wal.is_busy):
+            self._direct_loop.end()
+
+    def _full_step(self, now_ms: float) -> None:
+        """Step the core with all frames and events, as `NodeServer.step` does."""
+        received = self.inbox
         frames = self.drain()
         # With `work_ms`, forged frames would be charged time and so change the run.
         if self._wakeups % forged_frames.STEP_INTERVAL == 0 and not self.sim.work_ms:
             frames += forged_frames.for_node(self.core)
+        events = [*self.events, *self.direct_changes]
+        self.events.clear()
+        self.direct_changes.clear()
+        if self.is_terminated and not self.core.state.is_stopping:
+            events.append(StopRequested())
         if self.wal is not None:
             events.append(self.wal.report())
+        sent = self._step_core(frames, now_ms, events, is_full_step=True)
+        self._direct_loop.after_full_step(received, sent, now_ms)
+        if self.is_terminated:  # `NodeServer.hand_over` takes only full steps
+            self._direct_loop.end()
+
+    def _direct_step(self, now_ms: float) -> None:
+        """Step the core with the frames of direct connections and no events, as `NodeServer.serve_direct` does."""
+        others = [received for received in self.inbox if not is_direct(received[0])]
+        self.inbox = [received for received in self.inbox if is_direct(received[0])]
+        frames = self.drain()
+        self.inbox = others
+        sent = self._step_core(frames, now_ms, (), is_full_step=False)
+        self._direct_loop.after_direct_step(sent)
+        if self.inbox or self.events or self.direct_changes or self.is_terminated:
+            self._direct_loop.end()
+            self.wake_in(0.0)
+
+    def _step_core(
+        self, frames: list[tuple[Address, bytes]], now_ms: float, events: Sequence[Event], *, is_full_step: bool
+    ) -> list[tuple[Address, bytes]]:
+        """Step the core, append its records and send its frames. Return those frames."""
+        clock = count(now_ms, self.sim.work_ms).__next__ if self.sim.work_ms else self.clock
         out = self.core.step(frames, now_ms, clock, events)
         if any(address is forged_frames.ROUTE for address, _ in out):
             raise Violation("forged-frame", f"{self.pid} granted a lease to a client (SAFETY 38)")
         if self.wal is not None:
-            records = self.core.wal.take_records()
+            # Only the upkeep resumes a paused WAL.
+            records = self.core.wal.take_records() if is_full_step or self.wal.trouble != PAUSED else None
             if self.loses_power_before_sync and records and self.core.wal.may_send_before_sync:
                 self._lose_power_after_batches(out)
-                return
-            self._do_disk_io(self.wal, records)
+                return []
+            self.wal.append_step(records)
+            if is_full_step:
+                self.wal.run_upkeep()
+            self._schedule_disk_io(self.wal)
             out = self.core.wal.sendable(out)
+        self.core.record_sent(max(now_ms, clock()))
+        self._send_and_sleep(out, now_ms)
+        return out
+
+    def _send_and_sleep(self, out: list[tuple[Address, bytes]], now_ms: float) -> None:
+        """Send the frames of a step, and then exit or schedule the next step."""
         die_at = len(out)
         if self.crash_in_batches:
             # Crash after sending to one backup and before the next, so that the takeover finds different tails.
@@ -291,10 +340,9 @@ class NodeProcess(SimulatedProcess):
                 self.sim.from_node(self, address, frame)
         self.sim.crash_node(self.name)
 
-    def _do_disk_io(self, wal: WalDriver, records: bytes | None) -> None:
-        """Append this step's WAL records, advance compaction, and start reads of spilled values."""
+    def _schedule_disk_io(self, wal: WalDriver) -> None:
+        """Schedule the next step of the WAL's work in the background, and start reads of spilled values."""
         sim = self.sim
-        wal.step(records)
         if wal.is_busy:
             self.wake_in(STEP_DELAY_MS[1])
         for name, place in self.core.wal.take_reads():
@@ -322,7 +370,7 @@ class NodeProcess(SimulatedProcess):
 
     def _finish_read(self, name: bytes, place: WalLocation) -> None:
         if self.alive and self.drive is not None:
-            self._read.append((name, self.drive.read_value(place) or None))
+            self.events.append(ValuesRead([(name, self.drive.read_value(place) or None)]))
             self.wake_in(0.0)
 
 
@@ -339,6 +387,8 @@ class ManagerEnvironment(Environment, Protocol):
     misled: str
     has_drives: bool
     has_wrong_clocks: bool
+    has_boot_clocks: bool
+    processes: dict[str, SimulatedProcess]
 
     def persist(self, effect: Persist) -> None: ...
     def broadcast(self, frame: bytes) -> None: ...
@@ -354,9 +404,22 @@ class ManagerProcess(SimulatedProcess):
     def __init__(self, sim: ManagerEnvironment, pid: str = MANAGER_PID) -> None:
         super().__init__(sim, pid)
         boot = sim.rng.randrange(2**32, 2**63)
+        self.clock_id = f"clock#{boot}" if sim.has_boot_clocks else ""
+        """Identifies the boot clock of the manager's machine."""
+        former = sim.processes.get(pid)
+        if sim.has_boot_clocks and isinstance(former, ManagerProcess) and sim.rng.random() < SAME_MACHINE_SHARE:
+            self._continue_clock(former)
         stored = sim.manager_state
         self.core = sim.manager_class(
-            sim.settings, boot, "heartbeats", f"maps#{boot}", stored, sim.cluster, self.now_ms(), founding=not sim.nodes
+            sim.settings,
+            boot,
+            "heartbeats",
+            f"maps#{boot}",
+            stored,
+            sim.cluster,
+            self.now_ms(),
+            founding=not sim.nodes,
+            clock_id=self.clock_id,
         )
         self.apply_reconfig_rates()
         self.wall_ms = int(sim.clock.now_ms) + WALL_MS + sim.rng.choice((0, 0, -(10**7), 10**7)) * sim.has_wrong_clocks
@@ -376,6 +439,13 @@ class ManagerProcess(SimulatedProcess):
         self.crash_in_effects = False
         """Whether to crash between two effects of the next step that changes the map (SAFETY 1, 30)."""
         self.wake_in(0.0)
+
+    def _continue_clock(self, former: ManagerProcess) -> None:
+        """Run on the machine of a former manager, which has not been rebooted."""
+        self.clock_id = former.clock_id
+        self.rate = former.rate
+        self.offset_ms = former.now_ms()
+        self.sim.counters["managers restarted without a reboot"] += 1
 
     def apply_reconfig_rates(self) -> None:
         """Copy the cluster's `reconfig_rates` to the core."""
@@ -519,7 +589,10 @@ class ClientProcess(SimulatedProcess):
             core.disconnected(peer)
         for peer, error in probe_results:
             core.on_probe_result(peer, error)
-        if changes or len(frames) != 1 or not core.receive_fast(frames[0][1]):
+        has_events = changes or broken or probe_results  # a runtime passes these on only just before a step
+        if not has_events and len(frames) == 1 and core.receive_fast(frames[0][1]):
+            self.sim.counters["calls completed on the fast path"] += 1
+        else:
             for address, frame in core.step(frames, self.now_ms()):
                 self.sim.from_client(self, address, frame)
                 self.sim.counters["requests of fast batches"] += core.fast_batches.call is not None

@@ -7,18 +7,24 @@ from collections.abc import Sequence
 from typing import Final
 
 from zkv.core import operations
-from zkv.sim.checks.in_step import FAST_PATH_COUNTERS
+from zkv.sim.checks.in_step import FAST_PATH_COUNTERS, QUIET_COUNTERS
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.composition import BULK, PARTS
+from zkv.sim.defragmenter import DEFRAGMENTED
 from zkv.sim.direct import DIRECT_COUNTERS
 from zkv.sim.processes import op_counter
 from zkv.sim.variants import limiter_run, transaction_run
 
 REQUIRED_COUNTERS: Final = (
     "calls on the fast path",
+    "calls completed on the fast path",
     "requests of fast batches",
     *FAST_PATH_COUNTERS.values(),
+    *QUIET_COUNTERS.values(),
     *DIRECT_COUNTERS,
+    DEFRAGMENTED,
+    "long values",
+    "managers restarted without a reboot",
     "overtaken operations",
     "stale reads",
     "scans",

@@ -17,13 +17,17 @@ from typing import Any, ClassVar, Final, TypeVar
 from zkv.checkers.linearizability import COUNTER, EXPIRING, LOG
 from zkv.checkers.violations import Violation
 from zkv.core import operations
+from zkv.core.client.fast_path import MAX_FAST_VALUE_BYTES
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
+from zkv.core.protocol.wire import SMALL_BYTES
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
+from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.checks.liveness import RECOVERY_MS, Liveness
 from zkv.sim.checks.true_health import SEED_INTERVAL, check_blocked_stream
 from zkv.sim.cluster import SimCluster
+from zkv.sim.defragmenter import Defragmenter
 from zkv.sim.faults import rare_schedules
 from zkv.sim.faults.injector import FaultInjector
 from zkv.sim.faults.overrides import (
@@ -46,6 +50,12 @@ CALM_LATENCY_MS: Final = (0.2, 0.5)
 """The latency of all links after healing."""
 SINGLE_PAUSE_MS: Final = 15.0
 """The longest mean pause between the calls of a client that makes single calls."""
+BURST_CALLS: Final = 4
+"""The mean number of calls that such a client makes without a pause. Only then do nodes stay in their direct loop."""
+LONG_VALUE_INTERVAL: Final = 10
+"""In runs with long values, one value in this many is long."""
+LONG_VALUE_BYTES: Final = (MAX_FAST_VALUE_BYTES, SMALL_BYTES, DIRECT_BYTES)
+"""The limits of the clients' fast path, the nodes' fast path and the direct connection. A long value exceeds one."""
 WHEN_POLL_MS: Final = 10.0
 """How often `SimRun.when` evaluates its condition."""
 WAIT_POLL_MS: Final = 50.0
@@ -219,7 +229,8 @@ class SimRun:
             settings = part.settings(settings)
             if part.cluster_class not in (*bases, SimCluster):
                 bases.append(part.cluster_class)
-        clocks = {"has_wrong_clocks": random.Random(f"{self.seed} clocks").random() < WRONG_CLOCKS_SHARE}
+        has_wrong_clocks = random.Random(f"{self.seed} clocks").random() < WRONG_CLOCKS_SHARE
+        clocks = {"has_wrong_clocks": has_wrong_clocks, "has_boot_clocks": True}
         cluster_class: type[SimCluster] = type("ComposedCluster", (*bases, SimCluster), clocks)
         return cluster_class(self.seed, settings, forwarded=self.seed % 6 == 0)
 
@@ -284,6 +295,8 @@ class SimRun:
             self.clients.append(client)
             self.watchers += start_watchers(sim, client, lambda: self.in_fault_phase)
         self.faults.begin()
+        if sim.seed % 3 == 1:
+            Defragmenter(sim, lambda: self.in_fault_phase).schedule_pass()
         sim.run(sim.clock.now_ms + (self.fixed_fault_phase_ms or self.fault_phase_ms))
         self._stop_faults()
         self._check_calls_finished()
@@ -329,10 +342,15 @@ class SimRun:
                 else:
                     self._call(client)
 
-        pause_ms = (
-            min(self.workload.pause_ms, SINGLE_PAUSE_MS) if self._calls_singly(client) else self.workload.pause_ms
-        )
-        self.sim.clock.after(self.rng.expovariate(1 / pause_ms), start)
+        self.sim.clock.after(self._draw_pause_ms(client), start)
+
+    def _draw_pause_ms(self, client: ClientProcess) -> float:
+        if not self._calls_singly(client):
+            return self.rng.expovariate(1 / self.workload.pause_ms)
+        if self.rng.randrange(BURST_CALLS):
+            return 0.0
+        mean_ms = BURST_CALLS * min(self.workload.pause_ms, SINGLE_PAUSE_MS)
+        return self.rng.expovariate(1 / mean_ms)
 
     def _standard_kinds(self) -> list[Callable[[ClientProcess, list[str]], None]]:
         """Return a function for each kind of call. `zkv.sim.workload` has names for some of the indexes."""
@@ -450,8 +468,18 @@ class SimRun:
         if operations.TABLE[op].effect == "incr":
             return 1
         self.values += 1
+        if op != operations.APPEND and self.values % LONG_VALUE_INTERVAL == 0 and self._has_long_values():
+            self.sim.counters["long values"] += 1
+            return f"v{self.values}" + "." * self.rng.choice(LONG_VALUE_BYTES)
         padding = " " if isinstance(self.sim.network, ThrottledNetwork) else APPEND_PADDING
         return f"{padding}v{self.values}" if op == operations.APPEND else f"v{self.values}{self.workload.padding}"
+
+    def _has_long_values(self) -> bool:
+        if self.seed % 2:
+            return False
+        if self.parts or self.sim.limits_memory:  # the sizes of disks, quotas and memory limits suit short values
+            return False
+        return not isinstance(self.sim.network, ThrottledNetwork)  # one value would occupy a link beyond `dead_ms`
 
     def _known_version(self, key: str) -> int:
         """Return a version for a conditional write, usually one that a client has seen recently."""

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import click
 
+from zkv.sim.checks.in_step import NODE_STEPS, QUIET_STEPS
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 from zkv.sim.faults.injector import FAULTS
 from zkv.sim.seeds import SeedOutcome
@@ -35,6 +36,8 @@ def summary(outcomes: Iterable[SeedOutcome]) -> dict[str, Any]:
         "seeds": done,
         "simulated_hours": round(virtual_ms / HOUR_MS, 2),
         "operations": operations,
+        "node_steps": counters[NODE_STEPS],
+        "quiet_steps": counters[QUIET_STEPS],
         "violations": len(failed),
         "failed_seeds": failed,
         "seconds": round(time.monotonic() - began_s),
@@ -57,6 +60,10 @@ def print_summary(figures: dict[str, Any], missing: Sequence[str]) -> None:
         left = figures["rules_not_exercised"]
         but = f" (not exercised: {', '.join(map(str, left))})" if left else ""
         click.echo(f"rules exercised: {len(figures['rules'])} of {len(RULE_COUNTERS)}{but}")
+        quiet = figures["quiet_steps"]
+        steps = figures["node_steps"]
+        if steps:  # failed seeds and those of --bulk count none
+            click.echo(f"quiet steps: {quiet:,} of {steps:,} steps of nodes ({quiet / steps:.1%})")
     counts = ", ".join(f"{kind} {number}" for kind, number in figures["fired"].items())
     click.echo(
         f"{figures['seeds']} seeds, {figures['simulated_hours']} simulated hours, {figures['operations']} operations, "

@@ -83,8 +83,8 @@ class WalDriver:
         volume = self._sim.volumes.get(self._name)
         return volume is None or volume.take(self._name, size)
 
-    def step(self, records: bytes | None) -> None:
-        """Append the records of a step, and advance the work in the background."""
+    def append_step(self, records: bytes | None) -> None:
+        """Append the records of a step."""
         port, drive, rng = self._port, self._drive, self._sim.disk_rng
         if self._append(records):
             if port.take_sync_request():
@@ -92,6 +92,11 @@ class WalDriver:
             if rng.random() < ROLL_RATE:
                 self._roll()
         self._held_until.update(dict.fromkeys(port.held_segments(), len(drive)))
+
+    def run_upkeep(self) -> None:
+        """Advance the work in the background: loads, rewrites and compaction."""
+        port = self._port
+        drive = self._drive
         if self.trouble != PAUSED:
             self._load()
         if drive.is_failing or self.trouble == PAUSED:

@@ -12,7 +12,7 @@ from zkv.core.protocol.messages import Load
 
 
 class DiskReport(NamedTuple):
-    """The condition of the WAL. A runtime that keeps a WAL passes one to every step."""
+    """The condition of the WAL. A runtime that keeps a WAL passes one to every step outside its direct loop."""
 
     trouble: str = ""
     """Empty if the WAL is healthy, otherwise one of the states in `zkv.core.disk_room`."""

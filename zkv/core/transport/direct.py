@@ -58,6 +58,8 @@ DIRECT_REPEAT_MS: Final = 50.0
 """How long a direct request may stay unconfirmed if no other request waits for it. A commit can take this long."""
 DIRECT_PAUSE_MS: Final = 1000.0
 """How long a client avoids the direct connection to a node after a reply was too long for it."""
+DIRECT_LOOP_MS: Final = 50.0
+"""Maximum time for which a node serves only its direct connections, and postpones the periodic work of its runtime."""
 DIRECT_HELLO: Final = "direct"
 """The body of a HELLO that asks for the port of the direct listener. Older nodes only echo it."""
 DIRECT_TLS_HELLO: Final = "direct-tls"

@@ -35,7 +35,7 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address, DirectPeer, D
 from zkv.core.protocol.messages import DURABILITIES, Load
 from zkv.core.settings import ClusterSettings, NodeConfig, is_loopback, split_endpoint
 from zkv.core.shardmap import UP
-from zkv.core.transport.direct import DIRECT_BYTES
+from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_LOOP_MS
 from zkv.errors import AccessDenied, SettingError, ZkvError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
@@ -77,8 +77,6 @@ SAVE_ATTEMPTS: Final = 3
 """How many times a stopping node attempts to rewrite a failed WAL."""
 CONFIRM_MS: Final = 1000.0
 """How long a stopping node that has rewritten its WAL waits for a shard map that shows the WAL as usable again."""
-DIRECT_LOOP_MS: Final = 50.0
-"""Maximum time for which `serve_direct` postpones a full step."""
 
 
 class NodeServer:
@@ -310,6 +308,7 @@ class NodeServer:
         """Step the core with frames from direct connections, until anything else is ready or due.
 
         This does nothing unless the last step has used a direct connection, so an idle node pays nothing for it.
+        `zkv.sim.direct_loop` has the same conditions, and must follow any change of them.
         """
         core, wal, listener, links = self.core, self.wal, self._direct, self.links.direct
         is_partitioned = self._partition is not None and self._partition.active

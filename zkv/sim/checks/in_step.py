@@ -60,15 +60,26 @@ FAST_CALL_COUNTERS: Final[dict[int | bytes, str]] = {
     operations.COMMIT: "steps on the fast path",
 }
 """The same for operations that only the runs with transactions have."""
+NODE_STEPS: Final = "node steps"
+QUIET_STEPS: Final = "quiet steps"
+QUIET_COUNTERS: Final = {
+    wire.REQUEST: "requests in quiet steps",
+    wire.BATCH: "batches in quiet steps",
+    wire.ACK: "acknowledgements in quiet steps",
+}
+"""Kind of frame -> the counter of the quiet steps that a node without a WAL has taken for it."""
+QUIET_WAL_COUNTERS: Final = {kind: f"{counter} with a WAL" for kind, counter in QUIET_COUNTERS.items()}
+WITHHELD_SHARES: Final = (0.0, 0.5)
+"""The shares of its frames that a node may keep from the fast path. A real node keeps none."""
 
 
 class RandomFastPath(FastPath):
-    """Offers only half of the frames to the fast path, so that every run exercises both paths."""
+    """Is offered only half of the frames in some nodes, so that simple requests take the general path too."""
 
     node: CheckedNode
 
     def try_handle(self, source: Address, frame: bytes) -> bool:
-        if self.node.fast_path_rng.random() < 0.5 or not super().try_handle(source, frame):
+        if self.node.fast_path_rng.random() < self.node.withheld_share or not super().try_handle(source, frame):
             return False
         self.state.counters[FAST_PATH_COUNTERS[frame[wire.KIND_OFFSET]]] += 1
         if frame[wire.KIND_OFFSET] == wire.REQUEST:
@@ -164,6 +175,8 @@ class CheckedNode(MeteredNode):
 
     def __init__(self, name: str, boot: int, *args: Any, **kwargs: Any) -> None:
         self.fast_path_rng = random.Random(boot)
+        self.withheld_share = self.fast_path_rng.choice(WITHHELD_SHARES)
+        """The share of its frames that this node does not offer to the fast path."""
         super().__init__(name, boot, *args, **kwargs)
         self.primary_since: dict[int, int] = {}
         """Shard -> the map version since which this node has been its primary in every epoch."""
@@ -204,9 +217,15 @@ class CheckedNode(MeteredNode):
             waits = wire.decode_header(frame).map_version > self.map.version
             self._frame_order[id(frame)] = None if waits or id(frame) in self._frame_order else place
         sent = super().step(frames, now_ms, clock, events)
+        self.state.counters[NODE_STEPS] += 1
         if 0 < (corrected_ms := self.state.clock.at(now_ms)) < self.step_start_ms:
             self.setbacks.append((self.step_start_ms, corrected_ms))
         return sent
+
+    def _end_quiet_step(self, kind: int) -> list[tuple[Address, bytes]]:
+        self.state.counters[QUIET_STEPS] += 1
+        self.state.counters[(QUIET_WAL_COUNTERS if self.state.wal.exists else QUIET_COUNTERS)[kind]] += 1
+        return super()._end_quiet_step(kind)
 
     def record_request(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Record a request, and check that it does not overtake an earlier one on the same connection (SAFETY 24)."""

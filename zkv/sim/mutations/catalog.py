@@ -862,6 +862,17 @@ def rule_11_fast_path_ignores_lease(patch: Patch) -> None:
     patch.edit(FastPath, "_try_request", "not self.admission.admits_all(", unless_get)
 
 
+@disk_mutation
+def rule_34_quiet_step_not_logged(patch: Patch) -> None:
+    """A node leaves the writes of a quiet step out of its WAL."""
+
+    def end_quiet_step(self: Node, kind: int) -> Any:
+        self.state.wal.take()
+        return original(self, kind)
+
+    original = patch.set(Node, "_end_quiet_step", end_quiet_step)
+
+
 @mutation
 def rule_24_held_write_overtaken(patch: Patch) -> None:
     """A request does not wait for the earlier writes of its client that the node holds."""

@@ -32,6 +32,7 @@ from zkv.core.manager.membership import disk_reports
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.settings import ClusterSettings
 from zkv.sim.checks.diverged_sides import check_both_sides
+from zkv.sim.checks.in_step import QUIET_WAL_COUNTERS
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.backups import Backups
@@ -78,6 +79,7 @@ COUNTERS: Final = (
     "long outages",
     *RULE_COUNTERS[67],
     *RULE_COUNTERS[72],
+    *QUIET_WAL_COUNTERS.values(),
     "segments dropped",
     "values read from disks",
     "offers compared",

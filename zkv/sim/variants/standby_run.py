@@ -24,6 +24,7 @@ from zkv.core.manager.state.election import HEAD, StoreRead, StoreReply, Swap, h
 from zkv.core.manager.state.leadership import Leadership
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.mapsync.leader_discovery import LeaderDiscovery
+from zkv.core.node.events import ManagerChanged
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
@@ -65,7 +66,16 @@ class StandbyProcess(ManagerProcess):
         pages.write = watched  # type: ignore[method-assign]
         boot = sim.rng.randrange(2**32, 2**63)
         self.core = sim.manager_class(
-            sim.settings, boot, "beats", "maps", pages.stored, sim.cluster, now_ms, founding=True, elected=self.pid
+            sim.settings,
+            boot,
+            "beats",
+            "maps",
+            pages.stored,
+            sim.cluster,
+            now_ms,
+            founding=True,
+            elected=self.pid,
+            clock_id=self.clock_id,
         )
         self.knows_time = False
         self.apply_reconfig_rates()
@@ -230,7 +240,7 @@ class StandbyCluster(SimCluster):
             is_for_core = leaders.receive(sender, message[1], process.now_ms())
             if leaders.current != former:
                 if isinstance(process, NodeProcess):
-                    process.core.manager_link.on_manager_changed(process.core.state)
+                    process.events.append(ManagerChanged())
                 else:
                     process.core.liveness.on_manager_changed()
                 process.wake_in(0.0)
