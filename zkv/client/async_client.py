@@ -24,6 +24,7 @@ from zkv.client.namespaces import in_namespace, stored_key
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
 from zkv.client.pipelines import AsyncPipeline
+from zkv.client.plan_fitting import fit_plan
 from zkv.client.plans import (
     Awaiting,
     Begin,
@@ -66,6 +67,7 @@ from zkv.runtime.client.async_connection import AsyncConnection
 from zkv.runtime.client.cleanups import Cleanups
 from zkv.runtime.client.shared_connections import ConnectionRetired, acquire_connection
 from zkv.runtime.clock import now_ms
+from zkv.values.whole import ENCODED
 
 if TYPE_CHECKING:
     from zkv.client.recipes.caching import Cached, P, T
@@ -483,6 +485,8 @@ class AsyncClient(
         if kind is One or kind is Many or kind is FetchMap:
             timeout_ms = 1000 * self.timeout_s if plan.timeout_s is None else self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
+            if ENCODED.has_attributes and kind is not FetchMap:
+                await self._run(fit_plan(plan, self._get_connection().core.state))
             while True:
                 connection = self._connection
                 # A connection that is gathering operations has been checked in this turn of the loop.

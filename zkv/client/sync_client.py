@@ -27,6 +27,7 @@ from zkv.client.contention.parking import Park
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
+from zkv.client.plan_fitting import fit_plan
 from zkv.client.plans import (
     Begin,
     Blocking,
@@ -61,6 +62,7 @@ from zkv.runtime.client.deferred_stops import run_deferring_stops
 from zkv.runtime.client.shared_connections import ConnectionRetired, acquire_connection
 from zkv.runtime.client.sync_connection import Connection
 from zkv.runtime.clock import now_ms
+from zkv.values.whole import ENCODED
 
 with on_first_use():
     from zkv.client.contention.shared import SharedState, shared_state_of
@@ -494,6 +496,8 @@ class Client(
         if kind is One or kind is Many or kind is FetchMap:
             timeout_ms = 1000 * self.timeout_s if plan.timeout_s is None else self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
+            if ENCODED.has_attributes and kind is not FetchMap:
+                self._run(fit_plan(plan, self._get_connection().core.state))
             while True:
                 connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)

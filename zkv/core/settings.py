@@ -61,6 +61,8 @@ MAX_VALUE_BYTES: Final = 64 * 2**20
 
 Copying a value of twice this size blocks a node for so long that it loses its leases.
 """
+LOWEST_VALUE_LIMIT_BYTES: Final = 1024
+"""The lower bound of `value_limit_bytes`."""
 BOOT_ID_LOW: Final = 2**32
 BOOT_ID_HIGH: Final = 2**63 - 1
 
@@ -224,7 +226,11 @@ class ClusterSettings:
         high=MAX_KEY_BYTES,
     )
     value_limit_bytes: int = setting(
-        "Maximum size of a value, as encoded for the wire.", 16 * 2**20, unit="bytes", low=1024, high=MAX_VALUE_BYTES
+        "Maximum size of a value, as encoded for the wire.",
+        16 * 2**20,
+        unit="bytes",
+        low=LOWEST_VALUE_LIMIT_BYTES,
+        high=MAX_VALUE_BYTES,
     )
 
     ack: str = setting(

@@ -20,6 +20,7 @@ returns bytes. Both encodings represent bytes identically on the wire.
     classes     enums, named tuples and dataclasses
     attributes  finds and restores the state of an object beyond its fields
     whole       decides which attributes are stored
+    stripping   removes the attributes from an encoded value
     losses      warns of a value that does not come back whole
     names       finds the class that a value names
     evolution   the rules for a class whose fields have changed

@@ -19,7 +19,12 @@ _SCRIPTS: Final = frozenset((SCRIPT, "__mp_main__"))
 
 def is_findable(kind: type) -> bool:
     """Return whether a reader can find the class by name. It cannot if the class is local or bound to another name."""
-    return isinstance(_look_up(stored_name(kind)), type)
+    return is_loaded(stored_name(kind))
+
+
+def is_loaded(name: str) -> bool:
+    """Return whether this process has the class with a stored name."""
+    return isinstance(_look_up(name), type)
 
 
 def stored_name(kind: type) -> str:

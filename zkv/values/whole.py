@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from zkv.codecs import Codec
 
 LIMIT_BYTES: Final = ClusterSettings().value_limit_bytes
-"""A larger value is stored without attributes. The encoder knows only the default of the cluster's limit."""
+"""A larger value is stored without attributes. A client applies lower limits later (`zkv.client.fitting`)."""
 LEVELS_LIMIT: Final = 8
 """The length of the longest chain of attributes that is stored, as in `node.next.next`."""
 
@@ -39,25 +39,44 @@ _OWN_STATE: Final = "the class defines how it is pickled: make them fields, or u
 _CYCLIC: Final = "they form a cycle or a long chain: set them again after reading"
 _HASH: Final = "a hash differs between processes: use a cached_property"
 _SUBCLASS: Final = "it is converted to its base type: use a dataclass"
-_LARGE: Final = "the value would be too large: store them separately"
+_UNSTABLE: Final = "they changed while they were encoded: use a cached_property"
+LARGE: Final = "the value would be too large: store them separately"
 COMPARED: Final = "the items of a deque are compared by their fields: make them fields"
+
+
+class _Encoded:
+    """What this process has encoded so far."""
+
+    has_attributes = False
+    """Whether any value had attributes. Until then, a client need not search its writes for them."""
+
+
+ENCODED: Final = _Encoded()
 
 
 def encode_whole(encode: _Encode, value: Any, limit_bytes: int, codec: Codec | None) -> Wire:
     """Return the wire form of `value`, with all attributes that can be stored."""
     try:
-        return encode(value, min(limit_bytes, LIMIT_BYTES), codec, _Pass(encode, codec, {}).pack)
-    except UsageError as error:  # if the fields have caused it, it is raised again below
+        whole = encode(value, min(limit_bytes, LIMIT_BYTES), codec, _Pass(encode, codec, {}).pack)
+    except Exception as error:  # if the fields have caused it, it is raised again below
         if is_interruption(error):
             raise
-    return encode(value, limit_bytes, codec, partial(omit_attributes, _LARGE))
+        reason = LARGE if isinstance(error, UsageError) else _UNSTABLE
+    else:
+        ENCODED.has_attributes = True
+        return whole
+    return encode(value, limit_bytes, codec, partial(omit_attributes, reason))
 
 
 def omit_attributes(reason: str, value: Any, names: Iterable[str], packed: Any) -> Any:
     """Warn that the attributes are not stored, and return `packed`."""
-    kind = type(value)
-    warn_once(kind, "store", f"a {name_of(kind)} is stored without the attributes {', '.join(names)}, because {reason}")
+    warn_of_omission(reason, type(value), names)
     return packed
+
+
+def warn_of_omission(reason: str, kind: type, names: Iterable[str]) -> None:
+    """Warn that an object of this class is stored without these attributes."""
+    warn_once(kind, "store", f"a {name_of(kind)} is stored without the attributes {', '.join(names)}, because {reason}")
 
 
 class _Verdict(NamedTuple):
@@ -87,7 +106,7 @@ class _Pass:
     def pack(self, value: Any, attributes: dict[str, Any], packed: Any) -> Any:
         """Return `packed` with the attributes that can be stored."""
         kind: type = type(value)
-        if not _is_record(packed):
+        if not is_record(packed):
             return self._omit(_SUBCLASS, value, attributes, packed)
         kept, obstacles = {}, {}
         for name, attribute in attributes.items():
@@ -121,7 +140,7 @@ class _Pass:
         except _TrialFailed as failure:
             return _Verdict(attribute, str(failure))
         except TooLarge:
-            return _Verdict(attribute, _LARGE)
+            return _Verdict(attribute, LARGE)
         except Exception as error:  # a lazy container runs the application's code
             if is_interruption(error):
                 raise
@@ -171,7 +190,8 @@ def _is_hash_of(value: Any, attribute: Any) -> bool:
         return False
 
 
-def _is_record(packed: Any) -> bool:
+def is_record(packed: Any) -> bool:
+    """Return whether something that is about to be packed, or was only unpacked, is a record."""
     return type(packed) is list and bool(packed) and type(packed[0]) is ExtType and packed[0].code == CODE_RECORD
 
 

@@ -14,6 +14,7 @@ from pydantic import BaseModel
 from zkv.codecs import PickleCodec
 from zkv.text.opaque_values import DISPLAY_ENCODING
 from zkv.values import TYPED, Typed, losses, whole
+from zkv.values.stripping import without_attributes
 
 T = TypeVar("T")
 PICKLING = Typed(PickleCodec())
@@ -137,6 +138,42 @@ def test_attributes_do_not_make_a_value_too_large(monkeypatch, field_bytes, note
     with pytest.warns(RuntimeWarning, match="large"):
         stored = TYPED.encode([having(Item(bytes(field_bytes)), note=bytes(note_bytes))] * copies)
     assert stored == TYPED.encode([Item(bytes(field_bytes))] * copies)
+
+
+@dataclass(init=False)
+class Expiring:
+    """Its field can be read only so many times, like one that another thread is changing."""
+
+    content: int
+    reads_left = 0
+
+    def __getattr__(self, name):
+        if name != "content":
+            raise AttributeError(name)
+        Expiring.reads_left -= 1
+        if Expiring.reads_left < 0:
+            raise RuntimeError("the content has changed")
+        return 1
+
+
+@pytest.mark.parametrize("reads", range(3))
+def test_attribute_that_fails_during_or_after_its_trial_is_omitted(reads, monkeypatch):
+    monkeypatch.setattr(Expiring, "reads_left", reads)
+    with pytest.warns(RuntimeWarning, match="without the attributes note"):
+        assert TYPED.encode(having(Item(), note=Expiring())) == TYPED.encode(Item())
+
+
+@pytest.mark.parametrize(
+    ("kind", "typed"), [(Item, TYPED), (Frozen, TYPED), (Row, TYPED), (Model, TYPED), (Item, PICKLING)]
+)
+def test_removing_attributes_gives_the_encoding_of_the_fields(kind, typed):
+    def nested(make):
+        return {"list": [make(), 1.0, None], (1, b"key"): (Item(make()), {"*private": {".note": 1}})}
+
+    extra = {"pages": range(3)} if typed is PICKLING else {}
+    stored = typed.encode(nested(lambda: having(kind(), note=having(Item(), inner=1), **extra)))
+    with pytest.warns(RuntimeWarning, match="without the attributes note"):
+        assert without_attributes(stored) == typed.encode(nested(kind))
 
 
 @pytest.mark.parametrize("base", [str, int, dict, list, tuple])

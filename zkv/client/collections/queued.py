@@ -11,6 +11,7 @@ from zkv.client.collections.deques import DequeOperations, bind_deques
 from zkv.client.collections.hashes import HashOperations
 from zkv.client.collections.sets import SetOperations
 from zkv.client.collections.sorted_sets import SortedSetOperations
+from zkv.client.fitting import fitted_items
 from zkv.client.plans import One, Procedure, Queueing
 from zkv.client.results import E, StoredKey, V
 from zkv.client.streams.stream import StreamOperations
@@ -50,9 +51,12 @@ class QueuedCollection(CollectionOperations, Queueing):
         )
 
     def _parts(self, items: Sequence[T], most: int | None = None) -> Iterable[Sequence[T]]:
-        if len(next(parts_of(items, most), ())) < len(items):
-            raise too_large_for_pipeline(self._key)
-        return (items,)
+        if _is_one_part(items, most):
+            return (items,)
+        fields_only = fitted_items(items, 0)
+        if _is_one_part(fields_only, most):
+            return (fields_only,)
+        raise too_large_for_pipeline(self._key)
 
     def _pop(self, verb: str, *arguments: Any, undo: Undo, is_required: bool = False) -> Procedure[Any]:
         found = yield from self._call(verb, *arguments, is_required=is_required)
@@ -63,6 +67,10 @@ class QueuedCollection(CollectionOperations, Queueing):
         if timeout_s != 0:
             raise UsageError("a pipeline cannot wait for an item: omit timeout_s")
         return pop()
+
+
+def _is_one_part(items: Sequence[Any], most: int | None) -> bool:
+    return len(next(parts_of(items, most), ())) == len(items)
 
 
 class QueuedHash(QueuedCollection, HashOperations[E, V]):

@@ -13,6 +13,7 @@ from zkv.client.transactions.group_commit.groups import CommitGroups
 from zkv.core import features
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.state import ClientState
+from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.core.shardmap import UP
 from zkv.runtime.client.shared_connections import BaseConnection, ClientHandle
 from zkv.runtime.clock import now_ms
@@ -44,6 +45,10 @@ class SharedState:
     def has_feature(self, name: str) -> bool:
         """Return whether the cluster is known to have enabled a feature."""
         return self._state.gate.has(name)
+
+    def value_limit_bytes(self) -> int:
+        """Return the cluster's limit on the size of a value, or the highest possible one if it is unknown."""
+        return self._state.value_limit_bytes or MAX_VALUE_BYTES
 
     def round_trip_bound_ms(self) -> float:
         """Return the time within which the nearest node replies, or 0 if none has replied yet."""

@@ -45,7 +45,11 @@ class _EphemeralOperations:
     def _send(self, op: int, **columns: Any) -> Generator[Step, Any, OpResult]:
         if op in operations.TAKES_TTL:
             columns |= {"values": [self._value], "ttls": [self._ttl_ms]}
-        return raise_errors((yield raw_plan(self._client, op, [self._key], **columns)))[0]
+        plan = raw_plan(self._client, op, [self._key], **columns)
+        replies = yield plan
+        if plan.values:  # the client may have left out attributes, and the deletion compares with what was stored
+            (self._value,) = plan.values
+        return raise_errors(replies)[0]
 
     def _is_in_use(self) -> bool:
         return self._block is not None and self._block.is_running

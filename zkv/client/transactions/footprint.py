@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
 
+from zkv.client.fitting import fitted
 from zkv.client.results import StoredKey
 from zkv.core import operations
 from zkv.core.limits import (
@@ -24,9 +25,12 @@ from zkv.core.limits import (
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import GROWS, VERBS
 from zkv.core.protocol.steps import Op, RangeRead, Read
+from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.core.shardmap import shard_of
 from zkv.core.units import exact_size
 from zkv.errors import TooLarge
+from zkv.values.stripping import may_have_attributes
+from zkv.values.whole import ENCODED
 
 WORK_BYTES: Final = 128
 MAX_ITEMS_BYTES: Final = 32 * 1024
@@ -64,8 +68,11 @@ class Share(NamedTuple):
 class Footprint:
     """The reads and the operations of one attempt. All keys are in stored form."""
 
-    def __init__(self, *, may_be_large: bool = True) -> None:
-        """Unless it `may_be_large`, it has the limits of zkv 0.3."""
+    def __init__(self, *, may_be_large: bool = True, whole_bytes: int = MAX_VALUE_BYTES) -> None:
+        """Unless it `may_be_large`, it has the limits of zkv 0.3. A value beyond `whole_bytes` loses its attributes."""
+        self._whole_bytes = whole_bytes
+        self.may_have_attributes = False
+        """Whether the operations, including any that were refused, might be smaller with a lower `whole_bytes`."""
         self.most_keys = TRANSACTION_KEYS if may_be_large else OLD_TRANSACTION_KEYS
         self.most_bytes = TRANSACTION_BYTES if may_be_large else OLD_TRANSACTION_BYTES
         self._remedy = "split it into several" + ("" if may_be_large else ", or upgrade all nodes to zkv 0.4")
@@ -127,7 +134,9 @@ class Footprint:
         self.ranges.append(range_read)
 
     def add_op(self, step_op: Op) -> int:
-        """Append an operation and return its index. Raises TooLarge."""
+        """Append an operation in its `fitted` form, and return its index. Raises TooLarge."""
+        if ENCODED.has_attributes:
+            step_op = self.fitted(step_op)
         self._grow(1, size_on_wire(step_op.key) + size_on_wire(step_op.value))
         if step_op.key in self.move_targets:
             self._moved.add(len(self.ops))
@@ -137,7 +146,9 @@ class Footprint:
         return len(self.ops) - 1
 
     def replace_op(self, place: int, step_op: Op) -> None:
-        """Replace an operation with another on the same key. Raises TooLarge."""
+        """Replace an operation with another on the same key, in its `fitted` form. Raises TooLarge."""
+        if ENCODED.has_attributes:
+            step_op = self.fitted(step_op)
         self._grow(0, size_on_wire(step_op.value) - size_on_wire(self.ops[place].value))
         if step_op.value is not self.ops[place].value:  # otherwise only the TTL changes
             self._has_replaced_put |= place not in self._moved and _adds_data(self.ops[place])
@@ -145,6 +156,12 @@ class Footprint:
         if step_op.key in self.move_targets:
             self._moved.add(place)
         self.ops[place] = step_op
+
+    def fitted(self, step_op: Op) -> Op:
+        """Return an operation without the attributes of those values that exceed `whole_bytes`."""
+        value = fitted(step_op.op, step_op.value, self._whole_bytes)
+        self.may_have_attributes |= may_have_attributes(value)
+        return step_op._replace(value=value)
 
     def count_items(self, packed: bytes) -> None:
         """Add to `work` for the items of a collection that a call or its result may contain."""

@@ -206,6 +206,7 @@ class ClientCore:
     def inherit(self, other: ClientCore) -> None:
         """Start with the map and the features that another core has, so that this one works without the manager."""
         self.state.gate.learn(other.state.gate.enabled, self.state.now_ms, undecided=True)
+        self.state.value_limit_bytes = other.state.value_limit_bytes
         self.liveness.map_endpoint = other.map_endpoint
         self._intake.install(other.map)
 

@@ -128,6 +128,7 @@ class Intake:
             welcome = read(Welcome, frame)
             self.liveness.on_welcome(welcome.map_endpoint)
             self.liveness.welcome_lease_ms = wire.real(welcome.settings.get("lease_ms", 0))
+            self.state.value_limit_bytes = int(wire.real(welcome.settings.get("value_limit_bytes", 0)))
             self.state.gate.was_early = not header.map_version
             if header.map_version:
                 undecided = features.UNDECIDED in welcome.settings

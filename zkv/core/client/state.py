@@ -30,6 +30,8 @@ class ClientState:
         self.missed_direct: dict[int, bytes] = {}
         """Node -> a request that would have suited a direct connection. The runtime takes these, and may open one."""
         self.gate = FeatureGate()
+        self.value_limit_bytes = 0
+        """The cluster's setting of that name, or 0 until the manager has told it."""
         self.cache = ReadCache(cache_bytes)
         self.finished: list[Call] = []
         """The calls that finished in the last step."""
