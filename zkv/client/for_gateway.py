@@ -20,6 +20,7 @@ from zkv.client.collections.deques import AsyncDeque
 from zkv.client.collections.sets import AsyncSet
 from zkv.client.collections.sorted_sets import AsyncSortedSet
 from zkv.client.contention.key_queues import KeyQueues, Ticket
+from zkv.client.contention.shared import SharedState
 from zkv.client.expiries import Expiry
 from zkv.client.namespaces import stored_key
 from zkv.client.pipelines import AsyncPipeline
@@ -54,7 +55,7 @@ HELD_TIMEOUT_S: Final[ContextVar[float | None]] = ContextVar("zkv held timeout",
 
 
 class HoldingClient(AsyncClient):
-    """A client whose calls have a long timeout if they are made for a held command."""
+    """The gateway's client. Its calls have a long timeout if they are made for a held command."""
 
     @property
     def timeout_s(self) -> float:
@@ -64,6 +65,11 @@ class HoldingClient(AsyncClient):
     @timeout_s.setter
     def timeout_s(self, timeout_s: float) -> None:
         self._usual_timeout_s = timeout_s
+
+    def _shared_state(self) -> SharedState:
+        shared = super()._shared_state()
+        shared.is_of_gateway = True
+        return shared
 
 
 def inherit_map(client: AsyncClient, others: Iterable[AsyncClient]) -> None:

@@ -12,6 +12,10 @@ Sender = Literal["any client", "worker"]
 a command that marks a "worker" says something about the other commands of its connection. Celery never shares its
 connections, so its writes count as those of a worker."""
 
+WHOLE_EXCESS: Final = 1.0
+HALF_EXCESS: Final = 0.5
+"""For keys that accumulate as jobs run. They must leave room to record a popped job, which would otherwise be lost."""
+
 
 class LibraryKey(NamedTuple):
     """A row of the table. A name has the properties of all rows that match it."""
@@ -21,35 +25,42 @@ class LibraryKey(NamedTuple):
     """A regular expression. Unless it begins with ^, it may follow a prefix that the application has chosen."""
     held_for: Sender | None = None
     """If set, a gateway holds commands on this name in an outage, and takes a write to come from this sender."""
-    may_exceed_quota: bool = False
-    """Whether workers must write it to execute jobs. If a backlog has filled a quota, only they can make room.
+    excess: float = 0
+    """The part of the room beyond a full quota or node that its writes may use, because workers need them to run jobs.
 
-    A transaction that only adds a job must write no such key.
+    If a backlog has filled the memory, only workers can make room. A transaction that only adds a job must write no
+    such key.
     """
     is_never_evicted: bool = False
 
 
 LIBRARY_KEYS: Final = (
-    LibraryKey("Celery", r"celery-task-meta-", held_for="worker", may_exceed_quota=True),  # results
+    LibraryKey("Celery", r"celery-task-meta-", held_for="worker", excess=HALF_EXCESS),  # results
     LibraryKey("Celery", r"celery-taskset-meta-", held_for="worker"),
     LibraryKey("Celery", r"chord-unlock-", held_for="worker"),
-    LibraryKey("Celery", r"\.pidbox", held_for="worker", may_exceed_quota=True),  # control messages
+    LibraryKey("Celery", r"\.pidbox", held_for="worker", excess=WHOLE_EXCESS),  # control messages
     LibraryKey("Celery", r"celeryev", held_for="worker"),
-    LibraryKey("Celery", r"celeryev\.", may_exceed_quota=True),  # the queues of events
-    LibraryKey("kombu on zkv", r"kombu:(?:queue|exchange|removed):", may_exceed_quota=True, is_never_evicted=True),
+    LibraryKey("Celery", r"celeryev\.", excess=HALF_EXCESS),  # the queues of events
+    LibraryKey("kombu on zkv", r"kombu:(?:queue|exchange|removed):", excess=WHOLE_EXCESS, is_never_evicted=True),
     LibraryKey("kombu on Redis", r"_kombu\.", held_for="worker"),
-    LibraryKey("kombu on Redis", r"_kombu\.binding", may_exceed_quota=True),
+    LibraryKey("kombu on Redis", r"_kombu\.binding", excess=WHOLE_EXCESS),
     LibraryKey("kombu on Redis", r"^unacked\Z", held_for="worker"),  # the tasks that have been popped
     LibraryKey("kombu on Redis", r"unacked_(?:index|mutex)", held_for="worker"),
-    LibraryKey("kombu on Redis", r"unacked(?:_index|_mutex)?$", may_exceed_quota=True),
+    LibraryKey("kombu on Redis", r"unacked(?:_index|_mutex)?$", excess=WHOLE_EXCESS),
     LibraryKey("kombu on Redis", r"^[^\x00-\x1f]{1,255}+\x06\x16\d+\Z", held_for="any client"),  # queue and priority
     LibraryKey("RQ", r"^rq:", held_for="any client"),
     LibraryKey("RQ", r"^rq:(?:worker:|scheduler)", held_for="worker"),
-    LibraryKey("RQ", r"^rq:(?:workers?|wip|executions?|clean_\w+|scheduler)\b", may_exceed_quota=True),
+    LibraryKey("RQ", r"^rq:(?:workers?|wip|executions?|clean_\w+|scheduler)\b", excess=WHOLE_EXCESS),
+    LibraryKey("RQ", r"^rq:queue:.*:intermediate\b", excess=WHOLE_EXCESS),  # the jobs that have been popped
     LibraryKey("arq", r"^arq:", held_for="any client"),
-    LibraryKey("arq", r"^arq:(?:in-progress|retry):", held_for="worker"),
+    LibraryKey("arq", r"^arq:(?:in-progress|retry):", held_for="worker", excess=WHOLE_EXCESS),
+    LibraryKey("arq", r"^arq:.*:health-check\Z", excess=WHOLE_EXCESS),
     LibraryKey("BullMQ and Bull", r"^bull:", held_for="any client"),
+    LibraryKey("BullMQ and Bull", r"^bull:.*:(?:active|lock|stalled|stalled-check)\Z", excess=WHOLE_EXCESS),
+    LibraryKey("Dramatiq", r":__acks__\.", excess=WHOLE_EXCESS),  # the jobs that a worker has fetched
     LibraryKey("huey", r"^huey\.", held_for="any client"),
+    LibraryKey("huey", r"^huey\.schedule\.", excess=WHOLE_EXCESS),  # popped tasks that are not due yet
+    LibraryKey("huey", r"^huey\.results\.", excess=HALF_EXCESS),
     LibraryKey("PyTorch", r"^torchrun:", is_never_evicted=True),
     LibraryKey("Optuna", r"^optuna:", is_never_evicted=True),
 )
@@ -63,14 +74,22 @@ def expressions_of(rows: list[LibraryKey]) -> tuple[str, str]:
     return at_start, anywhere
 
 
-_EXEMPT_START, _EXEMPT_PART = map(re.compile, expressions_of([row for row in LIBRARY_KEYS if row.may_exceed_quota]))
+_WHOLE_START, _WHOLE_PART = map(re.compile, expressions_of([row for row in LIBRARY_KEYS if row.excess == WHOLE_EXCESS]))
+_HALF_START, _HALF_PART = map(re.compile, expressions_of([row for row in LIBRARY_KEYS if row.excess == HALF_EXCESS]))
 _KEPT_START, _KEPT_PART = map(re.compile, expressions_of([row for row in LIBRARY_KEYS if row.is_never_evicted]))
 
 
-def is_worker_key(stored: str | bytes) -> bool:
-    """Return whether a stored key holds the bookkeeping of workers, and may therefore exceed a quota."""
+def excess_of(stored: str | bytes) -> float:
+    """Return the `LibraryKey.excess` of a stored key, which is 0 unless it holds the bookkeeping of workers."""
+    if not isinstance(stored, str):
+        return 0
     name = namespaces.split(stored)[1]
-    return isinstance(name, str) and bool(_EXEMPT_START.match(name) or _EXEMPT_PART.search(name))
+    assert isinstance(name, str)
+    if _WHOLE_START.match(name) or _WHOLE_PART.search(name):
+        return WHOLE_EXCESS
+    if _HALF_START.match(name) or _HALF_PART.search(name):
+        return HALF_EXCESS
+    return 0
 
 
 def is_never_evicted(name: str) -> bool:

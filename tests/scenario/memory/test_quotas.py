@@ -272,6 +272,29 @@ def test_workers_may_exceed_a_full_quota_by_a_quarter_and_producers_may_not():
     assert cluster.peak_bytes <= 1.25 * QUOTA
 
 
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("limit", ["quota", "node"])
+def test_results_leave_room_for_the_records_of_popped_jobs_and_both_are_bounded(name, limit):
+    if limit == "quota":
+        cluster, bounds = with_policy(name, nodes=1, replicas=1), (1.125, 1.25)
+    else:
+        cluster, bounds = QuotaCluster(nodes=1, replicas=1, memory_limit_bytes=QUOTA), (0.95, 1)
+
+    def share():
+        return (cluster.size_of(name) if limit == "quota" else cluster.cores[0].state.storage.used_bytes) / QUOTA
+
+    cluster.fill(name)
+    results = [f"{prefix_of(name)}celery-task-meta-{number}" for number in range(50)]
+    assert cluster.put_all(results[:1]) == results[:1]
+    for result in results[1:]:
+        cluster.writer.commit([put(result)])
+    assert cluster.put_all(results[-1:]) == []
+    assert bounds[0] - 0.03 < share() <= bounds[0]
+    statuses = [status for _ in range(50) for status in cluster.writer.send([push(prefix_of(name) + "unacked")])]
+    assert (statuses[0], statuses[-1]) == ("OK", "NO_ROOM")
+    assert bounds[1] - 0.03 < share() <= bounds[1]
+
+
 def test_popped_item_is_put_back_far_over_the_quota_but_further_items_are_not():
     cluster = QuotaCluster()
     key = cluster.key("{one}")

@@ -338,7 +338,7 @@ class Coordinator:
         assert self._rejected_in is not None
         if footprint.is_stale:
             raise Conflict
-        attempt.is_move = footprint.is_move()
+        attempt.is_move = self._may_exceed_limits(footprint)
         yield from attempt.drop_lost_locks(self._new_id)
         yield from attempt.repeat_rejected(footprint.shares(shards), self._rejected_in)
         self._rejected_in = None
@@ -397,10 +397,18 @@ class Coordinator:
         has_since = self._shared.has_feature(features.GATEWAY_CALLS)
         return (yield from read_without_locks(attempt, shares, self._busy_shard, nodes_check_since=has_since))
 
+    def _may_exceed_limits(self, footprint: Footprint) -> bool:
+        """Return `TransactionStep.is_move` for several shards. A primary sees the keys of workers only in its own."""
+        if footprint.is_move():
+            return True
+        if not self._shared.is_of_gateway:  # other clients need not pay for the search
+            return False
+        return footprint.is_by_worker() and self._shared.has_feature(features.QUOTA_TALLIES)
+
     def _commit_shares(
         self, footprint: Footprint, shares: Mapping[int, Share], attempt: TransactionAttempt, *, writes: bool
     ) -> Generator[Step, Any, dict[int, OpResult]]:
-        attempt.is_move = footprint.is_move()
+        attempt.is_move = self._may_exceed_limits(footprint) if len(shares) > 1 else footprint.is_move()
         home = self.contender.home_of(shares) if len(shares) > 1 else None
         needs_versions, began_ms = footprint.needs_versions, self._clock()
         try:

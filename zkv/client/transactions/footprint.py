@@ -12,6 +12,7 @@ from msgpack import ExtType
 from zkv.client.fitting import fitted
 from zkv.client.results import StoredKey
 from zkv.core import operations
+from zkv.core.library_keys import WHOLE_EXCESS, excess_of
 from zkv.core.limits import (
     OLD_TRANSACTION_BYTES,
     OLD_TRANSACTION_KEYS,
@@ -23,7 +24,7 @@ from zkv.core.limits import (
     TRANSACTION_RANGES,
 )
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import GROWS, VERBS
+from zkv.core.protocol.collections import GROWS, READS, VERBS
 from zkv.core.protocol.steps import Op, RangeRead, Read
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.core.shardmap import shard_of
@@ -113,6 +114,10 @@ class Footprint:
         if not self._moved or self._has_replaced_put:
             return False
         return not any(_adds_data(op) for place, op in enumerate(self.ops) if place not in self._moved)
+
+    def is_by_worker(self) -> bool:
+        """Return whether the operations change the records that another library's workers keep of their jobs."""
+        return any(excess_of(op.key) == WHOLE_EXCESS and _may_write(op) for op in self.ops)
 
     def add_read(self, key: StoredKey, version: int) -> None:
         """Record a read of a key (SAFETY 43). Raises TooLarge."""
@@ -239,6 +244,12 @@ class Footprint:
         if len(ops) + self._keys > SHARE_KEYS or self.size > SHARE_BYTES:
             for share in shares.values():
                 _check_share(share, may_be_heavy=self.size > SHARE_BYTES)
+
+
+def _may_write(step_op: Op) -> bool:
+    if step_op.op == operations.COLLECTION:
+        return VERBS[wire.unpack(step_op.value)[0]].effect != READS
+    return step_op.op in operations.WRITES
 
 
 def _adds_data(step_op: Op) -> bool:

@@ -105,9 +105,10 @@ class TransactionStep(NamedTuple):
     A primary otherwise learns only of its own part, and would evict keys for a transaction that can never fit.
     """
     is_move: Number | None = None
-    """1 if the transaction stores only what it removes from other keys. It needs the feature `quota-tallies`.
+    """1 if the transaction stores only what it removes from other keys, or changes the bookkeeping of a worker.
 
-    The primary of the destination cannot see that. It trusts the client only within a bounded excess (SAFETY 60).
+    It needs the feature `quota-tallies`. The primary of one shard cannot see what the transaction does in others. It
+    trusts the client only within a bounded excess (SAFETY 60).
     """
 
 

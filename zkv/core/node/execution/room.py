@@ -19,6 +19,7 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from zkv.core.keys import internal_key, split_internal
+from zkv.core.library_keys import WHOLE_EXCESS
 from zkv.core.node.execution.staging import Failed, Row, Staging
 from zkv.core.node.memory.evictable import MAX_EXAMINED
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
@@ -92,7 +93,7 @@ def admit_ahead(
         growth = own_growth + quota.reservations.growth_elsewhere(holder)
         if _evicts_later(quota, growth, used, holder):
             postponed.add(quota)
-        elif not (staging.is_move and quota.admit_for_worker(growth, holder)):
+        elif not (staging.is_move and quota.admit_for_worker(growth, WHOLE_EXCESS, holder)):
             _admit_to_quota(quota, growth, used, holder)
     growth, transient = staging.growth(ahead)
     if not memory.may_evict_later(growth, growth, used.kept):
@@ -166,7 +167,7 @@ def _evicts_later(quota: Quota, growth: int, used: Used, holder: bytes) -> bool:
 
 
 def _admit_for_worker(quota: Quota, staging: Staging, growth: int, holder: bytes | None) -> bool:
-    return staging.is_by_worker() and quota.admit_for_worker(growth, holder)
+    return quota.admit_for_worker(growth, staging.excess_in_quota(), holder)
 
 
 def _admit_to_quota(quota: Quota, growth: int, used: Used, holder: bytes | None) -> None:

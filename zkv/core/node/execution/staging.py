@@ -8,7 +8,7 @@ from typing import Any, Final
 from zkv.core import features, operations
 from zkv.core.gateway_keys import is_pubsub
 from zkv.core.keys import anchor_of, is_member, member_prefix, split_member
-from zkv.core.library_keys import is_worker_key
+from zkv.core.library_keys import WHOLE_EXCESS, excess_of
 from zkv.core.limits import MIB
 from zkv.core.node.collections import consumers, deques, groups, hashes, pubsub_room, queues, sets, sorted_sets, streams
 from zkv.core.node.collections.collection import CallFailed, Collection
@@ -340,7 +340,7 @@ class Staging:
             growth = self._memory.growth(self._shard, key, old, new)
             added += max(growth, 0)
             net += 0 if has_ended else growth
-        if net > 0 and (self.is_move or not self._adds_data) and self._memory.may_use_last_tenth(net):
+        if net > 0 and self._memory.may_use_last_tenth(net, self._excess_on_node()):
             net = 0
         return (net, added - max(net, 0)) if self.may_grow else (min(net, 0), 0)
 
@@ -350,10 +350,14 @@ class Staging:
         changed = (each for each in self._collections.values() if each.was_inline or is_live(self._shard, each.prefix))
         return set(keys).difference(each.name for each in changed if not each.is_cleared)
 
-    def is_by_worker(self) -> bool:
-        """Return whether the staged writes move data between keys, or change the bookkeeping of a worker."""
+    def excess_in_quota(self) -> float:
+        """Return the part of the room beyond a full quota that the staged writes may use."""
         moves = self.pops and len({collection.name for collection in self._collections.values()}) > 1
-        return moves or self.is_move or any(map(is_worker_key, self._entries))
+        return WHOLE_EXCESS if moves or self.is_move else max(map(excess_of, self._entries), default=0)
+
+    def _excess_on_node(self) -> float:
+        """Return the part of the last tenth of the memory limit that the staged writes may use."""
+        return WHOLE_EXCESS if self.is_move or not self._adds_data else max(map(excess_of, self._entries), default=0)
 
     def quota_growths(self, rows: Sequence[Row]) -> dict[Quota, int]:
         """Return the growth of staged writes in each quota, including the members that were written ahead."""

@@ -12,7 +12,8 @@ other primaries. Values that can be spilled to disk (see `overflow`) do not coun
 3. A write that grows must fit into nine tenths of the limit. If it will, once transient memory has been freed and
    entries have been evicted, it waits. Otherwise it is refused, and nothing is evicted for it.
 4. A node evicts for a transaction only after it has committed, unless the open ones exceed `UNDECIDED_SHARE`.
-5. On a node that cannot evict, a write that only sets TTLs or moves data may also use the last tenth of the limit.
+5. On a node that cannot evict, a write that only sets TTLs or moves data may also use the last tenth of the limit. So
+   may the bookkeeping of other libraries' workers (see `library_keys`).
 
 A write waits at its client, which gets the status BUSY and tries again.
 
@@ -180,11 +181,13 @@ class MemoryLimit:
             self.state.storage.wanted_bytes = 0
         return True
 
-    def may_use_last_tenth(self, growth: int) -> bool:
-        """Return whether writes that only set TTLs or move data are admitted as if they did not grow."""
-        if self.state.wal.disk.is_full or self.policies.has_victims:
+    def may_use_last_tenth(self, growth: int, excess: float) -> bool:
+        """Return whether writes are admitted as if they did not grow. `excess` is the part of it that they may use."""
+        if not excess or self.state.wal.disk.is_full or self.policies.has_victims:
             return False
-        return self._lasting_excess(self.state.storage.limit_bytes - growth) <= 0
+        limit_bytes = self.state.storage.limit_bytes
+        kept_bytes = (1 - excess) * (limit_bytes - self.max_bytes)
+        return self._lasting_excess(limit_bytes - kept_bytes - growth) <= 0
 
     def has_spare_room(self, key: Key, growth: int) -> bool:
         """Return whether a write that is never refused may add optional data to `key`, such as the cause of a failure.

@@ -255,13 +255,19 @@ class Quota:
         pubsub_room.hasten_trimmer(self.state, shard, key)
         return wire.BUSY
 
-    def admit_for_worker(self, growth: int, holder: bytes | None = None) -> bool:
-        """Return whether a worker's write may exceed the allowance, because the namespace is full and cannot evict."""
+    def admit_for_worker(self, growth: int, excess: float, holder: bytes | None = None) -> bool:
+        """Return whether a write may exceed the allowance, because the namespace is full and cannot evict.
+
+        `excess` is the part of `WORKER_SHARE` that it may use, which is 0 unless it comes from a worker or moves data.
+        """
+        if not excess:
+            return False
         lacking = self._lacking_bytes(growth, holder)
         if self.evictor.evictable_bytes(lacking, is_for_quota=True) >= lacking:
             return False
         total_share = (self.total_bytes + self.reservations.reserved_by_others(holder) + growth) / self.quota_bytes
-        return lacking <= WORKER_SHARE * self.quota_bytes and NEARLY_FULL < total_share <= 1 + WORKER_SHARE
+        share = excess * WORKER_SHARE
+        return lacking <= share * self.quota_bytes and NEARLY_FULL < total_share <= 1 + share
 
     def may_put_back(self, growth: int) -> bool:
         """Return whether popped items may return although other writes have taken their room."""

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.library_keys import is_worker_key
+from zkv.core.library_keys import WHOLE_EXCESS, excess_of
 from zkv.core.node.entries import (
     ABSENT,
     SPILLED,
@@ -313,7 +313,7 @@ class Executor:
         if quota := memory.policies.quota_of(key):
             in_quota = quota.growth(shard, key, old, new)
             unapplied = effects.quota_growths.get(quota, 0)
-            is_exempt = in_quota > 0 and is_worker_key(key) and quota.admit_for_worker(unapplied + in_quota)
+            is_exempt = in_quota > 0 and quota.admit_for_worker(unapplied + in_quota, excess_of(key))
             if not quota.has_room(unapplied + in_quota) and (refusal := memory.veto(quota, in_quota, growth, {key})):
                 reply.busy_cause = WAITS_FOR_ROOM
                 return Outcome(refusal)
@@ -321,7 +321,8 @@ class Executor:
                 reply.busy_cause = WAITS_FOR_QUOTA
                 return Outcome(refusal)
         if memory.limited:
-            is_exempt = op == operations.TOUCH and memory.may_use_last_tenth(effects.grown_bytes + growth)
+            excess = WHOLE_EXCESS if op == operations.TOUCH else excess_of(key)
+            is_exempt = memory.may_use_last_tenth(effects.grown_bytes + growth, excess)
             if not is_exempt and (refusal := memory.admit(growth, {key}, unapplied=effects.grown_bytes)):
                 reply.busy_cause = WAITS_FOR_ROOM
                 return Outcome(refusal)
