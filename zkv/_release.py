@@ -30,7 +30,8 @@ _sources: dict[str, tuple[str, bytes]] = {}
 """Module name -> its path and its source."""
 
 
-def _identity() -> tuple[int, int, int] | None:
+def installation() -> tuple[int, int, int] | None:
+    """Return a value that changes whenever zkv is installed or removed."""
     try:
         status = os.stat(_MARKER)
     except OSError:
@@ -38,7 +39,7 @@ def _identity() -> tuple[int, int, int] | None:
     return status.st_ino, status.st_mtime_ns, status.st_size
 
 
-_IDENTITY: Final = _identity()
+_INSTALLATION: Final = installation()
 
 
 def _read(path: str) -> bytes:
@@ -46,8 +47,9 @@ def _read(path: str) -> bytes:
         return file.read()
 
 
-def _is_same_release() -> bool:
-    if _identity() == _IDENTITY:
+def is_same_release() -> bool:
+    """Return whether the installed files are still those of this process's release."""
+    if installation() == _INSTALLATION:
         return True
     try:
         return f'__version__ = "{sys.modules["zkv"].__version__}"'.encode() in _read(_MARKER)
@@ -71,7 +73,7 @@ def keep_sources(parts: tuple[str, ...]) -> None:
                     folders.append((name, path))
                 elif suffix == "py" and name not in sys.modules and name not in _sources:
                     found[name] = path, _read(path)
-    if _is_same_release():
+    if is_same_release():
         _sources.update(found)
 
 
@@ -79,7 +81,7 @@ class SameRelease:
     """An import hook that does nothing until the files of zkv have been replaced."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if not name.startswith("zkv.") or _identity() == _IDENTITY:
+        if not name.startswith("zkv.") or installation() == _INSTALLATION:
             return None
         if name in _sources:
             origin = _sources[name][0]
@@ -88,7 +90,7 @@ class SameRelease:
             if origin.endswith("__init__.py"):
                 spec.submodule_search_locations = [os.path.dirname(origin)]
             return spec
-        if _is_same_release():
+        if is_same_release():
             return None
         problem = "zkv was upgraded or removed while this process was running"
         raise ImportError(f"cannot import {name}, because {problem}: restart the process", name=name)

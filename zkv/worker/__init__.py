@@ -8,9 +8,15 @@ Invariants:
   extended, and the cause of a failure is recorded.
 - The supervisor completes a job only after a child has reported that the function has returned.
 - The death of a child counts against a job only if that job was alone in it. Other jobs run again, each alone.
+- A failure ends a job's last attempt only if the job has run alone in a *clean* child, which is one in which no job has
+  failed. This holds for exceptions, time limits and crashes, and the worker never compares errors. The last attempt is
+  that of `--tries`, which each take passes to the queue or group.
+- A last attempt starts in a clean child, unless it is one of several async jobs that share a child. Such a job runs
+  again alone if it fails after or beside another job.
 - A child in which a job has failed is replaced. That is postponed during a flood of failures, and while the child has
-  long async jobs. If a job's last attempt fails there, it runs again alone in another child, unless its error is known
-  to occur without an earlier failure.
+  long async jobs. An earlier attempt may therefore be used up by another job's failure.
+- A job that gets no child uses no attempt. Neither does one that fails in a child whose zkv has been replaced since its
+  start; it runs again in a new child. A child of another release either works or does not start (see `messages`).
 - No child outlives the supervisor.
 
 options      what the command line has asked for
@@ -18,7 +24,7 @@ supervisor   takes jobs, records their outcomes, and stops on signals
 slots        divides the concurrency among the queues
 pool         chooses the child for a job, and replaces children
 members      what has happened in a child
-floods       limits the cost of many failures
+floods       limits the time spent on replacing children after failures
 starting     starts a child, with retries
 process      one child, as the supervisor sees it
 messages     what the supervisor and a child send each other

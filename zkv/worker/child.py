@@ -1,6 +1,7 @@
 """The program of a child: import the function, and call it with each job that the supervisor sends.
 
-Its arguments are the descriptors of the socket to the supervisor, and of the file for the stack at its death.
+Its arguments are the descriptors of the socket to the supervisor, and of the file for the stack at its death, and the
+supervisor's protocol.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from zkv.worker.calls import Call, exit_with
 from zkv.worker.failures import stack_of_coroutine
 from zkv.worker.loading import Function, adopt_as_script, is_async, load, load_function, wraps_async
 from zkv.worker.logs import default_logging
-from zkv.worker.messages import Loaded, Overdue, encode, receive, receive_blocking
+from zkv.worker.messages import PROTOCOL, Loaded, Overdue, encode, receive, receive_blocking
 from zkv.worker.options import WorkerOptions
 from zkv.worker.signals import handle_signals
 
@@ -116,8 +117,11 @@ def _check_result(result: object) -> None:
         raise UsageError("the function has returned a generator, whose code has not run: remove its `yield`")
 
 
-def main(channel_fd: int, stack_fd: int) -> None:
+def main(channel_fd: int, stack_fd: int, protocol: int = 1) -> None:
     """Serve the supervisor until it closes the socket."""
+    if protocol != PROTOCOL:
+        sys.stderr.write("the installed zkv cannot run jobs for this worker: restart the worker\n")
+        os._exit(1)
     for descriptor in (channel_fd, stack_fd):
         os.set_inheritable(descriptor, False)
     channel = socket.socket(fileno=channel_fd)

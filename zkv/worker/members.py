@@ -7,7 +7,6 @@ from typing import Final, NamedTuple
 
 from zkv.client.recipes.queues import Job
 from zkv.client.recipes.queues.causes import error_of
-from zkv.client.recipes.queues.delegation import ClaimState
 from zkv.runtime.clock import now_s
 from zkv.worker.failures import TIMED_OUT
 from zkv.worker.messages import Finished
@@ -30,7 +29,7 @@ class Outcome(NamedTuple):
     finished: Finished | None
     """None if the child has died, and another job may be to blame."""
     is_doubtful: bool = False
-    """Whether the job has failed, possibly because of an earlier failure in its child."""
+    """Whether the job has failed, possibly through no fault of its own, and must run again in the same attempt."""
 
 
 class Member:
@@ -83,13 +82,16 @@ class Member:
     async def run(self, job: Job, *, alone: bool) -> Outcome:
         """Run a job.
 
-        A single earlier failure casts doubt only on a job's last attempt, because any other is repeated anyway.
+        A neighbour or one earlier failure casts doubt only on a last attempt, because any other is repeated anyway.
         """
         if not self.running_jobs:
             self.drained_s, self._needed_s = -math.inf, math.inf
-        is_doubtful, self.is_exclusive = self.streak >= SUSPICIOUS_STREAK, alone
+        is_doubtful = self.streak >= SUSPICIOUS_STREAK
+        was_idle = not self.running_jobs
+        self.is_exclusive = alone
         self.running_jobs += 1
         self.started_jobs += 1
+        number = self.started_jobs
         self.is_retired |= self.started_jobs == self._options.max_jobs
         try:
             finished = await self.child.run(job)
@@ -99,8 +101,12 @@ class Member:
         if finished is None or (error := error_of(finished.cause)) is None:
             self.streak = 0
             return Outcome(finished)
-        is_doubtful |= self.failures > 0 and job.tries >= self._options.tries
+        was_alone = was_idle and self.started_jobs == number
+        if self._options.is_last_attempt(job):
+            is_doubtful |= self.failures > 0 or not was_alone
+        if self.child.is_outdated:  # the job may have imported a module of zkv that was missing or of another release
+            is_doubtful = self.is_retired = True
         self.streak += 1
         self.failures += 1
         self.is_retired |= error.type == TIMED_OUT  # a thread of the job may still hang
-        return Outcome(finished, is_doubtful and finished.claim == ClaimState())
+        return Outcome(finished, is_doubtful and finished.claim.is_held)

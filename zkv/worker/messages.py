@@ -2,11 +2,16 @@
 
 The supervisor sends the `WorkerOptions`, and the child answers with `Loaded` or an error. The child then answers each
 `Run` with a `Finished`. It exits when the supervisor closes the socket.
+
+After a `pip install`, the supervisor starts children of another release. It therefore passes `PROTOCOL` as an argument,
+and a child that cannot serve it exits before it gets a job. The children of zkv 0.5 and 0.6 do so because they take no
+such argument. The supervisors of these releases pass none, and speak protocol 1.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import pickle
 import socket
 import struct
@@ -14,6 +19,11 @@ from typing import Any, Final, NamedTuple
 
 from zkv.client.recipes.queues.delegation import ClaimState, PortableJob
 
+PROTOCOL: Final = 1
+"""The version of all that is pickled here, including the options, the jobs and the errors, and of the child's signals.
+
+Increase it with any change that the other side of an earlier release would not understand.
+"""
 _LENGTH: Final = struct.Struct("!I")
 
 
@@ -28,8 +38,8 @@ class Run(NamedTuple):
 
     number: int
     job: PortableJob
-    deadline_s: float
-    """When the time limit ends, on the clock of `now_s`."""
+    deadline_s: float = math.inf
+    """When the time limit ends, on the clock of `now_s`. A supervisor of zkv 0.5 sends none, and kills the child."""
 
 
 class Overdue(NamedTuple):

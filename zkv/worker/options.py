@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from zkv.client import AsyncClient, Client
-from zkv.client.recipes.queues import AsyncWorkQueue, WorkQueue
+from zkv.client.recipes.queues import AsyncWorkQueue, Job, WorkQueue
 from zkv.client.recipes.queues.job import JobSource
 from zkv.client.streams.groups import AsyncGroup, Group
 from zkv.runtime.logs.options import LogOptions
@@ -27,6 +27,10 @@ class WorkerOptions:
     burst: bool
     logs: LogOptions
     max_jobs: int | None = None
+
+    def is_last_attempt(self, job: Job) -> bool:
+        """Return whether a job that this worker has taken becomes a dead letter if it fails."""
+        return job.tries >= self.tries
 
     def blocking_queue(self, kv: Client, source: JobSource) -> WorkQueue | Group:
         """Return the queue or group of a source, without a request."""

@@ -41,7 +41,9 @@ class Pool:
 
     def __init__(self, options: WorkerOptions, url: str, on_error: Callable[[BaseException], None]) -> None:
         self._options, self._url, self._on_error = options, url, on_error
-        self._is_shared, self._size = False, options.concurrency
+        self.is_shared = False
+        """Whether a child runs several jobs at once."""
+        self._size = options.concurrency
         self._members: list[Member] = []
         self._keepers: set[asyncio.Task[None]] = set()
         """Each of these tasks has a member, or is starting one."""
@@ -63,7 +65,8 @@ class Pool:
 
         await start_member(is_first=True)
         if self._members[0].child.is_async and self._size > 1:
-            self._is_shared, self._size = True, 1
+            self.is_shared = True
+            self._size = 1
         if self._size > MAX_PROCESSES:
             raise UsageError(f"concurrency must be at most {MAX_PROCESSES} for a plain function, not {self._size}")
         for result in await asyncio.gather(*(start_member() for _ in range(1, self._size)), return_exceptions=True):
@@ -126,7 +129,7 @@ class Pool:
         is_idle_reserved = self._waiting[True] and not any(member.is_exclusive for member in self._members)
         for member in self._members:
             if member.running_jobs:
-                fits = self._is_shared and not alone and not member.is_draining
+                fits = self.is_shared and not alone and not member.is_draining
             else:
                 fits = not member.failures if alone else not is_idle_reserved
             if fits and member.is_open:
@@ -142,7 +145,7 @@ class Pool:
                     member.insist()
             self._review()
         occupied = sum(member.running_jobs > 0 and (alone or not member.is_open) for member in self._members)
-        if self._is_shared and waited_s >= DRAIN_S and occupied == len(self._keepers) < MAX_SHARED_PROCESSES:
+        if self.is_shared and waited_s >= DRAIN_S and occupied == len(self._keepers) < MAX_SHARED_PROCESSES:
             self._keepers.add(asyncio.create_task(self._keep(None)))
 
     # --- replacing members --------------------------------------------------------------------------------------------
@@ -162,7 +165,7 @@ class Pool:
         self._changed.set()
 
     def _has_surplus(self) -> bool:
-        return self._is_shared and not self._waiting.total() and sum(member.is_open for member in self._members) > 1
+        return self.is_shared and not self._waiting.total() and sum(member.is_open for member in self._members) > 1
 
     def _add(self, child: Child) -> Member:
         self._members.append(member := Member(child, self._options))
@@ -196,7 +199,7 @@ class Pool:
 
     async def _start_member(self) -> Member | None:
         """Return a new member. If it cannot start beside the shared ones, wait for one of them, and return None."""
-        if not (self._is_shared and self._members):
+        if not (self.is_shared and self._members):
             return self._add(await start_child(self._options, self._url, patience_s=IMPORT_S))
         others = [member.child.ended for member in self._members]
         try:

@@ -20,13 +20,14 @@ from itertools import count
 from subprocess import DEVNULL, PIPE, Popen
 from typing import Final
 
+from zkv._release import installation, is_same_release
 from zkv.client.recipes.queues import Job
 from zkv.client.recipes.queues.delegation import PortableJob
 from zkv.errors import LaunchError
 from zkv.runtime.clock import now_s
 from zkv.runtime.system import anonymous_file
 from zkv.worker.failures import STACK_SIGNAL, crash_cause, describe_exit, stack_of_dump, time_limit_cause
-from zkv.worker.messages import Finished, Loaded, Overdue, Run, encode, receive
+from zkv.worker.messages import PROTOCOL, Finished, Loaded, Overdue, Run, encode, receive
 from zkv.worker.options import WorkerOptions
 
 GRACE_S: Final = 3.0
@@ -68,12 +69,18 @@ class Child:
         self._loaded: asyncio.Future[Loaded | Exception] = self._loop.create_future()
         self._has_timed_out = False
         self._started_s = now_s()
+        self._installation = installation()
         self.import_s = 0.0
         """How long the child has taken to become ready."""
         self.is_async = False
         self.was_closed = False
         self.accepts_jobs = False
         self.ended = asyncio.create_task(self._live())
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether zkv has been installed or removed since the child has started."""
+        return installation() != self._installation
 
     async def wait_loaded(self) -> None:
         """Wait until the function is imported. Raises as `loading.load`, or LaunchError if the process fails."""
@@ -152,6 +159,8 @@ class Child:
         except OSError as error:
             problem = str(error)
         if not self._loaded.done():
+            if not is_same_release():
+                problem += "; zkv was upgraded or removed while this worker was running, so restart the worker"
             self._loaded.set_result(LaunchError(f"cannot import {self._options.function!r}: {problem}"))
 
     async def _run_process(self, stack_fd: int) -> int:
@@ -165,7 +174,7 @@ class Child:
                 cleanup.callback(self._writer.close)
                 descriptors = theirs.fileno(), stack_fd
                 self._process = await asyncio.create_subprocess_exec(
-                    *(sys.executable, "-Pum", "zkv.worker.child", *map(str, descriptors)),
+                    *(sys.executable, "-Pum", "zkv.worker.child", *map(str, descriptors), str(PROTOCOL)),
                     stdin=DEVNULL,
                     env=os.environ | {"ZKV_MANAGER": self._url},
                     pass_fds=descriptors,

@@ -17,20 +17,20 @@ from typing import Any, Final, TypeVar
 from zkv.client import AsyncClient
 from zkv.client.recipes.queues import AsyncWorkQueue, Job, JobError
 from zkv.client.recipes.queues.causes import error_of
-from zkv.client.recipes.queues.delegation import record_failure, wait_until_ready
+from zkv.client.recipes.queues.delegation import give_back, record_failure, wait_until_ready
 from zkv.client.recipes.queues.job import JobSource
 from zkv.client.streams.groups import AsyncGroup
-from zkv.errors import LaunchError, LockLost, OutOfMemory, TimedOut, Unavailable, UsageError
+from zkv.errors import LockLost, OutOfMemory, TimedOut, Unavailable
 from zkv.runtime.clock import now_s
 from zkv.runtime.signals import hangup_means_exit
 from zkv.worker.failures import CRASHED
-from zkv.worker.floods import OwnErrors
 from zkv.worker.logs import log_with_traceback
 from zkv.worker.members import Member
 from zkv.worker.messages import Finished
 from zkv.worker.options import WorkerOptions
 from zkv.worker.pool import NoRoom, Pool
 from zkv.worker.slots import Slots
+from zkv.worker.starting import START_ERRORS
 
 RETRY_S: Final = 0.5
 BURST_CHECK_S: Final = 0.1
@@ -57,7 +57,6 @@ class Supervisor:
         """The tasks that hold a job."""
         self._waiting: set[asyncio.Task[None]] = set()
         """The holders whose jobs wait for a child."""
-        self._own_errors = OwnErrors()
         self._may_exit = asyncio.Event()
         self._is_stopping = False
         self._signalled_s = math.inf
@@ -187,62 +186,66 @@ class Supervisor:
                     if failure := error_of(finished.cause):
                         self._log_failure(source, job, failure)
                         backoff_s = await record_failure(job, finished.cause)
-                        retry_in_s = backoff_s if job.tries < self._options.tries else 0.0
+                        retry_in_s = 0.0 if self._options.is_last_attempt(job) else backoff_s
                     else:
                         log.debug("job %s of the %s has succeeded", job.id, source)
         except NoRoom:
-            log.warning("job %s of the %s has failed after another, and runs again later", job.id, source)
+            log.warning("job %s of the %s cannot run alone now, and runs again later", job.id, source)
             retry_in_s = NO_ROOM_S
         except (LockLost, *_TEMPORARY) as error:
             log.warning("cannot record the outcome of job %s of the %s: %s", job.id, source, error)
         self._busy_until_s = max(self._busy_until_s, now_s() + retry_in_s)
 
     async def _run_in_child(self, source: JobSource, job: Job) -> Finished:
-        """Run a job until it has an outcome for which no other job can be to blame."""
-        alone = job.error is not None and job.error.type == CRASHED
+        """Run a job until it has an outcome that may be recorded."""
+        alone = self._starts_alone(job)
         first = await self._member_for(source, job, alone=alone)
         try:
-            earlier, is_doubtful = await first.run(job, alone=alone)
+            finished, is_doubtful = await first.run(job, alone=alone)
         finally:
             self._pool.release(first)
-        if earlier is not None and (not is_doubtful or earlier.cause in self._own_errors):
-            return earlier
-        return await self._run_again(source, job, first, earlier)
+        if finished is not None and not is_doubtful:
+            return finished
+        return await self._run_again(source, job, first, has_failed=finished is not None)
 
-    async def _run_again(self, source: JobSource, job: Job, first: Member, earlier: Finished | None) -> Finished:
-        """Run a job alone that has failed in the member `first`, or whose outcome was lost with it."""
-        reason = "its process has had an earlier failure" if earlier else "a process with several jobs has ended"
-        finished = None
-        while finished is None:
+    def _starts_alone(self, job: Job) -> bool:
+        """Return whether an attempt needs a clean child to itself from its start."""
+        if job.error is not None and job.error.type == CRASHED:
+            return True
+        # Async jobs would lose their concurrency, with `--tries 1` all of them.
+        return self._options.is_last_attempt(job) and not self._pool.is_shared
+
+    async def _run_again(self, source: JobSource, job: Job, first: Member, *, has_failed: bool) -> Finished:
+        """Run a job alone whose failure in the member `first` is doubtful, or whose outcome was lost with it."""
+        reason = "its process may have caused its failure" if has_failed else "a process with several jobs has ended"
+        while True:
             with suppress(*_TEMPORARY):
                 if not await self._queues[source].extend(job):
                     raise LockLost(f"{reason}, and it was already completed or taken by another worker")
-            member = await self._member_for(source, job, alone=True, must_wait=earlier is None)
+            member = await self._member_for(source, job, alone=True, must_wait=not has_failed)
             try:
-                if earlier and earlier.cause in self._own_errors:  # another job has shown that meanwhile
-                    return earlier
                 log.warning("job %s of the %s runs again alone: %s", job.id, source, reason)
-                finished, _ = await member.run(job, alone=True)
-                if earlier and finished and not self._own_errors.record(earlier.cause, finished.cause):
+                finished, is_doubtful = await member.run(job, alone=True)
+                if finished is not None and not finished.cause:  # so the first member is broken
                     self._pool.retire(first)
             finally:
                 self._pool.release(member)
-        return finished
+            if finished is not None and not is_doubtful:
+                return finished
 
     async def _member_for(self, source: JobSource, job: Job, *, alone: bool, must_wait: bool = True) -> Member:
-        """Like `Pool.acquire`. A job that gets no member is given back without using an attempt."""
+        """Like `Pool.acquire`. A job that gets no member is given back, which counts as neither attempt nor stop."""
         task = asyncio.current_task()
         assert task is not None
-        if self._is_stopping:
-            task.cancel()
-            await asyncio.sleep(0)
         self._waiting.add(task)
         try:
+            if self._is_stopping:
+                task.cancel()
+                await asyncio.sleep(0)
             return await self._pool.acquire(alone=alone, must_wait=must_wait)
-        except (UsageError, LaunchError, NoRoom) as error:
+        except (*START_ERRORS, NoRoom, asyncio.CancelledError) as error:
             self._waiting.remove(task)  # a stop must not interrupt the release
-            delay_s = NO_ROOM_S if isinstance(error, NoRoom) else 0
-            await self._queues[source].release(job, delay_s=delay_s, attempted=False)
+            await give_back(job, NO_ROOM_S if isinstance(error, NoRoom) else 0)
             raise
         finally:
             self._waiting.discard(task)

@@ -5,9 +5,11 @@ import itertools
 
 import pytest
 
-from tests.scenario.worker.test_supervisor import FAILURE, on_cluster, put, status
+from tests.scenario.worker.test_supervisor import FAILURE, kill_after_job, on_cluster, put, status
+from zkv.client.recipes.queues.job import JobSource
+from zkv.worker import process
 from zkv.worker.failures import time_limit_cause
-from zkv.worker.floods import FREE_REPLACEMENTS, TIME_SHARE, VARYING_MESSAGES, OwnErrors, ReplacementBudget
+from zkv.worker.floods import FREE_REPLACEMENTS, TIME_SHARE, ReplacementBudget
 from zkv.worker.loading import ImportFailed
 from zkv.worker.starting import STARTS
 
@@ -49,38 +51,96 @@ async def test_child_is_replaced_after_a_failure_even_if_no_job_follows(part, st
 
 @all_kinds
 @on_cluster
-async def test_flood_of_failures_needs_few_children_and_repeats_few_jobs(part, start_worker, is_async, concurrency):
-    await part.kv.queue("jobs").put_many(range(101))
+async def test_dead_letter_needs_one_child_and_repeats_only_a_shared_job(part, start_worker, is_async, concurrency):
+    await part.kv.queue("jobs").put_many(range(31))
     worker = start_worker(part, is_async=is_async, concurrency=concurrency, tries=1, burst=True)
-    worker.import_s = 0.2
-    calls = await serve(worker, lambda call: FAILURE * (call.job.value < 100))
-    processes = 1 if is_async else concurrency
-    assert await dead(part) == list(range(100))
-    assert len({call.child for call in calls}) <= 2 * FREE_REPLACEMENTS * processes
-    assert len(calls) <= 101 + processes
+    worker.import_s = 0.05
+    calls = await serve(worker, lambda call: FAILURE * (call.job.value < 30))
+    is_shared = is_async and concurrency > 1
+    assert await dead(part) == list(range(30))
+    assert len({call.child for call in calls}) <= 31 + FREE_REPLACEMENTS * is_shared
+    assert len(calls) <= 31 + 30 * is_shared
 
 
 @all_kinds
+@pytest.mark.parametrize(("stream", "tries"), [(None, 1), ("orders", 3)])
 @on_cluster
-async def test_flood_of_jobs_that_spoil_their_child_fails_no_other(part, start_worker, is_async, concurrency):
+async def test_jobs_that_spoil_their_child_fail_no_other_with_the_same_error(
+    part, start_worker, is_async, concurrency, stream, tries
+):
     def cause_for(call):
-        if call.child in spoilt:
-            return INHERITED
-        if call.job.value % 3:
-            return b""
-        spoilt.add(call.child)
-        return FAILURE
+        if call.job.value % 3 == 0:
+            spoilt.add(call.child)
+        return FAILURE * (call.child in spoilt)
 
-    await part.kv.queue("jobs").put_many(range(90))
-    worker, spoilt = start_worker(part, is_async=is_async, concurrency=concurrency, tries=1, burst=True), set()
+    spoilt = set()
+    for value in range(30):
+        await (part.kv.stream(stream).add(value) if stream else part.kv.queue("jobs").put(value))
+    options = {"sources": (JobSource("jobs", stream),), "from_start": bool(stream), "tries": tries, "burst": True}
+    worker = start_worker(part, is_async=is_async, concurrency=concurrency, **options)
     worker.import_s = 0.05
     await serve(worker, cause_for)
-    assert await dead(part) == list(range(0, 90, 3))
+    jobs = part.kv.stream(stream).group("jobs") if stream else part.kv.queue("jobs")
+    assert sorted(job.value for job in await jobs.dead()) == list(range(0, 30, 3))
 
 
-async def fail_beside_a_long_job(part, start_worker, cause=FAILURE):
+@pytest.mark.parametrize("cause", [FAILURE, time_limit_cause(1, []), None], ids=["exception", "time limit", "crash"])
+@on_cluster
+async def test_last_attempt_runs_again_if_it_fails_before_the_neighbour_that_is_to_blame(part, start_worker, cause):
+    await put(part, "good", "bad")
+    worker = start_worker(part, is_async=True, concurrency=2, tries=1)
+    good, bad = await worker.next_call(), await worker.next_call()
+    if cause is None:
+        await kill_after_job(bad)
+    else:
+        good.finish(cause)
+        bad.finish()
+    again = await worker.next_call()
+    again.finish()
+    await worker.stop()
+    assert (again.job.id, again.job.tries, await status(part, "good")) == ("good", 1, None)
+    assert again.child is not good.child
+
+
+@on_cluster
+async def test_job_with_more_attempts_from_another_worker_starts_in_a_clean_child(part, start_worker):
+    jobs = part.kv.queue("jobs", tries=None)
+    await put(part, "old")
+    for _ in range(4):
+        await jobs.release(await jobs.take())
+    held = await jobs.take()
+    await jobs.put_many(range(2 * FREE_REPLACEMENTS))
+    worker = start_worker(part, tries=3, backoff_s=600)
+    worker.import_s = 0.2
+    failed_in = set()
+    while (call := await worker.next_call()).child not in failed_in:  # until a replacement has been postponed
+        failed_in.add(call.child)
+        call.finish(FAILURE)
+    await jobs.done(*await jobs.take_many(100, timeout_s=0))
+    await jobs.release(held)
+    call.finish()
+    old = await worker.next_call()
+    assert (old.job.id, old.child in failed_in) == ("old", False)
+
+
+@on_cluster
+async def test_failure_after_an_installation_runs_again_in_a_new_child(part, start_worker, monkeypatch):
+    await put(part, "a")
+    worker = start_worker(part, concurrency=2, tries=1)
+    call = await worker.next_call()
+    outdated = set(worker.alive)
+    monkeypatch.setattr(process, "installation", lambda: None)
+    while call.child in outdated:
+        call.finish(b"ImportError\0zkv was upgraded\0")
+        call = await worker.next_call()
+    call.finish()
+    await worker.stop()
+    assert (call.job.tries, await status(part, "a")) == (1, None)
+
+
+async def fail_beside_a_long_job(part, start_worker, cause=FAILURE, tries=1):
     await put(part, "long", "bad")
-    worker = start_worker(part, is_async=True, concurrency=4, tries=1)
+    worker = start_worker(part, is_async=True, concurrency=4, tries=tries, backoff_s=600)
     long, bad = await worker.next_call(), await worker.next_call()
     bad.finish(cause)
     await put(part, "later")
@@ -89,7 +149,7 @@ async def fail_beside_a_long_job(part, start_worker, cause=FAILURE):
 
 @on_cluster
 async def test_shared_child_is_drained_and_exits_before_its_successor_starts(part, start_worker):
-    worker, long = await fail_beside_a_long_job(part, start_worker)
+    worker, long = await fail_beside_a_long_job(part, start_worker, tries=2)
     await asyncio.sleep(0.5)
     assert (worker.calls.empty(), worker.alive) == (True, {long.child})
     long.finish()
@@ -97,17 +157,19 @@ async def test_shared_child_is_drained_and_exits_before_its_successor_starts(par
 
 
 @on_cluster
-async def test_long_job_postpones_the_replacement_until_a_later_job_suffers(part, start_worker):
-    worker, long = await fail_beside_a_long_job(part, start_worker)
-    later = await worker.next_call()
-    later.finish(INHERITED)
+async def test_long_job_postpones_the_replacement_until_later_jobs_suffer(part, start_worker):
+    worker, long = await fail_beside_a_long_job(part, start_worker, tries=2)
+    (await worker.next_call()).finish(INHERITED)
+    await put(part, "third")
+    third = await worker.next_call()
+    third.finish(INHERITED)
     again = await worker.next_call()
     again.finish()
     await put(part, "last")
-    assert later.child is long.child is not again.child is (await worker.next_call()).child
+    assert third.child is long.child is not again.child is (await worker.next_call()).child
     long.finish()
     await asyncio.sleep(0.1)
-    assert (await dead(part), worker.alive) == (["bad"], {again.child})
+    assert (await status(part, "third"), worker.alive) == (None, {again.child})
 
 
 @on_cluster
@@ -140,20 +202,9 @@ async def test_failures_that_do_not_recur_need_few_children(part, start_worker):
     assert len({call.child for call in calls}) <= 2 * FREE_REPLACEMENTS
 
 
-def test_place_with_varying_messages_is_trusted_until_one_is_inherited():
-    errors = OwnErrors()
-    *known, new = [b"KeyError\0no user " + b"a" * length for length in range(VARYING_MESSAGES + 1)]
-    for cause in known:
-        assert cause not in errors
-        errors.record(cause, cause)
-    assert new in errors
-    errors.record(INHERITED, b"")
-    assert [cause in errors for cause in (known[0], new, INHERITED)] == [True, False, False]
-
-
 @on_cluster
 async def test_shared_child_gets_no_job_after_a_time_limit(part, start_worker):
-    worker, long = await fail_beside_a_long_job(part, start_worker, time_limit_cause(1, []))
+    worker, long = await fail_beside_a_long_job(part, start_worker, time_limit_cause(1, []), tries=2)
     assert (await worker.next_call()).child is not long.child
     assert long.child in worker.alive
 

@@ -74,6 +74,21 @@ async def test_first_signal_gives_back_a_job_that_waits_for_a_child(part, start_
 
 
 @on_cluster
+async def test_job_that_waits_for_a_child_survives_the_stops_of_many_workers(part, start_worker):
+    await put(part, "waiting")
+    for _ in range(7):  # more than the free stops of a job
+        await part.kv.queue("jobs").put("first", priority=1)
+        worker = start_worker(part, tries=1)
+        first = await worker.next_call()
+        worker.import_errors += [Unavailable("no node answers")] * 100
+        await kill_after_job(first)
+        await asyncio.sleep(0.05)
+        assert await status(part, "waiting") == ("taken", 1, None)
+        await worker.stop()
+    assert await status(part, "waiting") == ("ready", 0, None)
+
+
+@on_cluster
 async def test_signal_that_a_wrapper_forwards_does_not_interrupt_the_job(part, start_worker):
     await put(part, "running", "later")
     worker = start_worker(part)

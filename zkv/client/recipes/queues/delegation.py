@@ -78,19 +78,29 @@ async def record_failure(job: Job, cause: bytes) -> float:
     An outage is retried until the claim expires. Even after an error, the end of the job's block does not complete it.
     """
     delay_ms: int = job._queue._backoff_after(job.tries)
+    await _release(job, delay_ms, cause)
+    return delay_ms / 1000
+
+
+async def give_back(job: Job, delay_s: float) -> None:
+    """Like `record_failure`, but the job uses no attempt, and is ready again after `delay_s`."""
+    await _release(job, round(1000 * delay_s), None)
+
+
+async def _release(job: Job, delay_ms: int, cause: bytes | None) -> None:
     try:
         await job._queue._client._run(_release_steps(job, delay_ms, cause))
     finally:
         job._is_held = False
-    return delay_ms / 1000
 
 
-def _release_steps(job: Job, delay_ms: int, cause: bytes) -> Procedure[object]:
+def _release_steps(job: Job, delay_ms: int, cause: bytes | None) -> Procedure[object]:
     while True:
         try:
-            with suppress(OutOfMemory, TooLarge):
-                return (yield from job._queue._change_steps([job], "release", delay_ms, False, cause))
-            return (yield from job._queue._release_steps([job], delay_ms))
+            if cause is not None:
+                with suppress(OutOfMemory, TooLarge):
+                    return (yield from job._queue._change_steps([job], "release", delay_ms, False, cause))
+            return (yield from job._queue._release_steps([job], delay_ms, is_unused=cause is None))
         except (Unavailable, TimedOut):
             if now_s() > job._due_s:
                 raise
