@@ -3,10 +3,14 @@
 A turn fills a queue and runs a worker in burst mode. It lasts from the start of the first job to the start of the last,
 so it does not include the start of the worker. Each side also runs beside a client that reads a key every 5 ms, and
 with jobs of which every tenth fails. No job is retried.
+
+With `--failures`, it instead counts the processes and the CPU time that zkv needs if every tenth job fails, with and
+without the budget that postpones the replacement of processes. These results are not recorded.
 """
 
 from __future__ import annotations
 
+import resource
 import statistics
 import subprocess
 import sys
@@ -14,6 +18,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from importlib.metadata import version
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +38,9 @@ READ_EVERY_S: Final = 0.005
 MODULE: Final = """\
 import time
 
+with open("imports", "a") as file:
+    file.write(".")
+
 def stamp(value):
     if value == "fails":
         raise KeyError(value)
@@ -41,11 +49,20 @@ def stamp(value):
             print(time.monotonic(), file=file)
 
 def plain(job):
-    stamp(job.value)
+    stamp("fails" if job.value == "fails once" and job.tries == 1 else job.value)
 
 async def awaiting(job):
-    stamp(job.value)
+    plain(job)
 """
+WITHOUT_BUDGET: Final = """\
+import runpy
+from zkv.worker.floods import ReplacementBudget
+
+ReplacementBudget.spend = lambda *_: None
+runpy.run_module("zkv", run_name="__main__")
+"""
+FAILURES: Final = ("fails once", 5), ("fails", 5), ("fails", 1)
+"""The value of the failing jobs, and `--tries`."""
 
 
 def values_of(jobs: int, has_failures: bool) -> list[str]:
@@ -68,8 +85,11 @@ def jobs_per_s(children: Children, arguments: str, jobs: int, read: Callable[[st
 
 
 def zkv_turn(children: Children, kv: Client, arguments: str, jobs: int, has_reader: bool, has_failures: bool) -> float:
+    if has_failures:  # each dead letter needs a new process
+        jobs = max(10, jobs // 5)
+    values = values_of(jobs, has_failures)
     kv.flush()
-    kv.queue("jobs").put_many(values := values_of(jobs, has_failures))
+    kv.queue("jobs").put_many(values)
     command = f"zkv worker empty_jobs:{arguments} --queue jobs --tries 1 --manager {kv.manager}"
     rate = jobs_per_s(children, command, jobs, kv.get if has_reader else None)
     if sum(kv.queue("jobs").counts().values()) != values.count("fails"):
@@ -88,10 +108,40 @@ def rq_turn(children: Children, url: str, kind: str, jobs: int, has_reader: bool
         return jobs_per_s(children, command, jobs, link.get if has_reader else None)
 
 
+def cost_of_turn(children: Children, arguments: str) -> str:
+    """Run a worker until its queue is empty, and describe what it has used."""
+    imports = children.directory / "imports"
+    imports.write_text("")
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    worker = children.start("worker", [sys.executable, "-m", *arguments.split(), "--burst"])
+    if status := worker.wait(5 * TIMEOUT_S):
+        raise subprocess.CalledProcessError(status, arguments)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    return f"{len(imports.read_text())} processes, {cpu_s:.1f} s of CPU time"
+
+
+def count_cost_of_failures(children: Children, kv: Client, jobs: int) -> None:
+    (children.directory / "without_budget.py").write_text(WITHOUT_BUDGET)
+    for function, (value, tries) in product(("plain", "awaiting --concurrency 100"), FAILURES):
+        for program in ("zkv", "without_budget") if tries > 1 else ("zkv",):
+            kv.flush()
+            kv.queue("jobs").put_many([value if number % 10 == 0 else "" for number in range(jobs)])
+            options = f"--queue jobs --tries {tries} --backoff 0 --manager {kv.manager}"
+            cost = cost_of_turn(children, f"{program} worker empty_jobs:{function} {options}")
+            click.echo(f"{jobs} jobs, {function}, every tenth {value}, {tries=}, {program}: {cost}")
+
+
 @experiment(__doc__)
 @click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True, help="Turns of each side.")
 @click.option("--jobs", type=click.IntRange(min=10), default=1000, show_default=True, help="Jobs in a turn.")
-def main(rounds: int, jobs: int) -> None:
+@click.option("--failures", is_flag=True, help="Only count what failing jobs cost zkv.")
+def main(rounds: int, jobs: int, failures: bool) -> None:
+    if failures:
+        with LocalCluster(nodes=1) as cluster, cluster.client() as kv, Children() as children:
+            (children.directory / "empty_jobs.py").write_text(MODULE)
+            count_cost_of_failures(children, kv, jobs)
+        return
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
     with LocalCluster(nodes=3, replicas=3) as cluster, cluster.client() as kv, Children() as children:
