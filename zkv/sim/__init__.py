@@ -14,6 +14,8 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `disk`, `wal_driver`: the WAL of a node, its file system, and the code that appends, compacts and repairs it.
 - `network`: virtual time, and a network that loses, delays and duplicates frames.
 - `direct`: direct connections, which stall and break independently of that network.
+- `direct_loop`: the steps in which a node serves only those connections, and gets no events.
+- `defragmenter`: the defragmentation of the nodes' stores between their steps.
 - `bandwidth`, `cpu_model`: optional models of limited bandwidth and processor time.
 - `scan_watch_clients`: clients that scan and watch all keys.
 - `waiting_client`: what the production code that waits needs of a simulated client.
