@@ -16,7 +16,8 @@
     cached_reads    answers reads from the client's memory
     namespaces      adds the namespace prefix to keys, and strips it from replies
     pipelines       queues operations and sends them together
-    scan            iterates over, counts and deletes the keys with a prefix
+    scan            iterates over and counts the keys with a prefix
+    flush           deletes the keys with a prefix
     ranges          reads tuple keys in order
     usage           asks the nodes for their memory and keys
     watch           streams the changes of the keys with a prefix

@@ -20,6 +20,7 @@ from zkv.client.cached_reads import bind_cached_reads
 from zkv.client.collections.factories import AwaitingCollections
 from zkv.client.contention.parking import Park
 from zkv.client.contention.shared import SharedState, shared_state_of
+from zkv.client.flush import FlushOperations
 from zkv.client.namespaces import in_namespace, stored_key
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
@@ -87,6 +88,7 @@ class AsyncClient(
     Operations,
     RangeOperations,
     ScanOperations,
+    FlushOperations,
     UpdateOperations,
     WaitOperations,
     FirstOperations,

@@ -22,12 +22,13 @@ from zkv.client.collections.sorted_sets import AsyncSortedSet
 from zkv.client.contention.key_queues import KeyQueues, Ticket
 from zkv.client.contention.shared import SharedState
 from zkv.client.expiries import Expiry
+from zkv.client.flush import Flush, check_complete
 from zkv.client.namespaces import stored_key
 from zkv.client.pipelines import AsyncPipeline
 from zkv.client.plans import One, Procedure
 from zkv.client.polling.interests import Item, wait_in_task
 from zkv.client.results import Key, StoredKey
-from zkv.client.scan import Flush, Scan, ShardPage
+from zkv.client.scan import Scan, ShardPage
 from zkv.client.streams.copies import GroupPart, read_stream, writing_calls
 from zkv.client.streams.copies import Item as CopiedItem
 from zkv.client.transactions.arguments import BoundFunction

@@ -1,4 +1,4 @@
-"""Iterate over, count and delete the keys with a prefix.
+"""Iterate over and count the keys with a prefix.
 
 A scan starts with multi-shard requests, one per node, which suffice if few keys match. It reads the remaining shards
 page by page, a few shards at a time, so that neither side needs much memory. A tuple prefix names a partition, so only
@@ -13,25 +13,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
-from itertools import chain, compress, repeat, zip_longest
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from itertools import chain, repeat, zip_longest
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from zkv.client import cursors
 from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.collections.elements import checked_count
-from zkv.client.current_map import only_in, with_map
+from zkv.client.current_map import with_map
 from zkv.client.namespaces import only_shard, stored_key, strip_namespace, user_key
 from zkv.client.plans import ClientIdentity, FetchMap, Many, Step, operation
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.translate import call_error, listed_values
 from zkv.core import operations
-from zkv.core.client.calls import UNSUPPORTED, Call
+from zkv.core.client.calls import Call
 from zkv.core.durations import Duration
 from zkv.core.keys import PARTITION_TYPES, TUPLE_PREFIX, is_tuple
 from zkv.core.namespaces import MARKER, MARKER_BYTES, hidden_from, is_one_shard
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.stand_ins import with_headers
-from zkv.core.shardmap import ShardMap, scan_hash_of, shard_of, shards_of
+from zkv.core.shardmap import ShardMap, scan_hash_of, shard_of
 from zkv.errors import ProtocolError, Unavailable, UsageError
 from zkv.runtime.randomness import SYSTEM_RANDOM
 from zkv.values import Encoding
@@ -44,8 +44,6 @@ SHARDS_AT_ONCE: Final = 16
 
 A node examines a bounded number of keys per request, so with more shards most pages would be empty.
 """
-BUSY_NODE_KEYS: Final = 1024
-"""A node that has more keys to list, but lists no more than this at a time, is probably yielding to other requests."""
 SCAN_ID_BITS: Final = 40
 CURSOR_BITS: Final = 52
 """`keys_page` divides its cursors evenly among the shards that it reads, and those of a shard among the hashes of keys.
@@ -65,7 +63,6 @@ on a busy node, whereas a Redis client gives up its SCAN after five.
 ALL_PREFIXES: Final[tuple[StoredKey, ...]] = ("", b"", MARKER, MARKER_BYTES, TUPLE_PREFIX)
 """The stored prefixes that together select every key exactly once."""
 
-T = TypeVar("T")
 Position = dict[int, int]
 """Shard -> cursor, which is the key hash at which the next page starts."""
 
@@ -179,48 +176,12 @@ class ScanOperations:
         return self._count_steps(checked_prefix(prefix), timeout_s)
 
     @operation
-    def flush(
-        self, prefix: Key = "", *, progress: Callable[[int], Any] | None = None, timeout_s: Duration | None = None
-    ) -> Generator[Step, Any, int]:
-        """Delete the keys that begin with `prefix`, and return how many were deleted.
-
-        A prefix selects keys of its own type: str, bytes or tuple. `flush()`, `flush(b"")` and `flush(())` together
-        delete all keys in the client's namespace, or all keys without a namespace if the client has none.
-
-        Keys are deleted in batches of up to a few thousand, and `timeout_s` applies to each request. After each
-        batch, `progress` is called with the number of keys deleted so far. After an error, only some keys may have
-        been deleted; call `flush` again to continue.
-
-        The flush begins by noting the position of each shard, and deletes no key that is written after that. A
-        collection that changes before the flush reaches it is kept with all its elements.
-
-        Locks, queues and cached results are stored in keys that begin with `zkv:`. An empty prefix deletes these too,
-        which frees any lock that is held.
-
-        >>> puts = kv.mput({"fruit:apple": 1, "fruit:pear": 2, "tool:saw": 3})
-        >>> kv.flush("fruit:", progress=print), kv.keys()
-        2
-        (2, ['tool:saw'])
-        """
-        return Flush(checked_prefix(prefix), timeout_s).run(self, progress)
-
-    @operation
     def _count_all(self) -> Generator[Step, Any, int]:
         """Count the keys of all types in all namespaces of the cluster. For administrative tools."""
         total = 0
         for prefix in ALL_PREFIXES:
             total += yield from self._count_steps(prefix, None, stored=True)
         return total
-
-    @operation
-    def _flush_all(self) -> Generator[Step, Any, int]:
-        """Delete the keys of all types in all namespaces of the cluster. For administrative tools."""
-        deleted, flushes = 0, [Flush(prefix, stored=True) for prefix in ALL_PREFIXES]
-        for flush in flushes:
-            yield from flush.begin(self)
-        for flush in flushes:
-            deleted += yield from flush.run(self)
-        return deleted
 
     def _count_steps(
         self, prefix: StoredKey, timeout_s: Duration | None, *, stored: bool = False
@@ -324,7 +285,7 @@ class Scan:
         If a round makes no progress, the remaining shards are too large or are being moved. They are then scanned page
         by page.
         """
-        shard_groups = _by_primary(shard_map, self.unscanned)
+        shard_groups = by_primary(shard_map, self.unscanned)
         plan = multi_shard_plan(manager, self.mode, self.prefix, shard_groups, self.timeout_s)
         plan.stored = self.stored
         pages, left = yield plan
@@ -336,97 +297,6 @@ class Scan:
         else:
             self.position = dict.fromkeys(_interleave(shard_groups), 0)
         return list(pages)
-
-
-class Flush(Scan):
-    """The progress of deleting the keys with a prefix, or only those of them that `selects` accepts.
-
-    Invariant: a key is deleted only at a version that does not exceed the position which its shard had in `begin`.
-    A caller with several prefixes must begin all their flushes before it runs the first.
-    """
-
-    def __init__(
-        self,
-        prefix: StoredKey,
-        timeout_s: Duration | None = None,
-        *,
-        stored: bool = False,
-        selects: Callable[[StoredKey], bool] | None = None,
-    ) -> None:
-        super().__init__(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
-        self._order, self._selects = wire.ANY_ORDER, selects
-        self._shards = 0
-        self._limits: dict[int, int] = {}
-        """Shard -> the highest version to delete. It stays empty if the cluster does not report positions."""
-
-    def begin(self, client: ClientIdentity) -> Generator[Step, Any, None]:
-        """Note the position of each shard. In a cluster with nodes before zkv 0.6, all listed keys will be deleted."""
-        return with_map(partial(self._begin_under, client), self.timeout_s)
-
-    def _begin_under(self, client: ClientIdentity, shard_map: ShardMap) -> Generator[Step, Any, None]:
-        def finish(call: Call, _: ShardMap) -> Sequence[int]:
-            if any(failure.kind != UNSUPPORTED for failure in call.failures.values()):
-                raise call_error(call, client.manager)
-            return () if call.failures else call.columns()[0]
-
-        self._cluster, self._shards, self._limits = shard_map.cluster, len(shard_map.shards), {}
-        for prefix in (self.prefix, *self._later):
-            only = only_shard(None if self.stored else client.namespace, prefix, self._shards)
-            shards = list(range(self._shards)) if only is None else [only]
-            plan = Many(operations.POSITION, [prefix] * len(shards), finish, operands=[0] * len(shards), shards=shards)
-            plan.timeout_s, plan.stored = self.timeout_s, self.stored
-            self._limits.update(zip(shards, (yield plan), strict=False))
-        if self._limits:
-            self.mode |= wire.WITH_VERSIONS
-
-    def run(self, client: ClientIdentity, progress: Callable[[int], Any] | None = None) -> Generator[Step, Any, int]:
-        """Begin if necessary, delete the keys, and return their number."""
-
-        def count(call: Call, _: ShardMap) -> int:
-            if call.failures:
-                raise call_error(call, client.manager)
-            return sum(status == wire.OK for status in call.columns()[2])
-
-        if not self._shards:
-            yield from self.begin(client)
-        deleted = 0
-        while not self.done:
-            for batch in (yield from self.next_batches(client)):
-                deleted += yield only_in(self._cluster, delete_plan(batch, count, self.timeout_s))
-                if progress is not None:
-                    progress(deleted)
-        return deleted
-
-    def next_batches(self, client: ClientIdentity) -> Generator[Step, Any, list[dict[StoredKey, int]]]:
-        """Return the next keys for `delete_plan` as one batch, or as one batch for each node if the nodes are busy.
-
-        If all busy nodes deleted at once, a write of another client could wait for a batch of each at its backups.
-        """
-        by_node: dict[str, dict[StoredKey, int]] = {}
-        for page in (yield from self.steps(client)):
-            if page.keys and (found := self._to_delete(page, None if self.stored else client.namespace)):
-                by_node.setdefault(page.server, {}).update(found)
-        batches = list(by_node.values())
-        are_busy = not self.done and all(len(batch) <= BUSY_NODE_KEYS for batch in batches)
-        return batches if are_busy or not batches else [dict(chain.from_iterable(map(dict.items, batches)))]
-
-    def _to_delete(self, page: ShardPage, namespace: str | None) -> dict[StoredKey, int]:
-        keys = [stored_key(namespace, key) for key in page.keys] if namespace else page.keys
-        rows = zip(keys, page.versions or repeat(0), shards_of(keys, self._shards), strict=False)
-        chosen = compress(rows, map(self._selects, page.keys)) if self._selects else rows
-        return {key: version for key, version, shard in chosen if self._is_old(shard, version)}
-
-    def _is_old(self, shard: int, version: int) -> bool:
-        return not self._limits or version <= self._limits[shard]
-
-
-def delete_plan(
-    versions: dict[StoredKey, int], finish: Callable[[Call, ShardMap], T], timeout_s: Duration | None = None
-) -> Many[T]:
-    """Return a plan that deletes each stored key if it still has its version. If all are 0, they are not compared."""
-    operands = list(versions.values()) if any(versions.values()) else None
-    op = operations.DELETE_IF_VERSION if operands else operations.DELETE
-    return Many(op, list(versions), finish, operands=operands, timeout_s=timeout_s, stored=True)
 
 
 def _keys_page_steps(
@@ -441,7 +311,7 @@ def _keys_page_steps(
     found: list[StoredKey] = []
     shard, run = first, 1 + limit // 8
     while not offset and shard < stop and len(found) < limit:
-        groups = _by_primary(shard_map, range(shard, end := min(shard + run, stop)))
+        groups = by_primary(shard_map, range(shard, end := min(shard + run, stop)))
         pages, left = yield multi_shard_plan(client.manager, wire.SCAN_KEYS, prefix, groups, timeout_s)
         listed = set(chain.from_iterable(groups)).difference(left)
         shard = next((number for number in range(shard, end) if number not in listed), end)
@@ -494,7 +364,7 @@ def _large_shard_steps(
     return found, 0
 
 
-def _by_primary(shard_map: ShardMap, chosen: Iterable[int] | None) -> list[Sequence[int]]:
+def by_primary(shard_map: ShardMap, chosen: Iterable[int] | None) -> list[Sequence[int]]:
     """Group the `chosen` shards, or all shards if it is None, by primary."""
     if chosen is None:
         return list(shard_map.by_primary.values())
@@ -503,9 +373,9 @@ def _by_primary(shard_map: ShardMap, chosen: Iterable[int] | None) -> list[Seque
     return [shards for shards in found if shards]
 
 
-def _interleave(by_primary: Iterable[Iterable[int]]) -> list[int]:
+def _interleave(shard_groups: Iterable[Iterable[int]]) -> list[int]:
     """Order the shards so that each call is spread over as many nodes as possible."""
-    return [number for several in zip_longest(*by_primary) for number in several if number is not None]
+    return [number for several in zip_longest(*shard_groups) for number in several if number is not None]
 
 
 def multi_shard_plan(

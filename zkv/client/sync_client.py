@@ -24,6 +24,7 @@ from zkv.client.arguments import checked_prefix
 from zkv.client.cached_reads import bind_cached_reads
 from zkv.client.collections.factories import BlockingCollections
 from zkv.client.contention.parking import Park
+from zkv.client.flush import FlushOperations
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
@@ -92,6 +93,7 @@ class Client(
     Operations,
     RangeOperations,
     ScanOperations,
+    FlushOperations,
     UpdateOperations,
     WaitOperations,
     FirstOperations,

@@ -73,6 +73,8 @@ REPLACEMENTS: Final = "replacements"
 """Nodes execute the operations REPLACE and ROOM."""
 FLUSH_POSITIONS: Final = "flush-positions"
 """Nodes execute the operation POSITION, and honour `wire.WITH_VERSIONS` in a scan."""
+OPEN_FLUSHES: Final = "open-flushes"
+"""Nodes execute BEGIN_FLUSH, DELETE_IF_OLD and END_FLUSH (`zkv.core.node.storage.open_flushes`)."""
 TABLE_ORDER: Final = "table-order"
 """Nodes honour `wire.ANY_ORDER` in a scan."""
 STREAM_FLOORS: Final = "stream-floors"
@@ -131,6 +133,7 @@ SUPPORTED: Final = frozenset(
         NAMED_JOBS,
         NAMESPACE_DUMPS,
         ONE_SHARD,
+        OPEN_FLUSHES,
         PLANNED_STOPS,
         QUEUE_VIEWS,
         QUOTAS,

@@ -142,6 +142,10 @@ def _delete_if_version(version: int, value: Any, expires_ms: int, args: Argument
     return DELETED if value is not None and version == args.operand else UNMET
 
 
+def _delete_if_old(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
+    return DELETED if value is not None and version <= args.operand else UNMET
+
+
 def _incr(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
     given = args.value
     if value is None:
@@ -620,6 +624,17 @@ SPACE: Final = add(51, "space", kind="usage", result="the room on the disk", fea
 """Return how many bytes the node can log before its disk is full."""
 POSITION: Final = add(52, "position", kind="position", feature=features.FLUSH_POSITIONS)
 """Return a version of a shard that no earlier write under a prefix exceeds, and that every later write does."""
+BEGIN_FLUSH: Final = add(53, "begin flush", kind="position", feature=features.OPEN_FLUSHES)
+"""POSITION that also opens the flush whose number is the operand (`zkv.core.node.storage.open_flushes`)."""
+END_FLUSH: Final = add(54, "end flush", kind="position", feature=features.OPEN_FLUSHES)
+"""Close the flush whose number is the operand, in all shards of the node."""
+DELETE_IF_OLD: Final = add(
+    55, "delete if old", _delete_if_old, effect="delete", reads="metadata", feature=features.OPEN_FLUSHES
+)
+"""Delete an entry whose contents are not newer than the version in the operand. CONFLICT if that is unknown."""
+DELETES: Final = frozenset((DELETE, DELETE_IF_VERSION, DELETE_IF_OLD))
+REPLACING: Final = DELETES | {PUT, GETSET, PUT_VALUE}
+"""The writes to one entry whose new value does not depend on the old one. A flush takes all others for updates."""
 PACKED: Final = STEPS | ALL_SERIES | {COLLECTION, EVALUATE, DRAFT, REPLACE}
 """Operations whose values hold further operations."""
 

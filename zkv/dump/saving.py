@@ -16,8 +16,9 @@ from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import IO, TYPE_CHECKING, NamedTuple
 
-from zkv.client.scan import delete_plan
+from zkv.client.plans import Many
 from zkv.client.translate import error_of, rejection_of
+from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.dates import TimeAndDate
 from zkv.core.keys import is_member, is_tuple, member_prefix
@@ -34,6 +35,10 @@ from zkv.errors import ProtocolError, UsageError, ZkvError
 
 if TYPE_CHECKING:
     from zkv.client import Client
+
+_Deletions = tuple[int, list[ZkvError]]
+"""The number of keys that a call has deleted, and the errors of its failed deletes."""
+_Finish = Callable[[Call, ShardMap], _Deletions]
 
 
 class Prefixes(NamedTuple):
@@ -126,28 +131,34 @@ def delete_saved(kv: Client, prefixes: Prefixes, file: str, tally: WriteTally, s
                 rows = zip(block.keys, wire.unpack_u64(block.versions), strict=True)
                 versions.update(row for row in rows if prefixes.selects(row[0]))  # in case the file was replaced
             if versions and (len(versions) >= BATCH_KEYS or not isinstance(block, Entries | Members)):
-                delete_unchanged(kv, versions, tally)
+                delete_counted(kv, versions, _delete_if_unchanged, tally)
                 versions = {}
                 show(tally.counts.done)
     return saved
 
 
-def delete_unchanged(kv: Client, versions: dict[Key, int], tally: WriteTally) -> None:
-    """Delete each stored key that has the given version, and count the others as skipped."""
+def _delete_if_unchanged(versions: dict[Key, int], finish: _Finish) -> Many[_Deletions]:
+    return Many(operations.DELETE_IF_VERSION, list(versions), finish, operands=list(versions.values()), stored=True)
 
-    def finish(call: Call, shard_map: ShardMap) -> tuple[int, list[ZkvError]]:
+
+def delete_counted(
+    kv: Client, batch: dict[Key, int], plan_of: Callable[[dict[Key, int], _Finish], Many[_Deletions]], tally: WriteTally
+) -> None:
+    """Run the plan that deletes a batch of stored keys on some condition. Count the keys that it keeps as skipped."""
+
+    def finish(call: Call, shard_map: ShardMap) -> _Deletions:
         _, results, statuses, sources = call.columns()
         errors = [error_of(failure, kv.manager) for failure in call.failures.values()]
         answered = [index for index in range(call.count) if index not in call.failures]
         for index in answered:
-            if (status := statuses[index]) not in (wire.OK, wire.UNMET):
+            if (status := statuses[index]) not in (wire.OK, wire.UNMET, wire.CONFLICT):
                 refusal = rejection_of(status, results[index], sources[index], call.keys[index], shard_map)
                 errors.append(refusal or ProtocolError(f"a delete has the status {status}", outcome_unknown=True))
         return sum(statuses[index] == wire.OK for index in answered), errors
 
-    with tally.sending(len(versions)):
-        deleted, errors = kv._run(delete_plan(versions, finish))
+    with tally.sending(len(batch)):
+        deleted, errors = kv._run(plan_of(batch, finish))
     unknown = sum(error.outcome_unknown for error in errors)
-    tally.end(len(versions), WriteCounts(deleted, unknown, len(versions) - deleted - len(errors)))
+    tally.end(len(batch), WriteCounts(deleted, unknown, len(batch) - deleted - len(errors)))
     if error := main_error(errors):
         raise error

@@ -158,7 +158,8 @@ def test_cases_cover_every_method_and_every_row_that_a_method_sends(setup_client
     pipeline = setup_client.pipeline()
     for case in CASES:
         case.call(pipeline, "key", 1)
-    assert {plan.op for plan, _ in pipeline._queued} == operations.EVALUATIONS.keys() - {operations.RENEW}
+    internal = {operations.RENEW, operations.DELETE_IF_OLD}
+    assert {plan.op for plan, _ in pipeline._queued} == operations.EVALUATIONS.keys() - internal
 
 
 @pytest.mark.parametrize("state", STATES)

@@ -64,7 +64,8 @@ def verb_of(op):
 
 def addressed(write, key, version, claims):
     """Return the operation of a write for a key that has `version`. `claims` has the claim of each taken job."""
-    op = write.op._replace(key=key, operand=version if write.op.op in operations.COMPARING else 0)
+    needs_version = write.op.op in (*operations.COMPARING, operations.DELETE_IF_OLD)
+    op = write.op._replace(key=key, operand=version if needs_version else 0)
     if not write.needs_claims:
         return op
     call = wire.unpack(op.value)
@@ -101,7 +102,7 @@ def _plain_writes(size):
         growing=[plain(operations.APPEND, new), plain(operations.PUT, 2 * new)],
         steady=[
             *(plain(op, new) for op in (*replacing, operations.PUT_IF_PRESENT, operations.PUT_VALUE_IF_PRESENT)),
-            *(plain(op) for op in (operations.DELETE, operations.DELETE_IF_VERSION, operations.TOUCH)),
+            *(plain(op) for op in (*sorted(operations.DELETES), operations.TOUCH)),
             plain(operations.RENEW, old),
         ],
     )

@@ -12,7 +12,8 @@ import pytest
 
 from tests.unit.client.test_watch import FakeFrontEnd
 from tests.unit.core.client.harness import S2, A, B, ClientHarness, S, T
-from zkv.client.scan import Scan, ScanOperations
+from zkv.client.flush import FlushOperations
+from zkv.client.scan import Scan
 from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.errors import TimedOut
@@ -94,7 +95,7 @@ def test_flush_reports_progress() -> None:
     harness = ClientHarness((A, B), (A, B))
     harness.core.state.gate.learn(frozenset(), harness.now_ms)  # a cluster that reports no positions
 
-    class Scanner(ScanOperations):
+    class Scanner(FlushOperations):
         namespace = None
         manager = "tcp://m:1"
 
@@ -106,7 +107,7 @@ def test_flush_reports_progress() -> None:
 
     reported: list[int] = []
     deleted = FakeFrontEnd(harness).run(
-        ScanOperations.flush.plan(Scanner(), "k", progress=reported.append),  # type: ignore[arg-type]
+        FlushOperations.flush.plan(Scanner(), "k", progress=reported.append),  # type: ignore[arg-type]
         lambda: multi_shard(scan_reply(S, S2, omitted=[1])),
         lambda: delete(wire.OK, wire.UNMET),
         lambda: multi_shard(scan_reply(T)),

@@ -394,7 +394,7 @@ class FastPath:
             WritesPart, (client, batch, watermark, None, shards, versions, keys, [value], results, expiries)
         )
         waits: dict[ReplicaGroup, int] = {}
-        primary.write(waits, part)
+        primary.write(waits, part, updated=() if op in operations.REPLACING else keys)
         session.records[batch].attempt = 1
         if waits or op in operations.LONG_RESULTS:
             reply = PendingReply(source, request, 1, shards, deadline_ms, writes=True)

@@ -164,6 +164,7 @@ class MapInstaller:
                 )
                 if not (was_primary and follows):
                     self.primary.term_start[shard] = new.version
+                    self.primary.open_flushes.close_shards([shard])
                 begun.append((shard, stays))
             elif was_primary:
                 demoted.add(shard)
@@ -172,6 +173,7 @@ class MapInstaller:
             self.recovered.disown_missing(state, changed)
         if self.recovered.former_boots:
             self.recovered.advertise(state, self.manager_link)
+        self.primary.open_flushes.close_shards(cleared)
         self.primary.suspend(suspended)
         if demoted:
             state.counters["demotions"] += 1

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv import AsyncClient, AsyncTransaction
 from zkv.client import for_gateway
-from zkv.client.for_gateway import Flush, Scan
+from zkv.client.for_gateway import Flush, Scan, check_complete
 from zkv.core.protocol.wire import SCAN_COUNT, SCAN_KEYS
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
@@ -131,6 +131,7 @@ async def _flush(databases: Sequence[AsyncClient]) -> Reply:
     try:
         for kv, flush in flushes:
             await for_gateway.run_procedure(kv, flush.run(kv))
+        check_complete(flush for _, flush in flushes)
     except ZkvError as error:
         error.outcome_unknown = True
         code = "NOPERM" if isinstance(error, AccessDenied) else "UNKNOWN"

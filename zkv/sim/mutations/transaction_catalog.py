@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.client.contention.key_queues import Ticket
-from zkv.client.scan import Flush
 from zkv.client.transactions import coordinator, view
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
@@ -25,6 +24,7 @@ from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.ranges import RangeHandler
 from zkv.core.node.storage.locks import Claim, Locks
+from zkv.core.node.storage.open_flushes import OpenFlushes
 from zkv.core.node.storage.store import Store
 from zkv.core.protocol.steps import StepResult
 from zkv.sim.mutations.catalog import transaction_mutation
@@ -294,7 +294,19 @@ def rule_45_scans_executed_after_their_wait(patch: Patch) -> None:
 @transaction_mutation
 def flush_deletes_later_writes(patch: Patch) -> None:
     """A flush deletes every key that it lists, whenever that was written."""
-    patch.set(Flush, "_is_old", lambda self, shard, version: True)
+    patch.set(OpenFlushes, "origin_of", lambda self, shard, key: 0)
+
+
+@transaction_mutation
+def flush_keeps_updated_keys(patch: Patch) -> None:
+    """A primary takes every write during a flush for a put."""
+    patch.set(OpenFlushes, "before_write", lambda self, part, updated: None)
+
+
+@transaction_mutation
+def flush_trusts_a_new_primary(patch: Patch) -> None:
+    """A primary that has not seen the beginning of a flush takes the writes since then for puts."""
+    patch.set(OpenFlushes, "is_open", lambda self, shard, key, position: True)
 
 
 @transaction_mutation

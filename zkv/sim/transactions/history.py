@@ -50,10 +50,18 @@ class SeenScan(NamedTuple):
     """None if it has only counted them."""
     values: list[Any] | None = None
     total: int = 0
-    deletes: list[tuple[bytes, int]] | None = None
-    """The keys and versions that a flush has tried to delete. None in other scans."""
-    begun_moment: int = 0
-    """The moment at which a flush had all its positions."""
+
+
+class SeenFlush(NamedTuple):
+    """A flush of the stored keys that begin with `prefix`."""
+
+    prefix: bytes
+    begun_moment: int
+    """The moment at which it had all its positions."""
+    deletes: list[tuple[bytes, int]]
+    """The keys that it has deleted, and the versions of those deletes."""
+    is_complete: bool
+    """False if it has reported that it may have left old data."""
 
 
 @dataclass(eq=False)
@@ -71,7 +79,7 @@ class Observation:
     watched: dict[bytes, int] = field(default_factory=dict)
     """Key -> a moment after which it must not have been written."""
     ranges: list[SeenRange] = field(default_factory=list)
-    scan: SeenScan | None = None
+    scan: SeenScan | SeenFlush | None = None
     buffered: dict[bytes, Any] = field(default_factory=dict)
     """The values that it has put, or None for a delete."""
     appended: list[tuple[bytes, str]] = field(default_factory=list)

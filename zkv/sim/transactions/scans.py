@@ -10,16 +10,20 @@ from typing import Any, Final
 from zkv.checkers.serializability import OK
 from zkv.client import scan as client_scans
 from zkv.client.arguments import checked_prefix
-from zkv.client.plans import ClientIdentity, FetchMap, Pause, Procedure
-from zkv.client.results import Key, StoredKey
-from zkv.client.scan import Flush, Scan, ScanOperations
+from zkv.client.flush import Flush
+from zkv.client.plans import FetchMap, Pause, Procedure
+from zkv.client.results import Key
+from zkv.client.scan import Scan, ScanOperations
+from zkv.client.translate import call_error
+from zkv.core.client.calls import Call
 from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
+from zkv.core.shardmap import ShardMap
 from zkv.errors import ZkvError
 from zkv.sim.mutations.patch import Patch
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.transactions.functions import PARTITIONS, Actions
-from zkv.sim.transactions.history import LIST, SeenScan
+from zkv.sim.transactions.history import LIST, SeenFlush, SeenScan
 from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S
 from zkv.sim.transactions.namespace import InNamespace, as_named
 from zkv.values import TYPED
@@ -44,7 +48,8 @@ _CLIENT: Final = _Client()
 
 def scan_keys(actions: Actions, client: ClientProcess) -> Procedure[None]:
     """List, count or delete the keys that have a prefix, while other actions change them."""
-    method = actions.rng.choice((_keys, _count, _entries, _entries, _pages, _pages) * 3 + (partial(_flush, actions),))
+    reading = (_keys, _count, _entries, _entries, _pages, _pages)
+    method = actions.rng.choice((*reading, *reading, partial(_flush, actions)))
     yield from _scan(actions, client, method)
 
 
@@ -55,7 +60,7 @@ def scan_in_every_way(actions: Actions, client: ClientProcess) -> Procedure[None
 
 
 def _scan(
-    actions: Actions, client: ClientProcess, method: Callable[[random.Random], Procedure[SeenScan]]
+    actions: Actions, client: ClientProcess, method: Callable[[random.Random], Procedure[SeenScan | SeenFlush]]
 ) -> Procedure[None]:
     seen = actions.begin(client)
     try:
@@ -80,28 +85,28 @@ def _count(rng: random.Random) -> Procedure[SeenScan]:
     return SeenScan(_stored_prefix(prefix), None, total=(yield from steps))
 
 
-class _RecordedFlush(Flush):
-    """A flush that records which versions it tries to delete."""
+def _flush(actions: Actions, rng: random.Random) -> Procedure[SeenFlush]:
+    """Delete keys, and leave time for other actions to write them meanwhile."""
+    prefix = _stored_prefix(_one_of(rng, b"cell", *TUPLE_PREFIXES))
+    deletes: list[tuple[bytes, int]] = []
 
-    def __init__(self, prefix: bytes) -> None:
-        super().__init__(prefix)
-        self.deletes: list[tuple[Any, int]] = []
+    def record_deletes(call: Call, _: ShardMap) -> None:
+        if call.failures:
+            raise call_error(call, MANAGER_PID)
+        versions, _values, statuses, _sources = call.columns()
+        rows = zip(call.keys, versions, statuses, strict=True)
+        deletes.extend((as_named(key), version) for key, version, status in rows if status == wire.OK)
 
-    def next_batches(self, client: ClientIdentity) -> Procedure[list[dict[StoredKey, int]]]:
-        batches = yield from super().next_batches(client)
-        self.deletes += [(as_named(key), version) for batch in batches for key, version in batch.items()]
-        return batches
-
-
-def _flush(actions: Actions, rng: random.Random) -> Procedure[SeenScan]:
-    """Delete keys. Only those that are written meanwhile may remain, and those written after the beginning must."""
-    flush = _RecordedFlush(prefix := _stored_prefix(_one_of(rng, b"cell", *TUPLE_PREFIXES)))
+    flush = Flush(prefix)
     yield from flush.begin(_CLIENT)
-    moment = actions.timeline.moment
-    if rng.random() < 0.5:
-        yield Pause(0.02)
-    yield from flush.run(_CLIENT)
-    return SeenScan(prefix, [], deletes=flush.deletes, begun_moment=moment)
+    begun_moment = actions.timeline.moment
+    if pause_s := rng.choice((0, 0.02, 0.1, 0.3)):
+        yield Pause(pause_s)
+    while not flush.done:
+        for batch in (yield from flush.next_batches(_CLIENT)):
+            yield flush.delete_plan(batch, record_deletes)
+    yield from flush.end()
+    return SeenFlush(prefix, begun_moment, deletes, is_complete=not flush.undecided)
 
 
 def _entries(rng: random.Random) -> Procedure[SeenScan]:
@@ -149,7 +154,7 @@ def _stored(keys: Iterable[Any]) -> list[bytes]:
     return [pack_tuple(key) if isinstance(key, tuple) else key for key in keys]
 
 
-def _run(actions: Actions, procedure: Procedure[SeenScan]) -> Procedure[SeenScan | None]:
+def _run(actions: Actions, procedure: Procedure[SeenScan | SeenFlush]) -> Procedure[SeenScan | SeenFlush | None]:
     """Run a scan with ids from the seed, and cursors that end within small shards. Return None if it takes too long."""
     until_ms = actions.sim.clock.now_ms + MAX_SCAN_MS
     resume: Any = procedure.send
@@ -161,7 +166,7 @@ def _run(actions: Actions, procedure: Procedure[SeenScan]) -> Procedure[SeenScan
         try:
             step = resume(outcome)
         except StopIteration as end:
-            result: SeenScan = end.value
+            result: SeenScan | SeenFlush = end.value
             return result
         finally:
             patch.undo()

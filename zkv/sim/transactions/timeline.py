@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from zkv.checkers.serializability import NOT_DONE, OK
@@ -28,7 +28,8 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import COMMITTED, LOCKED, PREPARED, Intent
 from zkv.sim.checks.committed_state import CommitChecker
-from zkv.sim.transactions.history import GroupMember, Observation, SeenRange, SeenScan, token_of
+from zkv.sim.transactions.flush_check import FlushCheck
+from zkv.sim.transactions.history import GroupMember, Observation, SeenFlush, SeenRange, SeenScan, token_of
 from zkv.sim.transactions.namespace import as_named
 
 Identity = tuple[int, int, int]
@@ -120,7 +121,7 @@ class Timeline:
                         yield step[start:end]
                         start = end
 
-    def check(self, observations: Iterable[Observation], *, is_complete: bool) -> None:
+    def check(self, observations: Sequence[Observation], *, is_complete: bool) -> None:
         """Check all attempts. `is_complete` means that no shard was lost, so that every transaction has finished."""
         for write in self._effective_writes():
             earlier = self._by_key[write.key]
@@ -131,9 +132,13 @@ class Timeline:
                 raise Violation("duplicate-write", f"{self._by_token[token]} was applied again as {write}")
         for transaction in filter(self.members.__contains__, self._decided):
             self._check_group(transaction, is_complete=is_complete)
+        group_moments = {moment for transaction, moment in self._decided.items() if transaction in self.members}
+        flush_check = FlushCheck.of(observations, group_moments)
         for observation in observations:
             writes = [self._by_token[token] for token in observation.tokens if token in self._by_token]
-            if observation.scan is not None and observation.lists.outcome == OK:
+            if isinstance(observation.scan, SeenFlush) and observation.lists.outcome == OK:
+                self._check_flush(flush_check, observation, observation.scan)
+            elif isinstance(observation.scan, SeenScan) and observation.lists.outcome == OK:
                 self._check_scan(observation, observation.scan)
             elif writes:
                 self._check_writer(observation, writes, is_complete=is_complete)
@@ -267,17 +272,23 @@ class Timeline:
                 "stale-read", f"reads match no moment of their call, at whose start {difference}: {observation}"
             )
 
+    def _keys_under(self, prefix: bytes) -> list[bytes]:
+        return [key for key in self._by_key if key.startswith(prefix) and split(key)[0] is None]
+
+    def _check_flush(self, check: FlushCheck, observation: Observation, flush: SeenFlush) -> None:
+        for key in self._keys_under(flush.prefix):
+            writes = self._by_key[key]
+            check.check_deleted(flush, key, writes)
+            if None not in self._values_during(key, observation):
+                first, last = observation.first_moment, observation.last_moment
+                check.check_kept(flush, key, [write for write in writes if first < write.moment <= last])
+
     def _check_scan(self, observation: Observation, scan: SeenScan) -> None:
-        keys = (key for key in self._by_key if key.startswith(scan.prefix) and split(key)[0] is None)
+        keys = self._keys_under(scan.prefix)
         held = {key: self._values_during(key, observation) for key in keys}
         lasting = {key for key, values in held.items() if None not in values}
         possible = {key for key, values in held.items() if any(value is not None for value in values)}
-        if scan.deletes is not None:
-            later = {
-                (key, write.version) for key in held for write in self._by_key[key] if write.moment > scan.begun_moment
-            }
-            is_right = later.isdisjoint(scan.deletes) and all(len(held[key]) > 1 for key in lasting)
-        elif scan.keys is None:
+        if scan.keys is None:
             is_right = len(lasting) <= scan.total <= len(possible)
         else:
             is_right = len(found := set(scan.keys)) == len(scan.keys) and lasting <= found <= possible

@@ -51,9 +51,9 @@ def flush(
 ) -> None:
     """Delete the keys that start with PREFIX, and print their number.
 
-    Keys are deleted in pages, and keys that are written during the flush are kept. An interrupted flush can be
-    repeated. --all also deletes queues and locks, which frees any lock that is held. The flush is recorded in the
-    cluster's event log.
+    Keys that are put during the flush are kept, but those that are only touched, incremented or extended are not. An
+    interrupted flush can be repeated. --all also deletes queues and locks, which frees any lock that is held. The flush
+    is recorded in the cluster's event log.
     """
     if everything == bool(prefix):
         raise click.UsageError("pass a PREFIX, or --all to delete every key" + " (not both)" * bool(prefix))
@@ -103,8 +103,8 @@ def flush(
 def _delete_all(kv: Client, prefixes: list[Key], tally: WriteTally, show: Callable[[int], None]) -> None:
     """Delete the keys with the prefixes. Unlike `Client.flush`, also count the keys of a page that partly fails."""
     from zkv.client.arguments import checked_prefix
-    from zkv.client.scan import Flush
-    from zkv.dump.saving import delete_unchanged
+    from zkv.client.flush import Flush, check_complete
+    from zkv.dump.saving import delete_counted
 
     flushes = [Flush(checked_prefix(prefix)) for prefix in prefixes]
     for each in flushes:
@@ -112,8 +112,10 @@ def _delete_all(kv: Client, prefixes: list[Key], tally: WriteTally, show: Callab
     for each in flushes:
         while not each.done:
             for batch in kv._run(each.next_batches(kv)):
-                delete_unchanged(kv, batch, tally)
+                delete_counted(kv, batch, each.delete_plan, tally)
                 show(tally.counts.done)
+        kv._run(each.end())
+    check_complete(flushes)
 
 
 def _save_and_delete(

@@ -8,7 +8,7 @@ the decision, so it cannot fail for the lack of anything.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import repeat
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -26,7 +26,7 @@ from zkv.core.node.execution.dump_barrier import DumpBarrier
 from zkv.core.node.execution.item_waits import ItemWaits
 from zkv.core.node.execution.lock_queue import LockQueue
 from zkv.core.node.execution.parts import Parts, Result, owner_of_parts, result_of
-from zkv.core.node.execution.staging import MAX_ROWS, Failed, Row, Staging
+from zkv.core.node.execution.staging import MAX_ROWS, Failed, Row, Staging, updated_keys
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.groups import ReplicaGroup
@@ -179,6 +179,7 @@ class StepExecutor:
             )
             if prepared := self.state.storage.store.locks.find(shard, key):
                 prepared.growth, prepared.is_postponed = growth, is_postponed
+                prepared.replaced = staging.replaced
             return result
         if returns_pops and not self.state.storage.sessions.has_room_for_pop(writer.client, writer.batch):
             raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
@@ -187,7 +188,8 @@ class StepExecutor:
         result = wire.pack(StepResult(self.next_version(shard), results))
         if own is not None or (claim.writes and not rows):
             rows.append((key, None, 0))  # release its locks, or at least leave a result for retries (SAFETY 24)
-        return self.apply(writer, shard, rows, ExtType(CODE_POPPED, result) if returns_pops else result)
+        updated = updated_keys(rows, staging.replaced, claim) if self.primary.open_flushes.flushes else ()
+        return self.apply(writer, shard, rows, ExtType(CODE_POPPED, result) if returns_pops else result, updated)
 
     def _finish_decided(self, shard: int, key: bytes, own: OpenTransaction | None) -> None:
         """Finish the intent of a client's earlier transaction, so that it does not block the later one, `own`."""
@@ -382,7 +384,11 @@ class StepExecutor:
         self.state.stats.commits += 1
         record = key, Intent(COMMITTED, shard, own.intent.participants).packed(), 0
         self.unreported[shard, key] = shard
-        return self.apply(writer, shard, [*own.intent.rows, record], self.next_version(shard))
+        return self.apply(writer, shard, [*own.intent.rows, record], self.next_version(shard), self._updated_by(own))
+
+    def _updated_by(self, own: OpenTransaction) -> Container[Key]:
+        """Return the argument `updated` of `apply` for the writes of a record or intent."""
+        return updated_keys(own.intent.rows, own.replaced, own.claim) if self.primary.open_flushes.flushes else ()
 
     def has_time_for(self, own: OpenTransaction) -> bool:
         """Return whether the current step of this node may also apply an intent. A transaction can have many.
@@ -403,7 +409,7 @@ class StepExecutor:
             return None
         room.evict_for_committed(self.memory, key)
         version = self.next_version(shard)
-        self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)
+        self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version, self._updated_by(own))
         return version
 
     def delete_records(self, shard: int, keys: Sequence[bytes]) -> None:
@@ -435,8 +441,13 @@ class StepExecutor:
         """Return the version that the next write in a shard gets."""
         return self.primary.bases[shard] | (self.primary.counter + 1)
 
-    def apply(self, writer: Writer, shard: int, rows: Sequence[Row], result: Any = None) -> Any:
-        """Apply and replicate the entries of a step as one part (SAFETY 42), and return `result`."""
+    def apply(
+        self, writer: Writer, shard: int, rows: Sequence[Row], result: Any = None, updated: Container[Key] = ()
+    ) -> Any:
+        """Apply and replicate the entries of a step as one part (SAFETY 42), and return `result`.
+
+        See `Primary.write` for `updated`.
+        """
         if not rows:
             return result
         keys, values, expiries = zip(*rows, strict=True)
@@ -451,16 +462,16 @@ class StepExecutor:
             None if result is None else [None] * (len(rows) - 1) + [result],
             expiries if any(expiries) else None,
         )
-        self.write(part)
+        self.write(part, updated)
         return result
 
-    def write(self, part: WritesPart) -> None:
+    def write(self, part: WritesPart, updated: Container[Key] = ()) -> None:
         """Apply and replicate a part that consists of whole steps."""
         keys = part.keys
         if self._applied_ms != self.state.now_ms:
             self._applied_ms, self._applied_rows = self.state.now_ms, 0
         self._applied_rows += len(keys)
-        self.primary.write({}, part)
+        self.primary.write({}, part, updated=updated)
         self.drafts.discard(owner_of_parts(keys[-1]))  # parts end with any change of their record or intent
         if self.item_waits.by_key:
             self.item_waits.on_writes(keys)

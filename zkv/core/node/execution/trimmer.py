@@ -119,8 +119,6 @@ class StreamTrimmer:
             state.counters["streams expired"] += 1
             return 0
         rows = stream.changed_rows()
-        written = store.collections.written_version(shard, name, store.version(shard, name))
         self._steps.apply(RESOLVER, shard, [*rows, (name, stream.header.packed(), expires_ms)])
-        schedule.trimmed[anchor] = written, store.version(shard, name)
         state.counters["entries of streams expired"] += header.length - stream.length
         return max(header.length - stream.length, len(rows) - _OWN_ROWS)

@@ -35,7 +35,6 @@ WAITS_FOR_DISK: Final = "its disk is full or has failed"
 """The cause that a reply names while a write waits for compaction or for another primary."""
 HANDOVER_MS: Final = 3000.0
 """For how long after its WAL has stopped a primary expects the manager to give its shards to their backups."""
-_DELETES: Final = frozenset((operations.DELETE, operations.DELETE_IF_VERSION))
 
 
 Execute = Callable[[ClientRequest, PendingReply, Sequence[int]], dict[ReplicaGroup, int]]
@@ -323,9 +322,9 @@ def _may_lack_room(request: ClientRequest, position: int) -> bool:
     op = request.op_at(position)
     if op == operations.SERIES and request.values is not None and request.values[position]:
         op = request.values[position][0].op
-    return op in operations.WRITES and op not in _DELETES
+    return op in operations.WRITES and op not in operations.DELETES
 
 
 def _has_deletes(request: ClientRequest) -> bool:
     """Return whether a request must not get NO_ROOM. Clients take any final status of a delete for a missing key."""
-    return not _DELETES.isdisjoint(request.op if isinstance(request.op, bytes) else (request.op,))
+    return not operations.DELETES.isdisjoint(request.op if isinstance(request.op, bytes) else (request.op,))

@@ -158,7 +158,7 @@ class DeferredRequests:
     def record_request(self, request: ClientRequest) -> None:
         """Add a request to the load of the clients, unless it is a flush that deletes what it has just listed."""
         is_scanning = request.client == self._scanner and self.state.now_ms < self._scanned_ms + WINDOW_MS
-        if is_scanning and request.op in (operations.DELETE, operations.DELETE_IF_VERSION) and len(request.keys) > 1:
+        if is_scanning and request.op in operations.DELETES and len(request.keys) > 1:
             self._flusher, self._flushed_ms = request.client, self.state.now_ms
             if not self._scans:  # a gateway's other deletes must not keep postponing a scan
                 self._pace.begin(writes=True)

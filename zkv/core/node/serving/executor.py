@@ -11,7 +11,8 @@ applies to a mix of puts and gets on distinct keys. Otherwise the operations are
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
+from operator import eq, le
 from typing import Any, Final
 
 from zkv.core import operations
@@ -40,11 +41,11 @@ from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.suffixes import MIN_BASE_BYTES, shorten
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import is_header
 from zkv.core.protocol.messages import WritesPart
 
 GETS_AND_PUTS: Final = frozenset((operations.GET, operations.PUT))
-_DELETES: Final = (operations.DELETE, operations.DELETE_IF_VERSION)
-_PLAIN_WRITES: Final = (operations.PUT, *_DELETES)
+_PLAIN_WRITES: Final = (operations.PUT, *operations.DELETES)
 _BUSY: Final = 0, Outcome(wire.BUSY)
 
 
@@ -59,6 +60,7 @@ class _Effects:
         "overtaken",
         "positions",
         "quota_growths",
+        "replaced",
         "suffixes",
         "unchanged",
     )
@@ -69,6 +71,8 @@ class _Effects:
         self.outcomes: list[Outcome] = []
         self.entries: dict[Any, Entry] = {}
         """Key -> the entry that its last write has left."""
+        self.replaced: set[Any] = set()
+        """The keys among them whose entries no longer depend on the stored ones."""
         self.suffixes: dict[int, tuple[int, Any]] = {}
         """Index in `positions` -> (version of the base, suffix), for the appends that have a short form."""
         self.unchanged: dict[Any, list[int]] = defaultdict(list)
@@ -142,7 +146,7 @@ class Executor:
             self._read_entries(reply, request)
             if self.state.storage.store.spilled_bytes:
                 _omit_spilled(reply)
-        elif op in _DELETES:
+        elif op in operations.DELETES:
             return self._try_bulk_delete(waits, reply, request)
         elif has_room and _is_unordered(request):
             self._execute_gets_and_puts(waits, reply, request)
@@ -195,8 +199,10 @@ class Executor:
         entries = self.state.storage.store.entries(shards, keys)
         if has_tombstone(entries) or len(set(keys)) < len(keys):
             return False
-        if request.op == operations.DELETE_IF_VERSION and list(versions_of(entries)) != list(request.operands or ()):
-            return False
+        if request.op != operations.DELETE:
+            is_met = eq if request.op == operations.DELETE_IF_VERSION else le
+            if not (request.operands and all(map(is_met, versions_of(entries), request.operands))):
+                return False
         if request.early_ack:
             reply.seen = dict(enumerate(versions_of(entries)))
         reply.versions = self.primary.next_versions(shards)
@@ -245,7 +251,8 @@ class Executor:
             columns = [shards[at] for at in done], [versions[at] for at in done], [keys[at] for at in done]
             whole = request.indices is None and len(done) == len(shards)
             places = None if whole else [request.index_at(at) for at in done]
-            self._write(waits, request, places, *columns, *_columns_of(effects.outcomes), effects.suffixes)
+            updated = effects.entries.keys() - effects.replaced
+            self._write(waits, request, places, *columns, *_columns_of(effects.outcomes), effects.suffixes, updated)
         if effects.overtaken:
             self.deduplicator.remember_overtaken(reply, request, effects.overtaken)
         if not any(value is not None for value in values):
@@ -273,12 +280,11 @@ class Executor:
             effects.copied_bytes += size_of(entry[1])
         value = request.values[position] if request.values else None
         operand = request.operands[position] if request.operands else 0
-        if op == operations.DELETE_IF_VERSION and operand < version:  # a trim by age must not keep a flushed stream
-            written = state.storage.store.collections.written_version(shard, key, version)
-            operand = version if operand >= written else operand
         until_ms = request.expiries[position] if request.expiries else 0
         arguments = value, operand, until_ms, state.settings.value_limit_bytes, state.cluster_ms
         outcome = operations.EVALUATIONS[op](*entry, wire.new_tuple(Arguments, arguments))
+        if outcome.status == wire.UNMET and op in operations.DELETES and key not in effects.entries:
+            outcome = self._delete_for_flush(op, shard, key, entry[1], operand)
         if op == operations.RENEW:
             self.memory.evictor.protected.record_renewal(shard, key, until_ms)
         if op not in operations.BLIND_WRITES:
@@ -290,12 +296,29 @@ class Executor:
                 effects.suffixes[len(effects.positions)] = version, value
             (version,) = self.primary.next_versions((shard,))
             effects.entries[key] = version, outcome.value, outcome.expires_ms
+            if op in operations.REPLACING:
+                effects.replaced.add(key)
             effects.positions.append(position)
             effects.outcomes.append(outcome)
             effects.overtaken += effects.unchanged.pop(key, ())
         elif outcome.status in wire.FINAL_STATUSES:
             effects.unchanged[key].append(position)
         return version, outcome
+
+    def _delete_for_flush(self, op: int, shard: int, key: Any, value: Any, operand: int) -> Outcome:
+        """Return the outcome of a delete whose condition the version of the stored entry does not meet."""
+        if value is None:
+            return operations.UNMET
+        flushes = self.primary.open_flushes
+        origin = flushes.origin_of(shard, key)
+        if op == operations.DELETE_IF_VERSION:
+            # See `Registry.listed_versions`. No entry has ever had the version that is a generation.
+            return operations.DELETED if is_header(value) and origin == operand else operations.UNMET
+        if origin <= operand:
+            return operations.DELETED
+        if is_header(value) or flushes.is_open(shard, key, operand):
+            return operations.UNMET
+        return Outcome(wire.CONFLICT)
 
     def _admit(
         self,
@@ -359,11 +382,12 @@ class Executor:
         results: Sequence[Any] | None,
         expiries: Sequence[int] | None,
         suffixes: dict[int, tuple[int, Any]] | None = None,
+        updated: Container[Any] = (),
     ) -> None:
         """Apply writes to this node's state and queue them for replication. See `shorten` for `suffixes`."""
         client, batch, watermark = request.client, request.batch, request.watermark
         part = WritesPart(client, batch, watermark, indices, shards, versions, keys, values, results, expiries)
-        self.primary.write(waits, part, shorten(part, suffixes) if suffixes else None)
+        self.primary.write(waits, part, shorten(part, suffixes) if suffixes else None, updated)
 
     def _depend_on_versions(
         self, waits: dict[ReplicaGroup, int], shards: Sequence[int], shown: Iterable[tuple[int, int]]

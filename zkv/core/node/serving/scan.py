@@ -472,7 +472,7 @@ class Scans:
         if is_dump:
             result = result._replace(count=scan.mark)
         elif scan.mode == wire.SCAN_KEYS and scan_id & wire.WITH_VERSIONS:
-            result = with_versions(result, self.state.storage.store.collections.written_versions(shard, keys, entries))
+            result = with_versions(result, self.state.storage.store.collections.listed_versions(shard, keys, entries))
         budget.bytes -= size_of_all(result.keys or ()) + size_of_all(result.values or ())
         if result.next is not None:
             self._scans[name] = scan

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import repeat
 from typing import Final
 
 from zkv.core.gateway_keys import is_pubsub
@@ -115,15 +114,20 @@ class Registry:
         """Return the anchor of the generation that the header under a key names, or None."""
         return self._live[shard].get(name) if shard in self._live else None
 
-    def written_version(self, shard: int, name: Key, version: int) -> int:
-        """Return the present `version` of a key, or an earlier one if only this node's trims by age have followed."""
-        before, after = self.trims.trimmed.get(self.live_anchor(shard, name) or b"", (0, 0))
-        return before if after == version else version
+    def listed_versions(self, shard: int, names: Iterable[Key], entries: Sequence[StoredEntry]) -> Sequence[int]:
+        """Return the versions by which a flush of zkv 0.6 judges these keys with their present entries.
 
-    def written_versions(self, shard: int, names: Iterable[Key], entries: Sequence[StoredEntry]) -> Sequence[int]:
-        """Return the `written_version` of each key with its present entry."""
-        versions = versions_of(entries)
-        return list(map(self.written_version, repeat(shard), names, versions) if self.trims.trimmed else versions)
+        Such a flush keeps every key whose version changes, as that of a stream with a maximum age does by itself. These
+        streams are therefore listed with their generations, which DELETE_IF_VERSION accepts too.
+        """
+        versions = list(versions_of(entries))
+        if not self.trims.due_ms:
+            return versions
+        for at, name in enumerate(names):
+            anchor = self.live_anchor(shard, name)
+            if anchor is not None and anchor in self.trims.due_ms:
+                versions[at] = split_member(anchor)[0]
+        return versions
 
     def is_live(self, shard: int, anchor: bytes) -> bool:
         """Return whether a header names the generation of this anchor."""

@@ -10,15 +10,13 @@ from zkv.core.node.storage.timing_wheel import TimingWheel
 class TrimSchedule:
     """The streams that have a maximum age, by the anchors of their generations."""
 
-    __slots__ = ("due_ms", "locked", "trimmed", "wheel")
+    __slots__ = ("due_ms", "locked", "wheel")
 
     def __init__(self) -> None:
         self.due_ms: dict[str | bytes, int] = {}
         """Anchor -> cluster time. Read-only for other classes."""
         self.locked: dict[bytes, int] = {}
         """Anchor -> the length at which the trimmer has left a stream that is due, because of a lock."""
-        self.trimmed: dict[bytes, tuple[int, int]] = {}
-        """Anchor -> the versions of the header before and after this node's last run of consecutive trims."""
         self.wheel = TimingWheel(lambda _, anchor: self.due_ms.get(anchor, 0))
 
     def set(self, shard: int, anchor: bytes, due_ms: int) -> None:
@@ -30,7 +28,6 @@ class TrimSchedule:
             self.wheel.add(shard, anchor, due_ms)
         else:
             self.locked.pop(anchor, None)
-            self.trimmed.pop(anchor, None)
 
     def take(self, cluster_ms: int, limit: int) -> list[tuple[int, bytes]]:
         """Return (shard, anchor) of some streams that are due. The caller must write, `set` or park each."""

@@ -229,6 +229,6 @@ class MultiScanHandler(RequestHandler):
                 page_keys += keys
                 page_entries += entries
                 if mode & wire.WITH_VERSIONS:
-                    versions += store.collections.written_versions(shard, keys, entries)
+                    versions += store.collections.listed_versions(shard, keys, entries)
         page = page_of(page_keys, page_entries if with_values else None)
         return with_versions(page, versions) if mode & wire.WITH_VERSIONS else page, left

@@ -1,35 +1,52 @@
-"""Serve POSITION, which tells a flush where the earlier writes of a shard end and the later ones begin."""
+"""Serve the requests that tell a flush where the earlier writes of a shard end and the later ones begin."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+from zkv.core import operations
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker, blocker_of_prefixes
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.node.storage.open_flushes import FlushName
 
 
 class PositionHandler(PrimaryHandler):
-    """Reports the positions of shards. The keys of a request are prefixes."""
+    """Serves BEGIN_FLUSH and END_FLUSH, and the POSITION of clients of zkv 0.6. The keys of a request are prefixes."""
 
     def validate(self, request: ClientRequest) -> ClientRequest:
         """Check the shards and the prefixes."""
-        validation.check_shard_read(self.state.settings, request, "a position needs the operand 0")
+        validation.check_shard_read(self.state.settings, request, "a position needs the number of its flush, or 0")
         validation.check_ack(request)
         return request
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the prepared writes under the prefixes, whose transactions may have returned (SAFETY 45)."""
+        if request.op == operations.END_FLUSH:
+            return None
         return blocker_of_prefixes(self.primary, request.keys, request.shards)
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
-        """Reply with the positions of the chosen shards once they are committed."""
-        (versions, _), positions = reply.columns(), self.state.storage.store.positions
+        """End a flush, or reply with the positions of the chosen shards once they are committed."""
+        versions, _ = reply.columns()
+        flushes = self.primary.open_flushes
         waits: dict[ReplicaGroup, int] = {}
         for at in chosen:
-            versions[at] = positions[request.shards[at]]
-            self.primary.depend_on_shard(waits, request.shards[at])
+            shard = request.shards[at]
+            if request.op == operations.END_FLUSH:
+                flushes.close(_name_of_flush(request, at))
+                continue
+            if request.op == operations.BEGIN_FLUSH:
+                versions[at] = flushes.open(_name_of_flush(request, at), shard, self.state.now_ms)
+            else:
+                versions[at] = self.state.storage.store.positions[shard]
+            self.primary.depend_on_shard(waits, shard)
         return waits
+
+
+def _name_of_flush(request: ClientRequest, at: int) -> FlushName:
+    assert request.operands is not None, "`validate` requires them"
+    return FlushName(request.client, request.operands[at], request.keys[at])
