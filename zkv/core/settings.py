@@ -254,7 +254,8 @@ class ClusterSettings:
     on_loss: str = setting(
         (
             "What happens to a shard when all its replicas are proven dead. keep: it stays unavailable; reset: it is "
-            "recreated empty after the grace period, even if a disk has its data, unless that node is starting."
+            "recreated empty after the grace period, even if a disk has its data, unless that node is starting or "
+            "has stopped as planned."
         ),
         "keep",
         choices=("keep", "reset"),
@@ -361,7 +362,7 @@ class ClusterSettings:
 LIVE: Final = ("memory_limit_bytes", "eviction", "oldest_client")
 """Settings that `zkv admin set` changes while the cluster runs."""
 RESET_WARNING: Final = (
-    "--on-loss reset is kept from an earlier start: if all nodes of a shard are away for longer than --loss-grace, the "
+    "--on-loss reset is kept from an earlier start: if all nodes of a shard fail for longer than --loss-grace, the "
     "shard is emptied although their disks have its data. Start with --on-loss keep unless this cluster is a cache"
 )
 """The warning for a cluster that inherits this setting, which did nothing in 0.2 if the nodes had a WAL."""

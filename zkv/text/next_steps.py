@@ -146,6 +146,11 @@ def _lost_shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     else:
         reset = "`zkv admin reset-shards --all-lost` recreates the shards empty"
         yield f"all replicas of the lost shards are dead: {reset}, and `zkv admin load FILE` restores a dump"
+    if planned := status.get("reset_waits_for"):
+        yield (
+            f"--on-loss reset spares the shards of nodes that were stopped with their disks: {', '.join(planned)}. If "
+            "they will not return, `zkv admin reset-shards --all-lost` recreates the shards empty"
+        )
     if status["replicas"] > 1 and "stale_copies" not in status and any(node["disk"] for node in status["nodes"]):
         named = up.union(with_data, (node["name"] for node in status["awaited"]))
         if len(named) < status["expected_nodes"] or not named.issuperset(absent_disks(status)):

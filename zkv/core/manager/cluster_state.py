@@ -100,7 +100,7 @@ class ClusterState:
         self.policies = PolicySync(stored.policies, log, is_new=is_new)
         self.allocator = Allocator(self.map, log, lambda: self.policies.table)
         self.starting = StartingShards()
-        self.lost_shards = LostShards(settings, log, self.starting)
+        self.lost_shards = LostShards(settings, log, self.starting, self.stops)
         self.stale_offers = StaleOffers()
         self.disk_rejoin = DiskRejoin(self.stale_offers, self.departures)
         self.least_epoch = 0

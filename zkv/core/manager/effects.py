@@ -63,7 +63,7 @@ class StoredStop(NamedTuple):
 
     boot: int
     places: tuple[tuple[int, int], ...]
-    """The shards that it had, each with its index among the replicas and learners."""
+    """The shards that it had, each with its index among the replicas and learners. Empty after the wait."""
 
 
 @dataclass(frozen=True, slots=True)

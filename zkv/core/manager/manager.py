@@ -364,6 +364,7 @@ class Manager:
         )
         weighted = state.pressure.weighted(members.values())
         awaited = state.lost_shards.awaited(state.map, members, state.reports.maybe_backfilled)
+        stopped = state.lost_shards.stopped_holders(state.map, state.reports.maybe_backfilled)
         now = TimeAndDate(state.clock.at(state.now_ms), self.log.wall_ms)
         health = state.health()
         waiting = state.recovery.describe_wait(members, is_starting=health.starting > 0)
@@ -377,6 +378,7 @@ class Manager:
             "diverged": diverged,
             "blocked_ports": self._frames.blocked_ports.status(members, self._endpoints, state.settings, state.now_ms),
             "stopped_nodes": state.stops.status(),
+            "reset_waits_for": sorted({members[boot].name for boots in stopped.values() for boot in boots}),
             "adopted_ms": self.log.last_ms.get("adopted"),
             "stale_copies": stale_copies(state),
             "offering": sorted({name for shard in state.lost_shards.since_ms for name in state.offers_for(shard)}),

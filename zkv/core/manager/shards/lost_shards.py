@@ -2,7 +2,8 @@
 
 A lost shard keeps its last list of replicas, because a member that is merely silent may return with all of the data.
 The data is discarded only if the operator or the settings ask for it *and* every node that held all of it is proven
-dead. A shard that is starting (see `starting_shards`) is tracked here too, but is neither called lost nor reset.
+dead. A shard that is starting (see `starting_shards`) is tracked here too, but is neither called lost nor reset. Only
+an operator resets a shard whose data is on the disk of a node that has stopped as planned.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Set as AbstractSet
 
 from zkv.core.epochs import first_epoch
 from zkv.core.manager.event_log import EventLog, join_names
+from zkv.core.manager.shards.planned_stops import PlannedStops
 from zkv.core.manager.shards.reconfigure import is_proven_lost, reset_entry
 from zkv.core.manager.shards.starting_shards import SPARED_MS, StartingShards
 from zkv.core.manager.state.map_recovery import RESTART_WAIT_MS
@@ -22,10 +24,11 @@ from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
 class LostShards:
     """The shards that are currently lost."""
 
-    def __init__(self, settings: ClusterSettings, log: EventLog, starting: StartingShards) -> None:
+    def __init__(self, settings: ClusterSettings, log: EventLog, starting: StartingShards, stops: PlannedStops) -> None:
         self._settings = settings
         self._log = log
         self._starting = starting
+        self._stops = stops
         self._logged: dict[int, bool] = {}
         """For each shard of `since_ms`, whether the last event about it said that it is starting."""
         self.is_current = False
@@ -102,12 +105,28 @@ class LostShards:
         allow a reset, the grace period must have passed, and the shard must be neither starting nor spared.
         """
         requested, self.reset_requested = self.reset_requested, set()
+        stopped = self.stopped_holders(map, backfilled)
+        given_up = {
+            number
+            for number, since_ms in self.since_ms.items()
+            if number not in stopped and self._is_given_up(number, map.shards[number], members, awake_ms - since_ms)
+        }
         return [
             number
-            for number, since_ms in sorted(self.since_ms.items())
-            if (number in requested or self._is_given_up(number, map.shards[number], members, awake_ms - since_ms))
+            for number in sorted(self.since_ms)
+            if (number in requested or number in given_up)
             and is_proven_lost(map.shards[number], members, backfilled.get(number, frozenset()))
         ]
+
+    def stopped_holders(self, map: ShardMap, backfilled: Mapping[int, AbstractSet[int]]) -> dict[int, set[int]]:
+        """Return, by lost shard, the members whose planned stops prevent its automatic reset."""
+        if self._settings.on_loss != "reset" or not self.since_ms:
+            return {}
+        stopped = self._stops.stopped_disks()
+        holders = {
+            number: stopped & {*map.shards[number].replicas, *backfilled.get(number, ())} for number in self.since_ms
+        }
+        return {number: boots for number, boots in holders.items() if boots}
 
     def _is_given_up(self, number: int, shard: Shard, members: Mapping[int, Member], lost_ms: float) -> bool:
         """Return whether the settings ask for the reset of a shard that has had no replica for `lost_ms`."""

@@ -6,6 +6,8 @@
 4. A new process with the node's name takes its place in that plan, and so gets the same shards in the same roles.
 
 The stops are stored, because the manager's machine may be the one that reboots. A new manager starts the wait again.
+After the wait, the stop of a node with a disk is stored without its places for as long as the node is a member, because
+it spares the node's lost shards from an automatic reset (SAFETY 33).
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from zkv.core.manager.membership.roster import Roster, label
 from zkv.core.manager.shards.handover import Heirs, hand_over
 from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.shards.scheduler import CHANGES_PER_MAP
+from zkv.core.manager.shards.starting_shards import expected_after_restart
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
 
@@ -63,7 +66,10 @@ class PlannedStops:
         self._roster = roster
         self._log = log
         self._stored = stored
-        self._stops = {stop.boot: _Stop(stop, 0.0, RETURN_MS) for stop in stored if stop.boot in roster.members}
+        known = [stop for stop in stored if stop.boot in roster.members]
+        self._stops = {stop.boot: _Stop(stop, 0.0, RETURN_MS) for stop in known if stop.places}
+        self._announced = {stop.boot for stop in known}
+        """The members that have sent STOP, including those that are no longer awaited."""
         roster.stopping = self._stops
         self._next_wave_ms = 0.0
         self.handover_version = 0
@@ -71,8 +77,21 @@ class PlannedStops:
 
     def take_changed(self) -> tuple[StoredStop, ...] | None:
         """Return the stops if they have changed since the last call. The caller must store them."""
-        before, self._stored = self._stored, tuple(stop.stored for stop in self._stops.values())
+        stops = [stop.stored for stop in self._stops.values()]
+        if self._announced:
+            self._announced = set(filter(self._has_disk, self._announced))
+            stops += [StoredStop(boot, ()) for boot in sorted(self._announced - self._stops.keys())]
+        before = self._stored
+        self._stored = tuple(stops)
         return None if self._stored == before else self._stored
+
+    def stopped_disks(self) -> set[int]:
+        """Return the members with a disk that have stopped as planned, and under whose name no node is up."""
+        return self._announced & expected_after_restart(self._roster.members) if self._announced else set()
+
+    def _has_disk(self, boot: int) -> bool:
+        member = self._roster.members.get(boot)
+        return member is not None and member.disk
 
     # --- the handover -------------------------------------------------------------------------------------------------
 
@@ -85,6 +104,7 @@ class PlannedStops:
             self._stops[boot] = _Stop(StoredStop(boot, places), awake_ms, awake_ms + RETURN_MS)
             self._log_event(member, "is stopping")
         self._stops[boot].is_asking = True
+        self._announced.add(boot)
 
     def hand_over(self, map: ShardMap, reports: PrimaryReports, fresh: set[int], disks: DiskRanks) -> dict[int, Shard]:
         """Return the entries that take the nodes which have just sent STOP out of their shards."""
