@@ -6,12 +6,16 @@ would not occur again, so a fallback or a retry would discard it.
 
 from __future__ import annotations
 
-from collections.abc import Container
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import, and its wrappers are slow to call
+from collections.abc import Container, Iterator
+from functools import partial
 from itertools import chain, pairwise
+from types import CodeType, FunctionType, MethodType
 from typing import Final
 
-_ALL_SIGNALS: Final = range(1, 129)
-"""This includes the signals of every system. Importing `signal` for `NSIG` would slow the start of commands."""
+_ALL_SIGNALS: Final = range(1, _signal.NSIG)
+_MAX_WRAPPERS: Final = 16
+"""How many wrappers of a handler are removed. They can form a cycle."""
 
 
 def is_from_handler(error: BaseException, signals: Container[int] = _ALL_SIGNALS) -> bool:
@@ -44,3 +48,63 @@ def is_interruption(error: BaseException) -> bool:
         seen.add(id(cause))
         cause = cause.__cause__
     return False
+
+
+def is_signal(error: BaseException) -> bool:
+    """Return whether an exception is that of Ctrl-C, or comes from a signal handler or a function installed as one.
+
+    The second test finds the handlers that have overwritten or deleted their arguments.
+    """
+    if isinstance(error, KeyboardInterrupt) or is_from_handler(error):
+        return True
+    installed = [_code_of(handler) for handler in filter(callable, map(_signal.getsignal, _ALL_SIGNALS))]
+    trace = error.__traceback__
+    while trace is not None:
+        if trace.tb_frame.f_code in installed:
+            return True
+        trace = trace.tb_next
+    return False
+
+
+def find_signal(error: BaseException, earlier: BaseException | None) -> BaseException | None:
+    """Return an exception for which `is_signal` holds, and which `error` is, has replaced or contains.
+
+    `earlier` is what the program was handling when it began the failed work. It is the context of every exception of
+    that work, so neither it nor the exceptions behind it count.
+    """
+    seen: set[int] = set()
+    if earlier is not None:
+        seen.update(id(old) for old in _linked(earlier, set()) if old is not error)
+    return next(filter(is_signal, _linked(error, seen)), None)
+
+
+def _linked(error: BaseException, seen: set[int]) -> Iterator[BaseException]:
+    """Yield an exception and all its causes, contexts and members, except those whose ids are in `seen`."""
+    waiting: list[BaseException | None] = [error]
+    while waiting:
+        found = waiting.pop()
+        if found is None or id(found) in seen:
+            continue
+        seen.add(id(found))
+        yield found
+        waiting += (found.__cause__, found.__context__)  # `from None` hides the context, but keeps it
+        if isinstance(found, BaseExceptionGroup):
+            waiting += found.exceptions
+
+
+def _code_of(handler: object) -> CodeType | None:
+    """Return the code of the innermost function of a handler. That of a decorator is shared with other functions."""
+    for _ in range(_MAX_WRAPPERS):
+        if isinstance(handler, partial):
+            handler = handler.func
+        elif isinstance(handler, MethodType):
+            handler = handler.__func__
+        elif hasattr(handler, "__wrapped__"):
+            handler = handler.__wrapped__
+        elif isinstance(handler, FunctionType):
+            return handler.__code__
+        elif isinstance(type(handler).__call__, FunctionType):
+            handler = type(handler).__call__
+        else:
+            break
+    return None

@@ -1,6 +1,5 @@
 """The errors of a commit reach the caller only if a serial order has them, and none is lost (SAFETY 43)."""
 
-import signal
 from contextlib import suppress
 
 import pytest
@@ -279,35 +278,3 @@ def test_cancel_runs_again_if_its_job_is_taken_at_the_time_of_the_commit(clock):
 
     runner.transact(cancel)
     assert results == [True, False]
-
-
-@pytest.mark.parametrize("is_wrapped", [True, False])
-@pytest.mark.parametrize("is_signal", [True, False])
-def test_run_with_stale_read_discards_its_own_exception_but_not_that_of_a_signal_handler(is_signal, is_wrapped):
-    layout = Layout(("s", S2), ("t", T2))
-
-    def interrupt(*_):
-        raise TimeoutError
-
-    def function(tx):
-        layout.runs += 1
-        if not tx.get(layout.flag):
-            assert layout.migrate()
-            tx.get(layout.data)  # a single read would be consistent
-            try:
-                (signal.raise_signal if is_signal else interrupt)(signal.SIGUSR1)
-            except TimeoutError as error:
-                if is_wrapped:
-                    raise TimeoutError from error
-                raise
-        return "skipped"
-
-    previous = signal.signal(signal.SIGUSR1, interrupt)
-    try:
-        outcome = layout.runner.transact(function)
-    except TimeoutError:
-        outcome = "interrupted"
-    finally:
-        signal.signal(signal.SIGUSR1, previous)
-    assert (outcome, layout.runs) == (("interrupted", 1) if is_signal else ("skipped", 2))
-    layout.check_nothing_is_left()

@@ -11,12 +11,13 @@ function raises it or a node reports it at the commit.
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
-from zkv._signals import is_interruption
+from zkv._signals import find_signal
 from zkv.client.current_map import may_be_misrouted
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import Committer, FetchMap, Many, One, Pause, Step
@@ -121,6 +122,8 @@ class Coordinator:
         self._later_map: ShardMap | None = None
         """The new map, if the number of shards has changed since the transaction began."""
         self._misrouted = 0
+        self._handled = sys.exception()
+        """The exception that the caller is handling, if it runs the transaction in an `except` or `finally` clause."""
 
     def declare(self, keys: Iterable[StoredKey]) -> None:
         """Expect the body to read and write these stored keys, so that even its first run waits for its turn."""
@@ -260,10 +263,13 @@ class Coordinator:
             yield check_versions(self.watched, self.manager, self.left_s())
         try:
             result = yield from body(footprint, attempt)
-        except (Conflict, ClosedError):
+        except ClosedError:
             raise
         except Exception as error:
-            if not is_interruption(error):  # a signal would not be repeated in the next run
+            signal = find_signal(error, self._handled)  # it would not be repeated in the next run
+            if signal is not None and isinstance(error, Conflict | Rerun):  # the function's cleanup has used `tx`
+                raise signal from None
+            if signal is None and not isinstance(error, Conflict):
                 yield from self._validate_for(error, footprint, attempt, shards)
             raise
         self.contender.after_run(footprint)
