@@ -40,6 +40,11 @@ async def run_job(kv):
     await queue.done(await queue.take())
 
 
+async def push_and_pop(kv):
+    await kv.deque("recent").append(1)
+    await kv.deque("recent").popleft()
+
+
 async def hold_lock(kv):
     async with kv.lock("report"):
         pass
@@ -69,6 +74,7 @@ OPERATIONS = {
     "incr and touch": limit_rate,
     "update": lambda kv: kv.update("key0", lambda value: value + 1),
     "sorted set incr": lambda kv: kv.sorted_set("scores").incr("ada", 1),
+    "push and pop": push_and_pop,
     "job": run_job,
     "lock": hold_lock,
     "transaction in one shard": lambda kv: kv.transact(copy, "key0", "key0"),

@@ -260,7 +260,9 @@ class Pipeline(PipelineOperations):
         >>> len(p), [result.version > 0 for result in p.execute()], len(p)
         (2, [True, True], 0)
         """
-        return cast("list[Any]", self._client._run(self._take_plan())) if self._queued else []
+        # No call may follow the execution, because a signal handler could raise in it and discard the popped items.
+        results: list[Any] = self._client._run(self._take_plan()) if self._queued else []
+        return results
 
     def __enter__(self) -> Self:
         return self

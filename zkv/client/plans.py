@@ -192,7 +192,7 @@ class Protected:
     """A procedure step that runs a procedure to its end even if the calling task is cancelled, and returns its result.
 
     If the cancellation keeps the result from the caller, the procedure that `undo` returns for it runs too. Without
-    `undo`, the step is a cleanup, for which `AsyncClient.close` waits. A `Client` treats Ctrl-C and SIGTERM alike.
+    `undo`, the step is a cleanup, for which `AsyncClient.close` waits. A `Client` delays signals in the same way.
     """
 
     __slots__ = ("steps", "undo")

@@ -19,6 +19,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, TypeVar, TypeVarTuple, overload
 
 from zkv._release import FOR_CLIENTS, keep_sources
+from zkv._signals import is_signal
 from zkv._startup import is_deferring, on_first_use
 from zkv.client.arguments import checked_prefix
 from zkv.client.cached_reads import bind_cached_reads
@@ -593,6 +594,8 @@ class Client(
 
     def _run_procedure(self, steps: Generator[Any, Any, Any]) -> Any:
         """Run each step that a procedure yields, and send the result or throw the exception back into the procedure."""
+        step: Any = None
+        answered: Any = None
         try:
             step = next(steps)
             while True:
@@ -601,12 +604,16 @@ class Client(
                 except Exception as error:  # noqa: BLE001 - the procedure may handle it
                     step = steps.throw(error)
                 else:
+                    answered = step
                     step = steps.send(outcome)
         except StopIteration as end:
             return end.value
-        except BaseException:
+        except BaseException as error:
             # Not in a `finally`: a signal handler could then raise after the procedure has returned a lock.
             steps.close()  # run its cleanup now, not when it is garbage-collected
+            is_undoable = type(step) is Protected and step is answered and step.undo is not None
+            if is_undoable and is_signal(error):  # it came after the delay, as while the popped items were decoded
+                self._undo(step, outcome)
             raise
 
 

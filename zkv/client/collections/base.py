@@ -13,7 +13,7 @@ from msgpack import ExtType
 from zkv.client.arguments import checked_key, checked_ttl_ms
 from zkv.client.collections.calls import CollectionCalls, call_plan
 from zkv.client.collections.loops import after_reading, loops_affected_by
-from zkv.client.plans import Awaiting, Plan, Procedure, Step, bind_operations, operation
+from zkv.client.plans import Plan, Procedure, Step, bind_operations, operation
 from zkv.client.polling.interests import Interest, Item, WakeUp
 from zkv.client.results import Key, StoredKey
 from zkv.core.durations import Duration, seconds
@@ -134,9 +134,9 @@ class CollectionOperations:
             raise
 
     def _pop(self, verb: str, *arguments: Any, undo: Undo, is_required: bool = False) -> Procedure[Any]:
-        """Make a call that removes what it returns. If its task is cancelled, pass what it has removed to `undo`."""
+        """Make a call that removes what it returns. If it is interrupted, pass what it has removed to `undo`."""
         pop = self._call(verb, *arguments, is_required=is_required)
-        return self._owner._pop_or_undo(pop, unless_empty(undo)) if isinstance(self, Awaiting) else pop
+        return self._owner._pop_or_undo(pop, unless_empty(undo))
 
     def _call_to_put_back(self, verb: str, *arguments: Any) -> Procedure[Any]:
         """Make a call that undoes a pop, which a full node does not refuse. Transactions never need one."""
@@ -179,7 +179,7 @@ def unless_empty(undo: Undo) -> Undo:
             return
         try:
             yield from undo(found)
-        except ZkvError as error:  # the caller gets its cancellation instead
+        except ZkvError as error:  # the caller gets its cancellation, or the exception of its signal handler
             warnings.warn(f"a cancelled pop could not put its items back: {error}", RuntimeWarning, stacklevel=1)
 
     return steps

@@ -130,7 +130,7 @@ class CollectionCalls:
         return (yield call_plan(key, call, ttl_ms=ttl_ms))
 
     def _pop_or_undo(self, pop: Procedure[Any], undo: Callable[[Any], Procedure[Any]]) -> Procedure[Any]:
-        """Run a pop, and `undo` it if a cancellation keeps its result from the caller."""
+        """Run a pop, and `undo` it if a cancellation or a signal keeps its result from the caller."""
         return (yield Protected(pop, undo))
 
     def _wait_for(self, interests: Sequence[Interest], wait_s: float) -> Procedure[list[WakeUp | None]]:

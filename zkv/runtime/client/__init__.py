@@ -6,7 +6,7 @@ Modules:
     sync_connection     runs the client core for blocking callers in any number of threads
     async_connection    runs the client core in an asyncio event loop
     debug_log           logs retries and failovers
-    deferred_stops      delays Ctrl-C and SIGTERM during a blocking call whose result must not be lost
+    deferred_stops      delays signals during a blocking call whose result must not be lost
     cleanups            lets asynchronous cleanups finish although their callers are cancelled
     admin_link          blocking requests to the manager, for launchers and admin commands
     admin_waits         polls the manager until a drain or a rebalance has finished, or the nodes for a census

@@ -1,4 +1,4 @@
-"""Delay Ctrl-C and SIGTERM while a blocking client is in a call whose result must not be lost.
+"""Delay the signals that stop or limit a program while a blocking client is in a call whose result must not be lost.
 
 This is what `cleanups` does for a cancellation. Python runs signal handlers only in the main thread, so nothing needs
 to be delayed in another. A signal without a Python handler still ends the process at once.
@@ -6,6 +6,7 @@ to be delayed in another. A signal without a Python handler still ends the proce
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]  # the wrappers in `signal` are slow, because they look up enums
 import signal
 import sys
 import threading
@@ -13,10 +14,14 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, TypeVar
 
+from zkv._signals import is_from_handler
+
 T = TypeVar("T")
 STOP_SIGNALS: Final = signal.SIGINT, signal.SIGTERM
+DELAYED_SIGNALS: Final = *STOP_SIGNALS, signal.SIGHUP, signal.SIGQUIT, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2
+"""RQ limits the time of a job with SIGALRM, and Celery with SIGUSR1."""
 GRACE_S: Final = 2.0
-"""The longest delay of a signal. A second signal is not delayed."""
+"""The longest delay of a signal. A signal that is repeated is not delayed."""
 
 
 class _Deferral:
@@ -25,58 +30,83 @@ class _Deferral:
     def __init__(self, handlers: dict[int, Any]) -> None:
         self._handlers = handlers
         self._is_active = True
-        self._pending: int | None = None
+        self._pending: list[int] = []
         self._timer: threading.Timer | None = None
 
+    def begin(self) -> None:
+        """Replace the application's handlers."""
+        try:
+            for number in self._handlers:
+                _signal.signal(number, self)
+        except ValueError as error:
+            if is_from_handler(error):
+                raise
+            self._handlers = {}  # this is a subinterpreter, which runs no handlers
+
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        if self._is_active and self._timer is None:
-            self._pending, self._timer = number, threading.Timer(GRACE_S, self._repeat, (threading.get_ident(),))
-            self._timer.daemon = True
-            self._timer.start()
+        if number in self._pending:
+            self._pending.remove(number)
+        elif self._is_active:
+            self._delay(number)
             return
-        if self._pending == number:
-            self._pending = None
         self._handlers[number](number, frame)
 
+    def _delay(self, number: int) -> None:
+        self._pending.append(number)
+        if self._timer is None:
+            timer = self._timer = threading.Timer(GRACE_S, self._repeat, (threading.get_ident(),))
+            timer.daemon = True
+            timer.start()
+
     def _repeat(self, thread: int) -> None:
-        if self._is_active and (number := self._pending) is not None:
-            signal.pthread_kill(thread, number)
+        if self._is_active:
+            self._is_active = False
+            for number in list(self._pending):
+                signal.pthread_kill(thread, number)
 
     def end(self) -> None:
-        """Restore the application's handlers, and run the one whose signal has arrived."""
+        """Restore the application's handlers, and run those whose signals have arrived. It may be repeated."""
         self._is_active = False
         for number, handler in self._handlers.items():
-            if (current := signal.signal(number, handler)) is not self:
-                signal.signal(number, current)  # another greenlet has installed it meanwhile
+            if (current := _signal.signal(number, handler)) is not self:
+                _signal.signal(number, current)  # another greenlet has installed it meanwhile
         if self._timer is not None:
             self._timer.cancel()
-        if self._pending is not None:
-            self(self._pending, sys._getframe())
+        if self._pending:
+            self._run_pending()
+
+    def _run_pending(self) -> None:
+        try:
+            self(self._pending[0], sys._getframe())
+        finally:
+            if self._pending:
+                self._run_pending()
 
 
 def run_deferring_stops(work: Callable[[], T], undo: Callable[[T], object] | None) -> T:
     """Return the result of `work`. If a delayed handler then raises, pass the result to `undo` first."""
     if threading.current_thread() is not threading.main_thread():
         return work()
-    current = {number: signal.getsignal(number) for number in STOP_SIGNALS}
-    if any(type(handler) is _Deferral for handler in current.values()):
-        return work()
-    handlers: dict[int, Any] = {number: handler for number, handler in current.items() if callable(handler)}
+    handlers: dict[int, Any] = {}
+    for number in DELAYED_SIGNALS:
+        handler = _signal.getsignal(number)
+        if type(handler) is _Deferral:  # an enclosing call delays the signals already
+            return work()
+        if callable(handler):
+            handlers[number] = handler
     deferral = _Deferral(handlers)
+    results: list[T] = []
     try:
-        for number in handlers:
-            signal.signal(number, deferral)
-        result = work()
-    except BaseException:
-        deferral.end()
-        raise
-    try:
-        deferral.end()
+        try:
+            deferral.begin()
+            results.append(work())
+        finally:
+            deferral.end()
     except BaseException:
         try:
             deferral.end()  # the handler of another signal may have interrupted it
         finally:
-            if undo is not None:
-                undo(result)
+            if results and undo is not None:
+                undo(results[0])
         raise
-    return result
+    return results[0]
