@@ -176,3 +176,90 @@ async def test_object_takes_over_the_lock_that_a_cancelled_call_could_not_releas
     with pytest.raises(TimedOut):
         await part.kv.lock("report").acquire(0)
     assert await lock.acquire(0)
+
+
+async def hold_until(lock, is_done, *, in_block):
+    if in_block:
+        async with lock:
+            await is_done.wait()
+    else:
+        await lock.acquire()
+        await is_done.wait()
+        await lock.release()
+
+
+async def release_once(lock):
+    await asyncio.wait_for(lock.release(), 5)
+
+
+async def end_block(lock):
+    await lock.__aexit__(None, None, None)
+
+
+async def cancel_release(lock):
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(lock.release(), 1e-5)
+
+
+@pytest.mark.parametrize("release", [release_once, end_block, cancel_release])
+@pytest.mark.parametrize(("has_waited", "in_block"), [(True, True), (True, False), (False, True)])
+@on_one_node
+async def test_second_release_leaves_the_next_holder_alone(part, release, has_waited, in_block):
+    lock, is_done = part.kv.lock("report", 60), asyncio.Event()
+    await lock.acquire()
+    if not has_waited:
+        await release(lock)
+    holder = asyncio.create_task(hold_until(lock, is_done, in_block=in_block))
+    if has_waited:
+        await asyncio.sleep(0.01)
+        await release(lock)
+    await asyncio.sleep(0.2)
+    for _ in range(2):
+        await assert_excluded(lock)
+    with pytest.raises(TimedOut):
+        await part.kv.lock("report").acquire(0)
+    is_done.set()
+    await holder
+
+
+@on_one_node
+async def test_former_holder_sees_that_a_later_lock_is_not_its_own_but_can_be_handed_it(part):
+    lock, is_done = part.kv.lock("report", 60), asyncio.Event()
+    async with lock:
+        pass
+    holder = asyncio.create_task(hold_until(lock, is_done, in_block=False))
+    await asyncio.sleep(0.2)
+    assert not lock.held
+    await lock.release()
+    await part.kv.lock("report").acquire(0)
+    holder.cancel()
+
+
+@on_one_node
+async def test_former_holder_is_handed_the_lock_of_a_task_that_has_ended(part):
+    lock = part.kv.lock("report", 60)
+    await lock.acquire()
+    waiter = asyncio.create_task(in_another_task(lock.acquire))
+    await asyncio.sleep(0.01)
+    await lock.release()
+    assert await waiter == lock.token
+    assert lock.held
+    await lock.release()
+
+
+@on_one_node
+async def test_task_releases_every_lock_that_others_hand_to_it(part):
+    lock, handed = part.kv.lock("report", 60), asyncio.Queue()
+
+    async def produce():
+        for _ in range(3):
+            handed.put_nowait(await lock.acquire(5))
+            await handed.join()
+
+    producers = asyncio.gather(produce(), produce())
+    for _ in range(6):
+        assert await handed.get() == lock.token
+        assert lock.held
+        await lock.release()
+        handed.task_done()
+    await producers

@@ -46,6 +46,14 @@ class Caller:
     def __init__(self, runner: Runner, job: object) -> None:
         self.runner, self.job = weakref.ref(runner), weakref.ref(job)
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the thread, task or job has finished."""
+        job = self.job()
+        if job is None or job is self.runner():
+            return has_exited(job)
+        return has_exited(job.future)  # type: ignore[attr-defined]  # a job of a `ThreadPoolExecutor`
+
 
 _CALLER: Final[ContextVar[Caller | None]] = ContextVar("zkv caller", default=None)
 """The pools of asyncio and anyio give each job a context of its own."""

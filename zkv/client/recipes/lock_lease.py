@@ -228,6 +228,7 @@ class LockLease:
             if self._state.token == token:  # otherwise the lock had expired, and the next caller has it already
                 self._state.token = None
             yield from self._stamp.delete(stamp_version, self._stamp_timeout_s)
+            self._state.note_release(caller, owner)
             if self._state.local_owner is owner:
                 self._state.release_locally()
         except ZkvError as error:
@@ -239,6 +240,7 @@ class LockLease:
         except BaseException:
             if self._state.local_owner is owner:
                 self._abandon()
+                self._state.note_release(caller, owner)
                 self._state.release_locally()
             raise
 

@@ -1,6 +1,7 @@
 """Threads that share a lock object, and programs that seed the global random generator."""
 
 import random
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -52,6 +53,30 @@ def test_thread_that_has_failed_can_end_the_block_of_another(kv):
             lock.acquire(0)
         lock.__exit__(None, None, None)
     assert kv.lock("block").acquire(0)
+
+
+def test_thread_cannot_release_twice_but_can_release_for_a_job_that_has_ended(kv):
+    lock, is_inside, may_leave = kv.lock("twice", 60), threading.Event(), threading.Event()
+
+    def hold():
+        with lock:
+            is_inside.set()
+            assert may_leave.wait(30)
+
+    lock.acquire()
+    with ThreadPoolExecutor(1) as other:
+        holder = other.submit(hold)
+        lock.release()
+        assert is_inside.wait(30)
+        assert not lock.held
+        with pytest.raises(UsageError):
+            lock.release()
+        may_leave.set()
+        holder.result()
+        other.submit(lock.acquire).result()
+        assert lock.held
+        lock.release()
+    assert kv.lock("twice").acquire(0)
 
 
 def test_scans_and_waits_leave_the_global_random_generator_alone(kv):
