@@ -13,7 +13,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Shard, shard_of
 from zkv.errors import TimedOut
 from zkv.sim.checks.lease_safety import LeaseChecker
-from zkv.sim.cluster import LOCK_DRIFT, SimCluster
+from zkv.sim.cluster import SimCluster
 from zkv.sim.composition import compose
 from zkv.sim.disk import SimDisk
 from zkv.sim.processes import MANAGER_PID, ClientProcess
@@ -110,7 +110,7 @@ def test_diverged_maps_are_a_violation_without_restores(diverged):
         diverged.check_recovery()
 
 
-@pytest.mark.parametrize(("drift", "is_early"), [(LOCK_DRIFT, False), (0.1, True)])
+@pytest.mark.parametrize(("drift", "is_early"), [(0.1, False), (0.15, True)])
 @on_host(RecipePart)
 async def test_lock_ends_early_only_if_cluster_time_drifts_more_than_the_manual_allows(part, drift, is_early):
     for process in (part.sim.manager, *part.sim.nodes.values()):

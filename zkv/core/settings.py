@@ -37,6 +37,7 @@ from zkv.errors import SettingError, holds_secret
 
 __all__ = [
     "BOOT_ID_LOW",
+    "DEFAULT_DRIFT_MARGIN",
     "DEFAULT_MANAGER",
     "WILDCARDS",
     "ClusterSettings",
@@ -63,6 +64,8 @@ Copying a value of twice this size blocks a node for so long that it loses its l
 """
 LOWEST_VALUE_LIMIT_BYTES: Final = 1024
 """The lower bound of `value_limit_bytes`."""
+DEFAULT_DRIFT_MARGIN: Final = 0.1
+"""Clients also assume this until the manager has told them the setting `drift_margin`."""
 BOOT_ID_LOW: Final = 2**32
 BOOT_ID_HIGH: Final = 2**63 - 1
 
@@ -194,9 +197,9 @@ class ClusterSettings:
     drift_margin: float = setting(
         (
             "Maximum difference between the rates of two clocks, as a fraction: 0.1 is 10 percent. This includes the "
-            "clocks of clients that use cached reads."
+            "clocks of clients that use locks or cached reads."
         ),
-        0.1,
+        DEFAULT_DRIFT_MARGIN,
         low=0.0,
         high=1.0,
     )

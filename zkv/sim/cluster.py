@@ -47,8 +47,8 @@ EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""
 PROBE_MS: Final = (0.5, 5.0)
 """Range of the time that a port probe takes, and that a client needs to notice a broken connection."""
-LOCK_DRIFT: Final = 0.01
-"""The drift of correct clocks, which is the most that locks allow for."""
+USUAL_DRIFT: Final = 0.01
+"""The drift of correct clocks."""
 RIVAL_PID: Final = "rival"
 """The name of the *rival*: a second manager that runs on a copy of the state."""
 OUTBOX_FRAMES: Final = 256
@@ -84,7 +84,7 @@ class SimCluster:
         self.rng = random.Random(seed)
         self.settings = settings
         if drift is None:
-            drift = settings.drift_margin if self.has_wrong_clocks else LOCK_DRIFT
+            drift = settings.drift_margin if self.has_wrong_clocks else USUAL_DRIFT
         # The margin bounds the ratio of the fastest clock rate to the slowest (SAFETY 29).
         self.clock_rates = (1.0, 1.0 + drift)
         self.cluster = self.rng.randrange(2**32, 2**63)

@@ -53,6 +53,11 @@ class SharedState:
         """Return the cluster's limit on the size of a value, or the highest possible one if it is unknown."""
         return self._state.value_limit_bytes or MAX_VALUE_BYTES
 
+    @property
+    def drift_margin(self) -> float:
+        """The fraction by which one clock may run faster than another."""
+        return self._state.drift_margin
+
     def round_trip_bound_ms(self) -> float:
         """Return the time within which the nearest node replies, or 0 if none has replied yet."""
         bounds_ms = [link.round_trip.bound_ms for link in list(self._state.links.values())]

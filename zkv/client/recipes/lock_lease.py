@@ -7,10 +7,12 @@ Invariant: a client replaces another holder only by a compare-and-swap on a vers
 holder's `ttl_s` ago. By then the holder's own count has run out, so `held` is never true for two holders at once (the
 leases of Gray & Cheriton, SOSP 1989). A client learns the age of a version in one of two ways:
 
-- It has observed the version for that long by its own clock. This assumes that the clients' clocks run at the same
-  rate. If the client's clock is faster by some fraction, the takeover is early by that fraction of `ttl_s`.
-- It reads the age from the lock's stamp (`zkv.client.recipes.lock_stamp`). This assumes that cluster time runs at most
-  1% faster than the holder's clock, and jumps ahead by at most 0.1 s. Such a takeover is delayed by these margins.
+- It has observed the version for that long by its own clock.
+- It reads the age from the lock's stamp (`zkv.client.recipes.lock_stamp`). This assumes that cluster time jumps ahead
+  by at most 0.1 s, and delays the takeover by that time.
+
+Either clock may run faster than the holder's, so the client that takes over adds the cluster's `drift_margin` to
+`ttl_s` (SAFETY 29). The holder subtracts nothing, and so has all of a short `ttl_s` for its work and its renewal.
 
 The holder writes the stamp after each write of the lock. If it does not, because it crashed in between or runs an older
 release, the first client that times out waiting writes it. Waiting clients never change the lock's own key, so they do
@@ -154,12 +156,12 @@ class LockLease:
         return until_s
 
     def _has_expired(self, entry: Entry, step_s: float) -> Generator[Step, Any, bool]:
-        """Return whether another holder wrote this version of the lock at least its `ttl_s` ago."""
+        """Return whether another holder wrote this version of the lock at least its `ttl_s` ago, by its own clock."""
         state, seen = self._state, self._state.key.state(entry.version, entry.value)
         if seen != state.seen:
             # Use the time of the reply, not of the request: the holder may have renewed the lock in between.
             state.seen, state.seen_s, state.stamp_reading = seen, now_s(), None
-        lifetime_s = self._state.key.lifetime_s(entry.value)
+        lifetime_s = state.key.lifetime_s(entry.value) * (1 + self._client._shared_state().drift_margin)
         if state.stamp_reading is None and now_s() - state.seen_s < lifetime_s:
             state.stamp_reading = reading = yield from self._stamp.read(seen, min(step_s, self._stamp_timeout_s))
             if reading is not None and reading.age_s is not None:

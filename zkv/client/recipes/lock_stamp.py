@@ -23,8 +23,6 @@ STAMP_PREFIX: Final = "zkv:held:"
 """This has the same length as the lock prefix, so that every valid lock name gives a valid stamp key."""
 STAMP_TTL_MS: Final = 400 * 86_400_000
 """The time to live of a stamp, long enough for a yearly job. Clients of all versions must agree on it."""
-DRIFT: Final = 0.01
-"""The fraction by which cluster time may run faster than a holder's clock."""
 SKEW_S: Final = 0.1
 """How far cluster time may jump ahead when another node becomes the stamp's primary."""
 
@@ -35,7 +33,7 @@ class StampReading(NamedTuple):
     version: int
     """The version of the stamp's own key."""
     age_s: float | None
-    """The lock has been unchanged for at least this long. None if there is no stamp for its current version."""
+    """The least cluster time for which the lock has been unchanged. None if its current version has no stamp."""
 
 
 class LockStamp:
@@ -53,7 +51,7 @@ class LockStamp:
         stamp, left = found
         if stamp.value != state or left.version != stamp.version or (left.value or 0) <= 0:
             return StampReading(stamp.version, None)
-        return StampReading(stamp.version, ((STAMP_TTL_MS - left.value) / 1000 - SKEW_S) / (1 + DRIFT))
+        return StampReading(stamp.version, (STAMP_TTL_MS - left.value) / 1000 - SKEW_S)
 
     def write(
         self, state: str, timeout_s: float, *, age_s: float = 0.0, if_version: int | None = None

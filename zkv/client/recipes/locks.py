@@ -114,7 +114,7 @@ class LockOperations(LockLease):
 
         Wait up to `timeout_s` seconds, by default the client's timeout. With `timeout_s=0`, make a single attempt. The
         call also waits for other threads or tasks that share this object. If the holder has crashed, the lock becomes
-        free once the holder's `ttl_s` has passed since its last renewal.
+        free once the holder's `ttl_s`, plus the cluster's drift margin, has passed since its last renewal.
 
         Raises TimedOut if the lock does not become free in time, and UsageError if the caller already holds it.
 

@@ -15,11 +15,12 @@ from typing import Final, NamedTuple
 from zkv.core.client.batches import OpQueue
 from zkv.core.client.calls import BatchAttempt, BatchKind
 from zkv.core.client.pause_detector import PauseDetector
+from zkv.core.settings import DEFAULT_DRIFT_MARGIN
 from zkv.core.transport.retry_policy import BACKOFF_MAX_MS
 from zkv.core.transport.rtt import RoundTrip
 
-CLOCK_DRIFT: Final = 0.1
-"""Maximum difference between the rates of two clocks.
+CLOCK_DRIFT: Final = DEFAULT_DRIFT_MARGIN
+"""The difference between the rates of two clocks for which a link allows, unless `drift_margin` is larger.
 
 A new estimate of a node's clock replaces an older one if it is worse by at most this fraction of the older one's age.
 """
@@ -42,6 +43,7 @@ class Link:
     """The link to one node, identified by its boot id."""
 
     __slots__ = (
+        "_drift",
         "clock_ms",
         "direct_after_ms",
         "direct_batches_after_ms",
@@ -63,7 +65,8 @@ class Link:
         "unconfirmed",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, drift_margin: float = DEFAULT_DRIFT_MARGIN) -> None:
+        self.set_drift_margin(drift_margin)
         self.offset_ms: float | None = None
         """Upper bound on the node's clock minus ours, or None before the handshake.
 
@@ -71,7 +74,6 @@ class Link:
         """
         self.clock_ms = float("-inf")
         """Send time of the request that measured `offset_ms`."""
-        self.pauses = PauseDetector(CLOCK_DRIFT)
         self.hello_ms = float("-inf")
         """Send time of the last HELLO."""
         self.pinged_ms: float | None = None
@@ -180,8 +182,13 @@ class Link:
 
         If the node's clock is slower, each reply lowers the estimate by the drift since the attempt before it.
         """
-        drift_ms = CLOCK_DRIFT * (BACKOFF_MAX_MS + now_ms - attempt.sent_ms)
+        drift_ms = self._drift * (BACKOFF_MAX_MS + now_ms - attempt.sent_ms)
         return self.offset_ms is not None and attempt.offset_ms <= self.offset_ms + drift_ms
+
+    def set_drift_margin(self, drift_margin: float) -> None:
+        """Allow for this drift, and forget what the pause detector has concluded under another."""
+        self._drift = max(drift_margin, CLOCK_DRIFT)
+        self.pauses = PauseDetector(self._drift)
 
     def assume_max_drift(self, now_ms: float) -> None:
         """Raise the clock estimate by the maximum drift, after the node has refused a request as late."""
@@ -189,7 +196,7 @@ class Link:
             self.offset_ms, self.clock_ms = self._drifted_ms(self.offset_ms, now_ms), now_ms
 
     def _drifted_ms(self, offset_ms: float, at_ms: float) -> float:
-        return offset_ms + CLOCK_DRIFT * (at_ms - self.clock_ms)
+        return offset_ms + self._drift * (at_ms - self.clock_ms)
 
     def record_latency(self, latency_ms: float) -> None:
         """Record how long a read took, or how long it has been waiting."""

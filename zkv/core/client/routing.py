@@ -97,7 +97,7 @@ class Router:
         kind = self.kind_of(call, op, any_replica=any_replica)
         link = self.state.links.get(boot)
         if link is None:
-            link = self.state.links[boot] = Link()
+            link = self.state.links[boot] = Link(self.state.drift_margin)
         queued = link.small_ops.get(kind)
         if queued is None:
             queued = link.small_ops[kind] = OpQueue()
@@ -238,7 +238,7 @@ class Router:
     def _queue(self, batch: Batch, boot: int, op: int | bytes, indices: Sequence[int]) -> BatchAttempt:
         attempt = self._new_attempt(batch, op, indices)
         if boot not in self.state.links:
-            self.state.links[boot] = Link()
+            self.state.links[boot] = Link(self.state.drift_margin)
         queue = self.state.links[boot].queue
         if attempt.is_urgent:
             insort(queue, attempt, key=lambda other: not other.is_urgent)

@@ -13,6 +13,7 @@ from zkv.core.client.setbacks import SETBACKS_KEPT, Setback
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address, DirectPeer
 from zkv.core.protocol.messages import KIND_OF, packed
+from zkv.core.settings import DEFAULT_DRIFT_MARGIN
 from zkv.core.shardmap import ShardMap
 
 
@@ -23,6 +24,8 @@ class ClientState:
         self.client = client
         self.map = ShardMap.empty()
         self.now_ms = 0.0
+        self.drift_margin = DEFAULT_DRIFT_MARGIN
+        """The cluster's setting, once the manager has sent it."""
         self.links: dict[int, Link] = {}
         """The link to each node, by boot id."""
         self.direct: dict[int, DirectPeer] = {}
@@ -45,6 +48,13 @@ class ClientState:
         """The time at which the next periodic task is due."""
         self.out: list[tuple[Address, bytes]] = []
         """The (destination, frame) pairs that the current step will return."""
+
+    def set_drift_margin(self, drift_margin: float) -> None:
+        """Adopt the cluster's setting."""
+        if drift_margin != self.drift_margin:
+            self.drift_margin = drift_margin
+            for link in self.links.values():
+                link.set_drift_margin(drift_margin)
 
     def record_setback(self, node: int, attempt: BatchAttempt, cause: str | bytes) -> None:
         """Record why the unfinished operations of an attempt are sent again."""

@@ -30,7 +30,7 @@ class Locks:
     @property
     def _has_accurate_clocks(self) -> bool:
         """Whether the "Assumptions about clocks" of docs/reference/structures.md hold. Tokens do not need them."""
-        return not (self._part.sim.has_wrong_clocks or self._counters[INACCURATE_STARTS])
+        return self._part.has_steady_time and not self._counters[INACCURATE_STARTS]
 
     def _require(self, condition: object, problem: str) -> None:
         self._part.require(condition, "wrong-lock", problem)

@@ -29,9 +29,9 @@ def age_stamp(kv, age_s):
 def test_acquire_after_holders_ttl_succeeds_at_first_attempt(kv, timeout_s):
     dead = kv.lock("job", ttl_s=timedelta(seconds=1000))
     token = dead.acquire()
-    age_stamp(kv, 1005)  # within the margin for drift
+    age_stamp(kv, 1090)  # within the margin for drift
     assert attempt(kv, timeout_s) is None
-    age_stamp(kv, 1011)
+    age_stamp(kv, 1101)
     assert attempt(kv, timeout_s) > token
     with pytest.raises(LockLost):
         dead.renew()
