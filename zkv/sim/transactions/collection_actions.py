@@ -72,6 +72,7 @@ class CollectionActions:
         self.all: list[Action] = [
             *(self._sequence, self._sequence, self._sequence, self._wait, self._pipeline, self._atomic_pipeline),
             *(self._short, self._long, self._blind, self._revisit, self._follow_layout, self._publish),
+            self._run_job,
         ]
 
     # --- Calls --------------------------------------------------------------------------------------------------------
@@ -142,6 +143,7 @@ class CollectionActions:
                 actions.end(seen, OK)
                 self._calls.record_result(call)
                 self._counters["items popped"] += call.method.startswith("pop") and result not in (*ERRORS, [])
+                self._counters["jobs completed"] += call.method == "done" and result in ([True], [True, True])
                 self._counters["claims lost"] += result is LockLost or (call.kind == QUEUE and result == [False])
         return None
 
@@ -157,6 +159,13 @@ class CollectionActions:
                 yield self._on_key(name, "delete")
         if self._rng.random() < 0.5:
             yield self._rng.choice(self._whole_reads(name))
+
+    def _run_job(self, client: ClientProcess) -> Procedure[None]:
+        """Put jobs, take one and complete it, as a worker does. Random calls rarely complete a job in time."""
+        if queues := [name for name in self.names if name.kind == QUEUE]:
+            name = self._rng.choice(queues)
+            methods = ("put", "put", "put", "take", "done")  # half of the jobs have a delay
+            yield from self._plain(client, (self._draw(name, [method]) for method in methods))
 
     def _wait(self, client: ClientProcess) -> Procedure[None]:
         """Wait for an item of a deque, a sorted set or a queue, and take it."""
@@ -176,7 +185,9 @@ class CollectionActions:
         def use(name: Name) -> Procedure[None]:
             if name.kind != VALUE:
                 yield from self._plain(client, self._calls_on(name, CALM_CALLS))
-            if name.kind != QUEUE:
+            if name.kind == QUEUE:
+                yield from self._run_job(client)
+            else:
                 yield from run_plain_pipeline(self._actions, client, self._queued_calls([name], CALM_CALLS))
                 yield from run_atomic_pipeline(self._actions, client, self._queued_calls([name], 3))
             # Only the first write of a transaction meets the TTL that a number had before, so these are short.

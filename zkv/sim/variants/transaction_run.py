@@ -46,6 +46,7 @@ COUNTERS: Final = (
     "followers resumed",
     "shared waits for an item",
     "waiters woken",
+    "jobs completed",
     "plain pipelines on collections",
     "pipelines of several requests",
     "failed operations in series",
