@@ -12,7 +12,7 @@ import random
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from inspect import CO_GENERATOR
 from types import FrameType
@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 
 from zkv.client.contention.key_queues import Ticket
 from zkv.client.contention.parking import Park
-from zkv.client.plans import Detach, Many, One, Procedure
+from zkv.client.plans import Detach, Many, One, Procedure, Protected
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
@@ -118,6 +118,8 @@ class ProcedureSupervisor:
                     step = Watched(step, partial(self._record, attempts[-1]), max_wait_ms)
                 elif isinstance(step, Detach):
                     step = Detach(self._follow(step.steps))
+                elif isinstance(step, Protected) and step.undo is not None:  # a pop, which no exception reaches
+                    step = Protected(self._recorded(step.steps, attempts[-1]), step.undo)
                 elif isinstance(step, Park) and is_waiting:
                     step = step._replace(seconds=min(step.seconds, rng.uniform(0.0, rng.choice((0.002, 0.02)))))
                 try:
@@ -133,6 +135,22 @@ class ProcedureSupervisor:
                     resume = partial(procedure.throw, interruption)
         finally:
             procedure.close()
+
+    def _recorded(self, procedure: Procedure[T], seen: Observation) -> Procedure[T]:
+        """Run `procedure` without exceptions, and record `seen` as the author of its writes."""
+        resume: Callable[[], Any] = partial(next, procedure)
+        with closing(procedure):
+            while True:
+                try:
+                    step = resume()
+                except StopIteration as end:
+                    return end.value  # type: ignore[no-any-return]
+                if isinstance(step, One | Many):
+                    step = Watched(step, partial(self._record, seen), None)
+                try:
+                    resume = partial(procedure.send, (yield step))
+                except ZkvError as error:
+                    resume = partial(procedure.throw, error)
 
     def _new_error(self) -> BaseException:
         return Cancelled() if self._rng.random() < 0.25 else SoftTimeLimit()
