@@ -10,7 +10,9 @@ from zkv import Unavailable
 from zkv.client.arguments import checked_prefix
 from zkv.client.flush import Flush
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import Pause
+from zkv.client.plans import One, Pause
+from zkv.client.transactions import portions
+from zkv.core import operations
 from zkv.core.node.storage import open_flushes
 from zkv.sim.gateway.part import GatewayPart
 from zkv.sim.gateway.redis import Error, Redis
@@ -47,6 +49,18 @@ async def add_to_what_was_read(kv):
 
 async def swap(kv):
     assert await kv.cas("key", 2, version=await kv.version("key"))
+
+
+async def create_again(tx):
+    assert await tx.get("key")
+    await tx.delete("key")
+    await tx.put("key", 2)
+    await tx.touch("key", 100)
+
+
+def put_others(pipeline):
+    for key, value in OTHERS.items():
+        pipeline.put(key, value)
 
 
 def increment(kv):
@@ -86,6 +100,9 @@ PUTS = {
     "incr and put": in_pipeline(increment, put),
     "delete and incr": in_pipeline(delete_key, increment),
     "atomic delete and incr": in_pipeline(delete_key, increment, call_on_collection, atomic=True),
+    "atomic put and get": in_pipeline(put, lambda kv: kv.get("key"), atomic=True),
+    "atomic mput in all shards and get": in_pipeline(put, put_others, lambda kv: kv.get("key"), atomic=True),
+    "transaction that deletes first": in_transaction(create_again, {}),
     "transaction in one shard": in_transaction(put, {}),
     "transaction in all shards": in_transaction(put, OTHERS),
 }
@@ -112,6 +129,58 @@ async def test_put_value_stays_although_it_is_updated_before_and_after(part, nam
     total = await kv.incr("key")
     await finish(kv, flush)
     assert await kv.get("key") == total
+
+
+@on_three_nodes
+async def test_members_of_a_commit_group_are_judged_by_their_own_reads(part):
+    kv = part.kv
+    keys = [f"own{number}" for number in range(20)]
+    flush = await begin(kv, dict.fromkeys(["counter", *keys], 1))
+
+    async def count_and_put(tx, own, neighbours):
+        await tx.put("counter", await tx.get("counter") + 1)
+        await tx.get(neighbours)
+        await tx.put(own, 2)
+
+    await asyncio.gather(*(kv.transact(count_and_put, own, keys[at - 19]) for at, own in enumerate(keys)))
+    await finish(kv, flush)
+    assert sorted(await kv.keys()) == sorted(keys)
+
+
+@on_three_nodes
+async def test_transaction_in_parts_updates_the_keys_that_it_has_read(part, monkeypatch):
+    monkeypatch.setattr(portions, "WAVE_KEYS", 20)
+    monkeypatch.setattr(portions, "PART_OPS", 20)
+    kv = part.kv
+    keys = [("one shard", number) for number in range(110)]
+    await kv.mput(dict.fromkeys(keys[::10], 1))
+    flush = Flush(checked_prefix(("one shard",)))
+    await kv._run(flush.begin(kv))
+
+    async def put_all(tx):
+        await tx.mget(keys[::20])
+        for key in keys:
+            await tx.put(key, 2)
+
+    await kv.transact(put_all)
+    assert await finish(kv, flush) == len(keys[::20])
+    assert not any(await kv.mget(keys[::20]))
+
+
+@on_three_nodes
+async def test_clearing_a_cache_also_deletes_the_keys_that_are_put_meanwhile(part, monkeypatch):
+    kv = part.kv
+    await kv.put("session", 1)
+    next_batches = Flush.next_batches
+
+    def list_and_put(self, client):
+        batches = yield from next_batches(self, client)
+        yield One(operations.PUT, "session", lambda *_: None, value=2)
+        return batches
+
+    monkeypatch.setattr(Flush, "next_batches", list_and_put)
+    assert await kv._clear("") == 1
+    assert await kv.keys() == []
 
 
 @on_three_nodes
@@ -251,6 +320,8 @@ PUTTING_COMMANDS = {
     "set exat": ["set key 2 exat 4102444800"],
     "set keepttl": ["set key 2 keepttl"],
     "setex": ["setex key 100 2"],
+    "set and get": ["multi", "set key 2", "get key", "ttl key", "exec"],
+    "del and set": ["multi", "del key", "set key 2", "getset other 1", "exec"],
     "mset": ["mset key 2 a 2 b 2 c 2"],
     "exec": ["multi", "set key 2", "expire key 100", "incr other", "exec"],
 }
@@ -281,3 +352,15 @@ async def test_flushdb_deletes_updated_keys_and_keeps_those_that_are_set(part, c
     assert not isinstance(await writer(*commands), Error)
     has_written.append(True)
     assert [await flusher.read(), await writer("exists key")] == ["OK", exists]
+
+
+@on_host(GatewayPart)
+async def test_flushdb_that_cannot_judge_a_key_replies_with_an_error(part, monkeypatch):
+    def keep_one_key(self, client):
+        self.undecided = 1
+        yield from self.end()
+
+    monkeypatch.setattr(Flush, "run", keep_one_key)
+    (reply,) = await Redis(part.targets[0]).pipeline("flushdb")
+    assert reply == "ERR"
+    assert "flush again" in reply.text

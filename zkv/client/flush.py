@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, compress, repeat
+from itertools import chain, compress
 from typing import Any, Final, TypeVar
 
 from zkv.client.arguments import checked_prefix
@@ -81,6 +81,14 @@ class FlushOperations:
             return deleted
 
         return steps()
+
+    @operation
+    def _clear(self, prefix: Key) -> Generator[Step, Any, int]:
+        """Delete all keys that begin with `prefix`, also if they are put meanwhile. For the caches of frameworks.
+
+        A framework renews a session by putting it again, so `flush` would keep the sessions of active users.
+        """
+        return Flush(checked_prefix(prefix)).run(self)
 
     @operation
     def _flush_all(self) -> Generator[Step, Any, int]:
@@ -168,7 +176,7 @@ class Flush(Scan):
         return Many(op, keys, finish, operands=operands, timeout_s=timeout_s, shards=list(shards), stored=self.stored)
 
     def run(self, client: ClientIdentity, progress: Callable[[int], Any] | None = None) -> Procedure[int]:
-        """Delete the keys of a flush that has begun, end it, and return their number."""
+        """Delete the keys, end the flush, and return their number. Without `begin`, every listed key is deleted."""
 
         def count(call: Call, _: ShardMap) -> int:
             if call.failures:
@@ -200,17 +208,19 @@ class Flush(Scan):
     def _to_delete(self, page: ShardPage, namespace: str | None) -> dict[StoredKey, int]:
         """Return the stored keys of a page that may be old, with the operands of their deletes."""
         keys = [stored_key(namespace, key) for key in page.keys] if namespace else page.keys
-        rows: Iterable[tuple[StoredKey, int, int]]
-        rows = zip(keys, page.versions or repeat(0), shards_of(keys, self._shards), strict=False)
+        versions = page.versions or [0] * len(keys)
         if self._selects is not None:
-            rows = compress(rows, map(self._selects, page.keys))
-        positions = self._positions.get(self.prefix, {})
+            are_selected = list(map(self._selects, page.keys))
+            keys = list(compress(keys, are_selected))
+            versions = list(compress(versions, are_selected))
+        if self._op == operations.DELETE:
+            return dict.fromkeys(keys, 0)
+        rows = zip(keys, versions, shards_of(keys, self._shards), strict=True)
+        positions = self._positions[self.prefix]
         if self._op == operations.DELETE_IF_OLD:
             # A shard whose position was 0 had never been written, and so has nothing old.
             return {key: positions[shard] for key, _, shard in rows if positions[shard]}
-        if self._op == operations.DELETE_IF_VERSION:
-            return {key: version for key, version, shard in rows if version <= positions[shard]}
-        return {key: 0 for key, _, _ in rows}
+        return {key: version for key, version, shard in rows if version <= positions[shard]}
 
     def delete_plan(self, batch: dict[StoredKey, int], finish: Callable[[Call, ShardMap], T]) -> Many[T]:
         """Return the plan that deletes the old keys of a batch. The others get the status UNMET or CONFLICT."""
@@ -241,7 +251,8 @@ def check_complete(flushes: Iterable[Flush]) -> None:
     if undecided:
         raise Unavailable(
             f"the flush has kept {undecided:,} of the keys that were written while it ran, although they may hold "
-            "older data, because their primary has changed or has lost track of it: flush again to delete them",
+            "older data, because their primary has changed or has lost track of it: flush again, which also "
+            "deletes the keys that were put during this flush",
             outcome_unknown=True,
         )
 

@@ -110,7 +110,7 @@ class ZkvCache(BaseCache):
         return list(keys)
 
     def clear(self) -> bool:
-        self.kv.flush(self._prefix())
+        self.kv._clear(self._prefix())
         return True
 
 

@@ -110,7 +110,7 @@ class ZkvCache(BaseCache):
         self.kv.mdelete([self._key(key, version) for key in keys])
 
     def clear(self) -> None:
-        self.kv.flush("django:cache:")
+        self.kv._clear("django:cache:")
 
 
 class SessionStore(SessionBase):

@@ -23,7 +23,7 @@ from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.protocol import ttls, wire
 from zkv.core.protocol.collections import READS, STREAM, VERBS
-from zkv.core.protocol.steps import Op
+from zkv.core.protocol.steps import INDEPENDENT, Op
 from zkv.core.shardmap import ShardMap
 from zkv.core.units import exact_size
 from zkv.errors import TooLarge, UsageError, ZkvError
@@ -457,8 +457,13 @@ def _finish_one(reply: OpResult, shard_map: ShardMap) -> tuple[list[tuple[int, A
 
 def _combined(earlier: Op, later: Op) -> Op:
     """Return a write that leaves the same entry as `later` after `earlier`. A TOUCH is only ever of an existing key."""
+    # A flush must keep a key that the transaction has deleted and created again.
+    is_new = earlier.op == operations.DELETE or (earlier.op == operations.PUT and earlier.operand == INDEPENDENT)
+    operand = INDEPENDENT if is_new else 0
     if later.op == operations.TOUCH and earlier.op in (operations.PUT, *_KEEP_TTL):
-        return Op(operations.PUT, later.key, earlier.value, 0, later.ttl_ms)
+        return Op(operations.PUT, later.key, earlier.value, operand, later.ttl_ms)
     if later.op == operations.PUT_VALUE and earlier.op in (operations.PUT, operations.TOUCH, operations.DELETE):
-        return Op(operations.PUT, later.key, later.value, 0, earlier.ttl_ms)
+        return Op(operations.PUT, later.key, later.value, operand, earlier.ttl_ms)
+    if later.op == operations.PUT and is_new:
+        return later._replace(operand=INDEPENDENT)
     return later

@@ -16,7 +16,7 @@ from zkv import AsyncClient, AsyncTransaction
 from zkv.client import for_gateway
 from zkv.client.for_gateway import Flush, Scan, check_complete
 from zkv.core.protocol.wire import SCAN_COUNT, SCAN_KEYS
-from zkv.errors import AccessDenied, ZkvError
+from zkv.errors import AccessDenied, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.keys import TYPE_NAMES
 from zkv.gateway.execution.cursors import LAST_STORED_CURSOR, PageReader, Position, Rows, digest
@@ -131,11 +131,14 @@ async def _flush(databases: Sequence[AsyncClient]) -> Reply:
     try:
         for kv, flush in flushes:
             await for_gateway.run_procedure(kv, flush.run(kv))
-        check_complete(flush for _, flush in flushes)
     except ZkvError as error:
         error.outcome_unknown = True
         code = "NOPERM" if isinstance(error, AccessDenied) else "UNKNOWN"
         raise CommandError(f"{code} the flush was not completed, but may have deleted some keys: {error}") from error
+    try:
+        check_complete(flush for _, flush in flushes)
+    except Unavailable as error:  # this is no outage, which a held command would report only by closing the connection
+        raise CommandError(f"ERR {error}") from error
     return OK
 
 

@@ -5,7 +5,7 @@ The check judges each write by what its client did, and not by what the primary 
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from zkv.checkers.violations import Violation
@@ -33,13 +33,11 @@ class FlushCheck(NamedTuple):
 
     authors: dict[str, Observation]
     """Token -> the attempt that wrote it."""
-    group_moments: Container[int]
-    """The moments of commit groups. Their members share their reads, so their writes may count as puts or updates."""
 
     @classmethod
-    def of(cls, observations: Iterable[Observation], group_moments: Container[int]) -> FlushCheck:
+    def of(cls, observations: Iterable[Observation]) -> FlushCheck:
         """Return the check of a run with these attempts."""
-        return cls({token: seen for seen in observations for token in seen.tokens}, group_moments)
+        return cls({token: seen for seen in observations for token in seen.tokens})
 
     def check_deleted(self, flush: SeenFlush, key: bytes, writes: Sequence[Written]) -> None:
         """Raise `Violation` if the flush has deleted contents of a key that began after it. `writes` are in order."""
@@ -65,11 +63,11 @@ class FlushCheck(NamedTuple):
             raise Violation("wrong-scan", f"{flush} has kept {key!r}, which had only the writes {writes_meanwhile}")
 
     def _author_of(self, write: Written) -> Observation | None:
-        return None if write.moment in self.group_moments else self.authors.get(token_of(write.value) or "")
+        return self.authors.get(token_of(write.value) or "")
 
     def _is_update(self, key: bytes, write: Written) -> bool:
         author = self._author_of(write)
-        return author is not None and key in author.reads
+        return author is not None and key in author.reads and key not in author.deleted
 
     def _is_blind(self, key: bytes, write: Written) -> bool:
         author = self._author_of(write)

@@ -82,6 +82,8 @@ class Observation:
     scan: SeenScan | SeenFlush | None = None
     buffered: dict[bytes, Any] = field(default_factory=dict)
     """The values that it has put, or None for a delete."""
+    deleted: set[bytes] = field(default_factory=set)
+    """The keys that it has deleted, even if it has put them afterwards."""
     appended: list[tuple[bytes, str]] = field(default_factory=list)
     """The key and the value of each APPEND."""
     versions: dict[str, int] = field(default_factory=dict)

@@ -132,8 +132,7 @@ class Timeline:
                 raise Violation("duplicate-write", f"{self._by_token[token]} was applied again as {write}")
         for transaction in filter(self.members.__contains__, self._decided):
             self._check_group(transaction, is_complete=is_complete)
-        group_moments = {moment for transaction, moment in self._decided.items() if transaction in self.members}
-        flush_check = FlushCheck.of(observations, group_moments)
+        flush_check = FlushCheck.of(observations)
         for observation in observations:
             writes = [self._by_token[token] for token in observation.tokens if token in self._by_token]
             if isinstance(observation.scan, SeenFlush) and observation.lists.outcome == OK:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Final
 
 from zkv.client.contention.shared import SharedState
 from zkv.client.plans import Procedure
+from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.contender import LATE_CLEANUP_S
 from zkv.client.transactions.footprint import Footprint
-from zkv.client.transactions.group_commit.groups import CommitGroup
+from zkv.client.transactions.group_commit.groups import CommitGroup, Member
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
+from zkv.core.protocol.steps import INDEPENDENT, Op
 from zkv.errors import ZkvError
 
 IDLE_MS: Final = 15.0
@@ -60,7 +62,7 @@ class GroupCommitter:
         """Commit in two phases even in one shard, so that the keys are locked before the members are bound."""
         group, attempt, whole = self.group, self._attempt, Footprint()
         for member in group.members:
-            whole.ops += member.ops
+            whole.ops += _marked_ops(member, group.reads)
             whole.needs_versions |= member.footprint.needs_versions
             for key, version in member.reads.items():
                 whole.add_read(key, version)
@@ -113,3 +115,14 @@ class GroupCommitter:
         """Return the timeout of an ABORT or FINISH, for which all members wait."""
         left_s = (self.group.prepare_by_ms - self._shared.clock()) / 1000
         return max(left_s, LATE_CLEANUP_S + self._shared.round_trip_bound_ms() / 1000)
+
+
+def _marked_ops(member: Member, read_by_group: Container[StoredKey]) -> list[Op]:
+    """Return a member's operations, marked so that a flush does not judge them by the reads of other members."""
+    ops = list(member.ops)
+    for place, op in enumerate(ops):
+        if op.op not in (operations.PUT, operations.PUT_VALUE) or op.key not in read_by_group:
+            continue
+        if op.key not in member.reads and op.key not in member.pending_keys:
+            ops[place] = op._replace(operand=INDEPENDENT)
+    return ops

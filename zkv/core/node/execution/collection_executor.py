@@ -18,7 +18,7 @@ from zkv.core.node.execution.drafts import Draft
 from zkv.core.node.execution.joined_calls import JoinedCalls
 from zkv.core.node.execution.replacement import Replacement
 from zkv.core.node.execution.room import admit_put_back, admit_writes
-from zkv.core.node.execution.staging import Failed, Staging, updated_keys
+from zkv.core.node.execution.staging import Failed, Staging
 from zkv.core.node.execution.step_executor import StepExecutor, Writer
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
@@ -134,7 +134,7 @@ class CollectionExecutor:
             joined.add(at, shard, staging.rows, packed)
             return packed
         writer = wire.new_tuple(Writer, (request.client, request.batch, request.watermark, request.index_at(at)))
-        updated = updated_keys(staging.rows, staging.replaced) if steps.primary.open_flushes.flushes else ()
+        updated = staging.dependencies.updated_keys(staging.rows) if steps.primary.open_flushes.flushes else ()
         kept_result = ExtType(CODE_POPPED, packed) if staging.pops else packed
         return steps.apply(writer, shard, staging.rows, kept_result, updated)
 

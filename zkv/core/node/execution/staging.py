@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from zkv.core import features, operations
 from zkv.core.gateway_keys import is_pubsub
-from zkv.core.keys import anchor_of, is_internal, is_member, member_prefix, split_member
+from zkv.core.keys import anchor_of, is_member, member_prefix, split_member
 from zkv.core.library_keys import WHOLE_EXCESS, excess_of
 from zkv.core.limits import MIB
 from zkv.core.node.collections import consumers, deques, groups, hashes, pubsub_room, queues, sets, sorted_sets, streams
@@ -19,12 +19,13 @@ from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.memory.quota import Quota
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.sizes import size_of
-from zkv.core.node.storage.locks import Claim, Key
+from zkv.core.node.storage.dependencies import Dependencies
+from zkv.core.node.storage.locks import Key
 from zkv.core.node.storage.recent_pops import Pops
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import collections, inline, wire
 from zkv.core.protocol.collections import ALONE, MAX_ITEMS, PUT_BACK, REQUIRED, VERBS, Header, Verb, header_of
-from zkv.core.protocol.steps import Op
+from zkv.core.protocol.steps import INDEPENDENT, Op
 from zkv.core.protocol.streams import STATE
 from zkv.core.protocol.ttls import expiry_of
 
@@ -65,17 +66,6 @@ def kept_expiry(entry: Entry, undone: Pops | None) -> int:
     return undone.expires_ms if undone else 0
 
 
-def updated_keys(rows: Iterable[Row], replaced: Container[Key], claim: Claim | None = None) -> set[Key]:
-    """Return the keys to which `rows` give values that may depend on the stored ones.
-
-    `replaced` is that of their `Staging`. A transaction may have computed the value of a put from what it has read
-    under its `claim`, so such a put is an update too.
-    """
-    last_values = {key: value for key, value, _ in rows if not is_internal(key)}
-    stored = {key for key, value in last_values.items() if value is not None}
-    return {key for key in stored if key not in replaced or (claim is not None and claim.has_read(key))}
-
-
 class Failed(Exception):
     """Nothing is applied. The arguments are the status and the result to reply with, and `PendingReply.busy_cause`."""
 
@@ -104,8 +94,7 @@ class Staging:
         self._store = self.state.storage.store
         self.rows: list[Row] = []
         """The entries to write, in order. A header that a later row replaces is bare, because only watches see it."""
-        self.replaced: set[Key] = set()
-        """The written keys whose values no longer depend on the stored ones, as far as the operations tell."""
+        self.dependencies = Dependencies()
         self.pops = False
         """Whether a call has removed what it returns."""
         self.copied_bytes = 0
@@ -155,8 +144,11 @@ class Staging:
             entry = self._entries[step_op.key] = -len(self.rows), outcome.value, outcome.expires_ms
         if len(self.rows) - self.extra_rows > self._most_rows or self.work_bytes > MAX_WORK_BYTES:
             raise Failed(wire.TOO_LARGE, [self._evaluated, None])
-        if outcome.changes and (outcome.value is None or step_op.op in operations.REPLACING):
-            self.replaced.add(step_op.key)
+        if outcome.changes and outcome.value is None:
+            self.dependencies.independent.add(step_op.key)
+        elif outcome.changes and step_op.op in operations.REPLACING:
+            keys = self.dependencies.independent if step_op.operand == INDEPENDENT else self.dependencies.put
+            keys.add(step_op.key)
         self._evaluated += 1
         return outcome.status, entry[0], outcome.result
 

@@ -26,7 +26,7 @@ from zkv.core.node.execution.dump_barrier import DumpBarrier
 from zkv.core.node.execution.item_waits import ItemWaits
 from zkv.core.node.execution.lock_queue import LockQueue
 from zkv.core.node.execution.parts import Parts, Result, owner_of_parts, result_of
-from zkv.core.node.execution.staging import MAX_ROWS, Failed, Row, Staging, updated_keys
+from zkv.core.node.execution.staging import MAX_ROWS, Failed, Row, Staging
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.groups import ReplicaGroup
@@ -167,6 +167,8 @@ class StepExecutor:
             raise Failed(wire.CONFLICT)
         staging, rows, results, returns_pops = self._outcome_of(writer, shard, key, step)
         staging.is_move = bool(step.is_move)
+        staging.dependencies.reads += step.reads
+        staging.dependencies.ranges += step.ranges
         if op == operations.PREPARE:
             intent = intent._replace(state=PREPARED, rows=rows, anchors=() if own is None else own.intent.anchors)
             packed, growth = intent.packed(), staging.growth(rows)[0]
@@ -179,7 +181,7 @@ class StepExecutor:
             )
             if prepared := self.state.storage.store.locks.find(shard, key):
                 prepared.growth, prepared.is_postponed = growth, is_postponed
-                prepared.replaced = staging.replaced
+                prepared.dependencies = staging.dependencies
             return result
         if returns_pops and not self.state.storage.sessions.has_room_for_pop(writer.client, writer.batch):
             raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
@@ -188,7 +190,7 @@ class StepExecutor:
         result = wire.pack(StepResult(self.next_version(shard), results))
         if own is not None or (claim.writes and not rows):
             rows.append((key, None, 0))  # release its locks, or at least leave a result for retries (SAFETY 24)
-        updated = updated_keys(rows, staging.replaced, claim) if self.primary.open_flushes.flushes else ()
+        updated = staging.dependencies.updated_keys(rows) if self.primary.open_flushes.flushes else ()
         return self.apply(writer, shard, rows, ExtType(CODE_POPPED, result) if returns_pops else result, updated)
 
     def _finish_decided(self, shard: int, key: bytes, own: OpenTransaction | None) -> None:
@@ -388,7 +390,9 @@ class StepExecutor:
 
     def _updated_by(self, own: OpenTransaction) -> Container[Key]:
         """Return the argument `updated` of `apply` for the writes of a record or intent."""
-        return updated_keys(own.intent.rows, own.replaced, own.claim) if self.primary.open_flushes.flushes else ()
+        if own.dependencies is None:  # another primary has prepared it, so any flush that began here has waited for it
+            return ()
+        return own.dependencies.updated_keys(own.intent.rows) if self.primary.open_flushes.flushes else ()
 
     def has_time_for(self, own: OpenTransaction) -> bool:
         """Return whether the current step of this node may also apply an intent. A transaction can have many.

@@ -8,7 +8,7 @@ it, or when it is deleted.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 from itertools import chain
 from math import inf
@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.keys import ended_streams_key, is_tuple, mark_key
+from zkv.core.node.storage.dependencies import Dependencies
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent, TransactionStep, has_state
 
@@ -58,14 +59,7 @@ class Claim:
         """Return whether `key` is locked in any way."""
         if key in self.reads or key in self.writes:
             return True
-        return bool(self.ranges) and self._is_in_range(key)
-
-    def has_read(self, key: Key) -> bool:
-        """Return whether the transaction has read `key`, by itself or in a range."""
-        return key in self.reads or self._is_in_range(key)
-
-    def _is_in_range(self, key: Any) -> bool:
-        return is_tuple(key) and any(low <= key < high for low, high in self.ranges)
+        return bool(self.ranges) and is_tuple(key) and any(low <= key < high for low, high in self.ranges)
 
     def includes(self, other: Claim) -> bool:
         """Return whether this claim has all locks of another."""
@@ -113,10 +107,10 @@ class OpenTransaction:
         """The participants that have told the `Resolver` that they have finished."""
         self.growth = 0
         """The memory that applying it will add. Only the primary that has prepared it knows this, if it has a limit."""
-        self.replaced: Container[Key] = ()
-        """`Staging.replaced` of its writes. Only the primary that has prepared it knows this."""
         self.is_postponed = False
-        """Whether its growth is yet to be admitted (see `execution.room`)."""
+        """Whether that growth is yet to be admitted (see `execution.room`)."""
+        self.dependencies: Dependencies | None = None
+        """Those of its writes. Only the primary that has prepared it knows them."""
 
     @property
     def intent(self) -> Intent:
