@@ -25,7 +25,7 @@ from zkv.client.namespaces import in_namespace, stored_key
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
 from zkv.client.pipelines import AsyncPipeline
-from zkv.client.plan_fitting import fit_plan
+from zkv.client.plan_fitting import fit_without_waiting
 from zkv.client.plans import (
     Awaiting,
     Begin,
@@ -487,13 +487,13 @@ class AsyncClient(
         if kind is One or kind is Many or kind is FetchMap:
             timeout_ms = 1000 * self.timeout_s if plan.timeout_s is None else self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
-            if ENCODED.has_attributes and kind is not FetchMap:
-                await self._run(fit_plan(plan, self._get_connection().core.state))
             while True:
                 connection = self._connection
                 # A connection that is gathering operations has been checked in this turn of the loop.
                 if connection is None or not connection.gathering or connection.failed or self._handle.closed:
                     connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
+                if ENCODED.has_attributes and kind is not FetchMap:
+                    fit_without_waiting(plan, connection.core)
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
                 try:
                     if kind is One and (connection.gathering or connection.expects_more):

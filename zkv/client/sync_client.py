@@ -29,7 +29,7 @@ from zkv.client.flush import FlushOperations
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
-from zkv.client.plan_fitting import fit_plan
+from zkv.client.plan_fitting import fit_after_waiting
 from zkv.client.plans import (
     Begin,
     Blocking,
@@ -500,7 +500,7 @@ class Client(
             timeout_ms = 1000 * self.timeout_s if plan.timeout_s is None else self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
             if ENCODED.has_attributes and kind is not FetchMap:
-                self._run(fit_plan(plan, self._get_connection().core.state))
+                self._run(fit_after_waiting(plan, self._get_connection().core.state))
             while True:
                 connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)

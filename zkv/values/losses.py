@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -19,8 +20,18 @@ def warn_once(kind: type, topic: str, text: str) -> None:
         return
     topics.add(topic)
     try:
-        warnings.warn(text, RuntimeWarning, stacklevel=2)
+        warnings.warn(text, RuntimeWarning, stacklevel=_level_of_application())
     except RuntimeWarning:
         import logging
 
         logging.getLogger("zkv").warning(text)
+
+
+def _level_of_application() -> int:
+    """Return the `stacklevel` with which the caller's warning names the nearest code outside zkv and msgpack."""
+    frame = sys._getframe(1)
+    level = 1
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("zkv.", "msgpack")):
+        frame = frame.f_back
+        level += 1
+    return level

@@ -15,6 +15,7 @@ from msgpack import ExtType
 
 from zkv._signals import is_interruption
 from zkv.core.settings import ClusterSettings
+from zkv.core.units import exact_size
 from zkv.errors import TooLarge, UsageError
 from zkv.values.attributes import OBJECT, PREFIX
 from zkv.values.codes import CODE_RECORD, Wire, encoded_by, name_of
@@ -40,7 +41,10 @@ _CYCLIC: Final = "they form a cycle or a long chain: set them again after readin
 _HASH: Final = "a hash differs between processes: use a cached_property"
 _SUBCLASS: Final = "it is converted to its base type: use a dataclass"
 _UNSTABLE: Final = "they changed while they were encoded: use a cached_property"
-LARGE: Final = "the value would be too large: store them separately"
+LARGE: Final = (
+    f"the write would be too large for the cluster's --value-limit-bytes, for {exact_size(LIMIT_BYTES)}, or for the "
+    "limit of a transaction or pipeline: store them separately"
+)
 COMPARED: Final = "the items of a deque are compared by their fields: make them fields"
 
 

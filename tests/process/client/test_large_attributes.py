@@ -1,7 +1,9 @@
 """A write succeeds, with a warning, if only the fields of its objects fit under the limit that applies to it."""
 
+import asyncio
 import inspect
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 
@@ -180,7 +182,7 @@ def test_transaction_stores_the_fields_if_its_values_are_too_large_together(batc
     assert attribute_sizes(reader.mget(list(reports))) == [0] * 12
 
 
-def test_transaction_that_runs_again_without_attributes_takes_effect_once(reader, monkeypatch):
+def test_transaction_that_loses_attributes_takes_effect_once(reader, monkeypatch):
     def store(tx):
         tx.put("runs", tx.get("runs", 0) + 1)
         for _ in range(5):
@@ -192,6 +194,75 @@ def test_transaction_that_runs_again_without_attributes_takes_effect_once(reader
         reader.transact(store)
     assert reader.get("runs") == 1
     assert attribute_sizes([entry.value for entry in reader.stream("log")]) == [0] * 5
+
+
+@pytest.mark.parametrize("limit", ["TRANSACTION_BYTES", "SHARE_BYTES"])
+def test_transaction_that_loses_attributes_stores_all_items_of_an_iterator(limit, kv, reader, monkeypatch):
+    monkeypatch.setattr(footprint, limit, 100_000)
+    keys = [f"key{number}" for number in range(12)]
+    items = ((key, report_with(40_000)) for key in keys)
+    with pytest.warns(RuntimeWarning, match="too large"):
+        run(kv, lambda client: BATCHES["transaction"](client, SimpleNamespace(items=lambda: items)))
+    assert attribute_sizes(reader.mget(keys)) == [0] * 12
+
+
+@pytest.mark.filterwarnings("ignore:.*without the attributes:RuntimeWarning")
+@pytest.mark.parametrize("last_call", ["put", "get"])
+def test_overwrite_or_read_that_exceeds_the_limit_of_a_transaction_omits_attributes(last_call, reader, monkeypatch):
+    def store(tx):
+        tx.put("first", report_with(40_000))
+        tx.put("second", report_with(10))
+        if last_call == "put":
+            tx.put("second", report_with(40_000))
+        else:
+            tx.get("k" * 500)
+
+    monkeypatch.setattr(footprint, "TRANSACTION_BYTES", 40_500)
+    reader.transact(store)
+    assert attribute_sizes(reader.mget(["first", "second"])) == [0, 0]
+
+
+def test_transaction_keeps_attributes_if_each_share_fits(reader, monkeypatch):
+    monkeypatch.setattr(footprint, "SHARE_BYTES", 100_000)
+    reports = {f"key{number}": report_with(1000) for number in range(120)}
+    reader.transact(put_each, reports)
+    assert attribute_sizes(reader.mget(list(reports))) == [1000] * 120
+
+
+@pytest.mark.filterwarnings("ignore:.*without the attributes:RuntimeWarning")
+def test_function_reads_a_collection_whose_draft_fits_only_without_attributes(reader):
+    lengths = []
+
+    def store(tx):
+        for number in range(1000):
+            tx.hash("key").put(number, report_with(45_000))
+            if number % 100 == 99:
+                lengths.append(len(tx.hash("key")))
+
+    reader.transact(store)
+    assert lengths == list(range(100, 1001, 100))
+    assert attribute_sizes(list(reader.hash("key").values())) == [0] * 1000
+
+
+@pytest.mark.filterwarnings("ignore:.*without the attributes:RuntimeWarning")
+@pytest.mark.parametrize("size_bytes", [1500, LIMIT_BYTES])
+@pytest.mark.parametrize("last", ["last", None])
+def test_first_calls_of_an_async_client_keep_their_order(size_bytes, last, cluster, reader):
+    async def write():
+        async with AsyncClient(cluster.manager, timeout_s=WAIT_S, namespace=reader.namespace) as kv:
+            first = kv.put("key", report_with(size_bytes))
+            await asyncio.gather(first, kv.put("key", last) if last else kv.delete("key"))
+
+    asyncio.run(write())
+    assert reader.get("key") == last
+
+
+@pytest.mark.parametrize("path", ["put", "transaction put"])
+def test_warning_names_the_caller_and_the_limit(path, reader):
+    losses._REPORTED.clear()
+    with pytest.warns(RuntimeWarning, match="--value-limit-bytes") as caught:
+        PATHS[path][0](reader, report_with(LIMIT_BYTES))
+    assert [warning.filename for warning in caught] == [__file__]
 
 
 @pytest.mark.parametrize("atomic", [False, True])

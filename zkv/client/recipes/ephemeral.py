@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any, Final, Self
 
 from zkv.client.arguments import checked_key, checked_ttl_ms
+from zkv.client.fitting import fitted
 from zkv.client.plans import PlanRunner, Protected, Step
 from zkv.client.recipes.background import repeat
 from zkv.client.recipes.blocks import WithBlock, tracked_exit
@@ -45,11 +46,7 @@ class _EphemeralOperations:
     def _send(self, op: int, **columns: Any) -> Generator[Step, Any, OpResult]:
         if op in operations.TAKES_TTL:
             columns |= {"values": [self._value], "ttls": [self._ttl_ms]}
-        plan = raw_plan(self._client, op, [self._key], **columns)
-        replies = yield plan
-        if plan.values:  # the client may have left out attributes, and the deletion compares with what was stored
-            (self._value,) = plan.values
-        return raise_errors(replies)[0]
+        return raise_errors((yield raw_plan(self._client, op, [self._key], **columns)))[0]
 
     def _is_in_use(self) -> bool:
         return self._block is not None and self._block.is_running
@@ -61,6 +58,8 @@ class _EphemeralOperations:
 
     def _enter_steps(self, block: WithBlock) -> Generator[Step, Any, None]:
         yield from self._send(operations.RENEW)  # fails on a cluster that cannot renew, before anything is written
+        # The limit is known by now. The deletion compares the value with what was stored.
+        self._value = fitted(operations.PUT, self._value, self._client._shared_state().value_limit_bytes())
         yield from self._send(operations.PUT)
         self._block = block
         self._stop_renewing = repeat(self._client, self._ttl_ms / 1000 / RENEWALS_PER_TTL, self._renew_steps, block)

@@ -10,18 +10,20 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final
 
 from zkv.client.collections.calls import result_of
+from zkv.client.fitting import fitted
 from zkv.client.plans import One, Step
 from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.footprint import Footprint, size_on_wire
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
+from zkv.core.limits import SHARE_BYTES
 from zkv.core.namespaces import split
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import REQUIRED
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap
-from zkv.errors import Unsupported
+from zkv.errors import TooLarge, Unsupported
 
 WRITE_BYTES: Final = 64
 """Evaluating a write counts as sending this many more bytes."""
@@ -29,6 +31,8 @@ DRAFT_FROM_BYTES: Final = 1024
 """Writes of this size are worth a draft."""
 DRAFT_PART_BYTES: Final = 16 * 1024
 """A request adds no further write to a draft beyond this size, which bounds the work of the primary."""
+HEAVY_BYTES: Final = SHARE_BYTES // 4
+"""Writes of this size may be too large for a draft, because the primary also counts the items that it copies."""
 STALE_RESENDS: Final = 2
 """How often an attempt that can no longer commit sends a lost draft again, before it ends its function."""
 
@@ -63,6 +67,27 @@ class CollectionWrites:
 
     def evaluate(self, op: Op) -> Generator[Step, Any, Any]:
         """Return the result that `op` has after the writes, and record the read. Raises the error of `op`."""
+        try:
+            return (yield from self._evaluate(op))
+        except TooLarge:
+            if self._bytes < HEAVY_BYTES or not self._omit_attributes():
+                raise
+        if self._drafted:  # a request that starts at 0 and has no writes replaces the draft with an empty one
+            self._drafted = 0
+            yield self._plan(operations.DRAFT, op, (self._attempt.transaction, 0, [(operations.EXISTS, None, 0)]))
+        return (yield from self._evaluate(self._footprint.fitted(op)))
+
+    def _omit_attributes(self) -> bool:
+        """If the writes have attributes of objects, remove those of the whole transaction and return True."""
+        rows = [(code, fitted(code, value, 0), ttl_ms) for code, value, ttl_ms in self.rows]
+        if rows == self.rows:
+            return False
+        self._footprint.omit_attributes()
+        self.rows = rows
+        self._bytes = sum(WRITE_BYTES + size_on_wire(value) for _, value, _ in rows)
+        return True
+
+    def _evaluate(self, op: Op) -> Generator[Step, Any, Any]:
         while self._has_drafts and self._bytes >= DRAFT_FROM_BYTES:
             start, end = self._drafted, self._end_of_part()
             wanted = op if (is_last := end == len(self.rows)) else Op(operations.EXISTS, op.key)

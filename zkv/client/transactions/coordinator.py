@@ -51,7 +51,6 @@ from zkv.errors import (
     ConditionFailed,
     OutOfMemory,
     TimedOut,
-    TooLarge,
     Unavailable,
     Unsupported,
     ZkvError,
@@ -167,7 +166,6 @@ class Coordinator:
     def _run_attempts(self, body: Body, shards: int) -> Generator[Step, Any, tuple[Any, dict[int, OpResult]]]:
         contender, footprint = self.contender, self._declared
         result, must_run, failures, reruns = None, True, 0, 0
-        whole_bytes = self._shared.value_limit_bytes()
         has_fixed_reads = bool(self.watched or contender.expected_keys) or contender.updated_key is not None
         contender.may_join = self._waits and self._heavy is not None and not has_fixed_reads
         while True:
@@ -188,7 +186,7 @@ class Coordinator:
                 yield from contender.begin_attempt(footprint, attempt, locks_everything=failures >= OPTIMISTIC_ATTEMPTS)
                 if must_run:
                     footprint = self._footprint = Footprint(
-                        may_be_large=self._heavy is not None, whole_bytes=whole_bytes
+                        may_be_large=self._heavy is not None, whole_bytes=self._shared.value_limit_bytes()
                     )
                     self.pending = PendingReads(self._shared, contender, footprint, attempt)
                     result = yield from self._run_body(body, footprint, attempt, shards)
@@ -217,12 +215,6 @@ class Coordinator:
                     raise contender.timed_out() from None
             except Exception as error:
                 yield from self._abort(attempt)
-                if whole_bytes and _may_fit_without_attributes(error, footprint):
-                    whole_bytes = 0
-                    must_run = True
-                    footprint = self._declared
-                    self._rejected_in = None
-                    continue
                 if not (may_be_misrouted(error) and (yield from self._follow_shards(footprint))):
                     raise
                 shards = contender.shards
@@ -432,11 +424,6 @@ class Coordinator:
             return list(call.columns()[0])
 
         return Many(operations.EXISTS, list(footprint.reads), finish, timeout_s=self.left_s(), stored=True)
-
-
-def _may_fit_without_attributes(error: Exception, footprint: Footprint) -> bool:
-    """Return whether an attempt has certainly written nothing because of a size to which attributes may have added."""
-    return isinstance(error, TooLarge) and not error.outcome_unknown and footprint.may_have_attributes
 
 
 def is_rejection_in_doubt(footprint: Footprint, shard: int | None, shards: int) -> bool:

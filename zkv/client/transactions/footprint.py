@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -30,7 +30,6 @@ from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.core.shardmap import shard_of
 from zkv.core.units import exact_size
 from zkv.errors import TooLarge
-from zkv.values.stripping import may_have_attributes
 from zkv.values.whole import ENCODED
 
 WORK_BYTES: Final = 128
@@ -72,8 +71,7 @@ class Footprint:
     def __init__(self, *, may_be_large: bool = True, whole_bytes: int = MAX_VALUE_BYTES) -> None:
         """Unless it `may_be_large`, it has the limits of zkv 0.3. A value beyond `whole_bytes` loses its attributes."""
         self._whole_bytes = whole_bytes
-        self.may_have_attributes = False
-        """Whether the operations, including any that were refused, might be smaller with a lower `whole_bytes`."""
+        """0 after `omit_attributes`."""
         self.most_keys = TRANSACTION_KEYS if may_be_large else OLD_TRANSACTION_KEYS
         self.most_bytes = TRANSACTION_BYTES if may_be_large else OLD_TRANSACTION_BYTES
         self._remedy = "split it into several" + ("" if may_be_large else ", or upgrade all nodes to zkv 0.4")
@@ -141,7 +139,7 @@ class Footprint:
     def add_op(self, step_op: Op) -> int:
         """Append an operation in its `fitted` form, and return its index. Raises TooLarge."""
         if ENCODED.has_attributes:
-            step_op = self.fitted(step_op)
+            step_op = self._fitted_to_room(step_op, size_on_wire(step_op.key))
         self._grow(1, size_on_wire(step_op.key) + size_on_wire(step_op.value))
         if step_op.key in self.move_targets:
             self._moved.add(len(self.ops))
@@ -153,7 +151,7 @@ class Footprint:
     def replace_op(self, place: int, step_op: Op) -> None:
         """Replace an operation with another on the same key, in its `fitted` form. Raises TooLarge."""
         if ENCODED.has_attributes:
-            step_op = self.fitted(step_op)
+            step_op = self._fitted_to_room(step_op, -size_on_wire(self.ops[place].value))
         self._grow(0, size_on_wire(step_op.value) - size_on_wire(self.ops[place].value))
         if step_op.value is not self.ops[place].value:  # otherwise only the TTL changes
             self._has_replaced_put |= place not in self._moved and _adds_data(self.ops[place])
@@ -164,9 +162,37 @@ class Footprint:
 
     def fitted(self, step_op: Op) -> Op:
         """Return an operation without the attributes of those values that exceed `whole_bytes`."""
-        value = fitted(step_op.op, step_op.value, self._whole_bytes)
-        self.may_have_attributes |= may_have_attributes(value)
-        return step_op._replace(value=value)
+        return step_op._replace(value=fitted(step_op.op, step_op.value, self._whole_bytes))
+
+    def _fitted_to_room(self, step_op: Op, other_bytes: int) -> Op:
+        """Return `fitted`, after `omit_attributes` if the value and `other_bytes` would exceed `most_bytes`."""
+        step_op = self.fitted(step_op)
+        if self.size + other_bytes + size_on_wire(step_op.value) <= self.most_bytes:
+            return step_op
+        self.omit_attributes()
+        return self.fitted(step_op)
+
+    def omit_attributes(self) -> None:
+        """Remove the attributes of objects from all operations, including those that are added later."""
+        if not (ENCODED.has_attributes and self._whole_bytes):
+            return
+        self._whole_bytes = 0
+        self._shares = None
+        for place, whole in enumerate(self.ops):
+            self.ops[place] = self.fitted(whole)
+            self.size += size_on_wire(self.ops[place].value) - size_on_wire(whole.value)
+
+    def _fit_shares(self, shards: int) -> None:
+        """Call `omit_attributes` if a share would have too many bytes."""
+        if not ENCODED.has_attributes or self.size <= SHARE_BYTES:
+            return
+        sizes: Counter[int] = Counter()
+        for key in self.reads:
+            sizes[shard_of(key, shards)] += size_on_wire(key)
+        for step_op in self.ops:
+            sizes[shard_of(step_op.key, shards)] += size_on_wire(step_op.key) + size_on_wire(step_op.value)
+        if any(size > SHARE_BYTES for size in sizes.values()):
+            self.omit_attributes()
 
     def count_items(self, packed: bytes) -> None:
         """Add to `work` for the items of a collection that a call or its result may contain."""
@@ -183,6 +209,8 @@ class Footprint:
     def _grow(self, keys: int, size: int) -> None:
         if self._keys + keys > self.most_keys:
             self.check_room(keys)
+        if self.size + size > self.most_bytes:
+            self.omit_attributes()
         if self.size + size > self.most_bytes:
             raise TooLarge(
                 f"the keys and written values of a transaction may have at most {exact_size(self.most_bytes)}, "
@@ -205,6 +233,7 @@ class Footprint:
     def shares(self, shards: int) -> dict[int, Share]:
         """Return `by_shard` for all operations. It is computed once, so no operation or range may follow."""
         if self._shares is None:
+            self._fit_shares(shards)
             self._shares = self.by_shard(shards, self.ops)
         return self._shares
 
@@ -214,6 +243,7 @@ class Footprint:
 
     def divide(self, shards: int) -> Iterator[None]:
         """Compute the result of `shares` in advance, and yield wherever the caller should let other tasks run."""
+        self._fit_shares(shards)
         shares: dict[int, Share] = defaultdict(_empty_share)
         yield from self._fill(shares, shards, self.ops)
         self._shares = dict(sorted(shares.items()))

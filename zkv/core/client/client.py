@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from zkv.core import operations
 from zkv.core.client.calls import ABSENT, DENIED, GONE, TIMED_OUT, Call, Failure
@@ -77,6 +77,8 @@ class ClientCore:
         replies = ReplyHandler(self.state, self.router, self.sender, self.liveness, self.unanswered, self.releases)
         self._intake = Intake(replies, self.waits, self._fragments, self.fail_all)
         self._next_wake_ms = 0.0
+        self.fit_early_call: Callable[[Call, int], None] | None = None
+        """If set, it gets each call that has waited for the first map, and the value limit, before the call is sent."""
         self.gone = False
         """Whether the whole cluster is gone. A core is tied to one cluster, so the runtime then needs a new one."""
 
@@ -241,6 +243,10 @@ class ClientCore:
         if has_waits := self.waits.is_active:
             self.waits.step()
         if self._open.unrouted:
+            if self.fit_early_call is not None and state.map.version:
+                for call in self._open.unrouted:
+                    self.fit_early_call(call, state.value_limit_bytes)
+                self.fit_early_call = None
             if len(self.calls) == 1 and not (should_tick or has_waits) and self._send_fast_batches():
                 out, state.out = state.out, []
                 return out
