@@ -29,7 +29,6 @@ from zkv.client.flush import FlushOperations
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
-from zkv.client.plan_fitting import fit_after_waiting
 from zkv.client.plans import (
     Begin,
     Blocking,
@@ -69,6 +68,7 @@ from zkv.values.whole import ENCODED
 with on_first_use():
     from zkv.client.contention.shared import SharedState, shared_state_of
     from zkv.client.pipelines import Pipeline
+    from zkv.client.plan_fitting import fit_after_waiting
     from zkv.client.recipes.locks import Lock
     from zkv.client.transactions.arguments import BoundFunction
     from zkv.client.transactions.coordinator import Coordinator
