@@ -79,7 +79,7 @@ def find_signal(error: BaseException, earlier: BaseException | None) -> BaseExce
 
 
 def _linked(error: BaseException, seen: set[int]) -> Iterator[BaseException]:
-    """Yield an exception and all its causes, contexts and members, except those whose ids are in `seen`."""
+    """Yield an exception and all its causes, contexts, arguments and members, except those whose ids are in `seen`."""
     waiting: list[BaseException | None] = [error]
     while waiting:
         found = waiting.pop()
@@ -88,6 +88,7 @@ def _linked(error: BaseException, seen: set[int]) -> Iterator[BaseException]:
         seen.add(id(found))
         yield found
         waiting += (found.__cause__, found.__context__)  # `from None` hides the context, but keeps it
+        waiting += (argument for argument in found.args if isinstance(argument, BaseException))
         if isinstance(found, BaseExceptionGroup):
             waiting += found.exceptions
 

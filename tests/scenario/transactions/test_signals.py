@@ -103,6 +103,15 @@ def in_later_group(work):
     raise ExceptionGroup("outer", [KeyError(), ExceptionGroup("inner", errors)])
 
 
+def in_later_argument(work):
+    saved = None
+    try:
+        work()
+    except Limit as error:
+        saved = error
+    raise ValueError("failed", saved)
+
+
 def replaced(replace, work):
     try:
         work()
@@ -120,6 +129,7 @@ def conflict_in_cleanup(kind, work):
 WRAPPERS = {
     **{each.__name__: partial(replaced, each) for each in (unchanged, with_cause, with_context, from_none, in_groups)},
     "in_later_group": in_later_group,
+    "in_later_argument": in_later_argument,
     "conflict_in_cleanup": partial(conflict_in_cleanup, Conflict),
     "rerun_in_cleanup": partial(conflict_in_cleanup, Rerun),
 }
