@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast, overload
 from zkv.client.collections.base import CollectionOperations, CollectionOwner, bind, parts_of
 from zkv.client.collections.elements import checked_count, checked_index
 from zkv.client.generics import Generic
-from zkv.client.plans import Awaiting, Blocking, Procedure, Step, operation, set_method
+from zkv.client.plans import Awaiting, Blocking, Procedure, Step, bind_operation, operation, set_method
 from zkv.client.results import Key, MaybeNone, V
 from zkv.core.durations import Duration
 from zkv.errors import Unsupported, UsageError
@@ -406,27 +406,30 @@ class AsyncDeque(DequeOperations[V], Awaiting):
     __iter__ = None  # otherwise `__getitem__` would make it iterable without end
 
 
-def _warning_about_index(pop: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(pop)
+def _warning_about_index(make_plan: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(make_plan)
     def method(self: Any, /, *arguments: Any, **options: Any) -> Any:
         if arguments:
             warnings.warn(
-                f"{pop.__name__}({short(arguments[0])}) takes its argument as a timeout, not as an index or a count: "
-                "write timeout_s=…, or use popleft() for the first item and pop_many(n) for several",
+                f"{make_plan.__name__}({short(arguments[0])}) takes its argument as a timeout, not as an index or a "
+                "count: write timeout_s=…, or use popleft() for the first item and pop_many(n) for several",
                 RuntimeWarning,
                 stacklevel=2,
             )
-        return pop(self, *arguments, **options)
+        # Python runs signal handlers after a call with `*` or `**`, so such a call must not return the popped item.
+        plan = make_plan(self, *arguments, **options)
+        return self._owner._run(plan)
 
     return method
 
 
 def bind_deques(*front_ends: type) -> None:
     """Do what `bind` does, and make the pops warn about a positional timeout, which a list would take as an index."""
-    bind(*front_ends)
     for front_end in front_ends:
         for name in ("pop", "popleft"):
-            set_method(front_end, name, _warning_about_index(getattr(front_end, name)))
+            make_plan = bind_operation(front_end, name, lambda _, plan: plan)
+            set_method(front_end, name, _warning_about_index(make_plan))
+    bind(*front_ends)
 
 
 bind_deques(Deque, AsyncDeque)

@@ -47,6 +47,14 @@ def is_signal_point_in_any_layer(frame, event):
     return event == "c_return" and frame.f_code.co_filename in ALL_FILES
 
 
+def is_end_of_unpacked_call(frame, event):
+    """Return whether a call of zkv with `*` or `**` returns here. CPython runs signal handlers after such a call."""
+    caller = frame.f_back
+    if event != "return" or caller.f_code.co_filename not in ALL_FILES:
+        return False
+    return dis.opname[caller.f_code.co_code[caller.f_lasti]] == "CALL_FUNCTION_EX"
+
+
 def resumes(frame):
     """Return whether a function starts or a generator resumes after a `yield`. CPython runs signal handlers there."""
     opcode, argument = frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 2]
