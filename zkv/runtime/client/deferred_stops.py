@@ -7,6 +7,7 @@ to be delayed in another. A signal without a Python handler still ends the proce
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # the wrappers in `signal` are slow, because they look up enums
+import _thread
 import signal
 import sys
 import threading
@@ -18,10 +19,22 @@ from zkv._signals import is_from_handler
 
 T = TypeVar("T")
 STOP_SIGNALS: Final = signal.SIGINT, signal.SIGTERM
-DELAYED_SIGNALS: Final = *STOP_SIGNALS, signal.SIGHUP, signal.SIGQUIT, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2
-"""RQ limits the time of a job with SIGALRM, and Celery with SIGUSR1."""
+DELAYED_SIGNALS: Final = *STOP_SIGNALS, signal.SIGHUP, signal.SIGQUIT, signal.SIGALRM, signal.SIGUSR1
+"""RQ limits the time of a job with SIGALRM, and Celery with SIGUSR1.
+
+Replacing a handler undoes `faulthandler.register`, so SIGUSR2, with which `zkv worker` gets a job's stack, is left out.
+"""
 GRACE_S: Final = 2.0
 """The longest delay of a signal. A signal that is repeated is not delayed."""
+
+
+def _unpatched(name: str) -> Any:
+    """Return a function of `_thread` as it was before gevent or eventlet replaced it."""
+    if "eventlet.patcher" in sys.modules and sys.modules["eventlet.patcher"].is_monkey_patched("thread"):
+        return getattr(sys.modules["eventlet.patcher"].original("_thread"), name)
+    if "gevent.monkey" in sys.modules:
+        return sys.modules["gevent.monkey"].get_original("_thread", name)
+    return getattr(_thread, name)
 
 
 class _Deferral:
@@ -31,7 +44,8 @@ class _Deferral:
         self._handlers = handlers
         self._is_active = True
         self._pending: list[int] = []
-        self._timer: threading.Timer | None = None
+        self._timer: _thread.LockType | None = None
+        """The lock on which a thread waits for the end of the grace. Releasing it ends that thread."""
 
     def begin(self) -> None:
         """Replace the application's handlers."""
@@ -54,11 +68,15 @@ class _Deferral:
     def _delay(self, number: int) -> None:
         self._pending.append(number)
         if self._timer is None:
-            timer = self._timer = threading.Timer(GRACE_S, self._repeat, (threading.get_ident(),))
-            timer.daemon = True
-            timer.start()
+            # This may run in the hub of gevent or eventlet, which must not wait, as `Thread.start` does. The timer is
+            # no greenlet, because the handler would then run in it, and its exception would not reach the caller.
+            timer = _unpatched("allocate_lock")()
+            timer.acquire()
+            self._timer = timer
+            _unpatched("start_new_thread")(self._repeat, (timer, _unpatched("get_ident")()))
 
-    def _repeat(self, thread: int) -> None:
+    def _repeat(self, timer: _thread.LockType, thread: int) -> None:
+        timer.acquire(timeout=GRACE_S)
         if self._is_active:
             self._is_active = False
             for number in list(self._pending):
@@ -70,8 +88,10 @@ class _Deferral:
         for number, handler in self._handlers.items():
             if (current := _signal.signal(number, handler)) is not self:
                 _signal.signal(number, current)  # another greenlet has installed it meanwhile
-        if self._timer is not None:
-            self._timer.cancel()
+        timer = self._timer
+        self._timer = None
+        if timer is not None:
+            timer.release()
         if self._pending:
             self._run_pending()
 

@@ -1,17 +1,25 @@
 """A blocking pop loses no item if a real signal arrives at any of its points, and its handler raises an exception."""
 
+import faulthandler
 import itertools
 import signal
+import subprocess
 import sys
 from functools import partial
 
 import pytest
 
-from tests.process.client.interruptions.points import Points, is_signal_point, is_signal_point_in_any_layer
+from tests.process.client.interruptions.points import (
+    Points,
+    is_end_of_unpacked_call,
+    is_signal_point,
+    is_signal_point_in_any_layer,
+)
 from tests.process.client.interruptions.procedures import fresh_key
 from tests.process.client.interruptions.test_interruptions import SoftTimeLimit
 from tests.process.support import WAIT_S
 from zkv.runtime.client import deferred_stops
+from zkv.worker.failures import STACK_SIGNAL
 
 pytestmark = pytest.mark.process
 ITEMS = {"a": 1, "b": 2, "c": 3}
@@ -67,7 +75,8 @@ def filled(client, name):
 
 @pytest.mark.parametrize("name", POPS)
 @pytest.mark.parametrize(
-    "is_point", [is_signal_point, pytest.param(is_signal_point_in_any_layer, marks=pytest.mark.slow)]
+    "is_point",
+    [is_signal_point, is_end_of_unpacked_call, pytest.param(is_signal_point_in_any_layer, marks=pytest.mark.slow)],
 )
 def test_pop_puts_its_items_back_after_a_signal_at_any_point(cluster, other, name, is_point):
     points, pop = Points(is_point), POPS[name]
@@ -84,7 +93,7 @@ def test_pop_puts_its_items_back_after_a_signal_at_any_point(cluster, other, nam
                 points.stop()
             assert is_interrupted == bool(points.where), points.where
             if not is_interrupted:
-                assert run > len(HANDLERS)
+                assert run > (0 if is_point is is_end_of_unpacked_call else len(HANDLERS))
                 assert len(collection) < len(ITEMS)
                 break
             assert list(collection) == list(ITEMS), points.where
@@ -112,3 +121,45 @@ def test_handlers_of_different_signals_all_run_after_the_call():
         deferred_stops.run_deferring_stops(work, events.append)
     assert events == ["done", "item"]
     assert isinstance(raised.value.__context__, SoftTimeLimit)
+
+
+def test_pop_keeps_the_stack_dump_of_a_worker(other, tmp_path):
+    dump = tmp_path / "stack"
+    previous = signal.signal(STACK_SIGNAL, lambda *_: None)
+    with dump.open("w") as file:
+        faulthandler.register(STACK_SIGNAL, file, all_threads=False, chain=True)
+        try:
+            filled(other, "deque").popleft()
+            signal.raise_signal(STACK_SIGNAL)
+        finally:
+            faulthandler.unregister(STACK_SIGNAL)
+            signal.signal(STACK_SIGNAL, previous)
+    assert "test_pop_keeps_the_stack_dump_of_a_worker" in dump.read_text()
+
+
+SIGNALS_DURING_WAITS = """
+import signal, time
+from zkv.runtime.client import deferred_stops
+
+def wait(seconds):
+    signal.setitimer(signal.ITIMER_REAL, 0.02)
+    time.sleep(seconds)
+    return "item"
+
+signal.signal(signal.SIGALRM, lambda *_: None)
+print(deferred_stops.run_deferring_stops(lambda: wait(0.1), print))
+deferred_stops.GRACE_S = 0.05
+signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
+try:
+    deferred_stops.run_deferring_stops(lambda: wait(3600), print)
+except ZeroDivisionError:
+    print("interrupted")
+"""
+PATCHES = {"threads": "", "gevent": "from gevent import monkey; monkey.patch_all()"}
+
+
+@pytest.mark.parametrize("mode", PATCHES)
+def test_harmless_signal_keeps_the_result_and_another_gets_through_after_the_grace(mode):
+    command = [sys.executable, "-c", PATCHES[mode] + SIGNALS_DURING_WAITS]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert ended.stdout.split() == ["item", "interrupted"], ended.stderr
