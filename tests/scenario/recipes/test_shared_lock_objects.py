@@ -202,37 +202,56 @@ async def cancel_release(lock):
 
 
 @pytest.mark.parametrize("release", [release_once, end_block, cancel_release])
-@pytest.mark.parametrize(("has_waited", "in_block"), [(True, True), (True, False), (False, True)])
+@pytest.mark.parametrize("has_waited", [True, False])
 @on_one_node
-async def test_second_release_leaves_the_next_holder_alone(part, release, has_waited, in_block):
+async def test_second_release_leaves_the_block_of_the_next_holder_alone(part, release, has_waited):
     lock, is_done = part.kv.lock("report", 60), asyncio.Event()
     await lock.acquire()
     if not has_waited:
         await release(lock)
-    holder = asyncio.create_task(hold_until(lock, is_done, in_block=in_block))
+    holder = asyncio.create_task(hold_until(lock, is_done, in_block=True))
     if has_waited:
         await asyncio.sleep(0.01)
         await release(lock)
     await asyncio.sleep(0.2)
     for _ in range(2):
-        await assert_excluded(lock)
+        with pytest.raises(UsageError, match="already released"):
+            await lock.release()
+        assert lock.held
+        await lock.renew()
     with pytest.raises(TimedOut):
         await part.kv.lock("report").acquire(0)
     is_done.set()
     await holder
 
 
+@pytest.mark.parametrize("has_waited", [True, False])
+@pytest.mark.parametrize("renews", [True, False])
 @on_one_node
-async def test_former_holder_sees_that_a_later_lock_is_not_its_own_but_can_be_handed_it(part):
+async def test_former_holder_is_handed_the_lock_of_a_running_task(part, has_waited, renews):
     lock, is_done = part.kv.lock("report", 60), asyncio.Event()
     async with lock:
-        pass
-    holder = asyncio.create_task(hold_until(lock, is_done, in_block=False))
+        holder = asyncio.create_task(hold_until(lock, is_done, in_block=False)) if has_waited else None
+        await asyncio.sleep(0.01)
+    holder = holder or asyncio.create_task(hold_until(lock, is_done, in_block=False))
     await asyncio.sleep(0.2)
-    assert not lock.held
+    assert lock.held
+    if renews:
+        await lock.renew()
     await lock.release()
-    await part.kv.lock("report").acquire(0)
+    assert await part.kv.lock("report").acquire(0)
     holder.cancel()
+
+
+@on_one_node
+async def test_former_holder_can_release_in_a_block_that_a_task_has_entered_for_it(part):
+    lock = part.kv.lock("report", 60)
+    async with lock:
+        pass
+    await in_another_task(lock.__aenter__)
+    await lock.release()
+    await end_block(lock)
+    assert await part.kv.lock("report").acquire(0)
 
 
 @on_one_node

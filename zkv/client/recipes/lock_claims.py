@@ -4,8 +4,6 @@ Any thread may renew or release a lock that another one has acquired, because pr
 of a caller whose own `acquire` has failed must not free the lock of the holder. The object therefore remembers each
 caller's last failure, and its *busy period*, a time in which the object always had a holder or a waiter. A caller has
 competed with every holder of that period. The holder of a later one may have handed the lock to it.
-
-A caller that has released its own lock is in the same position, so that a second `release` frees no other holder.
 """
 
 from __future__ import annotations
@@ -40,27 +38,23 @@ class Claim:
         return self.runner is earlier.runner or (self.caller is earlier.caller and has_exited(earlier.runner))
 
     @property
-    def awaits_recipient(self) -> bool:
-        """Whether the caller has ended and nobody has renewed its lock, so that another caller must release it."""
-        return self.recipient is None and self.caller.has_ended
-
-    @property
     def is_abandoned(self) -> bool:
-        """Whether nobody can be expected to release the lock after it has expired."""
+        """Whether nobody can be expected to release the lock after it has expired.
+
+        The end of a pool's job is not enough, because the code that awaited `to_thread(lock.acquire)` is still at work.
+        """
         has_given_up = self.knows_expiry and self.recipient is None
         return has_given_up or (has_exited(self.caller.runner()) and has_exited(self.runner))
 
 
 @dataclass
 class Failure:
-    """A caller has not got the lock, or has lost or released it."""
+    """A caller has not got the lock, or has lost it."""
 
     last_claim: int
     """The number of the newest claim at that time."""
     is_takeover: bool = False
     """Whether another caller has taken its expired lock over, and it has not yet got `LockLost`."""
-    is_release: bool = False
-    """Whether it has released the lock that it had acquired."""
     is_checked: bool = False
     """Whether it has read `held` since, as a cleanup does."""
 

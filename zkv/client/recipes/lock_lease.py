@@ -208,6 +208,11 @@ class LockLease:
 
     def _release_steps(self, caller: Caller, exclusion: Failure | None) -> Generator[Step, Any, None]:
         token, owner = self._taken_token(caller, exclusion), self._state.local_owner
+        if self._state.is_second_release(caller):
+            raise UsageError(
+                f"this thread or task has already released the lock {self.name!r}, and another one now holds it in a "
+                "`with` block: release it only once"
+            )
         self._state.failures.pop(caller, None)
         in_doubt, stamp_version = False, self._state.stamp_version
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from typing import Final, NamedTuple
+from weakref import WeakSet
 
 from zkv.client.contention.key_queues import Ticket
 from zkv.client.recipes.blocks import WithBlock
@@ -55,6 +56,8 @@ class LockState:
         self.acquiring: set[Claim] = set()
         """The calls of `acquire` that have not returned."""
         self.failures = Failures()
+        self._former_holders: WeakSet[Caller] = WeakSet()
+        """The callers that have released a lock of their own through this object."""
         self._last_claim = self._first_busy_claim = 0
         """The numbers of the newest claim, and of the one that began the busy period."""
         self.block: WithBlock | None = None
@@ -85,7 +88,7 @@ class LockState:
         if claim := self.claim_of(caller):
             claim.knows_expiry = not self.is_valid
             return not claim.knows_expiry
-        if (failure := self._failure_of(caller)) and not failure.is_checked:
+        if (failure := self.failures.get(caller)) and not failure.is_checked:
             failure.is_checked = True
             return False
         return self.is_valid and self.exclusion(caller) is None
@@ -94,26 +97,28 @@ class LockState:
         """Return the failure because of which the caller may not renew or release the lock, or None if it may."""
         if self.claim_of(caller):
             return None
-        owner = self.local_owner
-        failure = self._failure_of(caller)
-        handled = self.failures.being_handled()
+        owner, failure, handled = self.local_owner, self.failures.get(caller), self.failures.being_handled()
         if failure is None:  # a later claim may be the handler's own retry
             return handled if handled and owner and owner.number <= handled.last_claim else None
         may_be_handed = failure.last_claim < self._first_busy_claim and owner not in self.acquiring and not self.block
         return None if may_be_handed and not (handled or failure.is_takeover) else failure
 
-    def _failure_of(self, caller: Caller) -> Failure | None:
-        """Return the caller's last failure. Its earlier release does not count if the holder needs a recipient."""
-        failure = self.failures.get(caller)
-        if failure is None or not failure.is_release or self.block is not None:
-            return failure
+    def is_second_release(self, caller: Caller) -> bool:
+        """Return whether a former holder would free the lock of another caller that is inside its `with` block.
+
+        That caller releases the lock itself. Any other holder may have handed the lock over.
+        """
         owner = self.local_owner
-        return None if owner is not None and owner.awaits_recipient else failure
+        if self.block is None or owner is None or owner.caller is caller:
+            return False
+        if owner.caller.has_ended:  # it has entered the block on behalf of another caller
+            return False
+        return caller in self._former_holders
 
     def note_release(self, caller: Caller, owner: Claim | None) -> None:
         """Remember that a caller has released its own lock. One that releases the locks of others may do so again."""
         if owner is not None and caller is owner.caller:
-            self.failures[caller] = Failure(self._last_claim, is_release=True)
+            self._former_holders.add(caller)
 
     def note_failure(self, subject: Caller | BaseException, *, is_takeover: bool = False) -> None:
         """Remember that a caller, or the code that handles an error, does not hold the lock."""

@@ -95,8 +95,8 @@ class LockOperations(LockLease):
     def held(self) -> bool:
         """True if the lock has been acquired and its time to live has not run out by this process's clock.
 
-        It is false for a thread or task whose own `acquire` has failed, or that has released its lock, even if another
-        one holds the lock through the same object. Reading this property sends no request.
+        It is false for a thread or task whose own `acquire` has failed, even if another one holds the lock through the
+        same object. Reading this property sends no request.
 
         >>> lock = kv.lock("report")
         >>> lock.held, lock.token
@@ -145,8 +145,10 @@ class LockOperations(LockLease):
     def release(self) -> Generator[Step, Any, None]:
         """Release the lock.
 
-        Raises LockLost if the lock has been taken over or deleted, and UsageError if it was not acquired or the caller
-        has already released it.
+        Raises LockLost if the lock has been taken over or deleted, and UsageError if it was not acquired.
+
+        Release a shared object only once. If another thread or task has acquired it since, a second call frees that
+        holder's lock. It raises UsageError instead if that holder is inside its own `with` block.
 
         >>> lock = kv.lock("report", ttl_s=5)
         >>> token = lock.acquire()

@@ -68,8 +68,7 @@ def test_thread_cannot_release_twice_but_can_release_for_a_job_that_has_ended(kv
         holder = other.submit(hold)
         lock.release()
         assert is_inside.wait(30)
-        assert not lock.held
-        with pytest.raises(UsageError):
+        with pytest.raises(UsageError, match="already released"):
             lock.release()
         may_leave.set()
         holder.result()
@@ -77,6 +76,16 @@ def test_thread_cannot_release_twice_but_can_release_for_a_job_that_has_ended(kv
         assert lock.held
         lock.release()
     assert kv.lock("twice").acquire(0)
+
+
+def test_expired_lock_of_a_finished_job_keeps_the_object_until_another_job_releases_it(kv):
+    lock = kv.lock("expired", 0.01)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lock.acquire).result()
+        with pytest.raises(TimedOut, match="shares this object"):
+            lock.acquire(0.1)
+        pool.submit(lock.release).result()
+        assert lock.acquire()
 
 
 def test_scans_and_waits_leave_the_global_random_generator_alone(kv):
