@@ -13,7 +13,7 @@ from tests.scenario.harness import Bench, S, T
 from tests.scenario.parts import SHARDS
 from zkv.client.contention.parking import Park
 from zkv.client.contention.shared import SharedState
-from zkv.client.plans import FetchMap, Invoke, Pause
+from zkv.client.plans import FetchMap, Invoke, Pause, Protected
 from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.function import run_function
@@ -212,6 +212,8 @@ class Runner:
     def _run(self, plan):
         if isinstance(plan, Generator):
             return self._run_procedure(plan)
+        if isinstance(plan, Protected):
+            return self._run_procedure(plan.steps)
         if isinstance(plan, Invoke):
             return plan.function()
         if isinstance(plan, Pause | Park):
