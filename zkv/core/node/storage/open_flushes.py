@@ -15,7 +15,7 @@ written after its position. It keeps them, and fails.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from zkv.core.limits import MIB
@@ -66,15 +66,17 @@ class OpenFlushes:
         """Shard -> key -> origin, of the values that were updated after the position of an open flush."""
         self._bytes = 0
 
-    def open(self, name: FlushName, shard: int, now_ms: float) -> int:
-        """Open a flush in a shard, and return its position there. A retry gets the same position."""
+    def open(self, name: FlushName, shards: Iterable[int], now_ms: float) -> Mapping[int, int]:
+        """Open a flush in some shards, and return its positions by shard. A retry gets the same positions."""
         if name not in self.flushes:
             if len(self.flushes) >= self._max_flushes:
                 self.close(next(iter(self.flushes)))
             self.flushes[name] = _Flush(now_ms, {})
-        position = self._store.positions[shard]
-        self._newest[shard] = position
-        return self.flushes[name].positions.setdefault(shard, position)
+        positions = self.flushes[name].positions
+        for shard in shards:
+            self._newest[shard] = self._store.positions[shard]
+            positions.setdefault(shard, self._newest[shard])
+        return positions
 
     def close(self, name: FlushName) -> None:
         """Close a flush in all shards, if it is open."""

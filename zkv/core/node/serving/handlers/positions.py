@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 
 from zkv.core import operations
 from zkv.core.node.execution import validation
@@ -34,19 +35,24 @@ class PositionHandler(PrimaryHandler):
         versions, _ = reply.columns()
         flushes = self.primary.open_flushes
         waits: dict[ReplicaGroup, int] = {}
-        for at in chosen:
-            shard = request.shards[at]
+        for name, places in _by_flush(request, chosen):
             if request.op == operations.END_FLUSH:
-                flushes.close(_name_of_flush(request, at))
+                flushes.close(name)
                 continue
+            shards = [request.shards[at] for at in places]
+            positions: Mapping[int, int] = self.state.storage.store.positions
             if request.op == operations.BEGIN_FLUSH:
-                versions[at] = flushes.open(_name_of_flush(request, at), shard, self.state.now_ms)
-            else:
-                versions[at] = self.state.storage.store.positions[shard]
-            self.primary.depend_on_shard(waits, shard)
+                positions = flushes.open(name, shards, self.state.now_ms)
+            for at, shard in zip(places, shards, strict=True):
+                versions[at] = positions[shard]
+                self.primary.depend_on_shard(waits, shard)
         return waits
 
 
-def _name_of_flush(request: ClientRequest, at: int) -> FlushName:
+def _by_flush(request: ClientRequest, chosen: Sequence[int]) -> list[tuple[FlushName, list[int]]]:
+    """Group the chosen operations by their flush, of which a request normally has only one."""
     assert request.operands is not None, "`validate` requires them"
-    return FlushName(request.client, request.operands[at], request.keys[at])
+    groups: dict[tuple[int, str | bytes], list[int]] = defaultdict(list)
+    for at in chosen:
+        groups[request.operands[at], request.keys[at]].append(at)
+    return [(FlushName(request.client, number, prefix), places) for (number, prefix), places in groups.items()]
