@@ -16,3 +16,34 @@
 Every command is a new process, so start-up time matters. Expensive modules (ZeroMQ, rich, the client) are imported
 inside the functions that use them, which keeps `--help` and usage errors fast.
 """
+
+import os
+import sys
+
+_SERVERS = ("node", "manager", "gateway", "web", "start", "worker")
+
+
+def _exit_on_sigterm_as_pid_1() -> None:
+    """Make SIGTERM end this process if it is PID 1, for which the kernel discards signals that have no handler.
+
+    The process exits without cleaning up, as any other would. A program that must clean up installs its own handler
+    before it changes anything.
+    """
+    if os.getpid() != 1:
+        return
+    import signal
+    import threading
+
+    def exit_at_once(number: int, frame: object) -> None:
+        os._exit(0 if _is_server() else 128 + number)
+
+    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, exit_at_once)
+
+
+def _is_server() -> bool:
+    """Return whether this process runs a server, for which SIGTERM is the normal end."""
+    return any(f"{__name__}.{name}" in sys.modules or sys.argv[1:2] == [name] for name in _SERVERS)
+
+
+_exit_on_sigterm_as_pid_1()  # before the programs' imports, which take most of their start-up time

@@ -1,14 +1,8 @@
 """`zkv-node`: run one storage node until SIGTERM."""
 
-# ruff: noqa: E402
 from __future__ import annotations
 
 import logging
-
-from zkv.runtime.signals import exit_on_signals_as_pid_1
-
-exit_on_signals_as_pid_1()  # before the other imports, which take most of the start-up time
-
 import os
 from typing import Any
 

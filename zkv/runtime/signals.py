@@ -15,16 +15,6 @@ T = TypeVar("T")
 _CHECK_S: Final = 0.05
 
 
-def exit_on_signals_as_pid_1() -> None:
-    """Make SIGTERM terminate this process if it is PID 1, for which the kernel discards signals that have no handler.
-
-    The process exits without cleaning up, so it must enter a `Termination` before it changes anything.
-    """
-    is_main_thread = threading.current_thread() is threading.main_thread()
-    if os.getpid() == 1 and is_main_thread and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
-
-
 def hangup_means_exit() -> bool:
     """Return whether SIGHUP should end this server: it has a terminal that may be closed, and was not run by nohup.
 

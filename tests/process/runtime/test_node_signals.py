@@ -1,4 +1,4 @@
-"""SIGTERM at each stage of a node's startup, also as PID 1, and the commands for readiness probes and stop hooks."""
+"""SIGTERM at each stage of a server's startup, also as PID 1, and the commands for readiness probes and stop hooks."""
 
 from __future__ import annotations
 
@@ -35,14 +35,30 @@ WalWriter.records = records
 }
 
 
-def run_terminated_node(stage, *arguments):
+def run_terminated(stage, module, *arguments):
     if sys.platform != "linux" or subprocess.call([*AS_PID_1, "true"]):
         pytest.skip("no PID namespaces")
     program = "import os, sys\n"
     program += f"assert os.getpid() == 1\nterminate = lambda: os.kill(1, {signal.SIGTERM:d})\n"
-    program += f"{STAGES[stage]}\nfrom zkv.cli.node import main\nmain()"
-    command = [*AS_PID_1, sys.executable, "-P", "-c", program, "--manager=tcp://127.0.0.1:1", *arguments]
+    program += f"{STAGES[stage]}\nfrom zkv.cli.{module} import main\nmain()"
+    command = [*AS_PID_1, sys.executable, "-P", "-c", program, *arguments]
     return subprocess.call(command, env=environment(), timeout=WAIT_S)
+
+
+def run_terminated_node(stage, *arguments):
+    return run_terminated(stage, "node", "--manager=tcp://127.0.0.1:1", *arguments)
+
+
+@pytest.mark.parametrize(
+    "words", ["main node", "main manager", "main gateway", "main web", "main start", "manager", "gateway", "web"]
+)
+def test_server_as_pid_1_exits_with_0_on_sigterm_during_its_imports(words):
+    assert run_terminated("imports", *words.split(), "--no-such-option") == 0
+
+
+@pytest.mark.parametrize("words", ["main put node", "admin dump"])
+def test_other_command_as_pid_1_does_not_report_success_after_sigterm(words):
+    assert run_terminated("imports", *words.split(), "--no-such-option") == 128 + signal.SIGTERM
 
 
 @pytest.mark.parametrize("stage", ["imports", "network"])
