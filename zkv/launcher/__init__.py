@@ -11,6 +11,7 @@ autoscale          follows the manager's scaling advice
 partitions         simulates network partitions
 services           runs `zkv-web`, `zkv-gateway` and automatic backups with the cluster
 processes          starts, signals and reaps child processes
+log_printer        prints the logs of all processes, for --print-logs
 loop               the event loop
 backoff            restart delays
 ports              reserves the manager's port

@@ -26,7 +26,7 @@ from typing import Any
 import zkv
 from zkv.launcher.loop import Loop
 from zkv.runtime import system
-from zkv.runtime.parent_process import PARENT_PID_ENV
+from zkv.runtime.parent_process import LOG_FILE_ENV, PARENT_PID_ENV
 from zkv.runtime.system import die_with, start_time_of
 
 __all__ = ["Child", "Process", "child_environment", "python_command", "works_in"]
@@ -143,6 +143,9 @@ class Child(Process):
         self._line = b""
         self._pidfd: int | None = None
         self._ready_fd: int | None
+        variables = child_environment() | dict(environment or {}) | {LOG_FILE_ENV: log.name}
+        if persistent:
+            variables[PARENT_PID_ENV] = ""
         self._ready_fd, ready_write = os.pipe()
         try:
             with log.open("ab") as output:
@@ -153,7 +156,7 @@ class Child(Process):
                     stderr=output,
                     pass_fds=(ready_write, *pass_fds),
                     cwd=log.parent,
-                    env=child_environment() | dict(environment or {}) | ({PARENT_PID_ENV: ""} if persistent else {}),
+                    env=variables,
                     start_new_session=persistent,
                     process_group=None if persistent else 0,
                     preexec_fn=None if persistent else die_with(os.getpid()),

@@ -33,8 +33,10 @@ from zkv.launcher.control.manager_link import ManagerRequests
 from zkv.launcher.files.data_check import recovery_advice
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content, FileWriter, full_disk
+from zkv.launcher.files.log_follower import LogFollower
 from zkv.launcher.files.logfile import last_line, logger, logging_to, message_of
 from zkv.launcher.files.rundir import FORMAT, RunDir
+from zkv.launcher.log_printer import LogPrinter
 from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.partitions import Partitions
@@ -102,6 +104,11 @@ class Supervisor(ABC):
         """Whether some shards were still not served at the start timeout, because no node has their data."""
         self._warnings: dict[str, str] = {}
         """Node or other subject -> a warning from the start, such as why a node's data was not used."""
+        self._start_logs: dict[str, LogFollower] = {}
+        """The logs of the nodes, which are read throughout a start, because they may be rotated."""
+        self._without_data: set[str] = set()
+        self._data_warnings: dict[str, str] = {}
+        """Node -> the last line of its log that says that it lacks data."""
         self._is_resizing = spec.resizes
         self._drained: list[str] = []
         """The surplus nodes that this start has drained."""
@@ -195,12 +202,13 @@ class Supervisor(ABC):
         parent_fd: int | None = None,
         parent_pid: int | None = None,
         on_progress: Callable[[str], None] = lambda _: None,
+        printer: LogPrinter | None = None,
     ) -> None:
         """Start the cluster, supervise it until it is told to stop, and stop it.
 
         If these arguments are given, the launcher also stops when `parent_fd` reaches end of file, or when `parent_pid`
-        is no longer its parent. `on_progress` receives lines of text during a long start. Raises LaunchError if the
-        cluster could not be started; no process is left running then.
+        is no longer its parent. `on_progress` receives lines of text during a long start, and `printer` prints
+        the logs. Raises LaunchError if the cluster could not be started; no process is left running then.
         """
         self._progress = StartProgress(on_progress, time.monotonic())
         try:
@@ -211,6 +219,9 @@ class Supervisor(ABC):
         control: ControlServer | None = None
         manager_link: ManagerRequests | None = None
         cleanup = ExitStack()
+        if printer is not None:
+            cleanup.enter_context(printer.printing())
+        cleanup.callback(self._close_start_logs)
         cleanup.enter_context(logging_to(self.run_dir.log("launcher"), self.spec.logs))
         self._files = FileWriter()
         try:
@@ -239,9 +250,11 @@ class Supervisor(ABC):
             self._wait = self._new_wait()
             self._watch_start()
             while not self._finished():
+                self._print_logs(printer)
                 self._loop.run_once()
                 self._write_cluster_file()
         finally:
+            self._print_logs(printer)
             self._kill_all_now()
             for child in self.children():
                 if isinstance(child, Child):
@@ -261,6 +274,11 @@ class Supervisor(ABC):
                 reply.ok(**self._stop_result())
         if self._failure is not None:
             raise self._failure
+
+    def _print_logs(self, printer: LogPrinter | None) -> None:
+        if printer is not None:
+            printer.follow(child.name for child in self.children())
+            printer.follow(self._services)
 
     @property
     def _is_resuming(self) -> bool:
@@ -376,16 +394,26 @@ class Supervisor(ABC):
 
             self._warnings[DISK] = ". ".join(describe(node["name"], node["disk_trouble"]) for node in troubled)
 
-    def _enter_running(self) -> None:
-        empty = set()
+    def _read_start_logs(self) -> None:
+        """Record the nodes that report that they lack their data."""
         for node in self.nodes.children() if self._is_resuming else ():
-            with suppress(OSError):
-                for line in self.run_dir.log(node.name).read_text(errors="replace").splitlines():
+            log = self._start_logs.setdefault(node.name, LogFollower(self.run_dir.log(node.name)))
+            while lines := log.read():
+                for line in lines.decode(errors="replace").splitlines():
                     if WITHOUT_DATA in line:
-                        empty.add(node.name)
+                        self._without_data.add(node.name)
                     if WITHOUT_DATA in line or INCOMPLETE_DATA in line:
-                        self._warnings[node.name] = message_of(line)
-        if self._is_resuming and empty.issuperset(self._previous_nodes):
+                        self._data_warnings[node.name] = message_of(line)
+
+    def _close_start_logs(self) -> None:
+        for log in self._start_logs.values():
+            log.close()
+
+    def _enter_running(self) -> None:
+        self._read_start_logs()
+        self._close_start_logs()
+        self._warnings |= self._data_warnings
+        if self._is_resuming and self._without_data.issuperset(self._previous_nodes):
             self._fail_without_data()
             return
         self.phase = "running"
@@ -499,6 +527,7 @@ class Supervisor(ABC):
         """Give up on a start that has stalled or timed out. This repeats until the start has ended."""
         if self.phase != "starting":
             return
+        self._read_start_logs()
         now_s, loading = time.monotonic(), self._loading()
         if self._replaying() or not self.children():  # without children, the job is in Slurm's queue
             self.call_later(_POLL_MAX_S, self._watch_start)

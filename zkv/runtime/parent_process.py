@@ -20,7 +20,8 @@ from zkv.runtime.randomness import SYSTEM_RANDOM
 
 PARENT_PID_ENV: Final = "ZKV_PARENT_PID"
 """The launcher's process id. It is set only in the environment of a launcher's children."""
-
+LOG_FILE_ENV: Final = "_ZKV_LOG_FILE"
+"""The name of a child's log in its working directory. An older release would warn of a name that starts with ZKV_."""
 
 WITHOUT_DATA: Final = "this node starts without data"
 """Marks the lines of a node's log that the launcher shows to its user."""

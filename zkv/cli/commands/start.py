@@ -16,7 +16,7 @@ from zkv.cli.commands.remote_options import build_remote, check_options, memory_
 from zkv.cli.common.backup_options import backup_options
 from zkv.cli.common.launcher_context import export_lines, process_table, resolve_run_dir, run_dir_option
 from zkv.cli.common.options import CommandFailure, UserPath, select_settings, setting_options, was_given
-from zkv.cli.common.output import echo
+from zkv.cli.common.output import echo, rewritten_output
 from zkv.cli.common.server_command import ServerCommand, log_output
 from zkv.cli.common.spelling import as_typed
 from zkv.cli.common.times import Time
@@ -158,6 +158,13 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     help="Ports of which each node takes the first two that are free; '' allows any.  [default: as at the last start]",
 )
 @click.option("--detach", is_flag=True, help="Run in the background, and return when the cluster is ready.")
+@click.option(
+    "--print-logs",
+    is_flag=True,
+    envvar="ZKV_PRINT_LOGS",
+    show_envvar=True,
+    help="Also print the logs of all processes on standard output. Not kept for the next start.",
+)
 @click.option(
     "--manager-restart/--no-manager-restart",
     default=None,
@@ -309,6 +316,7 @@ def start(
     replicas: int | None,
     port: int,
     detach: bool,
+    print_logs: bool,
     manager_restart: bool | None,
     respawn: bool | None,
     zones: str,
@@ -361,6 +369,8 @@ def start(
     ):
         if is_on and is_off:
             raise click.UsageError(f"--no-{name} conflicts with another option: remove one of them")
+    if print_logs and detach:
+        raise click.UsageError("--print-logs (ZKV_PRINT_LOGS) cannot be used with --detach: remove one of them")
     default_port = DEFAULT_PORT
     directory = resolve_run_dir(run_dir)
     check_options(settings)
@@ -456,6 +466,8 @@ def start(
                 raise CommandFailure("the cluster keeps running, but does not serve every shard: see `zkv status`", 3)
             if RESIZE in status.get("warnings", ()):
                 raise CommandFailure("the cluster keeps running, but has not reached its new size: see `zkv status`", 3)
+        elif print_logs:
+            _run_and_print_logs(spec, ready)
         else:
             from zkv.launcher.factory import create_supervisor
 
@@ -464,6 +476,16 @@ def start(
             )
     except LaunchError as error:
         raise CommandFailure(str(error), error.exit_status) from None
+
+
+def _run_and_print_logs(spec: ClusterSpec, ready: Callable[[dict[str, Any]], None]) -> None:
+    """Run the launcher in the foreground. All output goes through the printer, so that it cannot stall the launcher."""
+    from zkv.launcher.factory import create_supervisor
+    from zkv.launcher.log_printer import LogPrinter
+
+    printer = LogPrinter(RunDir(Path(spec.run_dir)), spec.logs)
+    with rewritten_output(lambda text, _: printer.say(text)):
+        create_supervisor(spec, on_ready=ready, say=lambda _: None).run(on_progress=echo, printer=printer)
 
 
 def _inheritance_notes(built: BuiltSpec, options: Options) -> list[str]:

@@ -73,7 +73,9 @@ def option_values(ctx: click.Context) -> dict[str, Any]:
 
 def _as_log_line(options: LogOptions, has_json_result: bool, text: str, err: bool) -> str | None:
     from zkv.runtime.logs.lines import json_line
+    from zkv.runtime.logs.reopening import reopen_if_rotated
 
+    reopen_if_rotated()
     is_warning = text.startswith("Warning: ")
     if is_warning and options.level == "error":
         return None
@@ -97,6 +99,9 @@ def _logged_exit(meta: dict[str, Any]) -> Iterator[None]:
     try:
         yield
     except click.ClickException as error:
+        from zkv.runtime.logs.reopening import reopen_if_rotated
+
+        reopen_if_rotated()  # the launcher looks for the error in the current log
         if not meta.get(_OPTIONS, DEFAULT_LOGS).is_json:
             raise
         from zkv.runtime.logs.lines import json_line

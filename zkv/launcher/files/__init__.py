@@ -16,4 +16,5 @@ spec_recovery   rebuilds a lost `plan.json` from the other files
 disk_writer     writes durable files in a thread
 dir_lock        the lock on either directory
 logfile         `launcher.log`
+log_follower    reads the new lines of a log that may be rotated
 """

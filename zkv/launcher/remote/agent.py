@@ -29,6 +29,7 @@ from zkv import __version__
 from zkv._release import FOR_LAUNCHERS, keep_sources
 from zkv.core.protocol.wire import PROTOCOL
 from zkv.errors import SettingError, ZkvError
+from zkv.launcher.files.log_follower import LogFollower
 from zkv.launcher.files.logfile import last_line
 from zkv.launcher.loop import Loop
 from zkv.launcher.processes import Child, Process, python_command, works_in
@@ -37,7 +38,6 @@ from zkv.launcher.remote.slurm import local_environment
 from zkv.runtime.client.discovery import address_of
 from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.files.format_version import check_version
-from zkv.runtime.logs.lines import LINE_BYTES
 from zkv.runtime.own_address import own_address
 from zkv.runtime.parent_process import BOOT_ID_ENV, DRAINED, random_id
 from zkv.runtime.system import all_pids, is_listened_on, signal_process, start_time_of
@@ -115,7 +115,7 @@ class Agent:
         self._persistent = self._is_stopping = False
         self._processes: dict[str, Process] = {}
         self._terminated: set[str] = set()
-        self._logged_bytes: dict[str, int] = {}
+        self._logs: dict[str, LogFollower] = {}
         self._store_client: socket.socket | None = None
         """The connection of a manager that is waiting for a reply from the launcher's state store."""
         self._store_request_id = 0
@@ -129,6 +129,8 @@ class Agent:
             while self._pipes.is_open and (self._processes or not self._is_stopping):
                 self._loop.run_once()
         finally:
+            for log in self._logs.values():
+                log.close()
             if self._directory is not None and not (self._persistent and self._processes):
                 shutil.rmtree(self._directory, ignore_errors=True)
 
@@ -163,7 +165,7 @@ class Agent:
                 process.kill()
         self._directory = own
         os.chdir(own)  # so that the next agent recognizes this one
-        self._logged_bytes = {log.stem: log.stat().st_size for log in own.glob("*.log")}
+        self._logs = {log.stem: LogFollower(log, log.stat().st_size) for log in own.glob("*.log")}
         self._write_record()
         self._listen(own / STORE_SOCKET)
         job = ".".join(filter(None, map(os.environ.get, ("SLURM_JOB_ID", "SLURM_STEP_ID"))))
@@ -256,11 +258,14 @@ class Agent:
         self._loop.call_later(POLL_S, self._poll)
 
     def _forward_log(self, name: str) -> None:
-        with suppress(OSError), self._file(f"{name}.log").open("rb") as log:
-            log.seek(self._logged_bytes.get(name, 0))
-            if text := log.read(LOG_BYTES) + log.readline(LINE_BYTES):
-                self._pipes.send("log", name=name, text=text)
-            self._logged_bytes[name] = log.tell()
+        log = self._logs.setdefault(name, LogFollower(self._file(f"{name}.log")))
+        text = b""
+        while len(text) < LOG_BYTES and (lines := log.read()):
+            text += lines
+        if name not in self._processes:
+            text += log.read_unfinished()
+        if text:
+            self._pipes.send("log", name=name, text=text)
 
     # --- relay to the launcher's state store (`zkv.runtime.manager.stores.via_launcher`) ------------------------------
 

@@ -5,18 +5,26 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-from typing import Final
+from typing import Final, TextIO
 
 from zkv.runtime.logs.lines import JsonFormatter, TextFormatter
 from zkv.runtime.logs.options import DEFAULT_LOGS, LogOptions
+from zkv.runtime.logs.reopening import keep_log_current, reopen_if_rotated
 
 lifecycle: Final = logging.getLogger("zkv.lifecycle")
 """Logs the lines that launchers and scripts read (`zkv.runtime.parent_process`), which appear at every level."""
 lifecycle.setLevel(logging.INFO)
 
 
+class _StderrHandler(logging.StreamHandler[TextIO]):
+    def emit(self, record: logging.LogRecord) -> None:
+        reopen_if_rotated()
+        super().emit(record)
+
+
 def start_logging(options: LogOptions) -> None:
     """Configure logging for the rest of this process. The default options leave an existing configuration alone."""
+    keep_log_current()
     if logging.root.handlers and options == DEFAULT_LOGS:
         return
     own = logging.getLogger("zkv")
@@ -32,7 +40,7 @@ def start_logging(options: LogOptions) -> None:
 
 def stderr_handler(options: LogOptions) -> logging.Handler:
     """Return a handler that writes to stderr in the chosen format."""
-    handler = logging.StreamHandler()
+    handler = _StderrHandler()
     handler.setFormatter(JsonFormatter() if options.is_json else TextFormatter())
     return handler
 
