@@ -10,6 +10,12 @@ from zkv.errors import SettingError
 
 DEFAULT_MANAGER: Final = "tcp://127.0.0.1:5550"
 WILDCARDS: Final = frozenset({"*", "0.0.0.0", "::"})
+LOCAL_NODES: Final = "local_nodes"
+"""An entry in the settings of a WELCOME, and in a STATUS, that is true if all nodes share the manager's addresses.
+
+A peer then reaches each node at the host at which it reaches the manager. That also works through the published ports
+of a container, where the address that a node advertises does not.
+"""
 
 
 def split_endpoint(endpoint: str, name: str = "the endpoint") -> tuple[str, int]:

@@ -581,6 +581,12 @@ class ManagerConfig:
         ),
         None,
     )
+    local_nodes: bool = setting(
+        "Admit only nodes in this machine or container, and have clients reach them at the host at which they reach "
+        "the manager. The nodes must listen on the same addresses as the manager.",
+        False,
+        env=None,
+    )
     listen_fd: int | None = setting(
         "Inherited socket that already listens on the endpoint, and stays open while the manager restarts.",
         None,
@@ -623,5 +629,7 @@ class ManagerConfig:
             raise SettingError("the manager has no state store: give `state_dir`, `state` or `in_memory`")
         if self.advertise is not None:
             check_connectable("advertise", self.advertise)
+        if self.local_nodes and self.state is not None:
+            raise SettingError("local_nodes needs a single manager: use state_dir instead of state")
         if self.keep and not CHANGEABLE.issuperset(self.keep.split(",")):
             raise SettingError(f"keep is {self.keep!r} but must list some of {', '.join(sorted(CHANGEABLE))}")

@@ -1,4 +1,4 @@
-"""Supervises a cluster on this machine. All processes are children of the launcher and listen on loopback.
+"""Supervises a cluster on this machine. All processes are children of the launcher, and listen on one address.
 
 The launcher keeps the manager's port open, and restarts the manager on it with its state.
 """
@@ -24,7 +24,7 @@ from zkv.launcher.files.last_start import record_of_start
 from zkv.launcher.files.logfile import last_line, logger
 from zkv.launcher.files.switch import discard_replaced
 from zkv.launcher.fixed_ports import OF_NODES, port_flags
-from zkv.launcher.ports import reserve
+from zkv.launcher.ports import local_host, reserve
 from zkv.launcher.processes import Child, Process, python_command
 from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
 from zkv.launcher.supervisor import Supervisor
@@ -44,6 +44,8 @@ class LocalSupervisor(Supervisor):
         self._manager: Child | None = None
         self._listener: socket.socket | None = None
         """The manager's listening socket. None before the start, and while a dead manager awaits `restart_manager`."""
+        self._bound_host = ""
+        """The address on which the manager and the nodes listen, which may be a wildcard."""
         self._manager_backoff = Backoff(_BACKOFF_S, _BACKOFF_MAX_S, _STEADY_S)
         self._restart_due = False
         self._restart_replies: list[ControlReply] = []
@@ -67,8 +69,9 @@ class LocalSupervisor(Supervisor):
                 logger.error(f"cannot undo the changes of this start: {error}")
 
     def _reserve_port(self) -> None:
-        self._listener = reserve(self.spec.port)
-        self._manager_endpoint = join_endpoint(*self._listener.getsockname()[:2])
+        self._listener = reserve(self.spec.port, bind=self.spec.bind)
+        self._bound_host, port = self._listener.getsockname()[:2]
+        self._manager_endpoint = join_endpoint(local_host(self._bound_host), port)
 
     def _start_processes(self, previous: dict[str, NodeTraits]) -> None:
         self._start_manager()
@@ -106,7 +109,10 @@ class LocalSupervisor(Supervisor):
 
     def _start_manager(self) -> None:
         self._restart_due = False
-        command = python_command("zkv.cli.manager", "--bind", self._manager_endpoint)
+        bind = join_endpoint(self._bound_host, split_endpoint(self._manager_endpoint)[1])
+        command = python_command("zkv.cli.manager", "--bind", bind)
+        if self.spec.is_exposed:
+            command.append("--local-nodes")
         assert self._listener is not None
         listen_fd = self._listener.fileno()
         state = self.run_dir.state if self.spec.data_dir is None else Path(self.spec.data_dir, MANAGER)
@@ -119,7 +125,7 @@ class LocalSupervisor(Supervisor):
     def _start_node(self, name: str, traits: NodeTraits) -> Child:
         boot_id = random_id()
         command = python_command("zkv.cli.node", "--name", name, "--manager", self._manager_endpoint)
-        command += ["--bind", join_endpoint(split_endpoint(self._manager_endpoint)[0], 0), *traits.flags()]
+        command += ["--bind", join_endpoint(self._bound_host, 0), *traits.flags()]
         command += ["--no-direct"] * self.spec.no_direct + port_flags(self.spec.ports, *OF_NODES)
         if self.spec.data_dir is not None:
             command += ["--data-dir", str(Path(self.spec.data_dir, name)), "--durability", self.spec.durability]
@@ -143,7 +149,7 @@ class LocalSupervisor(Supervisor):
             child = Child(
                 self._loop,
                 name,
-                [*command, "--secret", self.spec.secret_file] if self.spec.secure else command,
+                [*command, *self._security_flags()],
                 log=self.run_dir.log(name),
                 on_ready=self.on_child_ready,
                 on_exit=self.on_child_exit,
@@ -156,15 +162,18 @@ class LocalSupervisor(Supervisor):
         self._changed = True
         return child
 
+    def _security_flags(self) -> list[str]:
+        if self.spec.secure:
+            return ["--secret", self.spec.secret_file]
+        return ["--insecure"] if self.spec.is_exposed else []
+
     def _managers(self) -> Sequence[Process]:
         return [] if self._manager is None else [self._manager]
 
     def _on_manager_ready(self, child: Process) -> None:
-        assert child.endpoint is not None
-        self._manager_endpoint = child.endpoint
-        self.manager_link.manager_up(child.endpoint)
+        self.manager_link.manager_up(self._manager_endpoint)
         for reply in self._restart_replies:
-            reply.ok(endpoint=child.endpoint, pid=child.pid)
+            reply.ok(endpoint=self._manager_endpoint, pid=child.pid)
         self._restart_replies.clear()
 
     def _on_manager_exit(self, child: Process, how: str) -> None:
@@ -213,6 +222,7 @@ class LocalSupervisor(Supervisor):
                 self._listener = reserve(
                     split_endpoint(self._manager_endpoint)[1],
                     "if a manually started manager uses it, that manager is already managing this cluster",
+                    bind=self.spec.bind,
                 )
             except LaunchError as error:
                 reply.error(str(error), exit_status=error.exit_status)

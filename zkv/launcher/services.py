@@ -23,7 +23,7 @@ from zkv.launcher.backoff import Backoff
 from zkv.launcher.files.logfile import Announce
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
-from zkv.launcher.ports import reserve
+from zkv.launcher.ports import local_host, reserve
 from zkv.launcher.processes import Child, python_command
 from zkv.launcher.spec import BACKUP, ClusterSpec
 from zkv.runtime.logs.options import LogOptions
@@ -57,15 +57,16 @@ def gateway_url(host: str, port: int, *, has_tls: bool = False) -> str:
 def reserve_usual(spec: ClusterSpec, port: int) -> socket.socket:
     """Listen on a service's usual port, or on any free one if that is in use or the manager's port is arbitrary."""
     try:
-        return reserve(port if spec.port else 0)
+        return reserve(port if spec.port else 0, bind=spec.bind)
     except LaunchError:
-        return reserve(0)
+        return reserve(0, bind=spec.bind)
 
 
 def reserve_for_gateway(spec: ClusterSpec) -> tuple[socket.socket, str]:
     """Return the gateway's listening socket, and a warning or "". Raises LaunchError if a chosen port is in use."""
     if spec.gateway_port is not None:
-        return reserve(spec.gateway_port, "choose another with --gateway-port, or 0 for any free one"), ""
+        advice = "choose another with --gateway-port, or 0 for any free one"
+        return reserve(spec.gateway_port, advice, bind=spec.bind), ""
     listener = reserve_usual(spec, GATEWAY_PORT)
     port = listener.getsockname()[1]
     is_displaced = spec.port and port != GATEWAY_PORT
@@ -75,13 +76,19 @@ def reserve_for_gateway(spec: ClusterSpec) -> tuple[socket.socket, str]:
 def describe_web(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple[str, Sequence[str]]:
     """Return the URL and the flags of `zkv-web`. Raises SettingError if the secret is unreadable."""
     flags = [f"--manager={manager}", f"--secret={spec.secret_file}", *(spec.web or ())]
-    return page_url(host, port, derive_token(spec.secret_file)), flags
+    if spec.is_exposed:
+        flags.append(f"--host={host}")
+    if spec.is_exposed and not spec.secure:
+        flags.append("--insecure")
+    return page_url(local_host(host), port, derive_token(spec.secret_file)), flags
 
 
 def describe_gateway(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple[str, Sequence[str]]:
     """Return the URL and the flags of `zkv-gateway`."""
-    url = gateway_url(host, port)
-    flags = [f"--manager={manager}", f"--bind={url.partition('//')[2]}"]
+    url = gateway_url(local_host(host), port)
+    flags = [f"--manager={manager}", f"--bind={join_endpoint(host, port).removeprefix('tcp://')}"]
+    if spec.is_exposed:
+        flags.append("--insecure")  # it has no TLS, but asks for passwords if the cluster has a secret
     chosen = {"namespace": spec.gateway_namespace, "hold": spec.gateway_hold}
     return url, flags + [f"--{name}={value}" for name, value in chosen.items() if value is not None]
 

@@ -19,7 +19,7 @@ from zkv.core.backups import BackupSchedule
 from zkv.core.locations import checked_gateway_namespace
 from zkv.core.placement.initial import natural_order
 from zkv.core.placement.layout import LayoutError, parse
-from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, NodeConfig, settings_of
+from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, NodeConfig, is_loopback, join_endpoint, settings_of
 from zkv.errors import SettingError
 from zkv.launcher.fixed_ports import OF_MANAGERS, FixedPorts, check_ports, port_flags
 from zkv.runtime.logs.options import DEFAULT_LOGS, LogOptions
@@ -129,7 +129,11 @@ class ClusterSpec:
     nodes: int
     replicas: int
     port: int = 0
-    """The manager's port on the loopback interface; 0 takes any free one."""
+    """The manager's port; 0 takes any free one."""
+    bind: str = ""
+    """The IP address on which all processes listen; "" for loopback. It is stored, but not inherited."""
+    insecure: bool = False
+    """Whether `bind` may expose a cluster that has no secret. It is not stored."""
     settings: dict[str, int | float | str] = field(default_factory=dict)
     """Other cluster settings that differ from their defaults, by name, such as `lease_ms` or `shards`."""
     given_settings: tuple[str, ...] = ()
@@ -200,6 +204,11 @@ class ClusterSpec:
         if not 0 <= self.port <= 65535:
             raise SettingError(f"port must be from 0 (any free one) to 65535, not {self.port}")
         check_ports({"port": self.port, **self.ports})
+        if self.is_exposed and not self.secure and not self.insecure:
+            raise SettingError(
+                f"refusing to listen on {self.bind} without a secret, because any peer could read and delete all data: "
+                "add --secure or --secret FILE, or pass --insecure (ZKV_INSECURE=1) if you trust the network"
+            )
         if not isinstance(self.gateway, bool):
             raise SettingError(f"gateway must be True or False, not {self.gateway!r}")
         if self.gateway_namespace is not None:
@@ -244,6 +253,11 @@ class ClusterSpec:
             raise SettingError(f"nodes must be within `autoscale` {bounds.low}:{bounds.high}, not {self.nodes}")
         if self.shard_map is not None:
             raise SettingError("autoscale must not be combined with shard_map, which fixes the nodes: choose one")
+
+    @property
+    def is_exposed(self) -> bool:
+        """Whether the processes listen on an address that other machines or containers may reach."""
+        return bool(self.bind) and not is_loopback(join_endpoint(self.bind, 0))
 
     @property
     def logs(self) -> LogOptions:

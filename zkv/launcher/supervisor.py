@@ -470,7 +470,8 @@ class Supervisor(ABC):
     def _reserve_service_ports(self, cleanup: ExitStack) -> None:
         """Take the ports first, so that a start that cannot have them changes nothing."""
         if self.spec.web is not None and (port := self.spec.ports.get("web_port")):
-            self._web_listener = cleanup.enter_context(reserve(int(port), "choose another with --web-port"))
+            listener = reserve(int(port), "choose another with --web-port", bind=self.spec.bind)
+            self._web_listener = cleanup.enter_context(listener)
         if self.spec.gateway:
             listener, warning = reserve_for_gateway(self.spec)
             self._gateway_listener = cleanup.enter_context(listener)

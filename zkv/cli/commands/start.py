@@ -24,13 +24,14 @@ from zkv.cli.common.unused_settings import describe_unknown_variables
 from zkv.core.backups import DEFAULT_EVERY_S, DEFAULT_KEEP
 from zkv.core.durations import exact_duration
 from zkv.core.locations import GATEWAY_NAMESPACE, parse_location
-from zkv.core.settings import SECRET_ENV, ClusterSettings
+from zkv.core.settings import SECRET_ENV, WILDCARDS, ClusterSettings, split_endpoint
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.files.backup_schedule import BackupOptions
 from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
 from zkv.launcher.fixed_ports import PORT_OPTIONS
+from zkv.launcher.ports import parse_bind
 from zkv.launcher.spec import DISK, HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.logs.options import LogOptions
 from zkv.text.render import counted
@@ -51,6 +52,7 @@ Common options:
   --detach             Run in the background, until `zkv-launch stop`.
   --fresh              Delete the stored data and start empty.
   --port PORT          The manager's port; 0 picks a free one.  [default: 5550]
+  --bind ADDRESS       Listen beyond loopback; needs --secure or --insecure.
   --run-dir DIR        Directory for data and logs.  [default: ~/.zkv/default]
   --respawn            Replace a node that crashes.
   --memory-limit SIZE  Memory for the entries of each node, such as 512MiB.
@@ -104,6 +106,7 @@ Examples:
   zkv-launch start --backup-dir backups --backup-every 1h           keep the last 24 hourly backups
   zkv-launch start --restore --run-dir copy --port 0                start from a copy of a run directory
   zkv-launch start --secure                                         keep out other users of this machine
+  zkv-launch start --bind 0.0.0.0 --secure                          serve other machines and containers
   zkv-launch start --on-loss reset --loss-grace 5                   recreate lost shards, for a cache
   zkv-launch start --memory-limit 256MiB --eviction lru             evict keys at the memory limit
   zkv-launch start --memory-limit 256MiB --overflow disk            spill values to disk at the memory limit
@@ -140,6 +143,23 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
         "Replicas of each key, at most N. K replicas survive K - 1 simultaneous node failures.  [default: as last "
         "given, or 3, or N if that is lower, or from --shard-map]"
     ),
+)
+@click.option(
+    "--bind",
+    metavar="ADDRESS",
+    default="",
+    envvar="ZKV_BIND",
+    show_envvar=True,
+    help="The IP address on which the manager, the nodes, the gateway and the web page listen; 0.0.0.0 for all, or :: "
+    "with IPv6. It needs a secret or --insecure. Not kept for the next start.  [default: loopback]",
+)
+@click.option(
+    "--insecure",
+    is_flag=True,
+    envvar="ZKV_INSECURE",
+    show_envvar=True,
+    help="Allow --bind without a secret. Anyone who can connect can then read and delete all data. Not kept for the "
+    "next start.",
 )
 @click.option(
     "--port",
@@ -314,6 +334,8 @@ def start(
     /,
     nodes: int | None,
     replicas: int | None,
+    bind: str,
+    insecure: bool,
     port: int,
     detach: bool,
     print_logs: bool,
@@ -391,6 +413,8 @@ def start(
             raise click.UsageError(
                 "--no-secure, --shard-map, --no-respawn and --no-manager-restart cannot be used with --on"
             )
+        if bind:
+            raise click.UsageError("--bind (ZKV_BIND) cannot be used with --on, which chooses each machine's address")
         kept = str(directory.path / ("ssh" if on.startswith("ssh:") else "slurm"))
         given_durability = durability if was_given(context, "durability") else None
         remote, size, fresh = _resolve_remote(settings, kept, data_dir, given_durability, fresh=fresh)
@@ -434,6 +458,8 @@ def start(
         remote=remote,
         memory_settings=partial(memory_limit_for, settings["mem"]) if settings["mem"] else None,
         no_direct=no_direct,
+        bind=parse_bind(bind),
+        insecure=insecure,
     )
     spec = built.spec
     notes = [f"Warning: {text}." for text in ineffective_options(options, spec, has_data_dir=bool(data_dir))]
@@ -496,6 +522,8 @@ def _inheritance_notes(built: BuiltSpec, options: Options) -> list[str]:
     previous = built.previous or {}
     if options.port is None and previous.get("options", {}).get("port") == 0 and built.spec.port:
         notes.append(f"Note: --port 0 is not kept, and the manager listens on port {built.spec.port}.")
+    if not built.spec.bind and (last_bind := previous.get("options", {}).get("bind")):
+        notes.append(f"Note: --bind {last_bind} is not kept, so the cluster listens only on loopback.")
     if previous and "options" not in previous:
         notes.append(
             "Note: this data has no record of --respawn, --no-manager-restart, --autoscale, --web and --port. "
@@ -600,6 +628,8 @@ def _print_ready(
         if "gateway" in status:
             granted = shlex.quote(spec.gateway_namespace or GATEWAY_NAMESPACE)
             lines.append(as_typed(f"For Redis clients, grant `{granted}`; the password is: zkv admin secret text FILE"))
+    if spec.is_exposed:
+        lines += _describe_exposure(spec, manager)
     if (backup := spec.backup) is not None:
         every = exact_duration(backup.every_s or 0)
         kept = "one is" if backup.keep == 1 else f"{backup.keep} are"
@@ -610,6 +640,23 @@ def _print_ready(
         echo("\n".join(lines))
     except OSError:
         pass  # the output is closed, which must not stop the cluster
+
+
+def _describe_exposure(spec: ClusterSpec, manager: str) -> list[str]:
+    """Return the lines that say how others reach a cluster that listens beyond loopback, and what protects it."""
+    if spec.bind in WILDCARDS:
+        port = split_endpoint(manager)[1]
+        lines = [f"Clients elsewhere set ZKV_MANAGER=tcp://HOST:{port}, with any name or address that leads here."]
+    else:
+        lines = [f"Clients elsewhere set ZKV_MANAGER={manager}."]
+    if not spec.secure:
+        lines.append("Warning: there is no secret, so anyone who can connect can read and delete all data.")
+        return lines
+    if spec.gateway:
+        lines.append("Warning: the gateway uses no TLS, so its passwords and data cross the network unencrypted.")
+    if spec.web is not None:
+        lines.append("Warning: the web page uses no TLS, so its token and data cross the network unencrypted.")
+    return lines
 
 
 def _describe_data_dir(spec: ClusterSpec, *, has_old_data: bool) -> str:

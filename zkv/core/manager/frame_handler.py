@@ -16,7 +16,7 @@ from zkv.core.manager.admin.gateway_reports import REPORT_GATEWAY
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.effects import Send
 from zkv.core.manager.idle_mode import PASSIVE_KINDS
-from zkv.core.manager.membership.admission import FrameRefused, JoinPostponed, admit
+from zkv.core.manager.membership.admission import FrameRefused, JoinPostponed, admit, check_local
 from zkv.core.manager.membership.blocked_ports import BlockedPorts
 from zkv.core.manager.membership.disk_reports import DiskReports
 from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation, Release
@@ -71,13 +71,20 @@ class FrameHandler:
     """Reassemble, validate and dispatch incoming frames."""
 
     def __init__(
-        self, boot: int, outbox: Outbox, adoption: MapAdoption, features: FeatureNegotiation, disks: DiskReports
+        self,
+        boot: int,
+        outbox: Outbox,
+        adoption: MapAdoption,
+        features: FeatureNegotiation,
+        disks: DiskReports,
+        local_stack: int | None,
     ) -> None:
         self._boot = boot
         self._outbox = outbox
         self._adoption = adoption
         self._features = features
         self._disks = disks
+        self._local_stack = local_stack
         self._fragments = Fragments()
         """Reassembles large maps, which arrive in fragments."""
         self.rejections = Rejections()
@@ -220,6 +227,7 @@ class FrameHandler:
             return
         release = Release.announced(request.version, request.features, features.enabled_in(request.settings or {}))
         if boot not in roster.members:
+            check_local(request, self._local_stack)
             self._features.check_join(
                 release, has_users=bool(state.users.table.digest), has_policies=bool(state.policies.table.digest)
             )

@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from zkv.core import features, users
 from zkv.core.dates import TimeAndDate
+from zkv.core.endpoints import LOCAL_NODES
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.health import HealthReport
 from zkv.core.manager.admin.loss_commands import stale_copies
@@ -77,6 +78,7 @@ class Manager:
         elected: str = "",
         clock_id: str = "",
         amend: Amendment = lambda stored: stored,
+        local_stack: int | None = None,
     ) -> None:
         """Create a manager.
 
@@ -87,6 +89,7 @@ class Manager:
         - `elected`: this manager's endpoint, if it was elected among several (see `state.leadership`).
         - `clock_id`: identifies the boot clock of `now_ms`; empty if unknown.
         - `amend`: changes the settings of the state with which the manager starts, or which it recovers from members.
+        - `local_stack`: if given, only nodes in this network stack are admitted (see `LOCAL_NODES`).
         """
         self.boot = boot
         self.secrets = 0
@@ -100,6 +103,7 @@ class Manager:
         self._elected = elected
         self._clock_id = clock_id
         self._amend = amend
+        self._has_local_nodes = local_stack is not None
         self._has_started = False
         self._replaced_version = 0
         """The highest version of any map that was replaced with a member's."""
@@ -111,7 +115,7 @@ class Manager:
         self._foreign = ForeignNodes(boot, self.log, form_after_ms=now_ms + wait_ms)
         self._outbox = Outbox(boot)
         adoption = MapAdoption(boot, self._foreign, self._features, self._outbox, self._adopt, founding=founding)
-        self._frames = FrameHandler(boot, self._outbox, adoption, self._features, self._disks)
+        self._frames = FrameHandler(boot, self._outbox, adoption, self._features, self._disks, local_stack)
 
         self._unamended = stored.settings if stored else settings
         initial = amend(stored or StoredState(cluster, settings, ShardMap.empty(cluster)))
@@ -348,6 +352,8 @@ class Manager:
             settings[features.UNDECIDED] = True
         if digest := self.state.users.published_digest:
             settings[users.SETTING] = digest
+        if self._has_local_nodes:
+            settings[LOCAL_NODES] = True
         return Welcome(settings, *self._endpoints, self.boot, self.clock.at(self.state.now_ms))
 
     # --- queries ------------------------------------------------------------------------------------------------------
@@ -374,6 +380,7 @@ class Manager:
         optional = {
             "leader": self._elected,
             "started_by_hand": self.is_started_by_hand,
+            LOCAL_NODES: self._has_local_nodes,
             "doubt": self._builder.stale_data_warning,
             "diverged": diverged,
             "blocked_ports": self._frames.blocked_ports.status(members, self._endpoints, state.settings, state.now_ms),

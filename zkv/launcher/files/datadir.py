@@ -51,7 +51,7 @@ _OPTIONS: Final = ("port", "manager_restart", "respawn", "autoscale", "shard_map
 """Further stored fields, which the next start inherits by the rules of `zkv.launcher.files.resume`."""
 _GATEWAY_OPTIONS: Final = ("gateway", "gateway_port")
 """Options that are stored only if there is a gateway. A release without gateways ignores them."""
-_LATER_OPTIONS: Final = ("gateway_namespace", "gateway_hold", "backup", "log_level", "log_format", "ports")
+_LATER_OPTIONS: Final = ("gateway_namespace", "gateway_hold", "backup", "log_level", "log_format", "ports", "bind")
 """Options that are stored only if they are set."""
 
 

@@ -28,6 +28,8 @@ def ineffective_options(given: Options, spec: ClusterSpec, *, has_data_dir: bool
             yield f"--timeout-limit-ms makes clients fail unless they lower their timeout of {DEFAULT_TIMEOUT_S:g} s"
     if given.ports.get("web_port") and spec.web is None:
         yield "--web-port has no effect without --web"
+    if spec.insecure and not spec.is_exposed:
+        yield "--insecure has no effect without --bind"
     if spec.autoscale is None:
         for name in given.autoscale_times or ():
             yield f"--autoscale-{name.removesuffix('_s')} has no effect without --autoscale"

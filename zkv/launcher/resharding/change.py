@@ -49,7 +49,7 @@ def change_shards(spec: ClusterSpec, previous: Mapping[str, Any], say: Callable[
             # The ordinary checks of the options, the data and the port come before the change.
             unchanged = replace(spec, settings=spec.settings | {"shards": shards_of(previous)})
             stack.enter_context(open_data_dir(unchanged))
-            stack.enter_context(reserve(spec.port))
+            stack.enter_context(reserve(spec.port, bind=spec.bind))
             say(f"changing {subject}")
             try:
                 _build_successor(spec, previous, data_dir, say)

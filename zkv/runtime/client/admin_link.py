@@ -19,6 +19,7 @@ import zmq
 
 from zkv.core.client.pending_peers import Denial
 from zkv.core.clock_accuracy import FAST_MS
+from zkv.core.endpoints import LOCAL_NODES
 from zkv.core.features import UNANNOUNCED_VERSION, enabled_in
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
@@ -149,7 +150,9 @@ class AdminLink:
 
         Raises ManagerUnreachable or ProtocolError.
         """
-        return self._request(StatusPull(), Status).report
+        report = self._request(StatusPull(), Status).report
+        self._links.has_local_nodes = LOCAL_NODES in report
+        return report
 
     def timings(
         self, status: dict[str, Any], wait_s: float | None = None, *, census_age_ms: int | None = None

@@ -276,7 +276,18 @@ class BaseConnection:
         if peer in self._probing and self.links.is_connected(peer):
             return  # the peer is slow, and further handshakes would make it slower
         self._probing.add(peer)
-        start_probe(endpoint, self.links.keyring, partial(self._on_probe_result, peer))
+        used = endpoint if peer == MANAGER else self.links.endpoint_for(endpoint)
+        if used == endpoint:
+            start_probe(endpoint, self.links.keyring, partial(self._on_probe_result, peer))
+        else:
+            start_probe(used, self.links.keyring, partial(self._on_redirected_result, peer, used))
+
+    def _on_redirected_result(self, peer: int, used: str, diagnosis: Diagnosis) -> None:
+        """Like `_on_probe_result`, for a node that is reached at another endpoint than the one that errors name."""
+        if diagnosis.why and not isinstance(diagnosis.why, Denial | Full):
+            advice = "if it runs in a container, publish that port under the same number"
+            diagnosis = Diagnosis(f"this client reaches it through {used}, but {diagnosis.why}; {advice}")
+        self._on_probe_result(peer, diagnosis)
 
     def _on_probe_result(self, peer: int, diagnosis: Diagnosis) -> None:
         """Queue a probe result for the next step. This runs in the probe's thread."""

@@ -38,6 +38,7 @@ from zkv.runtime.parent_process import parent_is_gone, random_id
 from zkv.runtime.signals import Termination
 from zkv.runtime.system import clock_id
 from zkv.runtime.transport import sockets
+from zkv.runtime.transport.addresses import stack_id
 from zkv.runtime.transport.auth import Listeners
 from zkv.runtime.transport.poller import READABLE, WRITABLE
 
@@ -155,6 +156,7 @@ class _ManagerServer:
             elected=elected.endpoint if elected else "",
             clock_id=clock_id(),
             amend=self._given.amendment(),
+            local_stack=stack_id() if config.local_nodes else None,
         )
         if manager.settings.on_loss == "reset" != settings.on_loss:
             logger.warning("%s; a manager also needs --amend for that", RESET_WARNING)

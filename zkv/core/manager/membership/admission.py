@@ -69,6 +69,16 @@ def admit(roster: Roster, boot: int, request: Join) -> None:
     roster.add(joining)
 
 
+def check_local(request: Join, local_stack: int | None) -> None:
+    """Raise `FrameRefused` if the cluster is confined to the network stack `local_stack`, and the node is elsewhere."""
+    if local_stack is not None and request.stack != local_stack:
+        raise FrameRefused(
+            wire.BAD_REQUEST,
+            "this cluster was started with `zkv start --bind`, so all its nodes must be in one machine or container: "
+            "run `zkv launch add` there, or start the manager with `zkv manager`",
+        )
+
+
 def _member_from(boot: int, request: Join) -> Member:
     """Return the member that a JOIN describes. Raises `FrameRefused` if the description is invalid."""
     name, endpoint, zone, weight, owns_port, stack = request[:6]
