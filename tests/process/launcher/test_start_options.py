@@ -172,6 +172,7 @@ ROWS = {
     "--no-direct": lambda cluster: "--no-direct" in cluster.command_line(cluster.processes()["nodes"][0]),
     "--log-level error": lambda cluster: "map version" not in (cluster.run_dir / "server1.log").read_text(),
     "--log-format json": lambda cluster: (cluster.run_dir / "server1.log").read_text().startswith("{"),
+    "--print-logs": REFUSED,
     "--fresh": plain,
     "--restore": REFUSED,
     "--web": serves_page(),

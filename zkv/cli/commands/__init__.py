@@ -21,6 +21,7 @@ zkv-client:
 
 zkv-launch:
     start            start
+    start_report     what `start` prints when the cluster is ready
     remote_options   the options of `start` for ssh and Slurm
     upgrade          upgrade
     env              env

@@ -3,42 +3,35 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
 
 from zkv.cli.commands.remote_options import build_remote, check_options, memory_limit_for, remote_options
+from zkv.cli.commands.start_report import NEW_CLUSTER, print_ready, start_notes
 from zkv.cli.common.backup_options import backup_options
-from zkv.cli.common.launcher_context import export_lines, process_table, resolve_run_dir, run_dir_option
+from zkv.cli.common.launcher_context import resolve_run_dir, run_dir_option
 from zkv.cli.common.options import CommandFailure, UserPath, select_settings, setting_options, was_given
 from zkv.cli.common.output import echo, rewritten_output
 from zkv.cli.common.server_command import ServerCommand, log_output
-from zkv.cli.common.spelling import as_typed
 from zkv.cli.common.times import Time
 from zkv.cli.common.unused_settings import describe_unknown_variables
 from zkv.core.backups import DEFAULT_EVERY_S, DEFAULT_KEEP
 from zkv.core.durations import exact_duration
-from zkv.core.locations import GATEWAY_NAMESPACE, parse_location
-from zkv.core.settings import SECRET_ENV, WILDCARDS, ClusterSettings, split_endpoint
+from zkv.core.locations import GATEWAY_NAMESPACE
+from zkv.core.settings import SECRET_ENV, ClusterSettings
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.files.backup_schedule import BackupOptions
-from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import DEFAULT_PORT, Options
-from zkv.launcher.files.rundir import RunDir, display_path
+from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.fixed_ports import PORT_OPTIONS
 from zkv.launcher.ports import parse_bind
-from zkv.launcher.spec import DISK, HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
+from zkv.launcher.spec import HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.logs.options import LogOptions
-from zkv.text.render import counted
-
-if TYPE_CHECKING:
-    from zkv.launcher.files.last_start import LastStart
-    from zkv.launcher.files.spec_builder import BuiltSpec
 
 BRIEF: Final = """\
 Start a cluster: a manager and N storage nodes. The next start resumes it
@@ -54,7 +47,6 @@ Common options:
   --port PORT          The manager's port; 0 picks a free one.  [default: 5550]
   --bind ADDRESS       Listen beyond loopback; needs --secure or --insecure.
   --run-dir DIR        Directory for data and logs.  [default: ~/.zkv/default]
-  --respawn            Replace a node that crashes.
   --memory-limit SIZE  Memory for the entries of each node, such as 512MiB.
   --backup-dir DIR     Write regular backups into this directory.
   --secure             Authenticate and encrypt all connections.
@@ -462,15 +454,12 @@ def start(
         insecure=insecure,
     )
     spec = built.spec
-    notes = [f"Warning: {text}." for text in ineffective_options(options, spec, has_data_dir=bool(data_dir))]
-    if spec.data_dir == last.data_dir:
-        built.kept.insert(0, f"--data-dir {shlex.quote(last.data_dir)}")
-    notes += _inheritance_notes(built, options) + _last_start_notes(last, spec)
+    notes = start_notes(built, options, last, has_data_dir=bool(data_dir))
     if kept and not fresh and built.previous is None and was_last_used(kept, directory):
-        notes.insert(0, _NEW_CLUSTER.format(data_dir=kept))
+        notes.insert(0, NEW_CLUSTER.format(data_dir=kept))
 
     def ready(status: dict[str, Any]) -> None:
-        _print_ready(spec, status, notes, detached=detach, has_old_data=built.previous is not None)
+        print_ready(spec, status, notes, detached=detach, has_old_data=built.previous is not None)
 
     show_progress = partial(echo, err=True)
     try:
@@ -514,34 +503,6 @@ def _run_and_print_logs(spec: ClusterSpec, ready: Callable[[dict[str, Any]], Non
         create_supervisor(spec, on_ready=ready, say=lambda _: None).run(on_progress=echo, printer=printer)
 
 
-def _inheritance_notes(built: BuiltSpec, options: Options) -> list[str]:
-    """Return the lines that say which options of the last start are kept, and which are not."""
-    notes = [f"Kept from the last start: {' '.join(built.kept)}"] if built.kept else []
-    notes += [f"Warning: {warning}." for warning in built.warnings]
-    notes += [f"Note: {note}." for note in built.notes]
-    previous = built.previous or {}
-    if options.port is None and previous.get("options", {}).get("port") == 0 and built.spec.port:
-        notes.append(f"Note: --port 0 is not kept, and the manager listens on port {built.spec.port}.")
-    if not built.spec.bind and (last_bind := previous.get("options", {}).get("bind")):
-        notes.append(f"Note: --bind {last_bind} is not kept, so the cluster listens only on loopback.")
-    if previous and "options" not in previous:
-        notes.append(
-            "Note: this data has no record of --respawn, --no-manager-restart, --autoscale, --web and --port. "
-            "Only those given now apply, and they are kept from now on."
-        )
-    return notes
-
-
-def _last_start_notes(last: LastStart, spec: ClusterSpec) -> list[str]:
-    """Return the lines that say why this is not the last cluster of the run directory, if it is not."""
-    notes = []
-    if last.in_memory and spec.data_dir is not None and not spec.fresh:
-        notes.append("Note: the last start here used --durability none, which is not kept.")
-    if last.data_dir not in ("", spec.data_dir):
-        notes.append(f"Note: the data in {last.data_dir} is neither used nor deleted. --data-dir selects it.")
-    return notes
-
-
 def _resolve_remote(
     given: dict[str, Any], kept: str, data_dir: str | None, durability: str | None, *, fresh: bool
 ) -> tuple[Remote, int | None, bool]:
@@ -561,117 +522,6 @@ def _resolve_remote(
     remote = build_remote(given, data_dir, durability, places.remote if places and not fresh else None)
     size = create_backend(remote).size()
     return remote, size if fresh or previous_cluster(kept) is None else None, fresh
-
-
-_MISSING_DATA: Final = "Some shards are not served because their data is missing. `zkv status` says what to do."
-_NEW_CLUSTER: Final = (
-    "Warning: this is a new, empty cluster, because the data of the last one is missing from {data_dir}. If you have "
-    "not deleted that data, stop this cluster and mount the disk."
-)
-
-
-def _names_other_cluster(named: str | None, manager: str) -> bool:
-    try:
-        return bool(named) and parse_location(named or "").managers not in ("", parse_location(manager).managers)
-    except SettingError:
-        return True
-
-
-def _print_ready(
-    spec: ClusterSpec, status: dict[str, Any], notes: list[str], *, detached: bool, has_old_data: bool
-) -> None:
-    directory = RunDir(Path(spec.run_dir))
-    manager = status["manager"]["endpoint"]
-    # The variables that other commands need if they would not find this cluster by default.
-    exports = []
-    if directory.path != resolve_run_dir(None).path:
-        exports.append(f"  export ZKV_RUN_DIR={shlex.quote(str(directory.path))}")
-    if _names_other_cluster(os.environ.get("ZKV_MANAGER"), manager):
-        exports.append(f"  export ZKV_MANAGER={manager}")
-    copies = f"with {counted(spec.replicas, 'replica')} of each key"
-    if spec.shard_map is not None:
-        copies = f"with shards placed by {spec.shard_map}"
-    is_resized = RESIZE not in status.get("warnings", ())
-    size = counted(spec.nodes if is_resized else len(status["nodes"]), "node")
-    is_ready = is_resized and "lacks_data" not in status and DISK not in status.get("warnings", ())
-    lines = [
-        f"A cluster of {size} {copies} is {'ready' if is_ready else 'running'}.",
-        *(f"{name} was drained: its data has moved to the other nodes." for name in status.get("drained", ())),
-        *([as_typed(_MISSING_DATA)] if "lacks_data" in status else []),
-        *(f"Warning: {name}: {why}" for name, why in status.get("warnings", {}).items()),
-        *notes,
-        "",
-        process_table(status, with_state=False),
-        "",
-        *exports,
-        as_typed("  zkv put key1 value1\n  zkv get key1\n  zkv status"),
-        as_typed("  zkv stop") + ("" if detached else "   (or Ctrl-C here)"),
-        "",
-        f"Logs are in {directory}."
-        + _describe_data_dir(spec, has_old_data=has_old_data and "lacks_data" not in status),
-    ]
-    if spec.remote is not None:
-        kept = (
-            f"in {status['data']} on its own machine"
-            if status["data"]
-            else "in memory only, and loses it when it stops"
-        )
-        lines[-1] = f"Logs are in {directory}.\nEach node stores its data {kept}."
-        env = as_typed("zkv launch env")
-        lines += [f"Clients on other machines need the secret file and these variables (see `{env}`):", ""]
-        lines += [f"  {line}" for line in export_lines(manager, status["client_secret"])]
-    elif spec.secure:
-        lines.append(
-            f"Encryption is on. Your commands and programs find the secret in {display_path(Path(spec.secret_file))}."
-        )
-        lines.append(as_typed("To give an application access: zkv admin user add NAME --write NAMESPACE --output FILE"))
-        if "gateway" in status:
-            granted = shlex.quote(spec.gateway_namespace or GATEWAY_NAMESPACE)
-            lines.append(as_typed(f"For Redis clients, grant `{granted}`; the password is: zkv admin secret text FILE"))
-    if spec.is_exposed:
-        lines += _describe_exposure(spec, manager)
-    if (backup := spec.backup) is not None:
-        every = exact_duration(backup.every_s or 0)
-        kept = "one is" if backup.keep == 1 else f"{backup.keep} are"
-        lines.append(f"A backup is written to {backup.directory} every {every}, and the last {kept} kept.")
-    if spec.remote is None and any(directory.path.glob("s*/plan.json")):
-        lines.append("Note: this is a local cluster. To start the earlier remote cluster of this directory, pass --on.")
-    try:
-        echo("\n".join(lines))
-    except OSError:
-        pass  # the output is closed, which must not stop the cluster
-
-
-def _describe_exposure(spec: ClusterSpec, manager: str) -> list[str]:
-    """Return the lines that say how others reach a cluster that listens beyond loopback, and what protects it."""
-    if spec.bind in WILDCARDS:
-        port = split_endpoint(manager)[1]
-        lines = [f"Clients elsewhere set ZKV_MANAGER=tcp://HOST:{port}, with any name or address that leads here."]
-    else:
-        lines = [f"Clients elsewhere set ZKV_MANAGER={manager}."]
-    if not spec.secure:
-        lines.append("Warning: there is no secret, so anyone who can connect can read and delete all data.")
-        return lines
-    if spec.gateway:
-        lines.append("Warning: the gateway uses no TLS, so its passwords and data cross the network unencrypted.")
-    if spec.web is not None:
-        lines.append("Warning: the web page uses no TLS, so its token and data cross the network unencrypted.")
-    return lines
-
-
-def _describe_data_dir(spec: ClusterSpec, *, has_old_data: bool) -> str:
-    """Return the lines that say where the data is stored, each preceded by a line break."""
-    from zkv.launcher.files.datadir import previous_cluster
-
-    if spec.data_dir is None:
-        before = Path(spec.run_dir, "data")
-        return (
-            f"\nThe existing data in {display_path(before)} is neither used nor deleted."
-            if previous_cluster(str(before))
-            else ""
-        )
-    had = "The data of the last run was recovered. " if has_old_data else ""
-    return f"\n{had}Data is stored in {display_path(Path(spec.data_dir))} and kept for the next start."
 
 
 def _parse_weights(text: str) -> tuple[float, ...]:
