@@ -147,6 +147,24 @@ def test_neighbour_and_host_use_the_cluster(container, bind):
         assert done.stdout.startswith("key7, 7"), done.stderr
 
 
+def test_waits_and_watches_work_from_the_host(container):
+    """They use a second connection, which takes its map from the first instead of asking the manager."""
+    container.start("--bind=0.0.0.0", "--insecure")
+    with on_host(container, 5550, 5552, *NODE_PORTS), Client(PUBLISHED, WAIT_S) as kv:
+        kv.put("key", 1)
+        with kv.watch("key") as events:
+            kv.put("key", 2)
+            assert events.poll(WAIT_S).value == 2
+
+
+def test_nodes_reach_each_other_after_the_address_has_changed(container):
+    container.start("--bind=0.0.0.0", "--insecure")
+    container.network.renumber(CONTAINER)
+    with container.network.entered(NEIGHBOUR), Client(container.manager, WAIT_S, ack="all") as kv:
+        kv.mput(KEYS)
+        assert kv.mget(list(KEYS)) == list(KEYS.values())
+
+
 def test_clients_go_on_when_the_container_returns_with_another_address(container):
     container.start("--bind=0.0.0.0", "--insecure")
     with on_host(container, 5550, 5552, *NODE_PORTS), Client(PUBLISHED, WAIT_S) as kv:

@@ -210,6 +210,7 @@ class ClientCore:
         self.state.gate.learn(other.state.gate.enabled, self.state.now_ms, undecided=True)
         self.state.value_limit_bytes = other.state.value_limit_bytes
         self.liveness.map_endpoint = other.map_endpoint
+        self.liveness.has_local_nodes = other.liveness.has_local_nodes
         self._intake.install(other.map)
 
     # --- the step -----------------------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.client.liveness import CONTACT_MAX_MS
 from zkv.core.client.replies import ReplyHandler
 from zkv.core.client.waits.waits import Waits
+from zkv.core.endpoints import LOCAL_NODES
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import HelloAck, Refused, Welcome, read, released_watermark
@@ -127,6 +128,7 @@ class Intake:
         if source == MANAGER:
             welcome = read(Welcome, frame)
             self.liveness.on_welcome(welcome.map_endpoint)
+            self.liveness.has_local_nodes = LOCAL_NODES in welcome.settings
             self.liveness.welcome_lease_ms = wire.real(welcome.settings.get("lease_ms", 0))
             self.state.value_limit_bytes = int(wire.real(welcome.settings.get("value_limit_bytes", 0)))
             self.state.set_drift_margin(wire.real(welcome.settings.get("drift_margin", self.state.drift_margin), 1.0))

@@ -41,6 +41,8 @@ class Liveness:
         self.pending_peers = PendingPeers()
         self.follower = Follower(self._send_map_pull, PULL_MS)
         self.map_endpoint = ""
+        self.has_local_nodes = False
+        """Whether the last WELCOME had `LOCAL_NODES`."""
         self.welcome_lease_ms = 0.0
         """The setting `lease_ms` in the last WELCOME."""
         self.welcomed_ms: float | None = None

@@ -16,6 +16,7 @@ from typing import Final
 from zkv import __version__
 from zkv.core import features
 from zkv.core.derived_timers import MANAGER_SILENCE_MS, manager_silence_ms
+from zkv.core.endpoints import LOCAL_NODES
 from zkv.core.node.measurements.memory_survey import MemorySurvey
 from zkv.core.node.measurements.outlier_survey import OutlierSurvey
 from zkv.core.node.state import NodeState
@@ -79,6 +80,8 @@ class ManagerLink:
         self._draining = False
         self.map_endpoint = ""
         """The endpoint at which the manager publishes map changes."""
+        self.has_local_nodes = False
+        """Whether the last WELCOME had `LOCAL_NODES`."""
         self.heartbeat_endpoint = ""
         """The endpoint at which the manager receives heartbeats."""
         self._unconnected: tuple[str, ...] = ()
@@ -360,6 +363,7 @@ class ManagerLink:
         self._refused_ms = self.trouble = None
         self.features = features.enabled_in(welcome.settings)
         self.heartbeat_endpoint, self.map_endpoint = welcome.heartbeat_endpoint, welcome.map_endpoint
+        self.has_local_nodes = LOCAL_NODES in welcome.settings
         new = self.record_manager_frame(welcome.manager_boot, now_ms)
         # A WELCOME may also be the reply to a HELLO, in which case a new manager has not seen the recovered shards.
         if new:

@@ -325,6 +325,7 @@ class BaseConnection:
                 member = core.map.members.get(address)
                 if member is None or member.state == DEAD:
                     continue
+                self.links.has_local_nodes = core.liveness.has_local_nodes
                 try:
                     self.links.open(address, member.endpoint)
                 except zmq.ZMQError as error:

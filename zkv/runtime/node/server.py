@@ -432,6 +432,7 @@ class NodeServer:
     def _connect(self, boot: int) -> None:
         endpoint = self.core.endpoint_of(boot)
         if endpoint is not None and now_ms() >= self._socket_retry_ms:
+            self.links.has_local_nodes = self.core.manager_link.has_local_nodes
             try:
                 self.links.open(boot, endpoint)
             except zmq.ZMQError as error:

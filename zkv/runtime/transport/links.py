@@ -27,12 +27,10 @@ import zmq
 
 from zkv.core.client.pending_peers import Denial
 from zkv.core.derived_timers import HANDSHAKE_MAX_MS, HANDSHAKE_MS
-from zkv.core.endpoints import LOCAL_NODES
 from zkv.core.limits import STEP_BYTES, STEP_FRAMES
 from zkv.core.mapsync.leader_discovery import LeaderDiscovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address, DirectPeer
-from zkv.core.protocol.messages import Welcome, read
 from zkv.core.settings import join_endpoint, managers_in, split_endpoint
 from zkv.core.transport.direct import DIRECT_WAIT_MS
 from zkv.errors import SettingError
@@ -64,7 +62,6 @@ COALESCED_KINDS: Final = frozenset(
 ones would fill it and get their replies too late to be useful.
 """
 _DIRECT_PORT: Final = bytes((wire.DIRECT_PORT,))
-_WELCOME: Final = bytes((wire.WELCOME,))
 
 
 class _Link:
@@ -136,7 +133,7 @@ class Links:
         self._manager_host: str | None = None
         """The IP address that was used to connect to the manager's heartbeat and map ports."""
         self.has_local_nodes = False
-        """Whether the manager has said that its nodes share its addresses (`LOCAL_NODES`)."""
+        """Whether the nodes share the manager's addresses (`LOCAL_NODES`). The owner sets this before `open`."""
         self.open(MANAGER, self.leaders.current)
 
     def endpoint_for(self, advertised: str) -> str:
@@ -305,10 +302,6 @@ class Links:
         endpoints: dict[Address, str] = {address: endpoint for endpoint, address in self._candidates.items()}
         if PUBLISH in dict(arrived):
             self.broadcast_ms = time_ms
-        for address, frame in arrived:
-            if address == MANAGER and frame[wire.KIND_SLICE] == _WELCOME:
-                with suppress(wire.Malformed):  # the core counts such a frame
-                    self.has_local_nodes = LOCAL_NODES in read(Welcome, frame).settings
         known = len(leaders.known)
         frames += [
             received
