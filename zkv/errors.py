@@ -253,7 +253,10 @@ def _start_advice(endpoint: str) -> str:
     host, _, port = endpoint.rpartition(":")
     if host in ("tcp://127.0.0.1", "tcp://localhost"):
         return f"start a cluster with `{START_COMMAND} --port {port}`"
-    return "start the manager at that address, with the same state if it has run before"
+    return (
+        "start the manager at that address, with the same state if it has run before; "
+        "`zkv start` serves other machines only with --bind"
+    )
 
 
 def unreachable(endpoint: str, reason: str, *, certain: bool = True) -> ManagerUnreachable:
