@@ -434,7 +434,7 @@ class NodeConfig:
     host: str | None = setting(
         (
             "Machine that the node runs on. Replicas of a shard are placed on different hosts if there are enough. "
-            "Defaults to the Slurm node name, or else the hostname."
+            "Defaults to the Slurm node name, or else the hostname. Containers of one machine count as one host."
         ),
         None,
         env="ZKV_NODE_HOST",

@@ -20,6 +20,7 @@ from zkv.core.manager.membership.admission import FrameRefused, JoinPostponed, a
 from zkv.core.manager.membership.blocked_ports import BlockedPorts
 from zkv.core.manager.membership.disk_reports import DiskReports
 from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation, Release
+from zkv.core.manager.membership.machines import Machines
 from zkv.core.manager.outbox import Outbox
 from zkv.core.manager.state.map_adoption import MapAdoption
 from zkv.core.protocol import wire
@@ -85,6 +86,7 @@ class FrameHandler:
         self._features = features
         self._disks = disks
         self._local_stack = local_stack
+        self._machines = Machines()
         self._fragments = Fragments()
         """Reassembles large maps, which arrive in fragments."""
         self.rejections = Rejections()
@@ -235,6 +237,8 @@ class FrameHandler:
             admit(roster, boot, request)
         except JoinPostponed:
             return
+        if request.machine:
+            roster.set_host(boot, self._machines.host_of(request.machine, roster.members[boot].host))
         self._features.record(boot, route, release)
         if not state.diverged.is_compared(boot):  # such a node offers its copies again when it has installed the map
             state.disk_rejoin.claim(boot, request, roster.awake_ms)

@@ -44,7 +44,7 @@ from zkv.runtime.node import gc_tuning
 from zkv.runtime.node.bind_address import NodeAddress, wait_for_address
 from zkv.runtime.node.cgroup import Cgroup
 from zkv.runtime.node.direct_listener import DirectListener
-from zkv.runtime.node.host_and_zone import host_of, zone_of
+from zkv.runtime.node.host_and_zone import host_of, machine_of, zone_of
 from zkv.runtime.node.link_diagnosis import LinkMonitor
 from zkv.runtime.node.load_meter import LoadMeter
 from zkv.runtime.node.own_ports import bind_router, candidate_ports
@@ -127,6 +127,7 @@ class NodeServer:
             self.endpoint,
             zone=config.zone or zone_of(os.environ),
             host=host_of(os.environ) if config.host is None else config.host,
+            machine=machine_of(os.environ) if config.host is None else "",
             weight=config.weight,
             bound=address.is_direct(bound),
             stack=stack_id(),

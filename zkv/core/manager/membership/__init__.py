@@ -3,6 +3,7 @@
 - `roster`: the members, and whether each is up, down or dead.
 - `departures`: the nodes that are no longer up, and which of them are missing.
 - `admission`: whether a node may join.
+- `machines`: which nodes share a machine.
 - `failure_detector`: when a silent node counts as down.
 - `probes`: connection attempts that can prove a silent node dead.
 - `peer_reports`: nodes that other nodes cannot reach.

@@ -263,6 +263,12 @@ class Roster:
             self.members[boot] = self.members[boot]._replace(disk=disk)
             self.dirty = True
 
+    def set_host(self, boot: int, host: str) -> None:
+        """Record the host of a member."""
+        if self.members[boot].host != host:
+            self.members[boot] = self.members[boot]._replace(host=host)
+            self.dirty = True
+
     def heartbeat(self, boot: int, load: Load) -> None:
         """Record a heartbeat and the load that it reports."""
         if boot in self.members:

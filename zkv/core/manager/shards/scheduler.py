@@ -132,7 +132,7 @@ class Scheduler:
         """
         eligible = sorted(view.eligible, key=lambda member: natural_order(member.name))
         inputs = (
-            [(member.boot, member.zone, member.weight) for member in eligible],
+            [(member.boot, member.zone, member.host, member.weight) for member in eligible],
             self.layout,
             view.separated,
             view.relocation,

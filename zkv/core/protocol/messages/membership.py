@@ -137,6 +137,8 @@ class Join(NamedTuple):
     """The version of the last map in the WAL, or in the backup, that the recovered data comes from."""
     disk_nodes: Number | None = None
     """The number of members that were up in that map."""
+    machine: ShortText | None = None
+    """The id of the kernel's boot, if `host` is only a hostname. Nodes with the same id get the same host."""
 
 
 @body_of(wire.REST, as_nil)

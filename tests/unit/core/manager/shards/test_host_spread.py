@@ -19,7 +19,8 @@ from zkv.core.placement.rearrange import rearrange
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
-from zkv.runtime.node.host_and_zone import host_of, zone_of
+from zkv.runtime import system
+from zkv.runtime.node.host_and_zone import host_of, machine_of, zone_of
 from zkv.text.cluster import remarks, status_text
 
 Sets = list[tuple[int, ...]]
@@ -105,6 +106,7 @@ def test_member_without_a_host_keeps_the_older_encoding(disk: bool, host: str, f
 def test_host_and_zone_are_read_from_slurm_variables(address: str, name: str, zone: str) -> None:
     environment = {"SLURM_TOPOLOGY_ADDR": address, "SLURMD_NODENAME": name}
     assert (host_of(environment), zone_of(environment)) == (name or socket.gethostname(), zone)
+    assert machine_of(environment) == ("" if name else system.boot_id())
 
 
 def join(harness: ManagerHarness, name: str, host: str) -> None:
@@ -113,6 +115,63 @@ def join(harness: ManagerHarness, name: str, host: str) -> None:
     harness.load[name] = Load(keys=60)
     harness.request(wire.JOIN, name, {"name": name, "endpoint": f"tcp://{name}:1", "host": host}, cluster=0)
     harness.run(500)
+
+
+def join_from(harness: ManagerHarness, name: str, hostname: str, machine: str | None) -> None:
+    harness.names[boot_of(name)] = name
+    harness.heartbeating.add(name)
+    body = {"name": name[0], "endpoint": f"tcp://{name[0]}:1", "host": hostname, "machine": machine}
+    harness.request(wire.JOIN, name, body, cluster=0)
+
+
+def hosts(harness: ManagerHarness) -> list[str]:
+    return [node["host"] for node in harness.manager.status()["nodes"]]
+
+
+def four_containers(machines: list[str | None]) -> ManagerHarness:
+    harness = ManagerHarness("ABCD", join=False, working=True, replicas=2, shards=12)
+    for name, machine in zip("ABCD", machines, strict=True):
+        join_from(harness, name, name.lower(), machine)
+    harness.run_until_stable()
+    return harness
+
+
+@pytest.mark.parametrize(
+    ("machines", "expected"),
+    [(["1"] * 4, "aaaa"), (["1", "1", "2", "2"], "aacc"), (["1", "2", "3", "4"], "abcd"), ([None, "1"] * 2, "abcb")],
+)
+def test_nodes_of_one_machine_are_one_host(machines: list[str | None], expected: str) -> None:
+    harness = four_containers(machines)
+    assert hosts(harness) == list(expected)
+    stakes = harness.manager.status()["stakes"]["hosts"]
+    assert [stake["lost_shards"] for stake in stakes] == ([12] if expected == "aaaa" else [0] * len(set(expected)))
+
+
+def test_new_container_takes_the_host_of_its_machine() -> None:
+    harness = four_containers(["1"] * 4)
+    harness.report_dead("A")
+    join_from(harness, "A'", "new", "1")
+    assert hosts(harness) == ["a"] * 4
+
+
+@pytest.mark.parametrize("order", ["ABCD", "DCBA"])
+def test_restart_of_the_manager_changes_no_host_and_moves_nothing(order: str) -> None:
+    harness = four_containers(["1", "1", "2", "2"])
+    before = harness.map()
+    harness.start_manager(2)
+    for name in order:
+        join_from(harness, name, name.lower(), "1" if name in "AB" else "2")
+    harness.run_until_stable()
+    assert (hosts(harness), harness.map()) == (list("aacc"), before)
+
+
+def test_members_follow_a_new_container_that_a_new_manager_hears_first() -> None:
+    harness = four_containers(["1"] * 4)
+    harness.start_manager(2)
+    join_from(harness, "E", "e", "1")
+    for name in "ABCD":
+        join_from(harness, name, name.lower(), "1")
+    assert hosts(harness) == ["e"] * 5
 
 
 def test_keys_of_a_node_without_shards_do_not_count_in_the_impact_of_a_failure() -> None:
