@@ -47,7 +47,7 @@ _VARIES: Final = (
     r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d[.,]\d+",
     r"(?<=127\.0\.0\.1:)\d+",
     r"(?<=\(pid )\d+",
-    r"(?<=map version )\d+",
+    r"(?<=map version )…?\d+",
     r"\b\d[\d.,]*(?= ?(?:ms|s|B|KiB|MiB|QPS|times|copies)(?!\w))",  # durations, sizes, rates
     r"(?<=  )\d[\d.,]*(?=\s|$)",  # figures in the columns of a table
     r"={3,}",  # separator lines of pytest

@@ -7,6 +7,8 @@ from typing import Final
 
 # C0 without the line feed, DEL, C1, line and paragraph separators, bidirectional controls, and surrogates.
 CONTROLS: Final = re.compile("[\x00-\x09\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+VERSION_DIGITS: Final = 6
+"""Number of digits of a map version that people are shown."""
 
 
 def decode_text(data: bytes, errors: str = "strict") -> str:
@@ -22,6 +24,12 @@ def decode_text(data: bytes, errors: str = "strict") -> str:
 def escape_controls(text: str) -> str:
     """Replace control characters other than the line feed by backslash escapes."""
     return CONTROLS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+
+
+def short_version(map_version: int) -> str:
+    """Abbreviate a map version to its last digits, as in "…012906". It has 15 or more after a restart of the manager."""
+    digits = str(map_version)
+    return digits if len(digits) <= VERSION_DIGITS else f"…{digits[-VERSION_DIGITS:]}"
 
 
 def one_line(text: str) -> str:

@@ -17,7 +17,7 @@ from zkv.core.manager.admin.health import (
     shown_nodes,
     starting_shards,
 )
-from zkv.core.text import one_line
+from zkv.core.text import one_line, short_version
 from zkv.errors import UsageError
 from zkv.text.backups import backup_lines
 from zkv.text.dates import SEE_TROUBLESHOOTING, describe_offset
@@ -57,7 +57,7 @@ def headline(status: Mapping[str, Any]) -> str:
     version = f", zkv {as_text(status['version'])}" if "version" in status else ""
     return (
         f"{shown_health(status)}: {counted(status['shards'], 'shard')}, {counted(status['replicas'], 'replica')}, "
-        f"map version {status['map_version']}{version}"
+        f"map version {short_version(status['map_version'])}{version}"
     )
 
 
@@ -436,7 +436,7 @@ def map_json(map: ShardMap) -> dict[str, Any]:
 
 def map_text(map: ShardMap) -> str:
     """Format the output of `zkv-admin map`. Consecutive shards with the same replicas and epoch share a line."""
-    lines = [f"map version {map.version}, {counted(len(map.shards), 'shard')}"]
+    lines = [f"map version {short_version(map.version)}, {counted(len(map.shards), 'shard')}"]
     rows: list[tuple[str, int, str]] = []
     first = 0
     described = [(shard.epoch, _replica_names(map, number)) for number, shard in enumerate(map.shards)]

@@ -56,6 +56,7 @@ from zkv.core.protocol.access import Rejections
 from zkv.core.protocol.messages import Policies, Status, Users, Welcome
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
+from zkv.core.text import short_version
 
 _HEARTBEAT: Final = bytes((wire.HEARTBEAT,))
 
@@ -232,8 +233,8 @@ class Manager:
         if not self._has_started:
             self._has_started = True
             action = f"at {self._elected} becomes the leader" if self._elected else "starts"
-            text = f"the manager {action} with map {self.map.version}"
-            self.log.add("manager", text, boot=f"{self.boot:016x}", is_start=True)
+            text = f"the manager {action} with map {short_version(self.map.version)}"
+            self.log.add("manager", text, boot=f"{self.boot:016x}", is_start=True, map_version=self.map.version)
             self._log_amendment(self._unamended)
         self.state.start_step(now_ms)
 

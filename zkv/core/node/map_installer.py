@@ -25,6 +25,7 @@ from zkv.core.node.wal.recovery import RecoveredShards
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import Delta, Shard, ShardMap, is_large
+from zkv.core.text import short_version
 
 MAP_ROUND_TRIPS: Final = 6
 """How many round trips later than this node a new peer may get the same map, and only then begin to connect."""
@@ -117,9 +118,12 @@ class MapInstaller:
             stale = (copy.report for copy in self.state.storage.stale.copies.values())
             has_stale_writes = any(abandoned_timeline.has_unknown_writes(old, new, copy) for copy in stale)
             if has_stale_writes or abandoned_timeline.would_lose_writes(old, new, positions):
-                return f"the manager never knew map {old.version}, under which this node holds data"
+                return f"the manager never knew map {short_version(old.version)}, under which this node holds data"
             if abandoned_timeline.relies_on_cleared_copy(old, new, self.boot, recovered.shards):
-                return f"the manager never knew map {old.version}, under which this node has given up a copy"
+                return (
+                    f"the manager never knew map {short_version(old.version)}, under which this node has given up "
+                    "a copy"
+                )
         return None
 
     def _leave_timeline(self, new: ShardMap) -> None:

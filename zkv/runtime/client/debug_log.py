@@ -11,7 +11,7 @@ from zkv.core import operations
 from zkv.core.client.setbacks import Setback
 from zkv.core.protocol import wire
 from zkv.core.shardmap import UP, ShardMap
-from zkv.core.text import one_line
+from zkv.core.text import one_line, short_version
 
 if TYPE_CHECKING:
     from logging import Logger
@@ -70,4 +70,4 @@ def log_failovers(old: ShardMap, new: ShardMap) -> None:
         for node, counts in successors.items():
             moves = ", ".join(f"{count} to {name}" for name, count in sorted(counts.items()))
             verb = "move" if node in new.members and new.members[node].state == UP else "fail over"
-            debug("shards of %s %s in map version %s: %s", old.name_of(node), verb, new.version, moves)
+            debug("shards of %s %s in map version %s: %s", old.name_of(node), verb, short_version(new.version), moves)

@@ -8,7 +8,7 @@ from typing import Final
 
 from zkv.core.manager.effects import OperatorEvent
 
-_ROUTINE_OF_MANAGER: Final = re.compile(r"the manager .* with map \d+$|recovered cluster time|raised the epochs")
+_ROUTINE_OF_MANAGER: Final = re.compile(r"the manager .* with map …?\d+$|recovered cluster time|raised the epochs")
 
 
 def level_of(event: OperatorEvent) -> int:

@@ -35,6 +35,7 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address, DirectPeer, D
 from zkv.core.protocol.messages import DURABILITIES, Load
 from zkv.core.settings import ClusterSettings, NodeConfig, is_loopback, split_endpoint
 from zkv.core.shardmap import UP
+from zkv.core.text import short_version
 from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_LOOP_MS
 from zkv.errors import AccessDenied, SettingError, ZkvError
 from zkv.runtime.clock import now_ms
@@ -465,7 +466,7 @@ class NodeServer:
             self._map_version = core.map.version
             self.links.keep_only(core.map.living)
             owned = sum(shard.primary == core.boot for shard in core.map.shards)
-            logger.info("map version %d: primary of %d shards", self._map_version, owned)
+            logger.info("map version %s: primary of %d shards", short_version(self._map_version), owned)
 
     def _back_off(self, what: str, error: zmq.ZMQError) -> None:
         """Log that a socket could not be created or connected, and delay the next attempt."""

@@ -36,6 +36,7 @@ from zkv.core.protocol.wire import Header, Malformed
 from zkv.core.quotas import PolicyTable
 from zkv.core.settings import LIVE, ClusterSettings
 from zkv.core.shardmap import DEAD, MAX_ADOPTED_VERSION, ShardMap
+from zkv.core.text import short_version
 from zkv.core.timers import timers_after
 from zkv.core.users import UserTable
 
@@ -161,8 +162,9 @@ class MapAdoption:
             departures=state.departures.stored if is_same_cluster else (),
         )
         self._on_adopt(adopted)
-        replaced = f"map {old.version}" if old.version else "the lost state"
-        state.log.add("manager", f"adopted map {new.version} from a member, replacing {replaced}", version=new.version)
+        replaced = f"map {short_version(old.version)}" if old.version else "the lost state"
+        text = f"adopted map {short_version(new.version)} from a member, replacing {replaced}"
+        state.log.add("manager", text, version=new.version)
 
 
 def supersedes(new: ShardMap, state: ClusterState) -> bool:
