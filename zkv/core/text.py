@@ -27,7 +27,7 @@ def escape_controls(text: str) -> str:
 
 
 def short_version(map_version: int) -> str:
-    """Abbreviate a map version to its last digits, as in "…012906". It has 15 or more after a restart of the manager."""
+    """Abbreviate a map version to its last digits, as in "…012906". A restart of the manager makes it long."""
     digits = str(map_version)
     return digits if len(digits) <= VERSION_DIGITS else f"…{digits[-VERSION_DIGITS:]}"
 

@@ -607,9 +607,9 @@ class Supervisor(ABC):
         def on_reported(_: None) -> None:
             after_ms = (time.monotonic() - reaped_s) * 1000
             who = f"{child.name} (boot {boot_id:016x})"
-            logger.info(f"reported the death of {who} to the manager in {after_ms:.1f} ms")
+            logger.info(f"reported the exit of {who} to the manager in {after_ms:.1f} ms")
 
-        refused = f"the manager refused the death report for {child.name}"
+        refused = f"the manager refused the report that {child.name} has exited"
         self.manager_link.request(
             lambda link: link.report_dead(boot_id), on_reported, lambda why: logger.warning(f"{refused}: {why}")
         )

@@ -14,13 +14,19 @@ from zkv.core.manager.admin.health import (
     stalls_in,
     starting_shards,
 )
+from zkv.core.manager.membership.absences import MISSING, shown_kind
 from zkv.core.manager.membership.disk_reports import describe
 from zkv.text.render import counted
 from zkv.text.start_progress import describe_start
 
 TIMELINE_LENGTH: Final = 200
 COUNTED_NODES: Final = 4096
-_FAILURES: Final = {"death": "crashed", "down": "stopped responding", "isolated": "was partitioned"}
+_FAILURES: Final = {
+    "death": "crashed",
+    "down": "stopped responding",
+    "isolated": "was partitioned",
+    MISSING: "went missing",
+}
 _MOVE_KINDS: Final = ("move", "fill", "handover")
 """Kinds of events that occur in large numbers. Consecutive ones are merged into one timeline entry."""
 _REPLICA_COUNTS: Final = (
@@ -46,7 +52,7 @@ class TimelineEntry(NamedTuple):
     kind: str
     text: str
     write_impact: str = "writes unaffected"
-    """How the event affected writes."""
+    """How the event affected writes, or "" if other entries say that."""
     node: str = ""
 
 
@@ -56,6 +62,10 @@ def format_duration(time_ms: float) -> str:
         if time_ms >= 2 * size:
             return f"{time_ms / size:.0f} {unit}"
     return f"{time_ms / 1000:.2g} s" if time_ms >= 1000 else f"{max(0, time_ms):.0f} ms"
+
+
+def _describe_absent(node: Mapping[str, Any]) -> str:
+    return f"{node['name']} is {node.get('absence', 'missing')}"
 
 
 class Summarizer:
@@ -72,6 +82,8 @@ class Summarizer:
         """By name of a suspected node, when it was last heard."""
         self._unserved: dict[TimelineEntry, int] = {}
         """For each failure that no takeover has resolved yet, the time since which writes have been waiting."""
+        self._is_starting = False
+        """Whether the next takeover ends a start from the disks, and not a failure."""
         self._move_counts: Counter[str] = Counter()
         self._healing = 0, 0.0, 0
         """The peak number of under-replicated shards, the time of the peak, and the keys backfilled until then."""
@@ -84,7 +96,11 @@ class Summarizer:
         self.counts[kind] += 1
         if event.get("is_start"):
             self.counts["manager_start"] += 1
-        if kind in ("flush", "load"):
+        if "absence" in event:
+            entry = entry._replace(kind=shown_kind(event), write_impact="")
+            if entry.kind == MISSING:
+                self._failures[node] = entry
+        elif kind in ("flush", "load"):
             entry = entry._replace(text=event["text"])  # it quotes keys and files, which must not be reformatted
         elif kind == "suspect":
             self._last_heard_ms[node] = time_ms - event["silence_ms"]
@@ -94,6 +110,8 @@ class Summarizer:
             heard_ms = self._last_heard_ms.pop(node, 0)
             was_silent = heard_ms and (kind == "down" or time_ms - heard_ms < SUSPICION_WINDOW_MS)
             self._unserved[entry] = heard_ms if was_silent else time_ms
+        elif kind == "takeover" and self._is_starting and not self._unserved:
+            entry = entry._replace(write_impact="writes are accepted again")
         elif kind == "takeover":
             entry = entry._replace(write_impact=self._record_takeover(time_ms, time_ms - event["duration_ms"]))
         elif kind in ("lost", "reset"):
@@ -117,6 +135,8 @@ class Summarizer:
             self._unserved.clear()
         elif kind in _MOVE_KINDS and "shards" in event:
             entry = self._merge_moves(entry, event["shards"])
+        if kind in ("starting", "takeover", "healed"):
+            self._is_starting = kind == "starting"
         self.timeline.append(entry)
 
     def _record_takeover(self, time_ms: int, decided_ms: float) -> str:
@@ -153,7 +173,7 @@ class Summarizer:
         if health == "healthy":
             count = _REPLICA_COUNTS[replicas] if replicas < len(_REPLICA_COUNTS) else f"{replicas} replicas"
             parts = [f"healthy: {count} of every key"]
-            parts += [f"{node['name']} is missing" for node in status.get("missing_nodes", ())[:3]]
+            parts += map(_describe_absent, status.get("missing_nodes", ())[:3])
             parts += [f"{name} is being drained" for name in status["draining"][:3]]
             full = [
                 node["name"]
@@ -174,6 +194,7 @@ class Summarizer:
             for entry in failed[-2:]
         ]
         parts += [f"{len(failed) - 2} more failed earlier"] * (len(failed) > 2)
+        parts += [_describe_absent(node) for node in status.get("missing_nodes", ()) if "absence" in node][:2]
         stalled = [stall["text"] for stall in stalls_in(status)[:2]]
         if unserved := lost + starting_shards(status) + status["withheld_shards"]:
             parts.insert(0, f"{unserved} of {status['shards']} shards are NOT served")

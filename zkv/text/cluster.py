@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.core.dates import is_notable
@@ -15,8 +15,10 @@ from zkv.core.manager.admin.health import (
     namespaces_refusing,
     shown_health,
     shown_nodes,
+    shown_state,
     starting_shards,
 )
+from zkv.core.manager.membership.absences import RESTARTING, STOPPED, shown_kind
 from zkv.core.text import one_line, short_version
 from zkv.errors import UsageError
 from zkv.text.backups import backup_lines
@@ -126,9 +128,16 @@ def _missing_nodes(status: Mapping[str, Any]) -> list[str]:
         f"its {counted(node['shards'], 'shard')} to any other nodes that can take them"
         for node in stopped[:REASONS_SHOWN]
     ]
-    return awaited + [
-        f"{node['name']} has been MISSING since {local_time(node['since_ms'])[:-4]}" for node in missing[:REASONS_SHOWN]
-    ]
+    return awaited + [_describe_missing(node) for node in missing[:REASONS_SHOWN]]
+
+
+def _describe_missing(node: Mapping[str, Any]) -> str:
+    since = local_time(node["since_ms"])[:-4]
+    if node.get("absence") == STOPPED:
+        return f"{node['name']} was stopped at {since}, and has not returned"
+    if node.get("absence") == RESTARTING:
+        return f"{node['name']} has not joined yet since the manager started"
+    return f"{node['name']} has been MISSING since {since}"
 
 
 def _time_offset(status: Mapping[str, Any]) -> list[str]:
@@ -372,10 +381,9 @@ def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[o
     places = ("host", "zone") if len({node["host"] for node in nodes}) > 1 else ("zone",)
     head = ("node", "state", "endpoint", *places, *(("weight",) if weights else ()), "primaries", "backups", "keys")
     head += ("size", *(("limit",) if limited else ()), *counts, *(("to send",) if backfilling else ()), "busy")
-    up = {node["name"] for node in nodes if node["state"] == "up"}
     rows: list[tuple[object, ...]] = []
     for node in nodes:
-        state = _shown_state(node, up, status["reading"])
+        state = shown_state(node, status)
         row = (node["name"], state, node["endpoint"], *(node[place] or "-" for place in places))
         row += (node["weight"],) if weights else ()
         row += (node["primaries"], node["backups"], node["keys"], byte_count(node["bytes"]))
@@ -383,15 +391,6 @@ def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[o
         row += (*((node["fill_left_keys"],) if backfilling else ()), f"{node['busy_permille'] / 10:.0f} %")
         rows.append(row)
     return head, rows
-
-
-def _shown_state(node: Mapping[str, Any], up: Container[str], replaying: Container[str]) -> str:
-    """Return a node's state in the table. An earlier process is not called dead while a new one has its name."""
-    if node["state"] == "up":
-        return "draining" if node["draining"] else "up"
-    if node["name"] in up:
-        return "replaced" if node["state"] == "dead" else str(node["state"])
-    return "starting" if node["name"] in replaying else str(node["state"])
 
 
 def _without_former_boots(nodes: list[Any]) -> list[Any]:
@@ -594,7 +593,7 @@ def advice_text(reply: Mapping[str, Any]) -> str:
 
 def event_line(event: Mapping[str, Any]) -> str:
     """Format an event as one line."""
-    return one_line(f"{event['number']:5}  {local_time(event['time_ms'])}  {event['kind']:14}  {event['text']}")
+    return one_line(f"{event['number']:5}  {local_time(event['time_ms'])}  {shown_kind(event):14}  {event['text']}")
 
 
 def local_time(unix_ms: int) -> str:

@@ -76,6 +76,7 @@ def _repair_steps(status: Mapping[str, Any]) -> Iterator[str]:
     explained.update(status.get("diverged", ()))
     awaited = sorted({node["name"] for node in status.get("stopped_nodes", ())} - explained)
     explained.update(awaited)
+    explained.update(node["name"] for node in status["nodes"] if "absence" in node)
     if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")} - explained):
         resume = f"run `zkv launch kill {' '.join(silent[:3])} --signal CONT`"
         resume = "send them SIGCONT" if status.get("started_by_hand") else resume

@@ -12,7 +12,7 @@ from html import escape
 from itertools import cycle, groupby
 from typing import Any, Final
 
-from zkv.core.manager.admin.health import shown_health, shown_nodes
+from zkv.core.manager.admin.health import shown_health, shown_nodes, shown_state
 from zkv.core.placement.initial import natural_order
 from zkv.core.shardmap import ShardMap
 from zkv.monitor.observer import ALL, Speed, View
@@ -25,9 +25,11 @@ HEIGHTS: Final = {"primary": 12, "backup": 5, "learner": 9}
 ICONS: Final = {
     **dict.fromkeys(("healthy", "healed", "up", "formed", "regained", "resumed"), ("✓", "good")),
     **dict.fromkeys(("join", "back"), ("+", "good")),
-    **dict.fromkeys(("healing", "forming", "starting", "takeover"), ("↻", "warn")),
+    **dict.fromkeys(("healing", "forming", "starting", "restarting", "takeover"), ("↻", "warn")),
     **dict.fromkeys(("degraded", "suspect", "memory", "full", "doubt", "unknown", "disk", "protocol"), ("!", "warn")),
     **dict.fromkeys(("unavailable", "death", "dead", "down", "isolated", "lost", "reset", "stall"), ("✕", "bad")),
+    **dict.fromkeys(("missing", "crashed"), ("✕", "bad")),
+    "stopped": ("■", "plain"),
     "adopted": ("!", "warn"),
     **dict.fromkeys(("fill", "draining", "drain", "drained", "forgotten"), ("→", "plain")),
 }
@@ -78,7 +80,8 @@ def nodes(status: Mapping[str, Any], strips: Mapping[str, str]) -> str:
     parts = ["<small>primaries + backups · memory</small>"] * is_small
     for zone, members in groupby(known, lambda node: node["zone"]):
         rows = "".join(
-            _node(member, strips.get(member["boot"], ""), is_small=is_small, has_host=has_hosts) for member in members
+            _node(node, shown_state(node, status), strips.get(node["boot"], ""), is_small=is_small, has_host=has_hosts)
+            for node in members
         )
         parts.append(
             f"<h3>zone {escape(zone)}</h3>" * bool(zone) + f'<ul class="nodes{" many" * is_small}">{rows}</ul>'
@@ -86,8 +89,8 @@ def nodes(status: Mapping[str, Any], strips: Mapping[str, str]) -> str:
     return "".join(parts)
 
 
-def _node(node: Mapping[str, Any], strip: str, *, is_small: bool, has_host: bool) -> str:
-    state, limit = "draining" if node["draining"] and node["state"] == "up" else node["state"], node["limit_bytes"]
+def _node(node: Mapping[str, Any], state: str, strip: str, *, is_small: bool, has_host: bool) -> str:
+    limit = node["limit_bytes"]
     facts = [f"on {escape(node['host'])}"] * has_host + [f"{node['primaries']} primary, {node['backups']} backup"]
     memory = byte_count(node["bytes"])
     if node["state"] == "up":

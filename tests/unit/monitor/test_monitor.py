@@ -76,6 +76,13 @@ def test_summary_and_timeline_follow_node_failure(how: str, least_ms: int, most_
     assert "<script>" not in charts.nodes(status, charts.shard_strips(manager.map))
 
 
+def test_takeover_that_ends_a_start_is_no_interruption() -> None:
+    summarizer = Summarizer()
+    for kind in ("starting", "takeover", "takeover"):
+        summarizer.add_event({"kind": kind, "time_ms": 1000, "text": "", "duration_ms": 10})
+    assert ["interrupted" in entry.write_impact for entry in summarizer.timeline] == [False, False, True]
+
+
 def test_earlier_suspicion_does_not_extend_write_interruption() -> None:
     summarizer = Summarizer()
     for kind, time_ms in (("suspect", 10_000), ("death", 15_000), ("takeover", 15_020)):

@@ -337,3 +337,11 @@ def test_users_may_be_stale_until_nodes_have_joined() -> None:
     assert "STALE" not in status_text(found)
     for change in ({"recovery": "RECOVERY"}, {"nodes": [node("server1", 8, 8, state="dead")]}):
         assert "STALE" in status_text(found | change)
+
+
+def test_long_map_version_is_abbreviated_except_in_json() -> None:
+    shard_map = ShardMap(1, 260542222012906, {}, ())
+    assert map_text(shard_map) == "map version …012906, 0 shards"
+    assert map_json(shard_map)["map_version"] == 260542222012906
+    assert headline(status(map_version=260542222012907)).endswith("map version …012907")
+    assert headline(status(map_version=999_999)).endswith("map version 999999")

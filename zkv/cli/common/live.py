@@ -29,7 +29,11 @@ COLOURS: Final = {
     "starting": "yellow",
 }
 """Colour of each health state; any other state is red."""
-STATE_COLOURS: Final = {"up": "green", "draining": "yellow", "down": "red", "dead": "red"}
+STATE_COLOURS: Final = {
+    "up": "green",
+    **dict.fromkeys(("draining", "stopped", "restarting"), "yellow"),
+    **dict.fromkeys(("down", "dead"), "red"),
+}
 _PLAIN_LINE_S: Final = 1.0
 """Minimum interval between progress lines if stdout is not a terminal."""
 

@@ -139,6 +139,8 @@ class ClusterState:
     def record_stop(self, boot: int) -> bool:
         """Record that `boot` is about to exit, and return whether its handover is complete."""
         member = self.roster.members.get(boot)
+        if member is not None:
+            self.roster.absences.record_stop(boot)
         if member is None or member.state != UP or not (self.map.version and self.recovery.is_done):
             return False
         self.stops.record(member, self.map)
@@ -191,6 +193,7 @@ class ClusterState:
         """Determine which shards are starting. Call this in each tick, and when the members have changed."""
         roster = self.roster
         self.disk_rejoin.forget_readers(roster.is_retired, roster.awake_ms)
+        roster.absences.review(self.disk_rejoin.reading(roster.awake_ms), roster.awake_ms)
         returning = self.disk_rejoin.returning(roster.members, roster.awake_ms)
         if self.recovery.expects_restarts:
             returning |= expected_after_restart(roster.members)

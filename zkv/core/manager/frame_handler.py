@@ -169,6 +169,7 @@ class FrameHandler:
             case wire.DEAD:
                 (reaped,) = read(Dead, frame)
                 for dead in reaped:
+                    roster.absences.record_report(dead)
                     roster.mark_dead(dead, "its process was reaped")
                 outbox.reply(route, boot, DeadAck(reaped))
             case wire.ACTIVE:
@@ -233,6 +234,8 @@ class FrameHandler:
             self._features.check_join(
                 release, has_users=bool(state.users.table.digest), has_policies=bool(state.policies.table.digest)
             )
+        if request.crashed is not None:
+            roster.absences.record_return(request.formers or (), has_crashed=request.crashed)
         try:
             admit(roster, boot, request)
         except JoinPostponed:

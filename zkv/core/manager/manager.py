@@ -30,7 +30,7 @@ from zkv.core.endpoints import LOCAL_NODES
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.health import HealthReport
 from zkv.core.manager.admin.loss_commands import stale_copies
-from zkv.core.manager.admin.status import NodeReports, missing_nodes, status
+from zkv.core.manager.admin.status import NodeReports, add_absences, missing_nodes, status
 from zkv.core.manager.beacons import Beacons
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.cluster_state import ClusterState
@@ -391,10 +391,13 @@ class Manager:
             "stale_copies": stale_copies(state),
             "offering": sorted({name for shard in state.lost_shards.since_ms for name in state.offers_for(shard)}),
         }
+        described = status(state.map, state.settings, members.values(), weighted, health, reports)
+        missing = missing_nodes(state.departures.missing(), members.values())
+        add_absences((*described["nodes"], *missing), roster.absences.of)
         return {
-            **status(state.map, state.settings, members.values(), weighted, health, reports),
+            **described,
             **self._features.status(members),
-            "missing_nodes": missing_nodes(state.departures.missing(), members.values()),
+            "missing_nodes": missing,
             "resets": state.resets,
             "layout": state.placement.status(),
             "recovery": waiting if state.map.version else self._foreign.describe_conflict(),

@@ -7,6 +7,7 @@ import re
 from typing import Final
 
 from zkv.core.manager.effects import OperatorEvent
+from zkv.core.manager.membership.absences import EXPECTED
 
 _ROUTINE_OF_MANAGER: Final = re.compile(r"the manager .* with map …?\d+$|recovered cluster time|raised the epochs")
 
@@ -17,7 +18,7 @@ def level_of(event: OperatorEvent) -> int:
         case "lost" | "reset" | "backup_failed":
             return logging.ERROR
         case "suspect" | "down" | "death" | "doubt" | "isolated" | "shunned":
-            is_fault = True
+            is_fault = event.data.get("absence") not in EXPECTED
         case "stall" | "full" | "layout_refused" | "protocol" | "adopted":
             is_fault = True
         case "disk" | "memory":  # these also report the end of the fault

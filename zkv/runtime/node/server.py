@@ -134,6 +134,7 @@ class NodeServer:
             stack=stack_id(),
             memory_limit_bytes=config.memory_limit_bytes,
             disk=self.wal is not None,
+            crashed=None if self.wal is None else self.wal.has_crashed,
             offer_direct=self._direct.offer,
         )
         if self.wal is None:

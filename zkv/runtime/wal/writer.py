@@ -113,6 +113,9 @@ class WalWriter:
         """Whether the directory is marked as incomplete, so that no later run treats it as up to date (SAFETY 35)."""
         self.is_restored = bool(self._existing.files) and not (is_original or self.is_copy)
         """Whether the directory is a copy that has been adopted since its last use."""
+        is_known = is_original and self.format == FORMAT and bool(self._existing.extent.last)
+        self.has_crashed = not self._existing.extent.is_closed if is_known else None
+        """Whether the previous run ended without closing the WAL, or None if the directory does not show that."""
         is_synced = words[1:2] == [machine] or words[2:] == ["disk"]
         self.is_intact = not self._existing.files or (
             is_original and is_synced and bool(self._existing.extent.last) and not self.is_incomplete

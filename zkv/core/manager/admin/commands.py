@@ -225,6 +225,7 @@ def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
                 "repeat this command, or move its data away with zkv admin drain"
             )
     for boot in boots:
+        roster.absences.record_report(boot)
         roster.mark_dead(boot, "an operator declared it dead")
     return {"dead": [{"name": roster.members[boot].name, "boot": f"{boot:016x}"} for boot in boots]}
 

@@ -122,6 +122,17 @@ def shown_nodes(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return nodes
 
 
+def shown_state(node: Mapping[str, Any], status: Mapping[str, Any]) -> str:
+    """Return the state to show to people for one of the `shown_nodes`. A node that is expected back is not dead."""
+    if node["state"] == "up":
+        return "draining" if node["draining"] else "up"
+    if any((other["name"], other["state"]) == (node["name"], "up") for other in status["nodes"]):
+        return "replaced" if node["state"] == "dead" else str(node.get("absence", node["state"]))
+    if node["name"] in status["reading"]:
+        return "starting"
+    return str(node.get("absence", node["state"]))
+
+
 def namespaces_refusing(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     """Return the namespaces in a STATUS that refuse writes at their quota. They do not affect the cluster's health."""
     return [row for row in status.get("namespaces", ()) if row["refusing"]]

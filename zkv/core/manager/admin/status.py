@@ -151,6 +151,13 @@ def missing_nodes(missing: Iterable[Departure], members: Iterable[Member]) -> li
     ]
 
 
+def add_absences(nodes: Iterable[dict[str, Any]], absence_of: Callable[[int], str]) -> None:
+    """Add the field "absence" to the descriptions of the nodes that are not up, if that is expected."""
+    for node in nodes:
+        if node["state"] != "up" and (absence := absence_of(int(node["boot"], 16))):
+            node["absence"] = absence
+
+
 def count_copies(map: ShardMap) -> tuple[Counter[int], Counter[int]]:
     """Return the number of primaries and the number of copies of each node, by boot id."""
     sets = Counter(shard.replicas for shard in map.shards)

@@ -2,6 +2,7 @@
 
 - `roster`: the members, and whether each is up, down or dead.
 - `departures`: the nodes that are no longer up, and which of them are missing.
+- `absences`: which exits are shown as planned.
 - `admission`: whether a node may join.
 - `machines`: which nodes share a machine.
 - `failure_detector`: when a silent node counts as down.

@@ -24,6 +24,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 from zkv.core.manager.event_log import EventLog
+from zkv.core.manager.membership.absences import RESTARTING, STOPPED, Absences
 from zkv.core.manager.membership.client_reports import ClientReports
 from zkv.core.manager.membership.failure_detector import FailureDetector
 from zkv.core.manager.membership.flap_damping import FlapDamping
@@ -120,6 +121,7 @@ class Roster:
         """Members that are stopping, or are awaited after a planned stop. They stay members, and receive no shards."""
         self.refused_ms: dict[int, float] = {}
         """By boot id, when `admission` last refused a node because of a member."""
+        self.absences = Absences(self.members, log)
         self.probes = Probes(settings.heartbeat_ms)
         self._detector = FailureDetector(settings, now_ms)
         self._peer_reports = PeerReports(settings)
@@ -280,6 +282,7 @@ class Roster:
         member = self.members.get(boot)
         if member is None:
             return
+        self.absences.record_frame(boot)
         self._detector.record_frame(boot, heartbeat)
         if member.state == DOWN and not self._peer_reports.is_isolated(boot):
             self._readmit(member, "is up again")
@@ -339,7 +342,7 @@ class Roster:
         if member is None or member.state == DEAD:
             return
         self._stop_watching(boot)
-        self._log_event("death", member, f"is dead: {evidence}", evidence=evidence, map_version=self.map_version)
+        self._log_departure("death", member, f"is dead: {evidence}", evidence)
         if self.formed:
             self._set(member._replace(state=DEAD))
         else:
@@ -367,7 +370,7 @@ class Roster:
     def _mark_down(self, boot: int, kind: str, why: str) -> None:
         """Mark `boot` as DOWN, without a proof of death."""
         member = self.members[boot]
-        self._log_event(kind, member, f"is marked down: {why}", evidence=why, map_version=self.map_version)
+        self._log_departure(kind, member, f"is marked down: {why}", why)
         self._set(member._replace(state=DOWN))
 
     def _set(self, member: Member) -> None:
@@ -431,7 +434,7 @@ class Roster:
             up, lambda candidate: self._peer_reports.is_reported(candidate, live, awake_ms)
         ):
             self._mark_down(boot, "down", f"silent for {self._detector.silence_ms(boot):.0f} ms")
-        if self._detector.in_mass_silence and not was_mass_silence:
+        if self._detector.in_mass_silence and not was_mass_silence and self._suspected_unexpectedly():
             self._log.add("doubt", "most nodes stopped responding at once; waiting longer before marking them down")
         if self._client_reports:
             self._apply_client_reports(map)
@@ -471,11 +474,17 @@ class Roster:
     def _log_suspects(self, up: Collection[int]) -> None:
         suspects = set(self._detector.suspects(up))
         for boot in sorted(suspects - self._suspected):
+            if self.absences.of(boot):
+                continue
             silent_ms = round(self._detector.silence_ms(boot))
             self._log_event(
                 "suspect", self.members[boot], f"is suspected: silent for {silent_ms} ms", silence_ms=silent_ms
             )
         self._suspected = suspects
+
+    def _suspected_unexpectedly(self) -> bool:
+        """Return whether a suspected member is neither stopped nor restarting."""
+        return not all(map(self.absences.of, self._suspected))
 
     def _trusted(self) -> set[int]:
         """Return the members with fresh heartbeats, except those that returned so recently that others may be about to
@@ -563,6 +572,22 @@ class Roster:
     def separated_pairs(self) -> set[tuple[int, int]]:
         """Return the pairs of members, lower boot id first, that should currently share no shard."""
         return self._peer_reports.separated_pairs(self.awake_ms)
+
+    def _log_departure(self, kind: str, member: Member, failure: str, evidence: str) -> None:
+        """Log that a member is no longer up. `failure` is the text unless its absence is expected."""
+        data: dict[str, Any] = {"evidence": evidence, "map_version": self.map_version}
+        absence = self.absences.of(member.boot)
+        if absence:
+            data["absence"] = absence
+        if absence == STOPPED:
+            text = "has stopped as planned"
+        elif absence == RESTARTING and kind == "death":
+            text = "has exited while no manager was running"
+        elif absence == RESTARTING:
+            text = "has not responded since the manager started"
+        else:
+            text = failure
+        self._log_event(kind, member, text, **data)
 
     def _log_event(self, kind: str, member: Member, text: str, **data: Any) -> None:
         self._log.add(kind, f"{label(member)} {text}", node=member.name, boot=f"{member.boot:016x}", **data)

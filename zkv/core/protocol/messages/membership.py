@@ -139,6 +139,8 @@ class Join(NamedTuple):
     """The number of members that were up in that map."""
     machine: ShortText | None = None
     """The id of the kernel's boot, if `host` is only a hostname. Nodes with the same id get the same host."""
+    crashed: Flag | None = None
+    """Whether the previous process left its WAL without closing it, or None if that is unknown."""
 
 
 @body_of(wire.REST, as_nil)
