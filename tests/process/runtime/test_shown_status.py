@@ -27,7 +27,7 @@ class Containers(Servers):
             )
 
     def start_all(self):
-        options = "--nodes", "3", "--shards", "16", "--founding", "--state-dir", str(self.folder / "state")
+        options = "--nodes", "3", "--shards", "16", "--founding", "--state-dir", str(self.folder / "manager")
         self.spawn("manager", "manager", "--bind", self.manager, *options, *as_flags(STEADY))
         for name in NAMES:
             self.start(name)
