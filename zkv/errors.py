@@ -255,7 +255,7 @@ def _start_advice(endpoint: str) -> str:
         return f"start a cluster with `{START_COMMAND} --port {port}`"
     return (
         "start the manager at that address, with the same state if it has run before; "
-        "`zkv start` serves other machines only with --bind"
+        "if it is running, it needs --bind to serve other machines"
     )
 
 
