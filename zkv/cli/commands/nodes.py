@@ -91,7 +91,8 @@ draining: all but one, and at least --min-in-sync. For a single node of a health
 several nodes stop together, it waits for the replicas that must move first. Afterwards, stop the node or cancel the
 drain with `zkv-admin join`. The drain does not apply to the node's next start.
 
-Exit status: 0 the node can be stopped; 2 the drain was refused; 3 it cannot finish, or --max-wait has passed.
+Exit status: 0 the node can be stopped; 2 the drain was refused; 3 it cannot finish, --max-wait has passed, or no
+manager has replied for --timeout.
 
 Examples:
 
@@ -110,10 +111,12 @@ Examples:
 @admin_options
 def prepare_stop(manager: str | None, timeout: float, json_: bool, name: str, max_wait_s: float) -> None:
     """Wait until the node NAME is safe to stop."""
+    from zkv.runtime.client.admin_link import AdminLink
     from zkv.runtime.client.admin_waits import poll_until_stoppable
 
     deadline_s = time.monotonic() + max_wait_s
-    with open_admin_link(manager, timeout) as link:
+    # A hook is not run twice, so it waits for the whole timeout even if nothing listens.
+    with AdminLink(resolve_manager(manager), timeout_s=timeout) as link:
         for shard_count in poll_until_stoppable(link, name):
             if time.monotonic() >= deadline_s:
                 raise Unavailable(
