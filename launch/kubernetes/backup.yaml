@@ -23,15 +23,17 @@ spec:
       containers:
         - name: backup
           image: zkv
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, readOnlyRootFilesystem: true}
           command: [zkv-admin, backup, --backup-dir=/backups/zkv, --backup-every=1h, --backup-keep=24]
           envFrom: [{configMapRef: {name: zkv}}]
           resources:
             requests: {cpu: 100m, memory: 256Mi}
           volumeMounts:
             - {name: backups, mountPath: /backups}
+            - {name: tmp, mountPath: /tmp}  # for `zkv admin load`
             - {name: secret, mountPath: /secret, readOnly: true}
       volumes:
+        - {name: tmp, emptyDir: {}}
         - {name: secret, secret: {secretName: zkv, defaultMode: 0440}}
   volumeClaimTemplates:
     - metadata: {name: backups}

@@ -45,7 +45,7 @@ spec:
       containers:
         - name: etcd
           image: etcd
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, readOnlyRootFilesystem: true}
           command:
             - etcd
             - --name=$(POD)

@@ -31,7 +31,7 @@ spec:
       containers:
         - name: gateway
           image: zkv
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, readOnlyRootFilesystem: true}
           # On an IPv6 network: "--bind=[::]:6379"
           command: [zkv, gateway, "--bind=0.0.0.0:6379", --tls-cert=/tls/tls.crt, --tls-key=/tls/tls.key]
           env:

@@ -44,7 +44,7 @@ spec:
       containers:
         - name: manager
           image: zkv
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, readOnlyRootFilesystem: true}
           command: [zkv-manager, "--bind=tcp://$(POD_IP):5550"]
           envFrom: [{configMapRef: {name: zkv}}]
           env:

@@ -46,7 +46,7 @@ spec:
       containers:
         - name: node
           image: zkv
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, readOnlyRootFilesystem: true}
           command: [zkv-node, "--bind=tcp://$(POD_IP):5560", --data-dir=/data/node]
           envFrom: [{configMapRef: {name: zkv}}]
           env:
@@ -75,7 +75,8 @@ spec:
           lifecycle:
             preStop:
               # If this fails, the node is stopped anyway, and its data stays on its volume.
-              exec: {command: [sh, -c, 'timeout 540 zkv-admin prepare-stop "$ZKV_NODE_NAME"']}
+              # --timeout outlasts a restart of the managers, and ends the hook if they have been stopped.
+              exec: {command: [sh, -c, 'timeout 540 zkv-admin prepare-stop --timeout=15 "$ZKV_NODE_NAME"']}
       volumes:
         - {name: secret, secret: {secretName: zkv, defaultMode: 0440}}
   volumeClaimTemplates:

@@ -30,7 +30,7 @@ spec:
       containers:
         - name: web
           image: zkv
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, readOnlyRootFilesystem: true}
           command: [zkv-web, --host=0.0.0.0, --port=8550]  # on an IPv6 network: "--host=::"
           envFrom: [{configMapRef: {name: zkv}}]
           ports: [{name: http, containerPort: 8550}]

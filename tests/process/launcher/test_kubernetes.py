@@ -1,18 +1,19 @@
 """The manifests in launch/kubernetes: validated against Kubernetes' schemas, and run with real processes.
 
 Each pod is a network namespace that gets a new address at each start, and a shared /etc/hosts replaces the cluster's
-DNS. Commands, variables, probes and hooks come from the manifests.
+DNS. Only the folder of the volumes is writable. Commands, variables, probes and hooks come from the manifests.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
@@ -26,13 +27,15 @@ import yaml
 from kubernetes_validate import validate
 
 from tests.docs.pages import ROOT
-from tests.process.support import WAIT_S, environment, succeed
+from tests.process.support import WAIT_S, environment, run, succeed
 from tests.support.certificates import write_certificate
+from tests.support.full_stops import assert_serves, wait_until_healthy, writing_until_the_stop
 from tests.support.load import loaded
 from tests.support.namespaces import Network
 from tests.support.processes import Children
 from tests.support.services import missing, until
 from zkv import Client
+from zkv.cli.common.admin_context import CONNECT_RETRY_S
 from zkv.runtime.client.admin_link import AdminLink
 
 FOLDER: Final = ROOT / "launch" / "kubernetes"
@@ -48,6 +51,14 @@ PODS: Final = {f"{name}-{number}": spec for name, spec in SETS.items() for numbe
 ETCD, MANAGERS, _ALL_NODES = ([pod for pod in PODS if kind in pod] for kind in ("etcd", "manager", "node"))
 PAGE: Final = (ROOT / "docs" / "operating" / "kubernetes.md").read_text()
 NODES, MORE_NODES = _ALL_NODES[:4], _ALL_NODES[4:]
+ISOLATE: Final = """
+mount --bind "$0/hosts" /etc/hosts
+mount --bind "$0" "$0"
+for folder in / /tmp /var/tmp; do mount -o remount,bind,ro "$(findmnt -no TARGET -T $folder | tail -1)"; done
+cd /
+exec env "$@"
+"""
+"""Runs in the mount namespace of a pod."""
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -72,9 +83,11 @@ def test_pods_meet_the_restricted_standard_and_can_read_their_secrets() -> None:
             assert container["securityContext"] == {
                 "allowPrivilegeEscalation": False,
                 "capabilities": {"drop": ["ALL"]},
+                "readOnlyRootFilesystem": True,
             }
         # The files of a secret belong to root and the fsGroup.
-        assert all(volume["secret"]["defaultMode"] == 0o440 for volume in pod.get("volumes", ()))
+        secrets = [volume["secret"] for volume in pod.get("volumes", ()) if "emptyDir" not in volume]
+        assert all(secret["defaultMode"] == 0o440 for secret in secrets)
 
 
 def test_node_manifest_leaves_replicas_to_kubectl_scale() -> None:
@@ -95,13 +108,20 @@ class Kubelet:
         self.secret = str(self.home / "secret")
         succeed("admin", "secret", "new", self.secret)
 
-    def start(self, *pods: str) -> None:
+    def create(self, *pods: str) -> None:
+        """Start the pods without waiting for their probes."""
         for pod in pods:
             self.network.renumber(pod)
-        names = [f"{self.network.address_of(pod)} {pod}.{pod.rpartition('-')[0]}\n" for pod in PODS]
-        (self.home / "hosts").write_text("".join(names))
+        self._publish_names({*self.running, *pods})
         for pod in pods:
             self.running[pod] = self.children.start(pod, self._inside(pod, _container(pod)["command"]))
+
+    def _publish_names(self, pods: Iterable[str]) -> None:
+        names = [f"{self.network.address_of(pod)} {pod}.{pod.rpartition('-')[0]}\n" for pod in pods]
+        (self.home / "hosts").write_text("".join(names))
+
+    def start(self, *pods: str) -> None:
+        self.create(*pods)
         time.sleep(max(_container(pod).get("startupProbe", {}).get("initialDelaySeconds", 0) for pod in pods))
         for pod in pods:
             until(partial(self.passes, pod, "startupProbe"), f"{pod} has started")
@@ -110,7 +130,7 @@ class Kubelet:
     def passes(self, pod: str, kind: str) -> bool:
         probe, address = _container(pod).get(kind, {}), self.network.address_of(pod)
         if "exec" in probe:
-            return self._execute(pod, probe) == 0
+            return self.execute(pod, probe) == 0
         try:
             if "tcpSocket" in probe:
                 socket.create_connection((address, probe["tcpSocket"]["port"]), WAIT_S).close()
@@ -131,13 +151,18 @@ class Kubelet:
 
         def delete_one(pod: str) -> int:
             hooks = _container(pod).get("lifecycle")
-            status = self._execute(pod, hooks["preStop"]) if hooks else 0
+            status = self.execute(pod, hooks["preStop"]) if hooks else 0
             self.running[pod].terminate()
-            assert self.running[pod].wait(WAIT_S) == 0
+            exit_status = self.running[pod].wait(WAIT_S)
+            assert exit_status == 0 or pod in ETCD  # etcd ends by raising the signal again
             return status
 
         with ThreadPoolExecutor(len(pods)) as pool:
-            return list(pool.map(delete_one, pods))
+            statuses = list(pool.map(delete_one, pods))
+        for pod in pods:
+            del self.running[pod]
+        self._publish_names(self.running)
+        return statuses
 
     def crash(self) -> None:
         for process in self.running.values():
@@ -148,7 +173,7 @@ class Kubelet:
     def managers(self) -> str:
         return ",".join(f"tcp://{self.network.address_of(pod)}:5550" for pod in PODS if "manager" in pod)
 
-    def _execute(self, pod: str, action: dict[str, Any]) -> int:
+    def execute(self, pod: str, action: dict[str, Any]) -> int:
         return subprocess.call(self._inside(pod, action["exec"]["command"]), env=environment(), timeout=2 * WAIT_S)
 
     def _inside(self, pod: str, command: list[str]) -> list[str]:
@@ -163,20 +188,16 @@ class Kubelet:
                 variables[variable["name"]] = fields.get(source["fieldRef"]["fieldPath"], "")
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         variables |= {"ZKV_SHARDS": "16", "PATH": path, "ETCD_UNSUPPORTED_ARCH": "arm64"}
+        mounts = {mount["mountPath"]: mount for mount in _container(pod)["volumeMounts"]}
+        if mounts.pop("/tmp", None):
+            variables["TMPDIR"] = str(self.home)
         words = [*map("=".join, variables.items()), *command]
         words = [re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], word) for word in words]
-        for mount in _container(pod)["volumeMounts"]:
+        for mount in mounts.values():
             volume = self.home / pod if mount["name"] == "data" else self.home
             words = [word.replace(f"={mount['mountPath']}/", f"={volume}/") for word in words]
-        named = [
-            "unshare",
-            "--mount",
-            "sh",
-            "-c",
-            'mount --bind "$0" /etc/hosts && exec env "$@"',
-            f"{self.home}/hosts",
-        ]
-        return self.network.command(pod, [*named, *words])
+        isolated = ["unshare", "--mount", "sh", "-ec", ISOLATE, str(self.home)]
+        return self.network.command(pod, [*isolated, *words])
 
 
 def _container(pod: str) -> Any:
@@ -184,13 +205,19 @@ def _container(pod: str) -> Any:
 
 
 @pytest.fixture
-def kubelet(namespaces: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Kubelet]:
+def nodes() -> list[str]:
+    return NODES
+
+
+@pytest.fixture
+def kubelet(namespaces: Any, monkeypatch: pytest.MonkeyPatch, nodes: list[str]) -> Iterator[Kubelet]:
     if why := missing("etcd"):
         pytest.skip(str(why))
     with Network("app", *PODS) as network, network.entered("app"), Children() as children:
         kubelet = Kubelet(network, children)
         monkeypatch.setenv("ZKV_SECRET_FILE", kubelet.secret)
-        kubelet.start(*ETCD, *MANAGERS, *NODES)
+        kubelet.settings["ZKV_NODES"] = str(len(nodes))
+        kubelet.start(*ETCD, *MANAGERS, *nodes)
         yield kubelet
         kubelet.crash()
 
@@ -288,6 +315,83 @@ def test_stopping_many_pods_at_once_loses_no_acknowledged_write(kubelet: Kubelet
     assert contents(kubelet).items() >= {f"old{number}": number for number in range(200)}.items()
 
 
+def stop_as_the_manual_shows(kubelet: Kubelet) -> None:
+    section = PAGE.partition("## Stopping and starting everything")[2].partition("\n## ")[0]
+    for names, awaited in re.findall(r"scale statefulset (.*) --replicas=0\n\$ kubectl wait .* app=(\S+)", section):
+        assert awaited in names.split()
+        pods = [pod for pod in kubelet.running if pod.rpartition("-")[0] in names.split()]
+        statuses = kubelet.delete(*pods)
+        assert statuses == [3 if pod in NODES else 0 for pod in pods], "each hook must give up by itself"
+    assert not kubelet.running
+
+
+@pytest.mark.process
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [NODES[:3], NODES], ids=["3 nodes", "4 nodes"])
+@pytest.mark.parametrize("is_empty", [False, True], ids=["absent", "empty"])
+def test_after_the_manuals_stop_the_volume_of_a_node_and_of_etcd_may_be_missing(
+    kubelet: Kubelet, nodes: list[str], is_empty: bool
+) -> None:
+    acknowledged: list[str] = []
+    with writing_until_the_stop(kubelet.managers(), acknowledged):
+        stop_as_the_manual_shows(kubelet)
+    lost = [nodes[-1], ETCD[0]]
+    if is_empty:
+        for pod in lost:
+            shutil.rmtree(kubelet.home / pod)
+    kubelet.create(*(pod for pod in ETCD + MANAGERS + nodes if is_empty or pod not in lost))
+    assert_serves(kubelet.managers(), acknowledged)
+    if not is_empty:
+        kubelet.create(*lost)
+    wait_until_healthy(kubelet.managers(), len(nodes))
+    assert_serves(kubelet.managers(), acknowledged)
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_new_volumes_for_all_of_etcd_bring_back_a_member_that_has_lost_its_own(kubelet: Kubelet) -> None:
+    with writing(kubelet):
+        kubelet.delete(ETCD[0])
+        shutil.rmtree(kubelet.home / ETCD[0])
+        kubelet.create(ETCD[0])
+        assert kubelet.running[ETCD[0]].wait(WAIT_S) != 0
+        assert "has already been bootstrapped" in (kubelet.home / f"{ETCD[0]}.log").read_text()
+        kubelet.delete(*ETCD)
+        for pod in ETCD:
+            shutil.rmtree(kubelet.home / pod)
+        kubelet.start(*ETCD)
+        wait_until_healthy(kubelet.managers(), len(NODES))
+        assert kubelet.delete(NODES[0]) == [0]
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_hook_drains_its_node_when_the_managers_return(kubelet: Kubelet) -> None:
+    kubelet.delete(*MANAGERS)
+    with ThreadPoolExecutor(1) as pool:
+        hook = pool.submit(kubelet.delete, NODES[0])
+        time.sleep(2 * CONNECT_RETRY_S)  # other commands have given up by then
+        kubelet.create(*MANAGERS)
+        assert hook.result() == [0]
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_older_copies_can_be_adopted_if_the_nodes_were_stopped_first(kubelet: Kubelet) -> None:
+    keys = [f"key{number}" for number in range(200)]
+    with Client(kubelet.managers(), timeout_s=WAIT_S) as kv:
+        kv.mput({key: key for key in keys})
+    for pod in NODES:
+        kubelet.delete(pod)
+    kubelet.create(*NODES[:-1])
+    with AdminLink(kubelet.managers(), timeout_s=WAIT_S) as link:
+        until(lambda: sum(node["state"] == "up" for node in link.status()["nodes"]) == 3, "three nodes have returned")
+    flags = "--yes", f"--manager={kubelet.managers()}", f"--secret={kubelet.secret}"
+    until(lambda: run("admin", "declare-dead", NODES[-1], *flags).returncode == 0, "the last node is declared dead")
+    until(lambda: run("admin", "adopt-shards", "--all-lost", *flags).returncode == 0, "the copies are adopted")
+    assert_serves(kubelet.managers(), keys)
+
+
 @pytest.mark.process
 @pytest.mark.slow
 def test_web_deployment_serves_metrics_on_the_service_port(kubelet: Kubelet) -> None:
@@ -318,6 +422,19 @@ def test_gateway_deployment_needs_tls_and_a_password_and_lacks_the_secret(kubele
         client.get("key")
     assert [mount["name"] for mount in _container("zkv-gateway-0")["volumeMounts"]] == ["tls"]
     assert kubelet.delete("zkv-gateway-0") == [0]
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_backup_pod_can_load_a_backup_that_needs_temporary_space(kubelet: Kubelet) -> None:
+    fields = {f"field{number}": "x" * 1000 for number in range(10_000)}
+    with Client(kubelet.managers(), timeout_s=WAIT_S) as kv:
+        kv.hash("large").update(fields)
+        kubelet.start("zkv-backup-0")
+        backup = until(lambda: next(kubelet.home.glob("zkv/*.zkv"), None), "a backup is written")
+        kv.hash("large").clear()
+        assert kubelet.execute("zkv-backup-0", {"exec": {"command": ["zkv", "admin", "load", str(backup)]}}) == 0
+        assert len(kv.hash("large")) == len(fields)
 
 
 @pytest.mark.process

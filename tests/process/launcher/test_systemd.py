@@ -14,8 +14,12 @@ from pathlib import Path
 import pytest
 
 from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, eventually, gone, succeed
+from tests.support.full_stops import assert_serves, wait_until_healthy, writing_until_the_stop
 from tests.support.gateway import OK, RawClient, error_of
+from tests.support.namespaces import Network, ip
+from tests.support.processes import Children
 from zkv import Client
+from zkv.core.settings import split_endpoint
 
 pytestmark = pytest.mark.process
 UNITS = Path(__file__).parents[3] / "launch" / "systemd"
@@ -36,21 +40,111 @@ def test_units_start_after_the_clock_is_set_and_stop_before_the_manager():
         assert {"time-sync.target", "network-online.target", "zkv-manager.service"} <= {unit.name, *after}
 
 
+def unit_command(home, unit, settings, instance=""):
+    """Return the command line and the variables of a unit whose files are in `home`."""
+
+    def localized(file):
+        text = (UNITS / file).read_text().replace("%S", "/var/lib").replace("%i", instance)
+        return text.replace("/var/lib/zkv", str(home)).replace("/etc/zkv", str(home))
+
+    variables = dict(re.findall(r"^(\w+)=(.*)", localized(settings), re.MULTILINE))
+    program, *arguments = shlex.split(re.search(r"^ExecStart=(.*)", localized(unit), re.MULTILINE)[1])
+    return command(program.rpartition("zkv-")[2], *arguments), variables
+
+
+class Machines:
+    """A network namespace for each unit, which gets a new address at each boot. Nodes find the manager by its name."""
+
+    def __init__(self, network, children, nodes):
+        self.network = network
+        self.children = children
+        self.home = children.directory
+        self.nodes = nodes
+        self.running = {}
+        (self.home / "hosts").touch()
+
+    @property
+    def manager(self):
+        return f"tcp://{self.network.address_of('manager')}:5550"
+
+    def boot(self, name, **more_variables):
+        self.network.renumber(name)
+        self.network.heal(name)
+        if name == "manager":
+            (self.home / "hosts").write_text(f"{self.network.address_of(name)} manager.example.com\n")
+            words, variables = unit_command(self.home, "zkv-manager.service", "manager.env")
+            variables |= {"ZKV_NODES": str(len(self.nodes)), "ZKV_SHARDS": "16"}
+        else:
+            words, variables = unit_command(self.home, "zkv-node@.service", "node.env", name)
+        assignments = map("=".join, (variables | more_variables).items())
+        with_hosts = ["unshare", "--mount", "sh", "-c", 'mount --bind hosts /etc/hosts && exec env "$@"', "sh"]
+        self.running[name] = self.children.start(name, self.network.command(name, [*with_hosts, *assignments, *words]))
+
+    def power_off(self, name):
+        process = self.running.pop(name)
+        process.terminate()
+        assert process.wait(WAIT_S) == 0
+        self.network.cut(name)
+        if name == "manager":
+            (self.home / "hosts").write_text("")
+
+
+@pytest.fixture
+def machines(namespaces, monkeypatch, nodes):
+    with Network("app", "manager", *nodes) as network, network.entered("app"), Children() as children:
+        secret = str(children.directory / "cluster.secret")
+        succeed("admin", "secret", "new", secret)
+        monkeypatch.setenv("ZKV_SECRET_FILE", secret)
+        yield Machines(network, children, nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", ["abc", "abcd"])
+@pytest.mark.parametrize("is_empty", [False, True], ids=["absent", "empty"])
+def test_after_stopping_the_manager_first_any_one_disk_may_be_missing(machines, nodes, is_empty):
+    units = [*nodes, "manager"]
+    for name in units:
+        machines.boot(name)
+    wait_until_healthy(machines.manager, len(nodes))
+    acknowledged = []
+    for lost in units if is_empty else nodes:
+        with writing_until_the_stop(machines.manager, acknowledged):
+            machines.power_off("manager")
+            for name in sorted(nodes, key=lambda name: name == lost):  # losing the last one is the worst case
+                machines.power_off(name)
+        if is_empty:
+            shutil.rmtree(machines.home / ("manager" if lost == "manager" else f"nodes/{lost}"))
+        for name in units:
+            if is_empty or name != lost:
+                machines.boot(name)
+        assert_serves(machines.manager, acknowledged)
+        if not is_empty:
+            machines.boot(lost)
+        wait_until_healthy(machines.manager, len(nodes))
+    assert_serves(machines.manager, acknowledged)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", ["abc"])
+def test_advertise_in_the_settings_of_a_node_chooses_its_network(machines, nodes):
+    (variable,) = re.findall(r"(?m)^#(\w+=.*)", (UNITS / "node.env").read_text())
+    name, endpoint = variable.split("=")
+    address, _ = split_endpoint(endpoint)
+    ip("-n", machines.network.path_of("a").name, "address", "add", f"{address}/24", "dev", "lo")
+    machines.boot("manager")
+    machines.boot("a", **{name: endpoint})
+    eventually(lambda: f"listening on {endpoint}" in (machines.home / "a.log").read_text(), "a listens")
+
+
 def test_commands_and_settings_of_the_units_form_a_cluster_that_survives_sighup(tmp_path):
     secret = str(tmp_path / "cluster.secret")
     succeed("admin", "secret", "new", secret)
 
     def start(stack, unit, settings, instance="", **overrides):
-        def localized(file):
-            text = (UNITS / file).read_text().replace("%S", "/var/lib").replace("%i", instance)
-            return text.replace("/var/lib/zkv", str(tmp_path)).replace("/etc/zkv", str(tmp_path))
-
-        variables = dict(re.findall(r"^(\w+)=(.*)", localized(settings), re.MULTILINE))
+        words, variables = unit_command(tmp_path, unit, settings, instance)
         assert overrides.keys() <= variables.keys()
-        program, *arguments = shlex.split(re.search(r"^ExecStart=(.*)", localized(unit), re.MULTILINE)[1])
         log = tmp_path / f"{unit}{instance}.log"
         with log.open("w") as output:
-            words = command(program.rpartition("zkv-")[2], *arguments)
             process = subprocess.Popen(
                 words, env=environment(**variables | overrides), stdout=output, stderr=output, start_new_session=True
             )

@@ -10,7 +10,11 @@ import sys
 import pytest
 
 from tests.process.support import WAIT_S, environment, eventually, run
+from zkv.core.derived_timers import handover_ms
+from zkv.core.settings import ClusterSettings
 from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.node.server import CONFIRM_MS
+from zkv.runtime.wal.final_rewrite import LIMIT_S
 
 pytestmark = pytest.mark.process
 
@@ -59,6 +63,10 @@ def test_server_as_pid_1_exits_with_0_on_sigterm_during_its_imports(words):
 @pytest.mark.parametrize("words", ["main put node", "admin dump"])
 def test_other_command_as_pid_1_does_not_report_success_after_sigterm(words):
     assert run_terminated("imports", *words.split(), "--no-such-option") == 128 + signal.SIGTERM
+
+
+def test_waits_of_a_stopping_node_take_at_most_half_of_the_10_s_that_a_container_gets():
+    assert handover_ms(ClusterSettings()) + CONFIRM_MS + 1000 * LIMIT_S <= 5000
 
 
 @pytest.mark.parametrize("stage", ["imports", "network"])
