@@ -20,8 +20,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from tests.support.processes import child_environment
 from zkv import LocalCluster
-from zkv.launcher.processes import child_environment
 
 # Every descendant of the test process inherits this variable, even one that has been orphaned. It does not start with
 # ZKV_, because those variables are settings, which a launcher does not pass on.

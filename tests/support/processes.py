@@ -25,8 +25,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
+from zkv.launcher import processes
 from zkv.launcher.ports import HOST
-from zkv.launcher.processes import child_environment
 
 READY_S: Final = 60.0
 """How long a program may take until it is ready."""
@@ -53,6 +53,16 @@ class Closing(ABC):
 
 
 # --- other programs -------------------------------------------------------------------------------------------------
+
+
+def child_environment() -> dict[str, str]:
+    """Return the environment of a launcher's child, in which any Python command imports this zkv."""
+    environment = processes.child_environment()
+    home = Path(processes.__file__).resolve().parents[2]
+    if home.name not in ("site-packages", "dist-packages"):
+        paths = [str(home), *environment.get("PYTHONPATH", "").split(os.pathsep)]
+        environment["PYTHONPATH"] = os.pathsep.join(path for path in dict.fromkeys(paths) if path)
+    return environment
 
 
 def free_ports(count: int) -> list[int]:

@@ -22,8 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.support import namespaces
-from tests.support.processes import Children, Closing, free_ports
-from zkv.launcher.processes import child_environment
+from tests.support.processes import Children, Closing, child_environment, free_ports
 from zkv.runtime.manager.stores.etcd import Etcd
 from zkv.runtime.manager.stores.interface import StoreUnavailable
 

@@ -24,6 +24,7 @@ from zkv.bench.tally import GET, PUT, Tally
 from zkv.bench.workload import Choices, Workload
 from zkv.client import AsyncClient, Client
 from zkv.errors import ZkvError
+from zkv.runtime.interpreter import python_executable
 
 if TYPE_CHECKING:
     from zkv import ReadMode
@@ -97,6 +98,7 @@ def run(plan: Plan, show: Show) -> Tally:
     If a client fails, raise its error. Raise ChildProcessError if a client process dies or does not start. Errors of
     single operations are counted in the tally instead.
     """
+    python_executable()  # multiprocessing would run a frozen program again
     context = multiprocessing.get_context("spawn")  # fork would copy threads' and sockets' state in mid-use
     ends: list[Connection] = []
     processes = []

@@ -17,9 +17,10 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from zkv._startup import own_process, quick_imports
 from zkv.errors import LaunchError
@@ -28,11 +29,13 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.processes import child_environment, python_command
 from zkv.launcher.spec import ClusterSpec
 from zkv.runtime.parent_process import PARENT_PID_ENV
+from zkv.runtime.system import anonymous_file
 
 __all__ = ["DetachedLauncher", "main", "start_in_background"]
 
 _REPLY_GRACE_S = 15.0
 _EXIT_TIMEOUT_S = 10.0
+_ERROR_BYTES = 4096
 
 
 @dataclass(slots=True)
@@ -47,7 +50,8 @@ class DetachedLauncher:
         """Close the pipes to the launcher. This makes it exit if it is bound to its parent."""
         for pipe in (self.process.stdin, self.process.stdout):
             if pipe is not None:
-                pipe.close()
+                with suppress(BrokenPipeError):  # the launcher has exited before it read its spec
+                    pipe.close()
 
     def wait(self) -> None:
         """Wait for a launcher that has been told to stop, and kill it if it does not exit in time."""
@@ -64,23 +68,18 @@ def start_in_background(
     on_progress: Callable[[str], None] = lambda _: None,
 ) -> DetachedLauncher:
     """Start a launcher and return once every shard is served. Raises LaunchError, leaving nothing running."""
-    process = subprocess.Popen(
-        python_command("zkv.launcher.detached"),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        env=child_environment(),
-        # Detach from the terminal, so that neither Ctrl-C nor closing the terminal stops the launcher.
-        start_new_session=True,
-    )
-    launcher = DetachedLauncher(process, {})
-    try:
-        reply = _read_reply(process, spec, announce, on_progress)
-    except BaseException:
-        process.send_signal(signal.SIGTERM)  # the launcher then shuts down its children
-        launcher.close_pipes()
-        launcher.wait()
-        raise
+    with anonymous_file() as first_errors:
+        process = _start_process(first_errors)
+        launcher = DetachedLauncher(process, {})
+        try:
+            reply = _read_reply(process, spec, announce, on_progress)
+            if reply is None:
+                raise LaunchError(f"the launcher exited before it replied: {_reason(first_errors, spec)}")
+        except BaseException:
+            process.send_signal(signal.SIGTERM)  # the launcher then shuts down its children
+            launcher.close_pipes()
+            launcher.wait()
+            raise
     if not reply["ok"]:
         launcher.close_pipes()
         launcher.wait()
@@ -92,20 +91,42 @@ def start_in_background(
     return launcher
 
 
+def _start_process(errors: IO[bytes]) -> subprocess.Popen[bytes]:
+    try:
+        return subprocess.Popen(
+            python_command("zkv.launcher.detached"),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=errors,
+            env=child_environment(),
+            # Detach from the terminal, so that neither Ctrl-C nor closing the terminal stops the launcher.
+            start_new_session=True,
+        )
+    except OSError as error:
+        raise LaunchError(f"cannot start the launcher: {error}") from None
+
+
+def _reason(errors: IO[bytes], spec: ClusterSpec) -> str:
+    """Return the last error that a launcher has printed before it had a log, and the place of that log."""
+    start = max(0, os.fstat(errors.fileno()).st_size - _ERROR_BYTES)
+    lines = os.pread(errors.fileno(), _ERROR_BYTES, start).decode(errors="replace").strip().splitlines()
+    log = f"{spec.run_dir}/launcher.log"
+    return f"{lines[-1]} (see also {log}, if it exists)" if lines else f"see {log} for the reason"
+
+
 def _read_reply(
     process: subprocess.Popen[bytes],
     spec: ClusterSpec,
     announce: Callable[[str], None],
     on_progress: Callable[[str], None],
-) -> dict[str, Any]:
+) -> dict[str, Any] | None:
     assert process.stdin is not None
     assert process.stdout is not None
-    lost = LaunchError(f"the launcher exited before it replied: see {spec.run_dir}/launcher.log for the reason")
     try:
         process.stdin.write(spec.to_json().encode() + b"\n")
         process.stdin.flush()
     except BrokenPipeError:
-        raise lost from None
+        return None
     # Replaying stored data can take any time, even with a timeout. The launcher always replies eventually.
     limit_s = None if spec.start_timeout_s is None or spec.data_dir else spec.start_timeout_s + _REPLY_GRACE_S
     with selectors.DefaultSelector() as selector:  # select() fails for descriptors above 1023
@@ -119,7 +140,13 @@ def _read_reply(
             on_progress(reply["progress"])
         else:
             return reply
-    raise lost
+    return None
+
+
+def _discard_stderr() -> None:
+    """Stop writing to the parent's file for the first errors, which may be in memory."""
+    with open(os.devnull, "wb") as nowhere:
+        os.dup2(nowhere.fileno(), 2)
 
 
 def main() -> None:
@@ -142,6 +169,7 @@ def main() -> None:
 
     with quick_imports():
         supervisor = create_supervisor(spec, on_ready=lambda status: send_reply(True, status=status), say=announce)
+    _discard_stderr()
     try:
         if spec.bound_to_parent:
             supervisor.run(parent_fd=sys.stdin.fileno(), parent_pid=int(os.environ[PARENT_PID_ENV]))

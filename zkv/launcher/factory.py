@@ -7,12 +7,14 @@ from typing import Any
 
 from zkv.launcher.spec import ClusterSpec
 from zkv.launcher.supervisor import Supervisor
+from zkv.runtime.interpreter import python_executable
 
 
 def create_supervisor(
     spec: ClusterSpec, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]
 ) -> Supervisor:
     """Return a local or remote supervisor for `spec`. See `Supervisor` for the callbacks; `say` is its `announce`."""
+    python_executable()  # refuse before the start changes any data
     if spec.private_nodes:
         from zkv.launcher.resharding.supervisor import PrivateSupervisor
 

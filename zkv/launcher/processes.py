@@ -16,16 +16,15 @@ import contextlib
 import os
 import signal
 import subprocess
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from signal import SIGTERM
 from typing import Any
 
-import zkv
 from zkv.launcher.loop import Loop
 from zkv.runtime import system
+from zkv.runtime.interpreter import python_command, with_search_path
 from zkv.runtime.parent_process import LOG_FILE_ENV, PARENT_PID_ENV
 from zkv.runtime.system import die_with, start_time_of
 
@@ -37,14 +36,8 @@ _ENDPOINT_LIMIT_BYTES = 4096
 _DEATH_TIMEOUT_S = 5.0
 
 
-def python_command(module: str, *arguments: str) -> list[str]:
-    """Return the command that runs `module` with the current Python interpreter."""
-    # -P keeps the working directory out of the module search path.
-    return [sys.executable, "-P", "-m", module, *arguments]
-
-
 def child_environment() -> dict[str, str]:
-    """Return the environment for a child process, in which it imports the same `zkv` and knows its parent's pid.
+    """Return the environment for a child process, in which it finds the same packages and knows its parent's pid.
 
     ZKV_ variables are not inherited: the launcher passes settings as flags, and a variable might conflict with them.
     The exception is ZKV_DEBUG, which has no flag.
@@ -52,13 +45,9 @@ def child_environment() -> dict[str, str]:
     environment = {
         name: value for name, value in os.environ.items() if name == "ZKV_DEBUG" or not name.startswith("ZKV_")
     }
-    home = Path(zkv.__file__).resolve().parent.parent
-    if home.name not in ("site-packages", "dist-packages"):  # a checkout that is not installed
-        paths = [str(home), *environment.get("PYTHONPATH", "").split(os.pathsep)]
-        environment["PYTHONPATH"] = os.pathsep.join(path for path in dict.fromkeys(paths) if path)
     environment[PARENT_PID_ENV] = str(os.getpid())
     environment["PYTHONUNBUFFERED"] = "1"
-    return environment
+    return with_search_path(environment)
 
 
 class Process(ABC):

@@ -18,6 +18,7 @@ The cores make all protocol decisions, and this package does their I/O. `zkv.sim
     workers         a bounded thread pool for blocking jobs
     system          Linux-specific calls and their portable fallbacks
     own_address     chooses the address at which other machines reach a process
+    interpreter     starts Python in a child process
     parent_process  the contract between a launcher and the processes that it starts
     partition_file  the file in which a launcher describes simulated network partitions
 """

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from html import escape
-from pathlib import Path
+from importlib.resources import files
 from typing import Final
 
 from nicegui import ui
@@ -29,7 +29,7 @@ from zkv.web.top import TopSection
 from zkv.web.widgets import choice, html, section, set_choices
 
 TICK_S: Final = 0.2
-_STYLE: Final = Path(__file__).with_suffix(".css").read_text(encoding="utf-8")
+_STYLE: Final = files("zkv.web").joinpath("page.css").read_text(encoding="utf-8")
 _ROLES: Final = (
     '<b class="primary">█</b> primary &ensp;<b class="backup">▃</b> backup &ensp;<b class="learner">▆</b> backfilling'
 )

@@ -13,7 +13,6 @@ import math
 import os
 import signal
 import socket
-import sys
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import count
@@ -25,6 +24,7 @@ from zkv.client.recipes.queues import Job
 from zkv.client.recipes.queues.delegation import PortableJob
 from zkv.errors import LaunchError
 from zkv.runtime.clock import now_s
+from zkv.runtime.interpreter import python_command, python_executable, with_search_path
 from zkv.runtime.system import anonymous_file
 from zkv.worker.failures import STACK_SIGNAL, crash_cause, describe_exit, stack_of_dump, time_limit_cause
 from zkv.worker.messages import PROTOCOL, Finished, Loaded, Overdue, Run, encode, receive
@@ -156,7 +156,7 @@ class Child:
                 status = await self._run_process(stack_file.fileno())
                 self._report_death(status, os.pread(stack_file.fileno(), DUMP_BYTES, 0).decode(errors="replace"))
             problem = f"its process {describe_exit(status)}"
-        except OSError as error:
+        except (OSError, LaunchError) as error:
             problem = str(error)
         if not self._loaded.done():
             if not is_same_release():
@@ -167,16 +167,16 @@ class Child:
         """Run the process until it dies or must end, handle all that it has sent, and return its status."""
         with ExitStack() as cleanup:
             # The guard is reaped last, so its number cannot belong to another group when this one is killed.
-            guard = cleanup.enter_context(Popen([sys.executable, "-ISc", _GUARD], stdin=PIPE, process_group=0))
+            guard = cleanup.enter_context(Popen([python_executable(), "-ISc", _GUARD], stdin=PIPE, process_group=0))
             ours, theirs = socket.socketpair()
             with theirs:
                 reader, self._writer = await asyncio.open_connection(sock=ours)
                 cleanup.callback(self._writer.close)
                 descriptors = theirs.fileno(), stack_fd
                 self._process = await asyncio.create_subprocess_exec(
-                    *(sys.executable, "-Pum", "zkv.worker.child", *map(str, descriptors), str(PROTOCOL)),
+                    *python_command("zkv.worker.child", *map(str, descriptors), str(PROTOCOL)),
                     stdin=DEVNULL,
-                    env=os.environ | {"ZKV_MANAGER": self._url},
+                    env=with_search_path(os.environ | {"ZKV_MANAGER": self._url}),
                     pass_fds=descriptors,
                     process_group=guard.pid,
                 )

@@ -7,8 +7,8 @@ name. Sometimes the second cluster, which has a small memory limit, is filled un
 
 from __future__ import annotations
 
+import os
 import subprocess
-import sys
 import tempfile
 import time
 from contextlib import ExitStack, suppress
@@ -37,6 +37,7 @@ from zkv.dump.selection import is_coordination_entry
 from zkv.dump.times import origin_time
 from zkv.errors import OutOfMemory, ZkvError
 from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.interpreter import python_command, with_search_path
 from zkv.runtime.system import wall_us
 from zkv.values import TYPED
 
@@ -96,12 +97,14 @@ class Dumper(Worker):
     # --- Dumping ------------------------------------------------------------------------------------------------------
 
     def _command(self, verb: str, file: Path, manager: str) -> list[str]:
-        return [sys.executable, "-P", "-m", "zkv.cli.admin", verb, str(file), "--manager", manager, "--timeout", "10"]
+        return python_command("zkv.cli.admin", verb, str(file), "--manager", manager, "--timeout", "10")
 
     def _check_killed_dump(self, file: Path) -> None:
         """Kill a dump while it is being written, and check that it leaves no file."""
         command = self._command("dump", file, self.job.manager)
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        with subprocess.Popen(
+            command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=with_search_path(os.environ)
+        ) as process:
             until_s = time.monotonic() + COMMAND_S
             partial = file.with_name(file.name + SUFFIX)
             while process.poll() is None and not partial.exists() and time.monotonic() < until_s:
@@ -113,7 +116,9 @@ class Dumper(Worker):
 
     def _run_load(self, file: Path) -> subprocess.CompletedProcess[str]:
         command = self._command("load", file, self.job.other_manager)
-        return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_S, check=False)
+        return subprocess.run(
+            command, capture_output=True, text=True, timeout=COMMAND_S, check=False, env=with_search_path(os.environ)
+        )
 
     def _run_dump(self, file: Path) -> subprocess.CompletedProcess[str]:
         """Run the dump command, which must end within `COMMAND_S` after the last fault.
@@ -121,7 +126,9 @@ class Dumper(Worker):
         Until then, each failover can make it start again, and each killed client can make it wait for a transaction.
         """
         command, until_s = self._command("dump", file, self.job.manager), inf
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        with subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=with_search_path(os.environ)
+        ) as process:
             while time.monotonic() < until_s:
                 with suppress(subprocess.TimeoutExpired):
                     output = process.communicate(timeout=1)
@@ -242,7 +249,10 @@ class Dumper(Worker):
     def _load_in_part(self, file: Path) -> None:
         """Start a load and kill it at a random time. The next load must complete its work."""
         with subprocess.Popen(
-            self._command("load", file, self.job.other_manager), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            self._command("load", file, self.job.other_manager),
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env=with_search_path(os.environ),
         ) as process:
             self.stopped.wait(self.rng.uniform(0.1, 0.8))
             process.kill()

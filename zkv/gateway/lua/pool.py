@@ -6,9 +6,9 @@ import asyncio
 import os
 import socket
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from importlib.resources import files
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
@@ -18,18 +18,19 @@ import msgpack
 
 from zkv.core.limits import MIB
 from zkv.core.shares import share_of
-from zkv.errors import TimedOut, ZkvError
+from zkv.errors import LaunchError, TimedOut, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
 from zkv.gateway.lua import child
 from zkv.gateway.lua.values import from_lua
 from zkv.gateway.resp.replies import CommandError, Reply
+from zkv.runtime.interpreter import python_executable
 from zkv.runtime.randomness import SYSTEM_RANDOM
 
 _INHERITED: Final = "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"
 """The variables that Python may need in order to start. A child gets no others, because they may hold secrets."""
-_FILES: Final = Path(child.__file__), *Path(child.__file__).parent.glob("*.lua")
-_SOURCES: Final = {f"SOURCE_{file.stem}": os.fsdecode(file.read_bytes()) for file in _FILES}
+_FILES: Final = [file for file in files("zkv.gateway.lua").iterdir() if file.name.endswith(("child.py", ".lua"))]
+_SOURCES: Final = {f"SOURCE_{Path(file.name).stem}": os.fsdecode(file.read_bytes()) for file in _FILES}
 """A child gets its code in these variables, because `pip install` may replace the files while the gateway runs."""
 _PROGRAM: Final = "import os; exec(os.environb[b'SOURCE_child'])  # zkv.gateway.lua.child"
 
@@ -44,9 +45,14 @@ class ScriptStopped(ZkvError):
 def _start_child(connection: socket.socket) -> subprocess.Popen[bytes]:
     if (lupa := find_spec("lupa")) is None or lupa.origin is None:
         raise CommandError("ERR scripts need the package lupa: install zkv[gateway] where the gateway runs")
+    try:
+        python = python_executable()
+    except LaunchError as error:
+        raise CommandError(f"ERR {error}") from None
+    # The sandbox gets only the directory of lupa, and not the whole search path.
     arguments = ["-c", _PROGRAM, str(Path(lupa.origin).parents[1]), str(limits.SCRIPT_MEMORY_BYTES)]
     return subprocess.Popen(
-        [sys.executable, "-I", "-S", *arguments],
+        [python, "-I", "-S", *arguments],
         stdin=connection.fileno(),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
