@@ -30,6 +30,7 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.files.spec_builder import build_spec
 from zkv.launcher.spec import MANAGER, Autoscale, web_flags
 from zkv.runtime.clock import now_ms
+from zkv.runtime.files.places import expand_home
 from zkv.runtime.partition_file import Partition
 from zkv.text.notebook import progress_bar, status_table, table
 
@@ -149,10 +150,13 @@ class LocalCluster:
         if run_dir is None:
             import tempfile
 
-            run_dir = tempfile.mkdtemp(prefix="zkv-")
-        self._run_dir = RunDir(Path(run_dir))
+            try:
+                run_dir = tempfile.mkdtemp(prefix="zkv-")
+            except OSError as error:
+                raise LaunchError(f"cannot create a temporary directory ({error.strerror}): give run_dir") from None
+        self._run_dir = RunDir(Path(expand_home(run_dir)))
         try:
-            data_path = None if data_dir is None else os.path.abspath(os.path.expanduser(os.fspath(data_dir)))
+            data_path = None if data_dir is None else os.path.abspath(expand_home(data_dir))
             if data_dir == "":
                 raise SettingError("data_dir is an empty string: give a directory, or omit it")
             for name, given in (("nodes", nodes or 0), ("port", port or 0), ("start_timeout_s", start_timeout_s)):

@@ -20,6 +20,7 @@ from zkv.cli.common.server_command import ServerCommand
 from zkv.cli.common.signals import exit_on_signal
 from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.backups import DEFAULT_KEEP, MANUAL, BackupSchedule
+from zkv.runtime.files.places import expand_home
 from zkv.runtime.logs.options import LogOptions
 from zkv.runtime.parent_process import parent_is_gone
 from zkv.text.render import as_json, byte_count, counted
@@ -82,7 +83,7 @@ def backup(
     if backup_dir is None:
         raise click.UsageError("name the directory for the backups with --backup-dir")
     keep = backup_keep or (None if backup_every is None else DEFAULT_KEEP)
-    schedule = BackupSchedule(os.path.abspath(os.path.expanduser(backup_dir)) if backup_dir else "", backup_every, keep)
+    schedule = BackupSchedule(os.path.abspath(expand_home(backup_dir)) if backup_dir else "", backup_every, keep)
     managers = resolve_manager(manager)
 
     from zkv.dump.backups.process import BackupProcess

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -31,6 +32,7 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.fixed_ports import PORT_OPTIONS
 from zkv.launcher.ports import parse_bind
 from zkv.launcher.spec import HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
+from zkv.runtime.files.places import expand_home
 from zkv.runtime.logs.options import LogOptions
 
 BRIEF: Final = """\
@@ -386,7 +388,7 @@ def start(
     if print_logs and detach:
         raise click.UsageError("--print-logs (ZKV_PRINT_LOGS) cannot be used with --detach: remove one of them")
     default_port = DEFAULT_PORT
-    directory = resolve_run_dir(run_dir)
+    directory = _reachable_run_dir(run_dir)
     check_options(settings)
     remote = None
     running_on = directory.read().get("on") or ""
@@ -396,7 +398,8 @@ def start(
     if last.data_dir:
         switch.recover(Path(last.data_dir))
     # `data_dir` keeps its ~, which with --on means the home directory on each of the other machines.
-    local_dir = str(Path(os.path.expanduser(data_dir or directory.data)).absolute())
+    expand = os.path.expanduser if settings["on"] else expand_home
+    local_dir = str(Path(expand(data_dir or directory.data)).absolute())
     kept = None if durability == "none" else local_dir
     if kept and not data_dir and not fresh:  # outside the run directory, --fresh deletes only what --data-dir names
         kept = data_dir_to_resume(last, directory, restore=restore)
@@ -491,6 +494,19 @@ def start(
             )
     except LaunchError as error:
         raise CommandFailure(str(error), error.exit_status) from None
+
+
+def _reachable_run_dir(run_dir: Path | None) -> RunDir:
+    """Return the run directory of a start. Raises CommandFailure if the user has no home, or may not enter it."""
+    if run_dir is None and os.path.expanduser("~") == "~":
+        raise CommandFailure("this user has no home directory for the data: choose a directory with --run-dir", 2)
+    directory = resolve_run_dir(run_dir)
+    try:
+        with suppress(FileNotFoundError):
+            directory.lock_file.stat()
+    except OSError as error:
+        raise CommandFailure(directory.describe_failure(error), 2) from None
+    return directory
 
 
 def _run_and_print_logs(spec: ClusterSpec, ready: Callable[[dict[str, Any]], None]) -> None:

@@ -12,6 +12,7 @@ output             terminal-safe printing
 server_command     --log-level and --log-format, for the commands that run a server
 listener           the listening socket of `zkv-web` and `zkv-gateway`
 unused_settings    warnings about flags and variables that a server ignores
+service_links      the variables that Kubernetes and Docker set for a service named zkv
 spelling           names commands in help and hints as the user typed them
 signals            cleanup on SIGINT, SIGTERM and SIGHUP
 partial_work       reports of how much a failed command completed

@@ -38,6 +38,7 @@ from click.core import ParameterSource
 
 from zkv._startup import own_process
 from zkv.cli.common.output import echo, lenient_output
+from zkv.cli.common.service_links import hidden_service_links
 from zkv.cli.common.spelling import examples_as_typed, hints_as_typed
 from zkv.cli.common.times import TIME_HELP, Time
 from zkv.core.locations import Location
@@ -355,7 +356,8 @@ class Command(click.Command):
             return super().main(*args, **kwargs)
 
     def make_context(self, info_name: str | None, args: list[str], *more: Any, **kwargs: Any) -> click.Context:
-        with _escaped_errors():
+        variables = [param.envvar for param in self.params if isinstance(param.envvar, str)]
+        with _escaped_errors(), hidden_service_links(variables):
             _refuse_secret_as_path(args)
             return super().make_context(info_name, args, *more, **kwargs)
 
@@ -396,7 +398,7 @@ class UserPath(click.Path):
     """A path in which `~` is expanded. Shells do not do that after `--flag=`, in quotes or in environment files."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return super().convert(os.path.expanduser(value), param, ctx)
+        return super().convert(_expanded(value), param, ctx)
 
 
 def _expand_home(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
@@ -404,7 +406,16 @@ def _expand_home(_: click.Context, __: click.Parameter, value: str | None) -> st
     if value is None:
         return None
     scheme = "sqlite:" * value.startswith("sqlite:")
-    return scheme + os.path.expanduser(value.removeprefix(scheme))
+    return scheme + _expanded(value.removeprefix(scheme))
+
+
+def _expanded(path: str) -> str:
+    from zkv.runtime.files.places import expand_home
+
+    try:
+        return expand_home(path)
+    except SettingError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 class FiniteRange(click.FloatRange):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -18,6 +17,7 @@ from click.core import ParameterSource
 
 from zkv.cli.common.options import was_given
 from zkv.cli.common.server_command import option_values
+from zkv.cli.common.service_links import is_service_link
 from zkv.core.settings import SECRET_ENV, SECRET_TEXT_ENV, ClusterSettings, ManagerConfig, NodeConfig, settings_of
 
 logger = logging.getLogger("zkv.settings")
@@ -85,9 +85,10 @@ def describe_unknown_variables() -> Iterator[str]:
 
 
 def _is_for_zkv(name: str) -> bool:
-    """Return whether a variable has zkv's prefix, and is not one that Kubernetes sets for a Service named `zkv-…`."""
-    link = re.fullmatch(r"(\w+?)_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_[A-Z]+(_PROTO|_PORT|_ADDR)?)?)", name)
-    return name.upper().startswith("ZKV_") and not (link and f"{link[1]}_SERVICE_HOST" in os.environ)
+    """Return whether a variable has zkv's prefix, and does not describe a service named `zkv-…`."""
+    if name.endswith("_PORT") and f"{name.removesuffix('_PORT')}_SERVICE_HOST" in os.environ:
+        return False
+    return name.upper().startswith("ZKV_") and not is_service_link(name)
 
 
 def _describe_options(ctx: click.Context, variables: set[str]) -> Iterator[str]:

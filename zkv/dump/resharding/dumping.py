@@ -23,6 +23,7 @@ from zkv.dump.resharding.progress import Say, Stage, wait_for
 from zkv.errors import UsageError
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.client.admin_namespaces import policies_in
+from zkv.runtime.files.places import VOLUME_ENTRIES
 from zkv.runtime.manager.stores.sqlite import Sqlite
 from zkv.runtime.parent_process import random_id
 from zkv.runtime.system import wall_us
@@ -46,7 +47,7 @@ def dump_cluster(
     `changes` are the settings in which the successor differs. `wal_copies` of its replicas will be on the same disk.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if any(directory.iterdir()):
+    if any(file.name not in VOLUME_ENTRIES for file in directory.iterdir()):
         raise UsageError(f"{directory} is not empty: choose a new directory")
     status = _wait_until_whole(link, timeout_s)
     old = link.settings()

@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple
 from zkv.core.backups import BackupSchedule
 from zkv.core.durations import exact_duration
 from zkv.errors import SettingError
+from zkv.runtime.files.places import expand_home
 
 
 class BackupOptions(NamedTuple):
@@ -45,7 +46,7 @@ def resume_backups(given: BackupOptions, last: BackupSchedule | None, *, is_copy
     if given.directory is not None:
         if not isinstance(given.directory, str | os.PathLike) or not (path := os.fspath(given.directory)):
             raise SettingError(f"backup_dir must name a directory, not {given.directory!r}")
-        changes["directory"] = os.path.abspath(os.path.expanduser(path))
+        changes["directory"] = os.path.abspath(expand_home(path))
     schedule = BackupSchedule(**changes) if last is None else replace(last, **changes)
     if given.directory is not None:  # an inherited directory that fails must not keep the cluster from starting
         _check_writable(Path(schedule.directory))

@@ -34,6 +34,7 @@ from zkv.runtime.clock import now_ms
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, write_atomically
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied_cluster
+from zkv.runtime.files.places import VOLUME_ENTRIES
 from zkv.runtime.logs.options import LogOptions
 from zkv.runtime.system import signal_process, start_time_of
 
@@ -48,7 +49,9 @@ _OLD_LOG = ".log.old"
 def display_path(path: Path) -> str:
     """Format a path for messages, with `~` for the home directory."""
     with contextlib.suppress(ValueError, RuntimeError):
-        return f"~/{path.relative_to(Path.home())}"
+        home = Path.home()
+        if home.name:  # containers give a user without a home HOME=/
+            return f"~/{path.relative_to(home)}"
     return str(path)
 
 
@@ -107,13 +110,14 @@ class RunDir:
                 exit_status=2,
             ) from None
         except OSError as error:
-            raise LaunchError(
-                f"cannot use {self} as the run directory ({error.strerror}): choose another with --run-dir",
-                exit_status=2,
-            ) from None
+            raise LaunchError(self.describe_failure(error), exit_status=2) from None
         self._kill_leftovers()
         self._clear(logs=True)
         self.hide_old_tokens()
+
+    def describe_failure(self, error: OSError) -> str:
+        """Return the message for an error that makes the directory unusable."""
+        return f"cannot use {self} as the run directory ({error.strerror}): choose another with --run-dir"
 
     def hide_old_tokens(self) -> None:
         """Let only the owner read the logs of the web page that have its token, which releases before 0.4 logged."""
@@ -126,7 +130,7 @@ class RunDir:
         """Return whether the directory is empty or a run directory. A backup of one may lack the lock file."""
         if any((self.path / name).exists() for name in ("lock", "launcher.log", "last-start.json", "data/plan.json")):
             return True
-        return all(file.name in ("ssh", "slurm", "data") for file in self.path.iterdir())
+        return all(file.name in ("ssh", "slurm", "data", *VOLUME_ENTRIES) for file in self.path.iterdir())
 
     def release(self) -> None:
         """Remove the files that describe the running cluster, and unlock. Logs, data and the lock file remain."""

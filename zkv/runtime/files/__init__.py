@@ -6,5 +6,6 @@ Modules:
     lock            exclusive file locks
     reserve         disk space that is held in advance
     format_version  the version check for JSON files
+    places          home directories, and the roots of volumes
     origin          detects that a directory is a copy of another one
 """

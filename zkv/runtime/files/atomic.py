@@ -7,6 +7,7 @@ therefore synced before the rename, and the directory after it.
 from __future__ import annotations
 
 import os
+import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -32,9 +33,7 @@ def write_atomically(
             file.write(content.encode() if isinstance(content, str) else content)
             file.flush()
             if keep_access and path.exists():
-                previous = path.stat()
-                os.fchown(file.fileno(), previous.st_uid, previous.st_gid)
-                os.fchmod(file.fileno(), previous.st_mode & 0o640)
+                _copy_access(path.stat(), file.fileno())
             if sync:
                 sync_file(file.fileno())
         (os.replace if replace else os.link)(temporary, path)
@@ -43,6 +42,17 @@ def write_atomically(
             temporary.unlink()
     if sync:
         sync_path(path.parent)
+
+
+def _copy_access(previous: os.stat_result, fd: int) -> None:
+    try:
+        os.fchown(fd, previous.st_uid, previous.st_gid)
+    except PermissionError:
+        # A group that may write shares the file, as in a pod whose user id changes between starts.
+        if not previous.st_mode & stat.S_IWGRP:
+            raise
+        os.fchown(fd, -1, previous.st_gid)
+    os.fchmod(fd, previous.st_mode & 0o640)
 
 
 def sync_path(path: Path) -> None:

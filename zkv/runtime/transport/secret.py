@@ -189,8 +189,8 @@ def _read_file(path: str) -> tuple[Secret, ...]:
     if holds_secret(path) or (re.search("[0-9a-f]{64}", os.path.basename(path)) and not os.path.exists(path)):
         raise SettingError(NOT_A_PATH)
     try:
-        mode = os.stat(path).st_mode
-        if not stat.S_ISREG(mode):
+        status = os.stat(path)
+        if not stat.S_ISREG(status.st_mode):
             raise SettingError(f"the secret {path} is not a regular file")
         with open(path, "rb") as file:
             found = _parse(_lines_of_file(file.read(_FILE_BYTES)))
@@ -202,9 +202,30 @@ def _read_file(path: str) -> tuple[Secret, ...]:
         found = _parse([])
     if isinstance(found, str):
         raise SettingError(f"{path} {found}")
-    if mode & (stat.S_IRWXO | stat.S_IWGRP):
+    if _is_open_to_others(path, status):
         raise SettingError(f"other users can read or change the secret {path}: run chmod 600 {path}")
     return found
+
+
+def _is_open_to_others(path: str, status: os.stat_result) -> bool:
+    """Return whether the mode of a secret file lets other users read it, or lets its group change it.
+
+    A group may write to the file if this process belongs to it, and if it may write to the directory, and so could
+    replace the file anyway. Kubernetes's `fsGroup` sets these modes whenever it mounts a volume.
+    """
+    if status.st_mode & stat.S_IRWXO:
+        return True
+    if not status.st_mode & stat.S_IWGRP:
+        return False
+    if status.st_gid not in (os.getegid(), *os.getgroups()):
+        return True
+    try:
+        directory = os.stat(os.path.dirname(os.path.realpath(path)))
+    except OSError:
+        return True
+    if directory.st_mode & stat.S_ISVTX and not directory.st_mode & stat.S_ISGID:  # such as /tmp
+        return True
+    return directory.st_gid != status.st_gid or not directory.st_mode & stat.S_IWGRP
 
 
 def _lines_of_file(data: bytes) -> list[list[str]]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from zkv.errors import UsageError
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
 from zkv.runtime.files.lock import open_locked
+from zkv.runtime.files.places import VOLUME_ENTRIES
 from zkv.runtime.system import boot_id, sync_file
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal import segments as layout
@@ -83,7 +84,7 @@ def check_format(path: Path) -> int:
         found = version or (2 if files else FORMAT)
     if version is None:
         names = {file.name for file in path.iterdir() if file.suffix != TEMPORARY_SUFFIX}
-        names -= {"format", "lock", "lost+found", INCOMPLETE, node_options.FILE_NAME}
+        names -= {"format", "lock", INCOMPLETE, node_options.FILE_NAME, *VOLUME_ENTRIES}
         if names and "extent" not in names and not (files and found == FORMAT):
             raise UsageError(
                 f"{path} is not a zkv data directory (it contains {min(names)}): choose another --data-dir"

@@ -7,6 +7,7 @@ only if it ends where the original cannot have ended: neither between two record
 
 from __future__ import annotations
 
+import os
 import shutil
 import sqlite3
 import tempfile
@@ -162,9 +163,18 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
     return Coverage(len(newest.shards), keys, incomplete, missing, sorted(absent, key=natural_order))
 
 
+def _scratch_directory(fallback: Path) -> tempfile.TemporaryDirectory[str]:
+    try:
+        return tempfile.TemporaryDirectory(prefix="zkv-verify-")
+    except OSError:  # a container with a read-only root may have no temporary directory
+        return tempfile.TemporaryDirectory(prefix="zkv-verify-", dir=fallback)
+
+
 def stored_state(state_dir: Path) -> StoredState | None:
     """Return the manager's state, or None if it is missing or damaged, in which case a restart uses the nodes' map."""
-    with tempfile.TemporaryDirectory(prefix="zkv-verify-") as scratch:
+    if not os.path.exists(state_dir / FILE_NAME):
+        return None
+    with _scratch_directory(state_dir) as scratch:
         try:
             # Work on a copy, because SQLite writes to the files that it opens.
             for file in state_dir.glob(f"{FILE_NAME}*"):
