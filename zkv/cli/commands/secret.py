@@ -42,9 +42,15 @@ def secret() -> None:
 @secret.command()
 @click.argument("file", type=UserPath(readable=False))
 def new(file: str) -> None:
-    """Create a cluster secret. FILE grants full access to the cluster."""
-    from zkv.runtime.transport.secret import Secret, write_secrets
+    """Create a cluster secret. FILE grants full access to the cluster.
 
+    If FILE is -, the secret is printed as one line.
+    """
+    from zkv.runtime.transport.secret import Secret, one_line_of, write_secrets
+
+    if file == "-":
+        echo(one_line_of([Secret.new()]))
+        return
     write_secrets(file, [Secret.new()], replace=False)
     print_result(f"created the cluster secret {file}: start the manager and the nodes with --secret {file}")
 
@@ -56,21 +62,26 @@ def new(file: str) -> None:
 def client(file: str, read_only: bool) -> None:
     """Derive a client secret from the cluster's secret.
 
-    The client secret is written to FILE. An existing FILE is replaced if it holds a secret of the same kind.
+    The client secret is written to FILE. An existing FILE is replaced if it holds a secret of the same kind. If FILE
+    is -, the secret is printed as one line, for ZKV_SECRET or as the password of a Redis client.
     """
     from zkv.runtime.client.discovery import find_secret
-    from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, read_secrets, write_secrets
+    from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, one_line_of, read_secrets, write_secrets
 
     source = find_secret("") or find_secret(resolve_manager(None))
     if not source:
         raise UsageError(f"no cluster secret found: run zkv admin secret client {file} --secret CLUSTER_SECRET")
     role = READER if read_only else CLIENT
+    derived = [secret.for_role(role) for secret in read_secrets(source, of_member=True)]
+    if file == "-":
+        echo(one_line_of(derived))
+        return
     if os.path.exists(file) and ((existing := read_secrets(file)[0]).user or existing.role != role):
         advice = {MEMBER: "", CLIENT: ", or omit --read-only", READER: ", or pass --read-only"}[existing.role]
         if existing.user:
             advice = f", or renew it with `zkv admin user export {existing.user} --output {file}`"
         raise UsageError(f"{file} holds {existing.description}: choose another file{advice}")
-    write_secrets(file, [secret.for_role(role) for secret in read_secrets(source, of_member=True)], replace=True)
+    write_secrets(file, derived, replace=True)
     print_result(
         f"created {file}, which lets clients {'read' if read_only else 'read and write'}: set ZKV_SECRET_FILE={file}"
     )
