@@ -1,0 +1,79 @@
+# A manager, three nodes and a gateway. Other containers reach them at manager:5550 and redis://gateway:6379.
+#   docker build -f launch/containers/Containerfile -t zkv .
+#   docker compose -f launch/containers/compose.cluster.yaml up --wait
+# Applications mount the volume `client`. Its file `secret` is their ZKV_SECRET_FILE, and its text is the password of
+# Redis clients. An application that does not run as root needs `group_add: ["10001"]` to read it.
+name: zkv-cluster
+
+x-zkv: &zkv
+  image: zkv
+  read_only: true
+  restart: unless-stopped
+  stop_grace_period: 10s  # Docker's default; without it, podman 4 kills at once
+
+x-variables: &variables
+  ZKV_MANAGER: manager:5550
+  ZKV_SECRET_FILE: /secret/cluster.secret
+
+x-node: &node
+  <<: *zkv
+  environment:
+    <<: *variables
+    ZKV_NODE_DATA_DIR: /data/node
+    ZKV_NODE_PORT_RANGE: 5560-5561
+  depends_on:
+    secret: {condition: service_completed_successfully}
+  healthcheck:
+    test: [CMD, bash, -c, "true < /dev/tcp/$$HOSTNAME/5560"]
+
+services:
+  secret:  # creates the cluster's secret if it is missing, and derives that of the applications
+    <<: *zkv
+    restart: "no"
+    command:
+      - sh
+      - -ec
+      - |
+        test -e /secret/cluster.secret || zkv admin secret new /secret/cluster.secret
+        umask 027
+        zkv admin secret client - --secret /secret/cluster.secret > /client/partial
+        mv /client/partial /client/secret
+    volumes: [secret:/secret, client:/client]
+    healthcheck: {disable: true}
+
+  node1:
+    <<: *node
+    command: zkv node --name node1
+    volumes: [node1:/data, secret:/secret:ro]
+  node2:
+    <<: *node
+    command: zkv node --name node2
+    volumes: [node2:/data, secret:/secret:ro]
+  node3:
+    <<: *node
+    command: zkv node --name node3
+    volumes: [node3:/data, secret:/secret:ro]
+
+  manager:  # healthy if the whole cluster is, by the check of the image
+    <<: *zkv
+    command: zkv manager --bind tcp://0.0.0.0:5550 --state-dir /data/manager --nodes 3 --replicas 3 --amend
+    environment: *variables
+    volumes: [manager:/data, secret:/secret:ro]
+    # This makes Compose stop the manager first. Otherwise the stopping nodes would hand all shards to the last one.
+    depends_on: [node1, node2, node3]
+
+  gateway:  # --insecure permits connections without TLS; clients still need the password
+    <<: *zkv
+    command: zkv gateway --manager manager:5550 --bind 0.0.0.0:6379 --hold always --insecure
+    ports: ["127.0.0.1:6379:6379"]
+    depends_on: [manager]
+    healthcheck:
+      test: [CMD, bash, -c, "true < /dev/tcp/127.0.0.1/6379"]
+
+volumes:
+  secret:
+  client:
+  manager:
+  node1:
+  node2:
+  node3:

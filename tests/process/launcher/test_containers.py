@@ -1,0 +1,121 @@
+"""The files in launch/containers, as far as they can be checked without an engine. tests/containers runs them."""
+
+import os
+import re
+import runpy
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.process.support import WAIT_S, environment, succeed
+from zkv.cli.commands.start import start
+from zkv.launcher.files.datadir import SPEC_FILE
+from zkv.runtime.transport.secret import CLIENT, SecretText, read_secrets
+
+ROOT = Path(__file__).parents[3]
+FOLDER = ROOT / "launch" / "containers"
+
+
+@pytest.fixture
+def options(tmp_path, monkeypatch):
+    """Return a function that gives the entry point arguments and variables, and returns what `zkv start` gets."""
+    start_arguments = runpy.run_path(str(FOLDER / "entrypoint.py"))["start_arguments"]
+
+    def options(*arguments, **variables):
+        monkeypatch.setattr(os, "environ", {"ZKV_RUN_DIR": str(tmp_path / "run"), **variables})
+        return start.make_context("start", start_arguments(list(arguments))).params
+
+    return options
+
+
+def test_defaults_are_one_node_one_shard_and_fixed_ports(options):
+    expected = {"nodes": 1, "shards": 1, "bind": "0.0.0.0", "respawn": True, "print_logs": True, "secret": None}
+    expected |= {"port": 5550, "heartbeat_port": 5551, "map_port": 5552, "port_range": "5560-5599"}
+    expected |= {"gateway_port": 6379, "gateway_hold": "always"}
+    given = options(ZKV_INSECURE="1", ZKV_NODES="")
+    assert {name: given[name] for name in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("arguments", "variables", "name", "value"),
+    [
+        (["--nodes", "3"], {}, "nodes", 3),
+        ([], {"ZKV_NODES": "3"}, "nodes", 3),
+        ([], {"ZKV_SHARDS": "16"}, "shards", 16),
+        ([], {"ZKV_BIND": "::"}, "bind", "::"),
+        ([], {"ZKV_GATEWAY_HOLD": "never"}, "gateway_hold", "never"),
+        ([], {"ZKV_GATEWAY_NAMESPACE": "shop"}, "gateway_namespace", "shop"),
+        (["--gateway-hold=auto"], {"ZKV_GATEWAY_HOLD": "never"}, "gateway_hold", "auto"),
+        (["--no-gateway"], {}, "gateway_port", None),
+        (["--no-respawn"], {}, "respawn", False),
+        (["--shard-map=map.json"], {}, "nodes", None),
+    ],
+)
+def test_flags_and_variables_override_the_defaults(options, arguments, variables, name, value):
+    assert options("--insecure", *arguments, **variables)[name] == value
+
+
+def test_stored_cluster_keeps_its_size(options, tmp_path):
+    (tmp_path / "run" / "data").mkdir(parents=True)
+    (tmp_path / "run" / "data" / SPEC_FILE).write_text("{}")
+    assert options("--insecure")["nodes"] is None
+    assert "ZKV_SHARDS" not in os.environ
+    assert options("--insecure", "--fresh")["nodes"] == 1
+
+
+@pytest.mark.parametrize("variables", [{}, {"ZKV_INSECURE": "0"}, {"ZKV_INSECURE": "", "ZKV_SECRET": ""}])
+def test_start_without_a_choice_about_the_secret_is_refused(options, variables, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        options("--web", **variables)
+    assert "ZKV_INSECURE=1" in capsys.readouterr().err
+
+
+def test_printed_member_secret_is_stored_and_any_other_text_is_refused(options, capsys):
+    member = succeed("admin", "secret", "new", "-").strip()
+    client = succeed("admin", "secret", "client", "-", ZKV_SECRET=member).strip()
+    assert read_secrets(SecretText(client))[0] == read_secrets(SecretText(member))[0].for_role(CLIENT)
+    assert read_secrets(options(ZKV_SECRET=member)["secret"]) == read_secrets(SecretText(member))
+    for text in (client, "hunter2"):
+        with pytest.raises(SystemExit, match="2"):
+            options(ZKV_SECRET=text, ZKV_INSECURE="1")
+        assert text not in capsys.readouterr().err
+
+
+def test_entry_point_of_a_windows_checkout_runs_other_commands_without_the_defaults(tmp_path):
+    script = tmp_path / "entrypoint.py"
+    script.write_text((FOLDER / "entrypoint.py").read_text(), newline="\r\n")
+
+    def run(*arguments):
+        command = [sys.executable, script, *arguments]
+        return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=WAIT_S)
+
+    assert not re.search("^ZKV_", run(shutil.which("env")).stdout, re.MULTILINE)
+    assert run("sh", "-c", "exit 7").returncode == 7
+    assert run("no-such-command").returncode == 127
+    assert run("--help").returncode == 0
+
+
+@pytest.mark.parametrize("name", ["compose.yaml", "compose.cluster.yaml"])
+def test_ports_are_published_only_on_loopback(name):
+    sections = re.findall(r"ports:(.*\n(?: +[-#] .*\n)*)", (FOLDER / name).read_text())
+    mappings = re.findall(r"[\d.:-]*\d", re.sub("#.*", "", "".join(sections)))
+    assert mappings
+    assert all(re.fullmatch(r"127\.0\.0\.1:([\d-]+):\1", mapping) for mapping in mappings)
+
+
+def test_compose_stops_the_manager_before_the_nodes_and_keeps_the_projects_apart():
+    import yaml
+
+    single = yaml.safe_load((FOLDER / "compose.yaml").read_text())
+    cluster = yaml.safe_load((FOLDER / "compose.cluster.yaml").read_text())
+    assert single["name"] != cluster["name"]
+    services = cluster["services"]
+    assert set(services["manager"]["depends_on"]) == {name for name in services if name.startswith("node")}
+
+
+def test_containerfile_at_its_earlier_place_is_a_copy():
+    """A symbolic link would be a text file in a checkout on Windows."""
+    assert (ROOT / "launch/kubernetes/Containerfile").read_text() == (FOLDER / "Containerfile").read_text()
