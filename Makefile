@@ -44,10 +44,10 @@ PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-packages test-ci test-extended test-slow test-machines test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
+.PHONY: help demo test test-packages test-ci test-extended test-slow test-machines test-containers test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
 
 help: ## Show the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
 
 demo: $(VENV)/.runtime ## Start 5 nodes, write, kill a primary under load, read everything back
 	@$(PY) -m zkv.demo
@@ -71,6 +71,9 @@ test-slow: ## Run all slow tests (about an hour)
 
 test-machines: $(VENV)/.test ## Deploy on three virtual machines, and reboot, pause and switch them off (needs root and qemu)
 	@tests/machines/run $(CURDIR)/$(PY) $(PYTEST)
+
+test-containers: $(VENV)/.test ## Build the image, and run both Compose files beside an application (needs root and podman)
+	@tests/containers/engine $(PY) -m pytest -v --capture=tee-sys --tb=short tests/containers/trials.py $(PYTEST)
 
 test-tenth: ## Run this commit's tenth of the extended and slow tests (TENTH=0 to 9 chooses another)
 	@echo "running tenth $(TENTH) of the tests; to repeat: make $@ TENTH=$(TENTH)"

@@ -1,0 +1,46 @@
+"""An application that uses zkv's client and a Redis client. It runs in a container of its own.
+
+`write` stores the numbers from 0 on with each client, and prints those that were acknowledged. It repeats only a write
+that has failed. `read CLIENT COUNT` prints the numbers below COUNT that are missing.
+"""
+
+import itertools
+import os
+import sys
+import threading
+import time
+from pathlib import Path
+
+import redis
+
+import zkv
+
+secret_file = os.environ.get("ZKV_SECRET_FILE")
+password = Path(secret_file).read_text().strip() if secret_file else None
+native = zkv.Client()
+gateway = redis.Redis(os.environ["GATEWAY"], password=password, decode_responses=True, socket_timeout=60)
+
+
+def write(name, put):
+    for number in itertools.count():
+        for attempt in itertools.count():
+            time.sleep(0.02)
+            try:
+                put(f"key:{number}", str(number))
+                break
+            except (zkv.ZkvError, redis.RedisError) as error:
+                if attempt == 0:
+                    os.write(2, f"{name}: {error!r}\n".encode())
+        os.write(1, f"{name} {number}\n".encode())
+
+
+def read(mget, count):
+    values = mget([f"key:{number}" for number in range(count)])
+    print([number for number in range(count) if values[number] != str(number)])
+
+
+if sys.argv[1] == "write":
+    threading.Thread(target=write, args=("redis", gateway.set), daemon=True).start()
+    write("zkv", native.put)
+else:
+    read({"zkv": native.mget, "redis": gateway.mget}[sys.argv[2]], int(sys.argv[3]))

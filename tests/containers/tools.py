@@ -1,0 +1,109 @@
+"""Podman, Compose and the application, as the trials use them inside `tests/containers/engine`."""
+
+import json
+import subprocess
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+LIMIT_S = 180
+
+
+def run(*command, status=0):
+    """Run a command and return its result. It must exit with `status`, unless that is None."""
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=LIMIT_S)
+    assert status in (None, result.returncode), f"{command}: {result.returncode}\n{result.stdout}{result.stderr}"
+    return result
+
+
+def podman(*arguments):
+    return run("podman", *arguments).stdout.strip()
+
+
+def inspect(name):
+    return json.loads(podman("inspect", name))[0]
+
+
+def wait_until(holds, what):
+    deadline_s = time.monotonic() + LIMIT_S
+    while not holds():
+        assert time.monotonic() < deadline_s, f"never happened: {what}"
+        time.sleep(0.2)
+
+
+def wait_until_healthy(container):
+    def is_healthy():
+        assert inspect(container)["State"]["Running"], f"{container} has exited"
+        return run("podman", "healthcheck", "run", container, status=None).returncode == 0
+
+    wait_until(is_healthy, f"{container} is healthy")
+
+
+class Project:
+    """A shipped Compose file, and optionally one that overrides it."""
+
+    def __init__(self, name, file, *overrides):
+        self.name = name
+        self._flags = [f"--file={path}" for path in (ROOT / "launch/containers" / file, *overrides)]
+
+    def __call__(self, *arguments):
+        return run("docker-compose", "--progress=quiet", *self._flags, *arguments).stdout
+
+    def container(self, service):
+        return f"{self.name}-{service}-1"
+
+    def timed(self, *arguments):
+        started_s = time.monotonic()
+        self(*arguments)
+        print(f"\n{self.name}: `{' '.join(arguments)}` took {time.monotonic() - started_s:.1f} s", end=" ")
+
+    def stop(self):
+        """Stop all services, each of which must exit by itself and with 0."""
+        self.timed("stop")
+        for container in self("ps", "--all", "--quiet").split():
+            found = inspect(container)
+            assert found["State"]["ExitCode"] == 0, found["Name"]
+
+
+class Application:
+    """`application.py` in containers that have the given options of `podman run`."""
+
+    CLIENTS = ("zkv", "redis")
+
+    def __init__(self, directory, *options):
+        (wheel,) = (ROOT / "build/containers/wheels").glob("redis-*.whl")
+        self._output = directory / "acknowledged"
+        self._command = ["podman", "run", "--rm", "--no-healthcheck", "--image-volume=ignore", *options]
+        self._command += [f"--volume={wheel}:/redis.whl:ro", "--env=PYTHONPATH=/redis.whl"]
+        self._command += [f"--volume={Path(__file__).with_name('application.py')}:/application.py:ro"]
+
+    @contextmanager
+    def writing(self):
+        command = [*self._command, "--name=writer", "zkv", "python", "/application.py", "write"]
+        with self._output.open("w") as output:
+            self._writer = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output)
+        try:
+            self.wait_for_writes()
+            yield
+        finally:
+            run("podman", "kill", "writer", status=None)
+            self._writer.wait(LIMIT_S)
+
+    def acknowledged(self, client):
+        return self._output.read_text().split().count(client)
+
+    def wait_for_writes(self):
+        for client in self.CLIENTS:
+            goal = self.acknowledged(client) + 20
+
+            def has_written(client=client, goal=goal):
+                assert self._writer.poll() is None, "the application has exited"
+                return self.acknowledged(client) >= goal
+
+            wait_until(has_written, f"the {client} client writes")
+
+    def assert_nothing_is_lost(self):
+        for client in self.CLIENTS:
+            count = str(self.acknowledged(client))
+            assert run(*self._command, "zkv", "python", "/application.py", "read", client, count).stdout == "[]\n"

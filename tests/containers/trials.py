@@ -1,0 +1,238 @@
+"""Run the image and both Compose files, and disturb their containers beside an application that writes.
+
+Only `make test-containers` runs this file. Its process stands for the host, which reaches only published ports.
+"""
+
+import json
+import os
+import signal
+import socket
+import time
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+import redis
+
+from tests.containers.tools import LIMIT_S, Application, Project, inspect, podman, run, wait_until, wait_until_healthy
+from zkv import AccessDenied, Client, SecretText
+
+NODES = ("node1", "node2", "node3")
+SERVERS = (*NODES, "manager", "gateway")
+PORTS = [f"--publish=127.0.0.1:{ports}:{ports}" for ports in ("5550-5552", "5560-5565", "6379", "8550")]
+CONFINED = ("--user=54321:54321", "--passwd=false", "--read-only", "--read-only-tmpfs=false", "--cap-drop=all")
+"""Unlike Docker, podman would add the user to /etc/passwd, and mount a writable /tmp."""
+CLUSTER_APPLICATION = (
+    "--user=1234:1234",
+    "--group-add=10001",
+    "--volume=zkv-cluster_client:/zkv:ro",
+    "--env=ZKV_SECRET_FILE=/zkv/secret",
+    "--env=ZKV_MANAGER=manager:5550",
+    "--env=GATEWAY=gateway",
+)
+
+
+@pytest.fixture(autouse=True)
+def empty_engine(request):
+    """Remove what a trial has created. If it has failed, print the containers' logs first."""
+    assert os.environ.get("ENGINE_DIR"), "run this file with `make test-containers`"
+    failures = request.session.testsfailed
+    yield
+    if request.session.testsfailed > failures:
+        for name in podman("ps", "--all", "--format={{.Names}}").split():
+            logs = run("podman", "logs", "--tail=60", name, status=None)
+            print(f"\n--- {name}\n{logs.stdout}{logs.stderr}")
+    podman("rm", "--all", "--force", "--time=0")
+    podman("volume", "prune", "--force")
+    podman("network", "prune", "--force")
+
+
+def with_lasting_network(directory, services=()):
+    """Return a Compose file whose network outlasts `down`, so that an application can keep running.
+
+    It also covers the writable /tmp that podman gives to the read-only `services`.
+    """
+    podman("network", "create", "lasting")
+    (directory / "empty").mkdir()
+    mounts = [f"{directory}/empty:{path}:ro" for path in ("/tmp", "/var/tmp")]
+    override = {"networks": {"default": {"name": "lasting", "external": True}}}
+    override["services"] = {service: {"volumes": mounts} for service in services}
+    (directory / "override.json").write_text(json.dumps(override))
+    return directory / "override.json"
+
+
+def start(*options, arguments=()):
+    """Create the container `server` anew on the volume `data`, and wait until it is healthy."""
+    podman("rm", "--force", "--ignore", "--time=0", "server")
+    podman("run", "--detach", "--name=server", "--volume=data:/data", *CONFINED, *PORTS, *options, "zkv", *arguments)
+    wait_until_healthy("server")
+
+
+def stop(container):
+    podman("stop", container)
+    assert inspect(container)["State"]["ExitCode"] == 0
+
+
+def status_in(container):
+    return json.loads(podman("exec", container, "zkv", "status", "--json"))
+
+
+def test_image_has_bytecode_and_no_sources_of_the_build():
+    sizes = {name: inspect(name)["Size"] / 1e6 for name in ("zkv", "base")}
+    print(f"\nthe image has {sizes['zkv']:.0f} MB, of which the base has {sizes['base']:.0f} MB", end=" ")
+    script = """
+import grpc, lupa, nicegui, os, sys, uvloop, zkv.cli.node
+print([name for name, module in sys.modules.items() if not os.path.exists(vars(module).get("__cached__") or "/")
+       and module.__spec__.origin != "frozen"])
+print([path for path in ("/source", "/installed", "/root/.cache") if os.path.exists(path)])
+"""
+    assert podman("run", "--rm", *CONFINED, "--user=0", "zkv", "python", "-c", script) == "[]\n[]"
+
+
+def test_image_refuses_to_start_without_a_choice_about_the_secret():
+    refusal = run("podman", "run", "--rm", "zkv", status=2).stderr
+    assert all(word in refusal for word in ("ZKV_SECRET=", "ZKV_SECRET_FILE", "--secure", "ZKV_INSECURE=1"))
+
+
+def test_any_user_on_a_read_only_root_resumes_its_data_after_a_kill():
+    start("--env=ZKV_INSECURE=1")
+    podman("exec", "server", "zkv", "put", "greeting", "hello")
+    status = status_in("server")
+    assert (len(status["nodes"]), status["shards"]) == (1, 1)
+    logs = podman("logs", "server")  # only the standard output
+    assert "manager listening on" in logs
+    assert "server1 (boot" in logs
+
+    start("--env=ZKV_INSECURE=1", "--env=ZKV_NODES=3", arguments=["--web"])
+    wait_until(lambda: len(status_in("server")["nodes"]) == 3, "three nodes have joined")
+    with Client("localhost:5550", timeout_s=60) as kv:
+        assert kv.get("greeting") == "hello"
+    with build_opener(ProxyHandler({})).open("http://127.0.0.1:8550/metrics", timeout=LIMIT_S) as reply:
+        assert b"zkv_" in reply.read()
+    stop("server")
+
+
+@pytest.mark.parametrize("way", ["text", "file", "generated"])
+def test_secret_protects_both_kinds_of_clients(way, tmp_path):
+    secret = podman("run", "--rm", "zkv", "zkv", "admin", "secret", "new", "-")
+    file = tmp_path / "secret"
+    file.write_text(secret)
+    file.chmod(0o600)
+    os.chown(file, 54321, 54321)
+    if way == "text":
+        start(f"--env=ZKV_SECRET={secret}")
+    elif way == "file":
+        start(f"--volume={file}:/secret/file:ro", "--env=ZKV_SECRET_FILE=/secret/file")
+    else:
+        start(arguments=["--secure"])
+
+    password = podman("exec", "server", "zkv", "admin", "secret", "client", "-")
+    with Client("localhost:5550", secret=SecretText(password), timeout_s=60) as kv:
+        kv.put("key", 1)
+    with pytest.raises(AccessDenied), Client("localhost:5550", timeout_s=60) as kv:
+        kv.get("key")
+    with redis.Redis("127.0.0.1", password=password, socket_timeout=LIMIT_S) as gateway:
+        assert gateway.set("key", 1)
+    with pytest.raises(redis.AuthenticationError), redis.Redis("127.0.0.1", socket_timeout=LIMIT_S) as gateway:
+        gateway.get("key")
+    logs = run("podman", "logs", "server")
+    assert secret.rpartition(".")[2] not in logs.stdout + logs.stderr
+    stop("server")
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.3, 0.8])
+def test_stop_during_the_start_exits_with_0(delay_s):
+    podman("run", "--detach", "--name=server", "--volume=data:/data", *CONFINED, "zkv", "--insecure")
+    status = Path(f"/proc/{inspect('server')['State']['Pid']}/status")
+
+    def handles_sigterm():
+        fields = dict(line.split(":", 1) for line in status.read_text().splitlines())
+        return int(fields["SigCgt"], 16) & (1 << (signal.SIGTERM - 1))
+
+    wait_until(handles_sigterm, "Python has started")
+    time.sleep(delay_s)
+    stop("server")
+    start("--env=ZKV_INSECURE=1")
+
+
+def test_single_service_serves_the_host_and_loses_no_write(tmp_path):
+    compose = Project("zkv", "compose.yaml", with_lasting_network(tmp_path))
+    compose.timed("up", "--wait")
+    address = inspect(compose.container("zkv"))["NetworkSettings"]["Networks"]["lasting"]["IPAddress"]
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((address, 5550), LIMIT_S)
+
+    application = Application(tmp_path, "--network=lasting", "--env=ZKV_MANAGER=zkv:5550", "--env=GATEWAY=zkv")
+    with application.writing(), Client(timeout_s=60) as kv:
+        for disturbance in ("restart", "kill", "down"):
+            kv.put(disturbance, "before")
+            compose(disturbance)
+            compose("up", "--wait")
+            application.wait_for_writes()
+            assert kv.get(disturbance) == "before"
+    application.assert_nothing_is_lost()
+    with redis.Redis("127.0.0.1", socket_timeout=LIMIT_S) as gateway:
+        assert gateway.eval("return redis.call('GET', KEYS[1])", 1, "key:1") == b"1"
+    compose.stop()
+
+
+def test_cluster_loses_no_write_when_its_services_restart_or_crash(tmp_path):
+    compose = Project("zkv-cluster", "compose.cluster.yaml", with_lasting_network(tmp_path, (*SERVERS, "secret")))
+    compose.timed("up", "--wait")
+    application = Application(tmp_path, "--network=lasting", *CLUSTER_APPLICATION)
+
+    def wait_for_recovery(service):
+        wait_until_healthy(compose.container(service))
+        application.wait_for_writes()
+        wait_until_healthy(compose.container("manager"))
+
+    with application.writing():
+        for service in SERVERS:
+            compose("restart", "--no-deps", service)
+            wait_for_recovery(service)
+        for service in SERVERS:
+            container = compose.container(service)
+            pid = inspect(container)["State"]["Pid"]
+            assert pid > 1
+            os.kill(pid, signal.SIGKILL)  # after `compose kill`, the restart policy would not apply
+            wait_until(lambda name=container, pid=pid: inspect(name)["State"]["Pid"] not in (0, pid), "it is restarted")
+            wait_for_recovery(service)
+        for disturbance in ("kill", "down"):
+            compose(disturbance)
+            compose("up", "--wait")
+            wait_for_recovery("manager")
+    application.assert_nothing_is_lost()
+
+    password = compose("exec", "-T", "manager", "zkv", "admin", "secret", "client", "-").strip()
+    with redis.Redis("127.0.0.1", password=password, socket_timeout=LIMIT_S) as gateway:
+        assert gateway.get("key:1") == b"1"
+    with pytest.raises(redis.AuthenticationError), redis.Redis("127.0.0.1", socket_timeout=LIMIT_S) as gateway:
+        gateway.get("key:1")
+    run(
+        "podman",
+        "run",
+        "--rm",
+        "--network=lasting",
+        *CLUSTER_APPLICATION,
+        "zkv",
+        "zkv",
+        "admin",
+        "rebalance",
+        status=77,
+    )
+    compose.stop()
+
+
+def test_cluster_survives_the_loss_of_any_one_volume_after_down(tmp_path):
+    compose = Project("zkv-cluster", "compose.cluster.yaml")
+    compose("up", "--wait")
+    application = Application(tmp_path, "--network=zkv-cluster_default", *CLUSTER_APPLICATION)
+    with application.writing():
+        application.wait_for_writes()
+    volumes = compose("config", "--volumes").split()
+    assert set(volumes) > set(NODES)
+    for volume in sorted(volumes):
+        compose("down")
+        podman("volume", "rm", f"zkv-cluster_{volume}")
+        compose("up", "--wait")
+        application.assert_nothing_is_lost()
