@@ -38,7 +38,7 @@ def python_executable() -> str:
     if getattr(sys, "frozen", False) or by_nuitka:
         raise LaunchError(
             "zkv cannot start its processes from a frozen program, which has no Python interpreter: install zkv with "
-            "pip, and run the cluster or the worker from there. Clients do work in a frozen program",
+            "pip, and run the cluster or the worker from there",
             exit_status=2,
         )
     executable = sys.executable or ""
