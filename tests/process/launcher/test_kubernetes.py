@@ -51,6 +51,7 @@ PODS: Final = {f"{name}-{number}": spec for name, spec in SETS.items() for numbe
 ETCD, MANAGERS, _ALL_NODES = ([pod for pod in PODS if kind in pod] for kind in ("etcd", "manager", "node"))
 CONTAINERFILE: Final = (ROOT / "launch" / "containers" / "Containerfile").read_text()
 PAGE: Final = (ROOT / "docs" / "operating" / "kubernetes.md").read_text()
+CONTAINERFILE: Final = ROOT / re.findall(r"docker build -f (\S+)", PAGE)[0]
 NODES, MORE_NODES = _ALL_NODES[:4], _ALL_NODES[4:]
 ISOLATE: Final = """
 mount --bind "$0/hosts" /etc/hosts
