@@ -47,6 +47,7 @@ NAVIGATION: Final = {
         ],
         "Operating": [
             "docs/operating/sizing",
+            "docs/operating/containers",
             "docs/operating/deploy",
             "docs/operating/kubernetes",
             "docs/operating/managers",
