@@ -38,6 +38,18 @@ def run_other_command(command: list[str]) -> NoReturn:
         fail(f"cannot run {command[0]!r} ({error}): {advice}", status)
 
 
+def check_volume() -> None:
+    """Exit with advice if the volume belongs to another user, like a directory that Docker has created on the host."""
+    run_dir = os.environ.get("ZKV_RUN_DIR", "")
+    directory = run_dir if os.path.exists(run_dir) else os.path.dirname(run_dir)
+    if os.path.exists(directory) and not os.access(directory, os.R_OK | os.W_OK):
+        fail(
+            f"the user {os.getuid()} cannot write to {directory}, which belongs to the user "
+            f"{os.stat(directory).st_uid}: mount a named volume, change the directory's owner, or run the container "
+            "as its owner with --user"
+        )
+
+
 def gateway_flags(given: dict[str, Any]) -> list[str]:
     """Return the flags for the gateway. They carry its variables, which `zkv start` does not read."""
     if given["gateway"] is False:
@@ -83,6 +95,8 @@ def start_arguments(arguments: list[str]) -> list[str]:
 
     if HELP_FLAGS.intersection(arguments):
         return arguments
+    if not any(argument.startswith("--run-dir") for argument in arguments):
+        check_volume()
     try:
         given = start.make_context("zkv start", list(arguments)).params
     except (click.ClickException, click.exceptions.Exit):

@@ -94,6 +94,10 @@ def test_image_refuses_to_start_without_a_choice_about_the_secret():
     assert all(word in refusal for word in ("ZKV_SECRET=", "ZKV_SECRET_FILE", "--secure", "ZKV_INSECURE=1"))
 
 
+def test_directory_of_another_user_is_refused_with_advice(tmp_path):
+    assert "--user" in run("podman", "run", "--rm", f"--volume={tmp_path}:/data", "zkv", "--insecure", status=2).stderr
+
+
 def test_any_user_on_a_read_only_root_resumes_its_data_after_a_kill():
     start("--env=ZKV_INSECURE=1")
     podman("exec", "server", "zkv", "put", "greeting", "hello")
@@ -234,5 +238,6 @@ def test_cluster_survives_the_loss_of_any_one_volume_after_down(tmp_path):
     for volume in sorted(volumes):
         compose("down")
         podman("volume", "rm", f"zkv-cluster_{volume}")
-        compose("up", "--wait")
+        compose.timed("up", "--wait")
+        print(f"without the volume {volume}", end=" ")
         application.assert_nothing_is_lost()
