@@ -46,6 +46,8 @@ class Absences:
         self._unheard = {boot for boot, member in members.items() if member.state == UP and boot not in self._stopped}
         """The members that were running under the previous manager, and of which this one has no news."""
         self._restarting = set(self._unheard)
+        self._inherited = frozenset(members)
+        """The members that joined under earlier managers."""
         self._survivors: set[int] = set()
         """The members that have outlived the previous manager."""
 
@@ -90,14 +92,17 @@ class Absences:
         is_full_stop = all(boot in self._stopped for boot in self._survivors)
         if is_full_stop and awake_ms < RESTART_MS:
             return
-        up = {member.name for member in self._members.values() if member.state == UP}
+        # A node that has joined again is not missing, even if it has stopped or failed since.
+        present = {
+            member.name for member in self._members.values() if member.state == UP or member.boot not in self._inherited
+        }
         for boot in sorted(self._restarting):
             member = self._members.get(boot)
             if member is not None and member.name in reading:
                 continue
             self._restarting.remove(boot)
             # A member that still counts as up is reported in the usual way when it is marked down.
-            if member is not None and member.name not in up:
+            if member is not None and member.name not in present:
                 self._log_failure(member, MISSING, "has not returned since the manager started")
 
     def _log_failure(self, member: Member, absence: str, text: str) -> None:

@@ -153,6 +153,18 @@ def test_node_that_does_not_return_from_a_full_restart_is_reported(harness):
     assert "C went missing" in page(harness)[0]
 
 
+def test_node_that_is_stopped_soon_after_a_full_restart_is_not_missing(harness):
+    restart_manager(harness)
+    refuse_connections(harness, "ABC")
+    for name in "ABC":
+        rejoin(harness, name, crashed=False)
+    harness.run(2000)
+    stop(harness, "A'")
+    harness.report_dead("A'")
+    harness.run(RESTART_MS)
+    assert shown(harness)[3:] == ["stopped A"]
+
+
 def test_node_that_replays_its_wal_is_not_overdue(harness):
     restart_manager(harness)
     refuse_connections(harness, "ABC")
