@@ -95,8 +95,9 @@ def start_arguments(arguments: list[str]) -> list[str]:
 
     if HELP_FLAGS.intersection(arguments):
         return arguments
-    if not any(argument.startswith("--run-dir") for argument in arguments):
-        check_volume()
+    if any(argument.startswith("--run-dir") for argument in arguments):
+        fail("the health check would not find the cluster with --run-dir: set the variable ZKV_RUN_DIR instead")
+    check_volume()
     try:
         given = start.make_context("zkv start", list(arguments)).params
     except (click.ClickException, click.exceptions.Exit):

@@ -73,6 +73,12 @@ def test_start_without_a_choice_about_the_secret_is_refused(options, variables, 
     assert "ZKV_INSECURE=1" in capsys.readouterr().err
 
 
+def test_run_directory_that_the_health_check_would_not_know_is_refused(options, tmp_path, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        options("--insecure", "--run-dir", str(tmp_path / "other"))
+    assert "ZKV_RUN_DIR" in capsys.readouterr().err
+
+
 def test_printed_member_secret_is_stored_and_any_other_text_is_refused(options, capsys):
     member = succeed("admin", "secret", "new", "-").strip()
     client = succeed("admin", "secret", "client", "-", ZKV_SECRET=member).strip()
