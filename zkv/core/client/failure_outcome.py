@@ -120,4 +120,5 @@ def _withheld(shard: int) -> str:
 
 
 def _after(call: Call) -> str:
-    return f"after {(call.deadline_ms - call.started_ms) / 1000:g} s"
+    waited_ms = round(call.deadline_ms - call.started_ms)
+    return f"after {waited_ms / 1000:g} s"
