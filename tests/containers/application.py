@@ -30,7 +30,7 @@ def write(name, put):
                 break
             except (zkv.ZkvError, redis.RedisError) as error:
                 if attempt == 0:
-                    os.write(2, f"{name}: {error!r}\n".encode())
+                    os.write(2, f"\n{time.strftime('%X')} {name}: {error!r}".encode())
         os.write(1, f"{name} {number}\n".encode())
 
 

@@ -48,6 +48,7 @@ class Project:
         self._flags = [f"--file={path}" for path in (ROOT / "launch/containers" / file, *overrides)]
 
     def __call__(self, *arguments):
+        print(f"\n{time.strftime('%X')} compose {' '.join(arguments)}", end=" ", flush=True)
         return run("docker-compose", "--progress=quiet", *self._flags, *arguments).stdout
 
     def container(self, service):
@@ -56,7 +57,7 @@ class Project:
     def timed(self, *arguments):
         started_s = time.monotonic()
         self(*arguments)
-        print(f"\n{self.name}: `{' '.join(arguments)}` took {time.monotonic() - started_s:.1f} s", end=" ")
+        print(f"took {time.monotonic() - started_s:.1f} s", end=" ")
 
     def stop(self):
         """Stop all services, each of which must exit by itself and with 0."""

@@ -198,6 +198,7 @@ def test_cluster_loses_no_write_when_its_services_restart_or_crash(tmp_path):
             container = compose.container(service)
             pid = inspect(container)["State"]["Pid"]
             assert pid > 1
+            print(f"\n{time.strftime('%X')} SIGKILL for {service}", end=" ", flush=True)
             os.kill(pid, signal.SIGKILL)  # after `compose kill`, the restart policy would not apply
             wait_until(lambda name=container, pid=pid: inspect(name)["State"]["Pid"] not in (0, pid), "it is restarted")
             wait_for_recovery(service)
