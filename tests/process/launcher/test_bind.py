@@ -240,6 +240,21 @@ def test_secret_guards_every_port_even_with_insecure(container):
         kv.mput(KEYS)
 
 
+def test_insecure_keeps_the_secret_of_the_last_start_and_says_so(container):
+    exposed = "--bind=0.0.0.0", "--insecure"
+    assert "--no-secure" not in container.start(*exposed, "--secure")
+    container.launch("stop")
+    assert "--no-secure turns it off" in container.start(*exposed)
+    with (
+        container.network.entered(NEIGHBOUR),
+        Client(container.manager, WAIT_S) as kv,
+        pytest.raises(ZkvError, match="requires a secret"),
+    ):
+        kv.get("a")
+    container.launch("stop")
+    assert "anyone who can connect" in container.start(*exposed, "--no-secure")
+
+
 def test_next_start_is_on_loopback_and_says_so(container):
     container.start("--bind=0.0.0.0", "--insecure", "--gateway")
     container.launch("stop")

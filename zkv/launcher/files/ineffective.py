@@ -30,6 +30,8 @@ def ineffective_options(given: Options, spec: ClusterSpec, *, has_data_dir: bool
         yield "--web-port has no effect without --web"
     if spec.insecure and not spec.is_exposed:
         yield "--insecure has no effect without --bind"
+    elif spec.insecure and spec.secure and not (given.secure or given.secret):
+        yield "--insecure has no effect, because the secret of the last start is kept: --no-secure turns it off"
     if spec.autoscale is None:
         for name in given.autoscale_times or ():
             yield f"--autoscale-{name.removesuffix('_s')} has no effect without --autoscale"
