@@ -277,7 +277,7 @@ def _memory(status: Mapping[str, Any]) -> list[str]:
     lines += [_refusal(full, held[full["name"]]) for full in memory.get("refusing", ())[:REASONS_SHOWN]]
     if memory["limit_bytes"]:
         used = f"memory: {byte_count(memory['bytes'])} of {byte_count(memory['limit_bytes'])}"
-        if memory["fits_after_loss"] is None:
+        if memory["fits_after_loss"] is None or len(held) == 1:
             lines.append(used)
         elif memory["fits_after_loss"]:
             what = "all replicas" if len(held) > status["replicas"] else "the remaining replicas"

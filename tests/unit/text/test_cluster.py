@@ -122,6 +122,7 @@ CONDITIONS = {
     "under-replicated": {"short_shards": 1},
     "backfill": {"moving": moving(3, 40, 2)},
     "memory fits": {"memory": MEMORY},
+    "memory of the only node": {"nodes": TWO[:1], "memory": MEMORY | {"fits_after_loss": False}},
     "memory over limit": {
         "nodes": [TWO[0], node("server2", 8, 8, bytes=3072, limit_bytes=2048)],
         "memory": MEMORY | {"bytes": 5120, "limit_bytes": 6144, "over": ["server2"], "fits_after_loss": False},
