@@ -30,3 +30,14 @@ def test_group_may_write_to_a_secret_only_on_a_volume_that_it_shares(tmp_path, d
     else:
         with pytest.raises(SettingError):
             read_secrets(secret)
+
+
+def test_secret_of_another_user_is_refused_with_the_user_that_must_own_it(tmp_path, monkeypatch):
+    def refuse(*arguments):
+        raise PermissionError(13, "Permission denied")
+
+    secret = str(tmp_path / "secret")
+    write_secrets(secret, [Secret.new()], replace=False)
+    monkeypatch.setattr("zkv.runtime.transport.secret.open", refuse, raising=False)  # root can read any file
+    with pytest.raises(SettingError, match=f"user {os.geteuid()} "):
+        read_secrets(secret)

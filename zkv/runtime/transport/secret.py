@@ -194,6 +194,9 @@ def _read_file(path: str) -> tuple[Secret, ...]:
             raise SettingError(f"the secret {path} is not a regular file")
         with open(path, "rb") as file:
             found = _parse(_lines_of_file(file.read(_FILE_BYTES)))
+    except PermissionError as error:
+        advice = f"give the user {os.geteuid()} access to its directory, and make that user its owner"
+        raise SettingError(f"cannot read the secret {path}: {error.strerror}; {advice}") from None
     except OSError as error:
         raise SettingError(f"cannot read the secret {path}: {error.strerror}") from None
     except SettingError:
