@@ -95,6 +95,9 @@ def build_spec(
         **launcher_fields,
     )
     inherits_reset = spec.cluster_settings().on_loss == "reset" and "on_loss" not in settings
+    eviction = spec.cluster_settings().eviction
+    if previous and eviction != "none" and "eviction" not in settings:
+        resumed.kept.append(f"--eviction {eviction}")  # unlike most settings, this one deletes keys
     if stored and not previous and options.backup.directory is None and "backup" in stored.get("options", {}):
         resumed.notes.append("this cluster makes no backups, because it does not inherit the last one's --backup-dir")
     if previous and resumed.replicas is None:

@@ -285,3 +285,11 @@ def test_replicas_of_an_earlier_release_count_as_given(tmp_path):
     del plan["wanted_replicas"]
     (tmp_path / "data/plan.json").write_text(json.dumps(plan))
     assert [store_start(tmp_path, flags).replicas for flags in ("", "--nodes 3")] == [1, 1]
+
+
+@pytest.mark.parametrize(("settings", "kept"), [({}, ["--eviction lru"]), ({"eviction": "lru"}, [])])
+def test_eviction_is_reported_if_it_is_inherited(tmp_path, settings, kept):
+    store_start(tmp_path, "--nodes 1 --memory-limit 64MiB --eviction lru")
+    options = Options(settings=settings)
+    built = build_spec(options, run_dir=str(tmp_path), data_dir=str(tmp_path / "data"), default_port=0)
+    assert built.kept == kept
