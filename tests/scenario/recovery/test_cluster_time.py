@@ -3,6 +3,7 @@
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.scenario.recovery.test_restores import Durable
 from zkv.core.clock_accuracy import FAST_MS, PATIENCE_MS
 from zkv.core.manager import cluster_clock
 from zkv.core.node.manager_link import ManagerLink
@@ -145,3 +146,14 @@ def test_rule_28_wall_clock_that_is_set_back_in_a_full_stop_takes_little_from_cl
         cluster.start_node(name)
     assert cluster.until(lambda: time_at(manager))
     assert abs(time_at(manager) - stopped_ms) < 2000
+
+
+def test_cluster_that_waits_for_a_silent_member_after_a_full_stop_is_healthy_only_with_cluster_time():
+    cluster = Durable(replicas=3)
+    cluster.supervised = False
+    cluster.stop_all()
+    manager = cluster.start_manager()
+    cluster.network.partition((MANAGER_PID, cluster.nodes["server1"].pid), hold=False)  # its death is not proven
+    cluster.start_nodes("server2", "server3", "server4")
+    assert cluster.until(cluster.is_healthy)
+    assert time_at(manager)

@@ -92,6 +92,11 @@ class ClusterClock:
         """Whether cluster time is known."""
         return self._offset_ms is not None
 
+    @property
+    def is_forgotten(self) -> bool:
+        """Whether neither the manager nor any member that it has heard knows cluster time, as after a full stop."""
+        return not self.is_known and self._first_heard_ms is None
+
     def at(self, now_ms: float) -> int:
         """Return cluster time in ms when the boot clock shows `now_ms`, or 0 while it is unknown."""
         return 0 if self._offset_ms is None else max(1, int(now_ms + self._offset_ms))

@@ -290,6 +290,8 @@ class ClusterState:
             if report.health == "healthy" and (self.is_relearning or not self.recovery.is_done):
                 report = report._replace(health="healing")  # the manager cannot do everything yet
             self._health = report
+        if self._health.health == "healthy" and self.clock.is_forgotten:
+            return self._health._replace(health="healing")  # the nodes refuse every call that needs the time
         return self._health
 
     def estimate_cluster_ms(self) -> int:
