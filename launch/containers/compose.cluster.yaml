@@ -9,8 +9,6 @@ x-zkv: &zkv
   image: zkv
   read_only: true
   restart: unless-stopped
-  # The nodes look up the manager before it exists. On a machine that is offline, each lookup would take 30 s.
-  dns_opt: ["timeout:1", "attempts:1"]
   stop_grace_period: 10s  # Docker's default; without it, podman 4 kills at once
 
 x-variables: &variables
