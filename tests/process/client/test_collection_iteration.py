@@ -71,6 +71,18 @@ def test_reversed_and_asynchronous_loops_visit_each_item_once(cluster, kv, paddi
     assert numbers(asyncio.run(drain())) == [*range(COUNT)]
 
 
+@each_size
+def test_asynchronous_hash_has_the_keys_values_and_items_of_a_dict(cluster, kv, padding):
+    async def read():
+        async with AsyncClient(cluster.manager, namespace=kv.namespace, timeout_s=30) as client:
+            fields = client.hash("h")
+            return [list(await view()) for view in (fields.keys, fields.values, fields.items)]
+
+    stored = dict(enumerate(names(padding)))
+    kv.hash("h").update(stored)
+    assert asyncio.run(read()) == [list(stored), list(stored.values()), list(stored.items())]
+
+
 def test_loop_over_a_deque_that_was_replaced_yields_none_of_the_new_items(kv):
     items = kv.deque("d")
     items.extend(names("." * 30_000))

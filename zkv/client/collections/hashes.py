@@ -230,5 +230,17 @@ class AsyncHash(HashOperations[E, V], Awaiting):
     def __aiter__(self) -> AsyncIterator[E]:
         return Loop(self, False).async_iterator()
 
+    async def keys(self) -> list[E]:
+        """Return all fields, without reading their values."""
+        return [field async for field in self]
+
+    async def items(self) -> ItemsView[E, V]:
+        """Read the whole hash, and return a view of its (field, value) pairs. Later changes do not affect it."""
+        return (await self.copy()).items()
+
+    async def values(self) -> ValuesView[V]:
+        """Read the whole hash, and return a view of its values. Later changes do not affect it."""
+        return (await self.copy()).values()
+
 
 bind(Hash, AsyncHash)
