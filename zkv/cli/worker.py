@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 import signal
 import sys
+import time
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -17,12 +18,16 @@ from zkv.cli.common.server_command import ServerCommand, option_values
 from zkv.cli.common.times import Time
 from zkv.runtime.logs.options import LogOptions
 
+if TYPE_CHECKING:
+    from zkv.worker.schedules import Schedule
+
 EPILOG = """\
 Examples:
 
   zkv worker tasks:send --queue mail                  call send(job) of tasks.py
   zkv worker tasks:send --queue mail --queue news --concurrency 4 --time-limit 5m
   zkv worker shop.billing:charge --stream orders --group billing
+  zkv worker tasks:report --queue reports --cron "0 3 * * *" --timezone Europe/Berlin
 
 A job is completed when the function returns. If the function raises an exception, exceeds the time limit or
 crashes, the attempt fails, and the worker continues in a new process. It also waits through outages of the
@@ -51,6 +56,24 @@ def _cluster_url(context: ClientContext) -> str:
     return f"{context.manager}?{urlencode({name: value for name, value in options.items() if value}, quote_via=quote)}"
 
 
+def _schedule(queues: tuple[str, ...], every_s: float | None, cron: str | None, zone: str | None) -> Schedule | None:
+    """Return the schedule that the options describe, if any. Raises a UsageError of click or of zkv."""
+    from zkv.worker.schedules import parse_cron, parse_interval
+
+    if zone is not None and cron is None:
+        raise click.UsageError("--timezone applies only to --cron")
+    if every_s is not None and cron is not None:
+        raise click.UsageError("pass either --every or --cron")
+    if every_s is None and cron is None:
+        return None
+    if len(set(queues)) != 1:
+        raise click.UsageError("--every and --cron need exactly one --queue: start a worker for each periodic job")
+    if cron is not None:
+        return parse_cron(cron, zone, time.time())
+    assert every_s is not None
+    return parse_interval(every_s)
+
+
 @click.command("worker", cls=ServerCommand, epilog=EPILOG, context_settings=CONTEXT)
 @click.argument("function", metavar="MODULE:FUNCTION", callback=_checked_target)
 @click.option(
@@ -59,6 +82,14 @@ def _cluster_url(context: ClientContext) -> str:
 @click.option("--stream", metavar="KEY", help="The stream of --group.")
 @click.option("--group", metavar="NAME", help="A consumer group, which is created if it does not exist.")
 @click.option("--from-start", is_flag=True, help="Give a new group the entries that the stream already has.")
+@click.option(
+    "--every",
+    "every_s",
+    type=Time(1, 366 * 86400),
+    help="Add a job to the queue at each multiple of this time, once for all workers. Its value is that datetime.",
+)
+@click.option("--cron", metavar="LINE", help='Like --every, at the times of a cron line such as "0 3 * * *".')
+@click.option("--timezone", metavar="NAME", help="The time zone of --cron, such as Europe/Berlin.  [default: UTC]")
 @click.option(
     "--concurrency",
     type=click.IntRange(1, 10_000),
@@ -114,6 +145,7 @@ def main(ctx: click.Context, /, queues: tuple[str, ...], stream: str | None, gro
         raise click.UsageError("pass either --queue NAME, or both --stream KEY and --group NAME")
     if options["from_start"] and group is None:
         raise click.UsageError("--from-start applies only to --group")
+    schedule = _schedule(queues, options.pop("every_s"), options.pop("cron"), options.pop("timezone"))
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: sys.exit(0))
 
@@ -131,7 +163,7 @@ def main(ctx: click.Context, /, queues: tuple[str, ...], stream: str | None, gro
         sources.append(JobSource(group, decode_argument(stream)))
     values = option_values(ctx)
     logs = LogOptions(values["log_level"], values["log_format"])
-    asyncio.run(Supervisor(WorkerOptions(sources=tuple(sources), logs=logs, **options), locate).run())
+    asyncio.run(Supervisor(WorkerOptions(sources=tuple(sources), logs=logs, **options), locate, schedule).run())
 
 
 main.params += [option for option in common_options() if option.name != "json_"]

@@ -28,7 +28,9 @@ from zkv.worker.logs import log_with_traceback
 from zkv.worker.members import Member
 from zkv.worker.messages import Finished
 from zkv.worker.options import WorkerOptions
+from zkv.worker.periodic import Series
 from zkv.worker.pool import NoRoom, Pool
+from zkv.worker.schedules import Schedule
 from zkv.worker.slots import Slots
 from zkv.worker.starting import START_ERRORS
 
@@ -49,8 +51,9 @@ log: Final = logging.getLogger("zkv.worker")
 class Supervisor:
     """One run of a worker. `locate` returns the cluster's URL, or raises Unavailable while that is unknown."""
 
-    def __init__(self, options: WorkerOptions, locate: Callable[[], str]) -> None:
+    def __init__(self, options: WorkerOptions, locate: Callable[[], str], schedule: Schedule | None = None) -> None:
         self._options, self._locate = options, locate
+        self._schedule = schedule
         self._slots = Slots(options.concurrency, len(options.sources))
         self._tasks: set[asyncio.Task[None]] = set()
         self._holders: set[asyncio.Task[None]] = set()
@@ -94,8 +97,17 @@ class Supervisor:
         await self._pool.start()
         for source in options.sources:
             self._spawn(self._take_jobs(source))
+        series = None if self._schedule is None else Series(kv, options.sources[0].name, self._schedule)
         if options.burst:
-            self._spawn(self._stop_when_empty())
+            self._spawn(self._stop_when_empty(series))
+        elif series is not None:
+            self._spawn(self._add_periodic_jobs(series))
+
+    async def _add_periodic_jobs(self, series: Series) -> None:
+        source = self._options.sources[0]
+        log.info("adding a job to the %s on the schedule %r", source, str(self._schedule))
+        while True:
+            await asyncio.sleep(await _through_outage(f"schedule of the {source}", series.advance))
 
     # --- stopping -----------------------------------------------------------------------------------------------------
 
@@ -132,7 +144,7 @@ class Supervisor:
         self._is_stopping = True
         _cancel((self._tasks - self._holders) | self._waiting)
 
-    async def _stop_when_empty(self) -> None:
+    async def _stop_when_empty(self, series: Series | None) -> None:
         """Stop when no queue has a ready job, and the worker was idle for the whole time that it took to ask them."""
         while True:
             began_s = now_s()
@@ -141,6 +153,8 @@ class Supervisor:
                 with suppress(*_TEMPORARY):
                     ready = [(await queue.counts())["ready"] for queue in self._queues.values()]
                     if not any(ready) and self._is_idle_since(began_s):
+                        if series is not None:  # only now, or a job that outlasts its period would prolong the burst
+                            await series.advance()
                         self._stop()
                         return
 

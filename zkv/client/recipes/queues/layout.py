@@ -102,6 +102,7 @@ class QueueKeys:
         prefix = f"{KEY_PREFIX}{name.replace('%', '%25').replace(':', '%3A')}:"
         self.old_jobs, self.old_values = f"{prefix}job:", f"{prefix}value:"
         self.stop_counts = f"{prefix}stops"
+        self.schedule = f"{prefix}schedule"
         self._group = xxh3_64_intdigest(name.encode()) % SHARD_GROUPS
         candidates = (f"{prefix}{number}" for number in count())
         self.collection = next(key for key in candidates if (xxh3_64_intdigest(key.encode()) - self._group) % 2)
