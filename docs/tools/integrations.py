@@ -32,18 +32,26 @@ class Module(NamedTuple):
     """The name by which users import the module."""
     public: tuple[str, ...]
     """Its classes and functions for users."""
-    source: str = ""
-    """For a package, the module that defines these. The docstring of a package is for its developers."""
+    sources: tuple[str, ...] = ()
+    """For a package, the modules that define these. The docstring of a package is for its developers."""
+    guide: str = "[the guide to Celery](../guide/celery.md)"
+    """For a package, the link that stands in place of its docstring."""
 
 
 MODULES: Final = (
     Module("Codecs", "zkv.codecs", ("Codec", "PickleCodec")),
     Module("Django", "zkv.integrations.django", ("ZkvCache", "SessionStore")),
-    Module("Starlette", "zkv.integrations.starlette", ("SessionMiddleware", "renew_session", "rate_limit")),
+    Module(
+        "Starlette",
+        "zkv.integrations.starlette",
+        ("SessionMiddleware", "renew_session", "rate_limit"),
+        sources=("sessions", "limits"),
+        guide="[the guide to frameworks](../guide/frameworks.md#fastapi-and-starlette)",
+    ),
     Module("cachelib", "zkv.integrations.cachelib", ("ZkvCache",)),
     Module("dogpile.cache", "zkv.integrations.dogpile", ("ZkvBackend",)),
-    Module("Celery", "zkv.integrations.celery", ("ZkvBackend",), source="backend"),
-    Module("kombu", "zkv.integrations.kombu", ("Transport",), source="transport"),
+    Module("Celery", "zkv.integrations.celery", ("ZkvBackend",), sources=("backend",)),
+    Module("kombu", "zkv.integrations.kombu", ("Transport",), sources=("transport",)),
     Module("Optuna", "zkv.integrations.optuna", ("JournalBackend",)),
     Module("PyTorch", "zkv.integrations.torch", ("Store", "RendezvousBackend")),
     Module("torchrun", "zkv.integrations.torchrun", ("create_handler",)),
@@ -84,10 +92,10 @@ def _fixtures() -> list[str]:
 
 
 def _module(module: Module) -> list[str]:
-    tree = _parsed(f"{module.name}.{module.source}" if module.source else module.name)
+    trees = [_parsed(f"{module.name}.{source}") for source in module.sources] or [_parsed(module.name)]
     parts = [f"## {module.title}", markup.fenced(f"from {module.name} import {', '.join(module.public)}", "python")]
-    parts += ["See [the guide to Celery](../guide/celery.md)."] if module.source else _described(tree)
-    definitions = {node.name: node for node in tree.body if isinstance(node, ast.ClassDef | Function)}
+    parts += [f"See {module.guide}."] if module.sources else _described(trees[0])
+    definitions = {node.name: node for tree in trees for node in tree.body if isinstance(node, ast.ClassDef | Function)}
     is_adapter = module.name.startswith("zkv.integrations.")
     for name in module.public:
         node = definitions[name]
