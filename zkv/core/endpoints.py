@@ -8,7 +8,8 @@ from typing import Final
 
 from zkv.errors import SettingError
 
-DEFAULT_MANAGER: Final = "tcp://127.0.0.1:5550"
+DEFAULT_PORT: Final = 5550
+DEFAULT_MANAGER: Final = f"tcp://127.0.0.1:{DEFAULT_PORT}"
 WILDCARDS: Final = frozenset({"*", "0.0.0.0", "::"})
 LOCAL_NODES: Final = "local_nodes"
 """An entry in the settings of a WELCOME, and in a STATUS, that is true if all nodes share the manager's addresses.

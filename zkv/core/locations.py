@@ -1,6 +1,8 @@
 """Parse the address of a cluster, as given to `Client`, `--manager`, ZKV_MANAGER and the integrations.
 
-The syntax is `[zkv:// or tcp://]HOST:PORT[,HOST:PORT…][/NAMESPACE][?secret=FILE&timeout_s=SECONDS]`.
+The syntax is `[zkv:// or tcp://]HOST:PORT[,HOST:PORT…][/NAMESPACE][?secret=FILE&timeout_s=SECONDS]`. In an address that
+begins with `zkv://`, a host without a port has the default port. Other forms need the port, so that a stray word is not
+taken for the name of a host.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ import re
 from typing import Final, NamedTuple
 
 from zkv.core.durations import parse_duration
+from zkv.core.endpoints import DEFAULT_PORT
 from zkv.errors import SettingError, holds_secret
 
 NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
@@ -26,6 +29,8 @@ GATEWAY_NAMESPACE: Final = "redis"
 """The default namespace of a gateway's database 0."""
 _GATEWAY_NAMESPACE_CHARS: Final = 64 - len(".15")
 _ADDRESS: Final = re.compile(r"(\[[^\[\]/\s]+\]|[^\[\]/@\s]+):(?P<port>[0-9]{1,5})")
+_HOST_WITHOUT_PORT: Final = re.compile(r"\[[^\[\]/\s]+\]|(?![0-9]+\Z)[\w.-]+")
+"""A number alone is a port whose host was forgotten."""
 _ENCODED_BRACE: Final = re.compile("%(7[BD])", re.IGNORECASE)
 """Braces are the only characters of a namespace that a URL library percent-encodes."""
 _SCHEMES: Final = re.compile(r"(^|,)\s*(zkv|tcp)://", re.IGNORECASE)
@@ -44,7 +49,7 @@ class Location(NamedTuple):
 def parse_location(text: str, name: str = "manager") -> Location:
     """Parse a cluster address. Raises SettingError, whose message refers to the text as `name`."""
     invalid = SettingError(
-        f"{name} is {text!r}: write zkv://HOST:PORT, tcp://HOST:PORT or HOST:PORT, for example 127.0.0.1:5550; "
+        f"{name} is {text!r}: write zkv://HOST, zkv://HOST:PORT or HOST:PORT, for example 127.0.0.1:5550; "
         "separate several managers with commas"
     )
     if not isinstance(text, str):
@@ -55,7 +60,9 @@ def parse_location(text: str, name: str = "manager") -> Location:
         raise SettingError(f"{name} has a user name or a password: zkv takes a secret file instead, as ?secret=FILE")
     place, _, query = text.strip().partition("?")
     hosts, _, path = _SCHEMES.sub(r"\1", place).partition("/")
-    addresses = [host.strip() for host in hosts.split(",")] if hosts or not place.lower().startswith("zkv://") else []
+    addresses = [host.strip() for host in hosts.split(",")]
+    if place.lower().startswith("zkv://"):
+        addresses = [_with_port(address) for address in addresses] if hosts else []
     if not all((found := _ADDRESS.fullmatch(address)) and int(found["port"]) <= 65535 for address in addresses):
         raise invalid
     namespace = _ENCODED_BRACE.sub(lambda found: chr(int(found[1], 16)), path.removesuffix("/"))
@@ -63,6 +70,10 @@ def parse_location(text: str, name: str = "manager") -> Location:
         ",".join(f"tcp://{address}" for address in addresses), checked_namespace(namespace) if namespace else None
     )
     return _with_options(location, query, name) if query else location
+
+
+def _with_port(address: str) -> str:
+    return f"{address}:{DEFAULT_PORT}" if _HOST_WITHOUT_PORT.fullmatch(address) else address
 
 
 def checked_namespace(namespace: str) -> str:

@@ -53,6 +53,8 @@ def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
     # if that process has exited.
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     named = (parameters.endpoint or "").replace(",", " ").split()
+    if named and named[0].startswith("zkv://"):  # the scheme lets all hosts omit the port
+        named = [address if "://" in address else f"zkv://{address}" for address in named]
     given = {name: parameters.get(name) for name in ("secret", "namespace")}
     managers, options = client_arguments(named, timeout_s=parameters.get_as_int("read_timeout"), **given)
     if options["timeout_s"] is None:

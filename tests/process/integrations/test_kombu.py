@@ -361,3 +361,16 @@ def test_poller_waits_for_the_remaining_queues_only_if_the_loop_stays_busy(monke
     poller._wait_once()
     assert waits == [{"tasks", "control"}, {"control"} if is_loop_busy else {"tasks", "control"}]
     assert control.is_ready == is_loop_busy
+
+
+def test_urls_without_a_port_get_the_default_port():
+    connection = Connection("zkv://127.0.0.2/first;zkv://127.0.0.3/second;zkv://[::1]/third")
+    found = []
+    for _ in range(4):
+        found.append((connection.transport.kv.manager, connection.transport.kv.namespace))
+        connection.maybe_switch_next()
+    assert set(found) == {
+        ("tcp://127.0.0.2:5550", "first"),
+        ("tcp://127.0.0.3:5550", "second"),
+        ("tcp://[::1]:5550", "third"),
+    }

@@ -109,7 +109,7 @@ EXIT_BROKEN_PIPE: Final = 141
 CONTEXT: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
 MANAGER_HELP: Final = (
-    "The cluster's manager, as zkv://HOST:PORT, tcp://HOST:PORT or HOST:PORT; separate several with commas.  "
+    "The cluster's manager, as zkv://HOST[:PORT], tcp://HOST:PORT or HOST:PORT; separate several with commas.  "
     f"[default: that of the cluster in ZKV_RUN_DIR or ~/.zkv/default, else {DEFAULT_MANAGER}]"
 )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ipaddress import IPv6Address
 from typing import TYPE_CHECKING, Any, Final
 
 from kombu.transport import virtual
@@ -9,6 +10,7 @@ from kombu.transport import virtual
 from zkv import __version__
 from zkv.client.recipes.forks import this_process
 from zkv.core.durations import seconds
+from zkv.core.endpoints import DEFAULT_PORT
 from zkv.errors import TimedOut, Unavailable, UsageError
 from zkv.integrations.clients import client_at, polling_client_at
 from zkv.integrations.kombu.celery_worker import enable_mingle_and_gossip
@@ -137,7 +139,17 @@ class Transport(virtual.Transport):
 def _location_of(connection: Any) -> str | None:
     """Return the URL of a kombu connection. kombu takes it apart when it switches to an alternative after a `;`."""
     host: str | None = connection.hostname
-    if not host or "://" in host or not connection.port:
+    if not host or "://" in host:
         return host
+    if not connection.port and (":" in host or "?" in host) and not _is_ipv6(host):
+        return host  # the caller has passed a whole address as `hostname`
     address = f"[{host}]" if ":" in host else host
-    return f"zkv://{address}:{connection.port}/{(connection.virtual_host or '').strip('/')}"
+    return f"zkv://{address}:{connection.port or DEFAULT_PORT}/{(connection.virtual_host or '').strip('/')}"
+
+
+def _is_ipv6(host: str) -> bool:
+    try:
+        IPv6Address(host)
+    except ValueError:
+        return False
+    return True
