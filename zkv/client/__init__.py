@@ -19,6 +19,7 @@
     scan            iterates over and counts the keys with a prefix
     flush           deletes the keys with a prefix
     ranges          reads tuple keys in order
+    ping            checks whether the cluster can serve a client
     usage           asks the nodes for their memory and keys
     watch           streams the changes of the keys with a prefix
     events          the `Event` type, and the watch requests that fetch events

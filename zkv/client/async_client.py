@@ -100,7 +100,8 @@ class AsyncClient(
         An asynchronous client of one cluster. It has the methods of `Client`, as coroutines.
 
         Tasks may share a client. Operations that start in the same iteration of the event loop are batched. The client
-        is bound to the loop in which it is first used. A write that is cancelled may still take effect.
+        is bound to the loop in which it is first used, until it is closed. A write that is cancelled may still take
+        effect.
 
         >>> async def main():
         ...     async with AsyncClient(cluster.manager) as kv:
@@ -396,32 +397,51 @@ class AsyncClient(
         First wait up to two seconds for tasks that are releasing locks or jobs, deleting ephemeral keys, or putting
         back the items of cancelled pops. A cancellation of `close` is raised only after the client has been closed.
 
+        An `async with` block opens a closed client again, also in another event loop, and closes it at its end. If
+        several blocks of one client overlap, the last one to end closes it.
+
         >>> async def use_it_closed():
         ...     kv = AsyncClient(cluster.manager)
         ...     await kv.close()
         ...     await kv.get("color")
         >>> asyncio.run(use_it_closed())
         Traceback (most recent call last):
-        zkv.errors.ClosedError: this client is closed
+        zkv.errors.ClosedError: this client is closed: use it inside `async with client:`, which opens it again
         """
+        ended = asyncio.get_running_loop().create_future()
+        self._closings.append(ended)
         try:
             await self._cleanups.finish()
             if self._connection is not None:
                 await self._connection.release_results(self._handle)
         finally:
+            self._closings.remove(ended)
+            if not ended.get_loop().is_closed():
+                ended.set_result(None)
             self._disconnect()
+
+    @cached_property
+    def _closings(self) -> list[asyncio.Future[None]]:
+        """A future for each call of `close` that is in progress."""
+        return []
 
     @cached_property
     def _cleanups(self) -> Cleanups:
         return Cleanups()
 
     async def __aenter__(self) -> Self:
+        # A `close` that has begun would otherwise close the client in the middle of this block.
+        while closings := [ended for ended in self._closings if ended.get_loop() is asyncio.get_running_loop()]:
+            await asyncio.wait(closings)
+        self._enter_block()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        self._blocks = max(self._blocks - 1, 0)
+        if not self._blocks:
+            await self.close()
 
     # --- running plans ------------------------------------------------------------------------------------------------
 
@@ -440,7 +460,7 @@ class AsyncClient(
         Reconnect after a fork, an error during a step, or the loss of the cluster or loop.
         """
         if self._handle.closed:
-            raise ClosedError("this client is closed")
+            raise ClosedError("this client is closed: use it inside `async with client:`, which opens it again")
         connection = self._connection
         if connection is None or not self._is_usable(connection):
             self._discover_cluster()
@@ -563,6 +583,7 @@ class AsyncClient(
                 connection.detach(handle)
 
     async def _park(self, plan: Park) -> None:
+        handle = self._handle  # the client may be closed and opened again meanwhile
         loop = asyncio.get_running_loop()
         woken = loop.create_future()
 
@@ -576,12 +597,12 @@ class AsyncClient(
             await woken
         finally:
             timer.cancel()
-        if self._handle.closed:
+        if handle.closed:
             raise ClosedError("the client was closed during this call")
 
     async def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_wait_connection()
-        if any(pending.connection is not connection for pending in plan.pending):
+        if any(pending.connection is not connection or pending.call.handle.closed for pending in plan.pending):
             raise Unavailable("connection closed with calls pending")
         await connection.wait_any(plan.pending, 1000 * plan.seconds, self._handle)
         return connection.map

@@ -52,9 +52,10 @@ class ClientBase:
 
     Args:
         manager: the address of the cluster, as `zkv://HOST:PORT`, `tcp://HOST:PORT` or `HOST:PORT`, optionally followed
-            by `/NAMESPACE` and `?secret=FILE&timeout_s=SECONDS`. If None, the client uses the environment variable
-            ZKV_MANAGER, or else the cluster that `zkv start` runs in ZKV_RUN_DIR or ~/.zkv/default, or else
-            `tcp://127.0.0.1:5550`. Each call repeats this search until a cluster is found.
+            by `/NAMESPACE` and `?secret=FILE&timeout_s=SECONDS`. After `zkv://`, the port may be omitted if it is 5550.
+            If None, the client uses the environment variable ZKV_MANAGER, or else the cluster that `zkv start` runs in
+            ZKV_RUN_DIR or ~/.zkv/default, or else `tcp://127.0.0.1:5550`. Each call repeats this search until a cluster
+            is found.
         timeout_s: the default timeout of a call in seconds, including all retries. The maximum is 120.
         namespace: separates this client's keys, locks and queues from those of other namespaces and from keys without
             a namespace. A name in braces, such as "{orders}", keeps all keys of the namespace in one shard, which makes
@@ -95,10 +96,12 @@ class ClientBase:
         ManagerUnreachable, NotFormed: the client could not get a shard map before the deadline.
         ShardUnavailable: every replica of the key's shard is down or not responding.
         TimedOut: the deadline passed.
-        ClosedError: the client has been closed.
+        ClosedError: the client has been closed, and no `with` block has opened it again.
     A write may also raise OutOfMemory, if the node is full or the namespace has reached its quota. After a failed
     write, `error.outcome_unknown` is true if the write may have taken effect anyway.
     """
+
+    _connection: BaseConnection | None
 
     def __init__(
         self,
@@ -145,6 +148,8 @@ class ClientBase:
         self._codec, self._given_codec = _encoding(raw, codec), codec
         self._numbers: Encoding = TYPED
         self._handle = ClientHandle()
+        self._blocks = 0
+        """The number of `with` blocks of this client that are running. The last one to end closes it."""
         self._waiting: tuple[Any, Any] | None = None
         """(the connection for calls, the connection for waits that belongs to it), once this client has waited."""
         self._local_cluster: Any = None
@@ -203,6 +208,10 @@ class ClientBase:
         """Return whether a node may run zkv 0.1: the cluster has not confirmed a feature that all later nodes have."""
         return any(INCR_WITH_TTL in host.core.state.gate.closed_ops for host in self._handle.connections[-1:])
 
+    def _min_in_sync(self) -> int:
+        """Return the number of in-sync replicas that a write needs, or 0 if it is unknown. This sends nothing."""
+        return max((host.core.state.min_in_sync for host in self._handle.connections[-1:]), default=0)
+
     def _knows_feature(self, name: str) -> bool:
         """Return whether the cluster is known to have enabled a feature. This does not open a connection."""
         return _has_feature(self._handle, name)
@@ -230,6 +239,15 @@ class ClientBase:
     def _disconnect(self) -> None:
         self._handle.leave()
         self._local_cluster = None
+
+    def _enter_block(self) -> None:
+        """Count a `with` block, and open the client again if it is closed. Its next call then connects."""
+        if self._handle.closed:
+            self._connection = None
+            self._waiting = None
+            self._stats_baselines = {}
+            self._handle = ClientHandle()  # a new one, so that the calls that `close` has interrupted still fail
+        self._blocks += 1
 
     def _start_stats(self, core: ClientCore) -> None:
         """Count from now on, unless another thread has already begun to use this connection."""

@@ -395,21 +395,37 @@ class Client(
 
         The nodes drop the results that they keep for retries. This waits for at most a quarter of a second.
 
+        A `with` block opens a closed client again, and closes it at its end. If several blocks of one client overlap,
+        the last one to end closes it.
+
         >>> kv = Client(cluster.manager)
         >>> kv.close()
         >>> kv.get("color")
         Traceback (most recent call last):
-        zkv.errors.ClosedError: this client is closed
+        zkv.errors.ClosedError: this client is closed: use it inside `with client:`, which opens it again
         """
         self._disconnect()
 
     def __enter__(self) -> Self:
+        with self._blocks_mutex():
+            self._enter_block()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.close()
+        with self._blocks_mutex():
+            self._blocks = max(self._blocks - 1, 0)
+            if not self._blocks:
+                self.close()
+
+    def _blocks_mutex(self) -> threading.RLock:
+        """Return the mutex that keeps a thread from entering a block while the end of another closes the client.
+
+        A forked child gets its own, because a thread of the parent may have held it at the fork.
+        """
+        mutexes: dict[int, threading.RLock] = vars(self).setdefault("_blocks_mutexes", {})
+        return mutexes.setdefault(os.getpid(), threading.RLock())
 
     # --- running plans ------------------------------------------------------------------------------------------------
 
@@ -434,7 +450,7 @@ class Client(
         ):
             return connection  # the common case, without a further function call
         if self._handle.closed:
-            raise ClosedError("this client is closed")
+            raise ClosedError("this client is closed: use it inside `with client:`, which opens it again")
         if sys.is_finalizing():
             raise ClosedError("cannot use a client during interpreter shutdown: call it from `atexit`, not a finalizer")
         if connection is None or (
@@ -568,6 +584,7 @@ class Client(
         return True
 
     def _park(self, plan: Park) -> None:
+        handle = self._handle  # the client may be closed and opened again meanwhile
         signal = threading.Lock()
         signal.acquire()
 
@@ -578,7 +595,7 @@ class Client(
         plan.sleeper.wake = wake
         if not plan.sleeper.is_ready:
             signal.acquire(timeout=plan.seconds)
-        if self._handle.closed:
+        if handle.closed:
             raise ClosedError("the client was closed during this call")
 
     def _undo(self, plan: Any, result: Any) -> None:
@@ -587,7 +604,7 @@ class Client(
 
     def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_wait_connection()
-        if any(pending.connection is not connection for pending in plan.pending):
+        if any(pending.connection is not connection or pending.handle.closed for pending in plan.pending):
             raise Unavailable("connection closed with calls pending")
         connection.wait_any(plan.pending, 1000 * plan.seconds, self._handle)
         return connection.map

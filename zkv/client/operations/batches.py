@@ -1,4 +1,4 @@
-"""The operations that depend on how keys are spread over the nodes: `mput`, `mget`, `mdelete` and `locate`."""
+"""The operations that depend on how keys are spread over the nodes: `mput`, `mget`, `mdelete`, `locate`, `ping`."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from zkv.values import Encoding
 
 with on_first_use():
     from zkv.client.contention.shared import SharedState
+    from zkv.client.ping import ping_steps
     from zkv.client.transactions.coordinator import execute_atomically
     from zkv.client.transactions.view import read_atomically
 
@@ -38,6 +39,7 @@ class Operations(KeyOperations):
     timeout_s: float
     _run: Callable[[Any], Any]
     _shared_state: Callable[[], SharedState]
+    _min_in_sync: Callable[[], int]
     _clean_up: Callable[[Procedure[None]], object]
     _timeout_ms: Callable[[Duration | None], float]
 
@@ -174,6 +176,21 @@ class Operations(KeyOperations):
             return shard_map.name_of(shard_map.shards[shard].primary)
 
         return steps()
+
+    @operation
+    def ping(self, *, timeout_s: Duration | None = None) -> Generator[Step, Any, bool]:
+        """Return True if the cluster can serve this client's keys, and otherwise raise the error that a call would.
+
+        The call checks that the nodes accept the client's secret for its namespace, and that the shards have a primary
+        that answers and enough replicas for a write. It changes nothing, and usually takes one request to each node.
+        Like any call, it waits for a failover, and needs no manager once the client has connected.
+
+        It does not check whether a node or a quota has room for a write, or whether the client's user may write.
+
+        >>> kv.ping(timeout_s=2)
+        True
+        """
+        return ping_steps(self, self._timeout_ms(timeout_s))
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 

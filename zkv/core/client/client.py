@@ -209,6 +209,7 @@ class ClientCore:
         """Start with the map and the features that another core has, so that this one works without the manager."""
         self.state.gate.learn(other.state.gate.enabled, self.state.now_ms, undecided=True)
         self.state.value_limit_bytes = other.state.value_limit_bytes
+        self.state.min_in_sync = other.state.min_in_sync
         self.liveness.map_endpoint = other.map_endpoint
         self.liveness.has_local_nodes = other.liveness.has_local_nodes
         self._intake.install(other.map)

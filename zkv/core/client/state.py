@@ -35,6 +35,8 @@ class ClientState:
         self.gate = FeatureGate()
         self.value_limit_bytes = 0
         """The cluster's setting of that name, or 0 until the manager has told it."""
+        self.min_in_sync = 0
+        """The cluster's setting of that name, or 0 until the manager has told it."""
         self.cache = ReadCache(cache_bytes)
         self.finished: list[Call] = []
         """The calls that finished in the last step."""
