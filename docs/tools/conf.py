@@ -18,6 +18,7 @@ NAVIGATION: Final = {
     "README": {
         "Getting started": [
             "docs/tutorial",
+            "docs/guide/application",
             "docs/guarantees",
             "docs/known-problems",
             "docs/comparison",

@@ -9,12 +9,23 @@ import signal
 import socket
 import time
 from pathlib import Path
-from urllib.request import ProxyHandler, build_opener
+from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_opener
+from uuid import uuid4
 
 import pytest
 import redis
 
-from tests.containers.tools import LIMIT_S, Application, Project, inspect, podman, run, wait_until, wait_until_healthy
+from tests.containers.tools import (
+    LIMIT_S,
+    ROOT,
+    Application,
+    Project,
+    inspect,
+    podman,
+    run,
+    wait_until,
+    wait_until_healthy,
+)
 from zkv import AccessDenied, Client, SecretText
 
 NODES = ("node1", "node2", "node3")
@@ -242,3 +253,32 @@ def test_cluster_survives_the_loss_of_any_one_volume_after_down(tmp_path):
         compose.timed("up", "--wait")
         print(f"without the volume {volume}", end=" ")
         application.assert_nothing_is_lost()
+
+
+def test_shop_serves_an_order_and_keeps_it_through_down_and_up():
+    shop = ROOT / "examples/shop"
+    # Compose would build with Docker's buildx. Debian's Python, unlike that of the real base, needs the variable.
+    options = ["--env=PIP_BREAK_SYSTEM_PACKAGES=1", f"--volume={ROOT}/build/containers/wheels:/wheels:ro"]
+    tags = [f"--tag=shop-{service}" for service in ("web", "invoices", "reports")]
+    podman("build", "--format=docker", "--pull=never", *options, *tags, str(shop))
+    compose = Project("shop", shop / "compose.yaml")
+    compose.timed("up", "--no-build", "--wait")
+
+    browser = build_opener(ProxyHandler({}), HTTPCookieProcessor())
+
+    def send(method, path, content=None):
+        body = None if content is None else json.dumps(content).encode()
+        headers = {"Content-Type": "application/json"}
+        request = Request(f"http://127.0.0.1:8000{path}", body, headers, method=method)
+        with browser.open(request, timeout=LIMIT_S) as response:
+            return json.load(response)
+
+    send("PUT", "/session", {"name": "Ada"})
+    send("PUT", f"/orders/{uuid4()}", {"product": "lamp"})
+    wait_until(lambda: send("GET", "/orders")[0]["invoice"] == 1, "the order has its invoice")
+    counts = compose("exec", "-T", "reports", "zkv", "queue", "counts", "reports", "--json")
+    print(counts)
+    compose.stop()
+    compose("down")
+    compose("up", "--no-build", "--wait")
+    assert send("GET", "/orders")[0]["invoice"] == 1

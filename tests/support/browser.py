@@ -17,6 +17,14 @@ MISSING: Final = "there is no Chromium here (apt install chromium)"
 
 @contextmanager
 def browsing(address: str | None, **options: Any) -> Iterator[tuple[Page, list[str]]]:
+    """Like `opening`, for the page of `zkv web`. It is yielded when it has connected to its server."""
+    with opening(address, **options) as (page, errors):
+        page.wait_for_function("window.did_handshake")
+        yield page, errors
+
+
+@contextmanager
+def opening(address: str | None, **options: Any) -> Iterator[tuple[Page, list[str]]]:
     """Open a page, and yield it with the list of its errors. Only 127.0.0.1 can be resolved."""
     assert address is not None
     flags = ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server", "--disable-gpu"]
@@ -30,7 +38,6 @@ def browsing(address: str | None, **options: Any) -> Iterator[tuple[Page, list[s
             page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
             page.on("pageerror", lambda error: errors.append(str(error)))
             page.goto(address)
-            page.wait_for_function("window.did_handshake")
             yield page, errors
         finally:
             browser.close()

@@ -1,0 +1,42 @@
+# The shop, at http://localhost:8000. Build the image `zkv` first, as docs/operating/containers.md describes.
+#   docker compose up --build --wait
+name: shop
+
+x-shop: &shop
+  build: {context: ., dockerfile: Containerfile}
+  environment:
+    ZKV_MANAGER: zkv://zkv/shop  # the service `zkv`, and the namespace `shop`
+  depends_on:
+    zkv: {condition: service_healthy}
+  restart: unless-stopped
+  stop_grace_period: 30s  # the workers finish their jobs
+
+services:
+  zkv:
+    image: zkv
+    environment:
+      ZKV_INSECURE: "1"  # no secret, which is only suitable for development
+    volumes: [zkv-data:/data]
+    restart: unless-stopped
+    stop_grace_period: 10s
+
+  web:
+    <<: *shop
+    # Without the timeout, uvicorn would not stop while a browser follows the sales.
+    command: uvicorn shop.web:app --host 0.0.0.0 --workers 2 --timeout-graceful-shutdown 5
+    ports: ["127.0.0.1:8000:8000"]
+    healthcheck:
+      test: [CMD, python, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:8000/health')"]
+      interval: 5s
+      start_period: 1m
+
+  invoices:
+    <<: *shop
+    command: zkv worker shop.jobs:invoice --queue invoices --concurrency 10
+
+  reports:
+    <<: *shop
+    command: zkv worker shop.jobs:report --queue reports --cron "0 0 * * *"
+
+volumes:
+  zkv-data:
