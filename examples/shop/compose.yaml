@@ -5,7 +5,7 @@ name: shop
 x-shop: &shop
   build: {context: ., dockerfile: Containerfile}
   environment:
-    ZKV_MANAGER: zkv://zkv/shop  # the service `zkv`, and the namespace `shop`
+    ZKV_MANAGER: "zkv://zkv/{shop}"  # the service `zkv`, and the namespace `{shop}`
   depends_on:
     zkv: {condition: service_healthy}
   restart: unless-stopped

@@ -23,6 +23,7 @@ from zkv.launcher.upgrade import RollingUpgrade
 from zkv.runtime.client.admin_link import AdminLink
 
 SHOP: Final = Path(__file__).resolve().parents[2] / "examples" / "shop"
+NAMESPACE: Final = "{shop}"
 LIMIT_S: Final = 120.0
 ORDERS_PER_VISIT: Final = 10
 """Less than the shop's rate limit."""
@@ -32,9 +33,9 @@ PAGES: Final = ("/orders", "/best-sellers", "/prices", "/health")
 
 
 @contextmanager
-def running_shop(cluster: LocalCluster) -> Iterator[str]:
+def running_shop(cluster: LocalCluster, namespace: str = NAMESPACE) -> Iterator[str]:
     """Start two uvicorn workers and two workers for the invoices, and yield the shop's URL."""
-    address = cluster.manager.replace("tcp://", "zkv://") + "/shop"
+    address = cluster.manager.replace("tcp://", "zkv://") + f"/{namespace}"
     python = ["env", f"--chdir={SHOP}", f"ZKV_MANAGER={address}", sys.executable, "-m"]
     (port,) = free_ports(1)
     server = ["uvicorn", "shop.web:app", f"--port={port}", "--workers=2", "--timeout-graceful-shutdown=1"]
@@ -106,11 +107,13 @@ class Trial:
         return Counter(f"{request.step}: {request.route}: {request.failure}" for request in failed)
 
 
-def run_trial(cluster: LocalCluster, customers: int, requests_per_step: int) -> tuple[Trial, list[str]]:
+def run_trial(
+    cluster: LocalCluster, customers: int, requests_per_step: int, namespace: str = NAMESPACE
+) -> tuple[Trial, list[str]]:
     """Restart each process in turn, and then kill the primary of the queue. Return what was wrong with the orders."""
     with (
-        running_shop(cluster) as url,
-        cluster.client(namespace="shop", timeout_s=LIMIT_S) as kv,
+        running_shop(cluster, namespace) as url,
+        cluster.client(namespace=namespace, timeout_s=LIMIT_S) as kv,
         AdminLink(cluster.manager, timeout_s=30) as link,
         ThreadPoolExecutor(customers) as pool,
     ):
