@@ -6,13 +6,16 @@ cache.
 Changing the namespace, KEY_PREFIX, VERSION or KEY_FUNCTION of the session cache logs all users out. To clear two caches
 separately, give them different namespaces, as in `zkv:///pages` and `zkv:///api`. `incr` is one atomic operation that
 keeps the key's timeout and never creates a key. The options MAX_ENTRIES and CULL_FREQUENCY are errors, because the
-nodes' memory limit bounds the cache. While the cluster is unavailable, calls raise ZkvError.
+nodes' memory limit bounds the cache. While the cluster is unavailable, calls raise ZkvError, unless the
+cache has the option IGNORE_EXCEPTIONS.
 """
 
 from __future__ import annotations
 
+import logging
 import pickle
 from collections.abc import Iterable, Mapping
+from copy import copy
 from typing import Any, Final
 
 from asgiref.sync import sync_to_async
@@ -25,6 +28,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from zkv.client.arguments import TTL_LIMIT_S
 from zkv.core.durations import Duration, seconds
+from zkv.errors import AccessDenied, OutOfMemory, TimedOut, TooLarge, Unavailable
 from zkv.integrations.clients import OPTIONS, client_at, is_counter
 from zkv.integrations.counters import incr_existing
 
@@ -36,17 +40,45 @@ It is outside SESSIONS, where a forged cookie could name another site's key.
 """
 MAX_SESSION_KEY_LENGTH: Final = 40
 """The same limit as in Django's session table. A cookie can be longer than the longest zkv key."""
+IGNORABLE: Final = (Unavailable, TimedOut, OutOfMemory, TooLarge, AccessDenied)
+"""What IGNORE_EXCEPTIONS hides: as in django-redis, the failures of the connection and the refusals of the server."""
+
+_log: Final = logging.getLogger(__name__)
+
+
+class _Ignoring:
+    """A context manager that logs errors of the given classes, and continues after its block."""
+
+    def __init__(self, kinds: tuple[type[Exception], ...]) -> None:
+        self._kinds = kinds
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, self._kinds):
+            return False
+        _log.warning("ignored an error of the cache: %s: %s", type(error).__name__, error)
+        return True
 
 
 class ZkvCache(BaseCache):
     """A Django cache in zkv. LOCATION names the managers and the namespace, and OPTIONS are passed to `Client`.
 
     As in Django's own backends, `clear` ignores KEY_PREFIX: it empties all Django caches in the namespace.
+
+    With `"IGNORE_EXCEPTIONS": True` in OPTIONS, a call does not raise Unavailable, TimedOut, OutOfMemory, TooLarge or
+    AccessDenied. As in django-redis, `get` then returns its default, `get_many` returns an empty dict, and the other
+    synchronous methods return None. The asynchronous methods behave as if the key were missing. Each ignored error is a
+    warning of the logger `zkv.integrations.django`. The settings whose names start with DJANGO_REDIS have no effect.
+    Errors are never ignored for zkv's sessions, or when Django's cache-based engine creates a session.
     """
 
     def __init__(self, location: str | list[str], params: dict[str, Any]) -> None:
         super().__init__(_checked(params))
-        self.kv = client_at(location.split(";") if isinstance(location, str) else location, **params.get("OPTIONS", {}))
+        options = dict(params.get("OPTIONS", {}))
+        self._ignoring_errors = _Ignoring(IGNORABLE if options.pop("IGNORE_EXCEPTIONS", False) else ())
+        self.kv = client_at(location.split(";") if isinstance(location, str) else location, **options)
 
     def _key(self, key: str, version: int | None) -> str:
         return f"django:cache:{self.make_and_validate_key(key, version)}"
@@ -57,60 +89,95 @@ class ZkvCache(BaseCache):
         return None if duration is None else _lifetime_s(duration)
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
-        stored = self.kv.get(self._key(key, version))
+        stored = None
+        with self._ignoring_errors:
+            stored = self.kv.get(self._key(key, version))
         return default if stored is None else _deserialize(stored)
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         keys = list(keys)
-        found = self.kv.mget([self._key(key, version) for key in keys])
+        found: list[Any] = [None] * len(keys)
+        with self._ignoring_errors:
+            found = self.kv.mget([self._key(key, version) for key in keys])
         return {key: _deserialize(stored) for key, stored in zip(keys, found, strict=True) if stored is not None}
 
-    def has_key(self, key: str, version: int | None = None) -> bool:
-        return self.kv.exists(self._key(key, version))
+    def has_key(self, key: str, version: int | None = None) -> bool | None:
+        with self._ignoring_errors:
+            return self.kv.exists(self._key(key, version))
+        return None
 
     def set(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         self.set_many({key: value}, timeout, version)
 
     def set_many(
         self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> list[str]:
-        if (ttl_s := self._ttl_s(timeout)) == 0:
-            self.delete_many(data, version)
-        else:
-            self.kv.mput({self._key(key, version): _serialize(value) for key, value in data.items()}, ttl_s=ttl_s)
-        return []
+    ) -> list[str] | None:
+        with self._ignoring_errors:
+            if (ttl_s := self._ttl_s(timeout)) == 0:
+                self.delete_many(data, version)
+            else:
+                self.kv.mput({self._key(key, version): _serialize(value) for key, value in data.items()}, ttl_s=ttl_s)
+            return []
+        return None
 
-    def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+    def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool | None:
+        # Django's cache-based sessions take a failed `add` for a collision of ids, and would try 10,000 more.
+        if str(key).startswith(KEY_PREFIX):
+            return self._add(key, value, timeout, version)
+        with self._ignoring_errors:
+            return self._add(key, value, timeout, version)
+        return None
+
+    def _add(self, key: str, value: Any, timeout: Any, version: int | None) -> bool:
         if (ttl_s := self._ttl_s(timeout)) == 0:
-            return not self.has_key(key, version)
+            return not self.kv.exists(self._key(key, version))
         return self.kv.put(self._key(key, version), _serialize(value), if_absent=True, ttl_s=ttl_s) is not None
 
-    def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+    def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool | None:
         if (ttl_s := self._ttl_s(timeout)) == 0:
             return self.delete(key, version)
         name = self._key(key, version)
-        return (self.kv.persist(name) if ttl_s is None else self.kv.touch(name, ttl_s)) is not None
+        with self._ignoring_errors:
+            return (self.kv.persist(name) if ttl_s is None else self.kv.touch(name, ttl_s)) is not None
+        return None
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
-        if (total := incr_existing(self.kv, self._key(key, version), delta)) is None:
-            raise ValueError(f"Key {key!r} not found")
-        return total
+        with self._ignoring_errors:
+            if (total := incr_existing(self.kv, self._key(key, version), delta)) is None:
+                raise _not_found(key)
+            return total
+        return None
 
     async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
         """Increment atomically.
 
         Django's default implementation uses a get and a set, which loses concurrent updates.
         """
-        return await sync_to_async(self.incr)(key, delta, version)
+        total = await sync_to_async(self.incr)(key, delta, version)
+        if total is None:  # an ignored error, which django-redis reports like this
+            raise _not_found(key)
+        return total
 
-    def delete(self, key: str, version: int | None = None) -> bool:
-        return self.kv.delete(self._key(key, version)).existed
+    def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> Any:
+        # Django's implementation would take an ignored error for a missing key.
+        strict = copy(self)
+        strict._ignoring_errors = _Ignoring(())
+        with self._ignoring_errors:
+            return BaseCache.incr_version(strict, key, delta, version)
+        return None
+
+    def delete(self, key: str, version: int | None = None) -> bool | None:
+        with self._ignoring_errors:
+            return self.kv.delete(self._key(key, version)).existed
+        return None
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> None:
-        self.kv.mdelete([self._key(key, version) for key in keys])
+        with self._ignoring_errors:
+            self.kv.mdelete([self._key(key, version) for key in keys])
 
     def clear(self) -> None:
-        self.kv._clear("django:cache:")
+        with self._ignoring_errors:
+            self.kv._clear("django:cache:")
 
 
 class SessionStore(SessionBase):
@@ -191,6 +258,10 @@ def _checked(params: dict[str, Any]) -> dict[str, Any]:
             except (TypeError, ValueError, OverflowError):  # Django would silently use 300
                 raise ImproperlyConfigured(f"{name} must be a number of seconds or None, not {value!r}") from None
     return checked
+
+
+def _not_found(key: str) -> ValueError:
+    return ValueError(f"Key {key!r} not found")
 
 
 def _lifetime_s(duration: Duration) -> float:
