@@ -40,6 +40,7 @@ NAVIGATION: Final = {
             "docs/guide/namespaces",
             "docs/guide/frameworks",
             "docs/guide/celery",
+            "docs/guide/tasks-and-channels",
             "docs/guide/web-servers",
             "docs/guide/gateway",
             "docs/guide/testing",

@@ -69,6 +69,7 @@ def test_no_code_is_left_out(page: str) -> None:
     assert not [place for place, kind, text, _ in blocks if kind == "text" and re.search(r"^(?:\$|>>>) ", text, re.M)]
     commands = [command for block in blocks if block.kind == "console" for _, command, _ in block.commands]
     commands += [f"{module}.py" for module in re.findall(r"zkv worker (\w+):", text)]
+    commands += [f"{module}.py" for module in re.findall(r"(?:--settings|from) (\w+)", " ".join(commands))]
     files = [block.file for block in blocks if block.kind == "python" and block.file]
     assert not [file for file in files if not any(file in command for command in commands)], "no command runs this"
 
