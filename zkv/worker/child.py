@@ -7,6 +7,7 @@ supervisor's protocol.
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import inspect
 import os
 import socket
@@ -127,6 +128,7 @@ def main(channel_fd: int, stack_fd: int, protocol: int = 1) -> None:
     channel = socket.socket(fileno=channel_fd)
     if (options := receive_blocking(channel)) is None:
         return
+    faulthandler.enable(stack_fd, all_threads=False)  # an extension module may crash while it is imported
     sys.path.insert(0, os.getcwd())
     asyncio.set_event_loop(asyncio.new_event_loop())
     try:

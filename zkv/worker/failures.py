@@ -22,9 +22,9 @@ class TimeLimitExceeded(BaseException):
     """Raised in a job at its time limit. It is no `Exception`, so that a loop that retries after errors ends too."""
 
 
-def crash_cause(status: int, stack: Sequence[FrameSummary]) -> bytes:
-    """Return the cause for a job whose process has ended with this status."""
-    return _cause(CRASHED, f"the job's process {describe_exit(status)}", stack)
+def crash_cause(ending: str, stack: Sequence[FrameSummary]) -> bytes:
+    """Return the cause for a job whose process has ended as `describe_exit` has said."""
+    return _cause(CRASHED, f"the job's process {ending}", stack)
 
 
 def time_limit_cause(limit_s: float, stack: Sequence[FrameSummary]) -> bytes:
@@ -37,10 +37,12 @@ def time_limit_message(limit_s: float) -> str:
     return f"the job took more than {limit_s:g} s"
 
 
-def describe_exit(status: int) -> str:
+def describe_exit(status: int, *, was_killed_by_worker: bool) -> str:
     """Return how a process has ended, such as "exited with status 1"."""
     if status >= 0:
         return f"exited with status {status}"
+    if was_killed_by_worker and -status == signal.SIGKILL:
+        return "was killed by the worker"
     name = next((known.name for known in signal.Signals if known == -status), f"signal {-status}")
     return f"was killed by {name}" + (", possibly for lack of memory" if -status == signal.SIGKILL else "")
 

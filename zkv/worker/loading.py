@@ -6,16 +6,17 @@ import importlib
 import inspect
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from difflib import get_close_matches
-from traceback import extract_tb, format_exception
+from traceback import FrameSummary, extract_tb, format_exception
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
-from zkv.errors import TimedOut, Unavailable, UsageError
+from zkv.errors import SettingError, TimedOut, Unavailable, UsageError
 
 Function = Callable[..., Any]
+_CHILD_FILE: Final = os.path.join(os.path.dirname(__file__), "child.py")
 
 
 class ImportFailed(UsageError):
@@ -45,14 +46,21 @@ def load(target: str) -> Any:
 def _import_error(module: str, error: BaseException) -> UsageError:
     if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
         return UsageError(f"cannot import {module!r}: no such module in {os.getcwd()} or among the installed packages")
-    statements = [frame for frame in extract_tb(error.__traceback__) if frame.name == "<module>"]
-    place = f" ({statements[-1].filename}, line {statements[-1].lineno})" if statements else ""
+    place = place_of_import(extract_tb(error.__traceback__))
+    if isinstance(error, SettingError) and "ZKV_MANAGER" in str(error):  # the user has not set that variable
+        place += "; the worker sets ZKV_MANAGER from its --manager and --namespace"
     frames = error.__traceback__
     while frames and frames.tb_frame.f_code.co_name != "<module>":  # leave out the worker and importlib
         frames = frames.tb_next
     failure = ImportFailed(f"cannot import {module!r}: {type(error).__name__}: {error}{place}")
     failure.traceback = "".join(format_exception(type(error), error, frames))
     return failure
+
+
+def place_of_import(stack: Sequence[FrameSummary]) -> str:
+    """Return the innermost statement of a module that was being imported, as " (FILE, line N)", or else ""."""
+    statements = [frame for frame in stack if frame.name == "<module>" and frame.filename != _CHILD_FILE]
+    return f" ({statements[-1].filename}, line {statements[-1].lineno})" if statements else ""
 
 
 def adopt_as_script(target: str) -> None:

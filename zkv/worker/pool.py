@@ -71,7 +71,11 @@ class Pool:
             raise UsageError(f"concurrency must be at most {MAX_PROCESSES} for a plain function, not {self._size}")
         for result in await asyncio.gather(*(start_member() for _ in range(1, self._size)), return_exceptions=True):
             if isinstance(result, BaseException):
-                log.warning("the module works in only one process: a port needs SO_REUSEPORT, or --concurrency 1")
+                log.warning(
+                    "the first process has started, but not all %d: lower --concurrency, or if the module listens on a "
+                    "port, set SO_REUSEPORT",
+                    self._size,
+                )
                 raise result
         self._keepers = {asyncio.create_task(self._keep(member)) for member in self._members}
 
@@ -205,7 +209,7 @@ class Pool:
         try:
             return self._add(await start_once(self._options, self._url))
         except START_ERRORS as error:
-            log.warning("some jobs must wait for the running ones, because a second process %s", error)
+            log.warning("some jobs must wait for the running ones, because a second process has not started: %s", error)
         self._is_blocked = True
         await asyncio.wait(others, timeout=BESIDE_RETRY_S, return_when=asyncio.FIRST_COMPLETED)
         self._is_blocked = False

@@ -17,6 +17,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import count
 from subprocess import DEVNULL, PIPE, Popen
+from traceback import FrameSummary
 from typing import Final
 
 from zkv._release import installation, is_same_release
@@ -27,6 +28,7 @@ from zkv.runtime.clock import now_s
 from zkv.runtime.interpreter import python_command, python_executable, with_search_path
 from zkv.runtime.system import anonymous_file
 from zkv.worker.failures import STACK_SIGNAL, crash_cause, describe_exit, stack_of_dump, time_limit_cause
+from zkv.worker.loading import place_of_import
 from zkv.worker.messages import PROTOCOL, Finished, Loaded, Overdue, Run, encode, receive
 from zkv.worker.options import WorkerOptions
 
@@ -68,6 +70,8 @@ class Child:
         self._must_end = asyncio.Event()
         self._loaded: asyncio.Future[Loaded | Exception] = self._loop.create_future()
         self._has_timed_out = False
+        self._was_killed = False
+        """Whether the process was still running when the worker killed its group."""
         self._started_s = now_s()
         self._installation = installation()
         self.import_s = 0.0
@@ -154,14 +158,16 @@ class Child:
         try:
             with anonymous_file() as stack_file:
                 status = await self._run_process(stack_file.fileno())
-                self._report_death(status, os.pread(stack_file.fileno(), DUMP_BYTES, 0).decode(errors="replace"))
-            problem = f"its process {describe_exit(status)}"
+                stack = stack_of_dump(os.pread(stack_file.fileno(), DUMP_BYTES, 0).decode(errors="replace"))
+            ending = describe_exit(status, was_killed_by_worker=self._was_killed)
+            self._report_death(ending, stack)
+            problem = f"cannot import {self._options.function!r}: its process {ending}{place_of_import(stack)}"
         except (OSError, LaunchError) as error:
-            problem = str(error)
+            problem = f"cannot start a process for {self._options.function!r}: {error}"
         if not self._loaded.done():
             if not is_same_release():
                 problem += "; zkv was upgraded or removed while this worker was running, so restart the worker"
-            self._loaded.set_result(LaunchError(f"cannot import {self._options.function!r}: {problem}"))
+            self._loaded.set_result(LaunchError(problem))
 
     async def _run_process(self, stack_fd: int) -> int:
         """Run the process until it dies or must end, handle all that it has sent, and return its status."""
@@ -184,6 +190,7 @@ class Child:
             reading, exited = asyncio.create_task(self._read(reader)), asyncio.create_task(self._process.wait())
             exited.add_done_callback(lambda _: self.kill())
             await self._must_end.wait()
+            self._was_killed = self._process.returncode is None
             with suppress(ProcessLookupError, PermissionError):  # macOS refuses a group that has only zombies
                 os.killpg(guard.pid, signal.SIGKILL)
             with suppress(TimeoutError):  # a process that has left the group may keep the socket open
@@ -207,14 +214,14 @@ class Child:
                 self._loaded.set_result(message)
         self._kill_after_grace()
 
-    def _report_death(self, status: int, dump: str) -> None:
-        is_alone, stack = len(self._running) == 1, stack_of_dump(dump)
-        log.debug("process %d %s", self._process.pid, describe_exit(status))
+    def _report_death(self, ending: str, stack: list[FrameSummary]) -> None:
+        is_alone = len(self._running) == 1
+        log.debug("process %d %s", self._process.pid, ending)
         for number, running in self._running.items():
             cause = running.overdue_cause
             if is_alone and not cause:
                 if running.exceeded_limit_s is not None:
                     cause = time_limit_cause(running.exceeded_limit_s, stack)
                 elif not self._has_timed_out:
-                    cause = crash_cause(status, stack)
+                    cause = crash_cause(ending, stack)
             running.end(Finished(number, cause) if cause else None)

@@ -1,5 +1,6 @@
 """Runs `zkv worker` in a directory that has a copy of jobs.py."""
 
+import shlex
 import shutil
 import subprocess
 import sys
@@ -41,7 +42,7 @@ def start(tmp_path):
     workers = []
 
     def start(manager, arguments):
-        workers.append(Worker(manager, arguments.split(), tmp_path / f"{len(workers)}.log"))
+        workers.append(Worker(manager, shlex.split(arguments), tmp_path / f"{len(workers)}.log"))
         return workers[-1]
 
     yield start
