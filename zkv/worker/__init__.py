@@ -23,6 +23,7 @@ options      what the command line has asked for
 supervisor   takes jobs, records their outcomes, and stops on signals
 schedules    the times of `--every` and `--cron`
 periodic     adds a job for each of these times
+namespaces   warns if the jobs are in another namespace
 slots        divides the concurrency among the queues
 pool         chooses the child for a job, and replaces children
 members      what has happened in a child

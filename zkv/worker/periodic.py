@@ -123,7 +123,8 @@ class Series:
         elif old.schedule != new.schedule:
             log.warning("changed the schedule of the queue %r from %r to %r", name, old.schedule, new.schedule)
         elif new.period_s <= old.period_s:
-            log.warning("the queue %r goes back from %s to %s: check the clocks", name, job_id(old.period_s), added)
+            cause = "a worker's clock is wrong, or several jobs in a row were cancelled"
+            log.warning("the queue %r goes back from %s to %s: %s", name, job_id(old.period_s), added, cause)
         elif new.period_s > self._schedule.first_after(old.period_s):
             log.warning("the queue %r skips the periods between %s and %s", name, job_id(old.period_s), added)
         else:

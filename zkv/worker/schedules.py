@@ -8,8 +8,6 @@ from datetime import UTC, datetime, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from cronsim import CronSim, CronSimError
-
 from zkv.errors import UsageError
 
 CRON_FIELDS: Final = 5
@@ -42,6 +40,8 @@ class Cron:
 
     def first_after(self, time_s: float) -> int:
         """Return the first period that is later than a time. Raises UsageError if there is none."""
+        from cronsim import CronSim
+
         for match in CronSim(self.line, datetime.fromtimestamp(time_s, self.zone)):
             # In an hour that is repeated, a fixed time refers to its first occurrence, which may have passed.
             if match.timestamp() > time_s:
@@ -61,6 +61,8 @@ def parse_interval(length_s: float) -> Interval:
 
 def parse_cron(line: str, zone_name: str | None, time_s: float) -> Cron:
     """Return the schedule of `--cron` and `--timezone`. Raises UsageError unless it has a period after `time_s`."""
+    from cronsim import CronSimError
+
     fields = line.split()
     if len(fields) != CRON_FIELDS:
         raise UsageError(

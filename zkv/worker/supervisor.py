@@ -27,6 +27,7 @@ from zkv.worker.failures import CRASHED
 from zkv.worker.logs import log_with_traceback
 from zkv.worker.members import Member
 from zkv.worker.messages import Finished
+from zkv.worker.namespaces import NamespaceCheck, describe_namespace
 from zkv.worker.options import WorkerOptions
 from zkv.worker.periodic import Series
 from zkv.worker.pool import NoRoom, Pool
@@ -92,6 +93,8 @@ class Supervisor:
         self._queues: dict[JobSource, AsyncWorkQueue | AsyncGroup] = {
             source: options.async_queue(kv, source) for source in options.sources
         }
+        self._namespace = kv.namespace
+        self._namespace_check = NamespaceCheck(kv, options.sources)
         self._pool = Pool(options, url, self._fail)
         resources.push_async_callback(self._pool.close)
         await self._pool.start()
@@ -100,7 +103,9 @@ class Supervisor:
         series = None if self._schedule is None else Series(kv, options.sources[0].name, self._schedule)
         if options.burst:
             self._spawn(self._stop_when_empty(series))
-        elif series is not None:
+            return
+        self._spawn(self._namespace_check.run())
+        if series is not None:
             self._spawn(self._add_periodic_jobs(series))
 
     async def _add_periodic_jobs(self, series: Series) -> None:
@@ -153,10 +158,14 @@ class Supervisor:
                 with suppress(*_TEMPORARY):
                     ready = [(await queue.counts())["ready"] for queue in self._queues.values()]
                     if not any(ready) and self._is_idle_since(began_s):
-                        if series is not None:  # only now, or a job that outlasts its period would prolong the burst
-                            await series.advance()
-                        self._stop()
-                        return
+                        break
+        await self._namespace_check.check()
+        if series is not None:  # only now, or a job that outlasts its period would keep the burst from ending
+            try:
+                await series.advance()
+            except _TEMPORARY as error:
+                log.warning("cannot add the next periodic job: %s", error)
+        self._stop()
 
     def _is_idle_since(self, time_s: float) -> bool:
         return self._slots.free == self._options.concurrency and not self._holders and self._busy_until_s < time_s
@@ -167,7 +176,8 @@ class Supervisor:
         """Take jobs as slots become free. An empty or unavailable queue is waited for without a slot."""
         queue = self._queues[source]
         await _through_outage(source, queue.counts)
-        log.info("running %s for the %s, %d at a time", self._options.function, source, self._options.concurrency)
+        place = f"{source} {describe_namespace(self._namespace)}"
+        log.info("running %s for the %s, %d at a time", self._options.function, place, self._options.concurrency)
         while True:
             try:
                 if not await self._take_ready(source):
@@ -183,6 +193,8 @@ class Supervisor:
             jobs = await self._queues[source].take_many(reserved, timeout_s=0)
         finally:
             self._slots.release(reserved - len(jobs))
+        if jobs:
+            self._namespace_check.confirm(source)
         for job in jobs:
             self._holders.add(self._spawn(self._hold(source, job)))
         return bool(jobs)

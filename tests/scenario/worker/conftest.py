@@ -79,7 +79,7 @@ class Call:
 class Worker:
     """A supervisor on the current host. It leaves the signals of the test's process alone."""
 
-    def __init__(self, monkeypatch, part, *, is_async=False, **options):
+    def __init__(self, monkeypatch, part, *, is_async=False, schedule=None, **options):
         self.kv, self.is_async = part.kv, is_async
         self.calls = asyncio.Queue()
         self.import_errors = []
@@ -95,7 +95,8 @@ class Worker:
         monkeypatch.setattr(starting, "Child", partial(SimulatedChild, self))
         for module in (pool, starting):
             monkeypatch.setattr(module, "RESTART_S", 0.01)
-        self.ended = loop.create_task(supervisor.Supervisor(replace(OPTIONS, **options), lambda: MANAGER_ADDRESS).run())
+        running = supervisor.Supervisor(replace(OPTIONS, **options), lambda: MANAGER_ADDRESS, schedule).run()
+        self.ended = loop.create_task(running)
 
     async def next_call(self):
         """Wait until a child receives a job."""

@@ -7,7 +7,7 @@ restriction, but it reads the names of all keys, so it is used only if the clust
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from zkv.client.collections.calls import result_of
 from zkv.client.current_map import only_in
 from zkv.client.namespaces import user_key
-from zkv.client.plans import FetchMap
+from zkv.client.plans import ClientIdentity, FetchMap, Procedure
 from zkv.client.recipes.queues.layout import KEY_PREFIX, QueueKeys, queue_name
 from zkv.client.recipes.queues.old_format import OldSnapshot, read_clock, read_snapshots
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
@@ -137,25 +137,36 @@ def list_queues(kv: Client, namespace: str | None = None) -> Listing | None:
     The list is not a snapshot. If only some shards are unavailable, it has the queues of the others. A
     `namespace` lets the nodes skip the queues of other namespaces, but the list may still have some of those.
     """
-    listing, shard_map = Listing(), kv._run(FetchMap(None))
+    listing: Listing | None = kv._run(listing_steps(kv, namespace))
+    return listing
+
+
+def listing_steps(kv: ClientIdentity, namespace: str | None) -> Procedure[Listing | None]:
+    """The plan of `list_queues`, which an `AsyncClient` can run too."""
+    listing = Listing()
+    shard_map = yield FetchMap(None)
     cluster, count = shard_map.cluster, len(shard_map.shards)
     only = shard_of_namespace(namespace, count)
     wanted = range(count) if only is None else (only,)
     try:
-        rows, sizes = _read_index(kv, cluster, operations.QUEUES, namespace, wanted, listing)
+        rows, sizes = yield from _read_index(kv, cluster, operations.QUEUES, namespace, wanted, listing)
     except Unsupported:
         return None
     listing.queues = {queue: QueueSummary(*row) for key, *row in rows if (queue := _queue_under(key))}
     listing.entries = sum(sizes.values())
     with suppress(Unsupported):
-        rows, _ = _read_index(kv, cluster, operations.GROUPS, namespace, sizes.keys(), listing)  # the available shards
-        listing.groups = dict(sorted((group for row in rows for group in _groups_of(kv, *row)), key=_order_of))
+        available = sizes.keys()
+        rows, _ = yield from _read_index(kv, cluster, operations.GROUPS, namespace, available, listing)
+        groups = []
+        for row in rows:
+            groups += yield from _groups_of(kv, *row)
+        listing.groups = dict(sorted(groups, key=_order_of))
     return listing
 
 
 def _read_index(
-    kv: Client, cluster: int, op: int, namespace: str | None, wanted: Iterable[int], listing: Listing
-) -> tuple[list[Any], dict[int, int]]:
+    kv: ClientIdentity, cluster: int, op: int, namespace: str | None, wanted: Iterable[int], listing: Listing
+) -> Procedure[tuple[list[Any], dict[int, int]]]:
     """Return the rows of QUEUES or GROUPS, and the version of each shard that has replied. Set `listing.error`."""
     found, sizes, scope = list[Any](), dict[int, int](), "" if namespace is None else prefix_of(namespace)
     cursors = dict.fromkeys(wanted, 0)
@@ -163,7 +174,8 @@ def _read_index(
         shards = list(islice(cursors, SHARDS_AT_ONCE))
         operands = [cursors.pop(shard) for shard in shards]
         plan = raw_plan(kv, op, [scope] * len(shards), operands=operands, shards=shards, stored=True)
-        for shard, reply in zip(shards, kv._run(only_in(cluster, plan)), strict=True):
+        replies = yield only_in(cluster, plan)
+        for shard, reply in zip(shards, replies, strict=True):
             if isinstance(reply, Unsupported):
                 raise reply
             if isinstance(reply, ZkvError):
@@ -178,18 +190,22 @@ def _read_index(
 
 
 def _groups_of(
-    kv: Client, stored: StoredKey, rows: Sequence[Any], has_more: bool
-) -> Iterator[tuple[GroupId, GroupSummary]]:
-    """Yield the groups of a row of GROUPS, and read the further groups of that stream."""
+    kv: ClientIdentity, stored: StoredKey, rows: Sequence[Any], has_more: bool
+) -> Procedure[list[tuple[GroupId, GroupSummary]]]:
+    """Return the groups of a row of GROUPS, and read the further groups of that stream."""
     namespace, stream = split(stored)[0] or "", user_key(stored)
+    groups = []
     while rows:
         for row in rows:
-            yield GroupId(namespace, stream, row[0].decode(errors="surrogateescape")), GroupSummary.of(row)
+            group = GroupId(namespace, stream, row[0].decode(errors="surrogateescape"))
+            groups.append((group, GroupSummary.of(row)))
         if not has_more:
-            return
+            break
         call = _evaluation("group.page", rows[-1][0] + b"\0")
-        replies = kv._run(raw_plan(kv, operations.EVALUATE, [stored], values=[call], stored=True))
-        rows, has_more = result_of(raise_errors(replies)[0], stored, kv._run(FetchMap(None))) or ((), False)
+        replies = yield raw_plan(kv, operations.EVALUATE, [stored], values=[call], stored=True)
+        shard_map = yield FetchMap(None)
+        rows, has_more = result_of(raise_errors(replies)[0], stored, shard_map) or ((), False)
+    return groups
 
 
 def _order_of(group: tuple[GroupId, GroupSummary]) -> tuple[str, ...]:
