@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -157,10 +158,15 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 def _isolate_if_wanted(config: pytest.Config) -> None:
     if config.getini("zkv_isolate") and not config.pluginmanager.has_plugin("zkv_isolate"):
-        patch = pytest.MonkeyPatch()
-        config.add_cleanup(patch.undo)
+        from zkv.runtime.client.discovery import ISOLATED_ENV, ISOLATION
+
+        stack = ExitStack()
+        config.add_cleanup(stack.close)
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
         _disconnect_from_default_cluster()  # a plugin that was loaded earlier may have made a call
         _point_environment_at(None, patch)
+        patch.setenv(ISOLATED_ENV, "")  # so that the variable is restored after the run
+        stack.enter_context(ISOLATION.since(time.time()))
         config.pluginmanager.register(_Isolation(), "zkv_isolate")
 
 
@@ -178,9 +184,16 @@ class _Isolation:
 @contextmanager
 def _clients_reach(cluster: LocalCluster | None) -> Iterator[None]:
     """Make the clients that name no cluster reach this one, or none, until the block ends."""
+    from zkv.runtime.client.discovery import ISOLATION
+    from zkv.runtime.client.shared_connections import disconnect_from
+
     _disconnect_from_default_cluster()  # the application may have changed the environment and connected
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         _point_environment_at(cluster, patch)
+        if cluster is not None:
+            ISOLATION.admit(cluster.manager)  # again, because the test may close it to cause an outage
+            stack.callback(ISOLATION.withdraw, cluster.manager)
+            stack.callback(disconnect_from, cluster.manager)  # the environment may no longer name it
         yield
         _disconnect_from_default_cluster()
 
@@ -191,9 +204,7 @@ def _point_environment_at(cluster: LocalCluster | None, patch: pytest.MonkeyPatc
     No variable is removed, because a library that loads a `.env` file would then set it again.
     """
     from zkv.core.settings import SECRET_ENV, SECRET_TEXT_ENV
-    from zkv.runtime.client.discovery import ISOLATED_ENV
 
-    patch.setenv(ISOLATED_ENV, "1")
     # "zkv://" names no host, so a client that is given this value at import still finds the cluster of each test.
     patch.setenv("ZKV_MANAGER", "zkv://" if cluster is None else cluster.manager)
     patch.setenv("ZKV_RUN_DIR", os.devnull if cluster is None else str(cluster.run_dir))

@@ -30,7 +30,7 @@ from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, spl
 from zkv.core.shardmap import STATE_NAMES
 from zkv.core.units import as_bytes
 from zkv.errors import SettingError, UsageError, ZkvError, holds_secret
-from zkv.runtime.client.discovery import find_manager, find_secret
+from zkv.runtime.client.discovery import ISOLATION, find_manager, find_secret
 from zkv.runtime.client.shared_connections import BaseConnection, ClientHandle
 from zkv.runtime.clock import now_ms
 from zkv.runtime.transport.secret import CLIENT, READER, SecretSource, SecretText, checked_secret, read_secrets
@@ -128,6 +128,8 @@ class ClientBase:
         self._adopt_namespace(location.namespace, "the URL")
         self._has_explicit_manager = bool(location.managers)
         self.manager = location.managers or DEFAULT_MANAGER
+        self._is_copied_from_environment = manager == os.environ.get("ZKV_MANAGER")
+        """Whether the caller has passed the value of ZKV_MANAGER, which an isolated test run does not trust."""
         if not self._has_explicit_manager:
             default = Location("")
             with suppress(UsageError):  # the first call reports a malformed ZKV_MANAGER
@@ -199,7 +201,11 @@ class ClientBase:
         if not self._has_explicit_manager:
             default = _location_in_environment()
             self._adopt_namespace(default.namespace, "ZKV_MANAGER")
-            self.manager = default.managers or find_manager(self.manager)
+            manager = default.managers or find_manager(self.manager)
+            ISOLATION.check(manager)
+            self.manager = manager
+        elif self._is_copied_from_environment:
+            ISOLATION.check(self.manager)
         if self._given_secret is None:
             self._secret = find_secret(self.manager, self._secret)
         return (self.manager, self._secret) != previous

@@ -150,7 +150,8 @@ def test_client_leaves_a_cluster_that_the_application_has_put_into_the_environme
 ) -> None:
     text = f"""
 os.environ.update(ZKV_MANAGER={developers_cluster.manager!r}, ZKV_SECRET_FILE={developers_cluster.secret!r})
-assert application.kv.get("visits") is None
+with pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
+    application.kv.incr("visits")
 
 @pytest.mark.zkv(secure=True)
 def test_with_cluster(zkv_client):
@@ -159,6 +160,59 @@ def test_with_cluster(zkv_client):
 def test_without_cluster():
     with pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
         application.kv.incr("visits")
+"""
+    passes(isolated, text, 2)
+
+
+def test_application_that_changes_the_variables_does_not_reach_the_developers_cluster(
+    isolated: pytest.Pytester, developers_cluster: LocalCluster
+) -> None:
+    text = f"""
+from unittest import mock
+
+SECRET = dict(ZKV_SECRET_FILE={developers_cluster.secret!r})
+BY_ADDRESS = dict(SECRET, ZKV_MANAGER={developers_cluster.manager!r})
+BY_DIRECTORY = dict(SECRET, ZKV_MANAGER="zkv://", ZKV_RUN_DIR={str(developers_cluster.run_dir)!r})
+
+@pytest.mark.zkv(shared=True)
+@pytest.mark.parametrize("variables", [BY_ADDRESS, BY_DIRECTORY])
+def test_overridden(zkv_cluster, variables):
+    with mock.patch.dict(os.environ, variables):
+        for code in (["-c", "import application; application.visit()"], ["-m", "zkv", "client", "incr", "visits"]):
+            child = subprocess.run([sys.executable, *code], capture_output=True, text=True)
+            assert child.returncode and "zkv_isolate" in child.stderr
+    with mock.patch.dict(os.environ, variables, clear=True):
+        for address in (None, os.environ["ZKV_MANAGER"]):
+            with zkv.Client(address) as kv, pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
+                kv.incr("visits")
+
+def test_removed(tmp_path):
+    from zkv.runtime.client.discovery import find_manager
+
+    with mock.patch.dict(os.environ, HOME=str(tmp_path), clear=True):
+        with pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
+            find_manager()
+"""
+    passes(isolated, text, 3)
+
+
+def test_variables_may_name_other_clusters_of_the_test(isolated: pytest.Pytester) -> None:
+    text = """
+def test_local_cluster(monkeypatch):
+    before = os.environ["ZKV_ISOLATED"]
+    with zkv.LocalCluster(1, shards=4, start_timeout_s=60) as other:
+        monkeypatch.setenv("ZKV_MANAGER", other.manager.replace("127.0.0.1", "localhost") + "/shop")
+        subprocess.run([sys.executable, "-c", "import application; application.visit()"], check=True)
+        assert application.visit() == 2
+    assert os.environ["ZKV_ISOLATED"] == before
+
+def test_launched_cluster(monkeypatch, tmp_path):
+    monkeypatch.setenv("ZKV_RUN_DIR", str(tmp_path))
+    subprocess.run([sys.executable, "-m", "zkv", *"start --detach --nodes 1 --shards 4 --port 0".split()], check=True)
+    try:
+        assert application.visit() == 1
+    finally:
+        subprocess.run([sys.executable, "-m", "zkv", "stop"], check=True)
 """
     passes(isolated, text, 2)
 

@@ -9,7 +9,8 @@ All commands and `Client()` use the first of these that applies:
 The secret comes from ZKV_SECRET_FILE, or else from the text in ZKV_SECRET. Otherwise it comes from the URL in
 ZKV_MANAGER or from the run directory, provided that these refer to the same cluster.
 
-The pytest plugin sets these variables to isolate a test run from the developer's cluster. It also sets ZKV_ISOLATED.
+The pytest plugin sets these variables to isolate a test run from the developer's cluster. The application under test
+may change them again, so the search then also refuses every cluster that the tests have not started (`Isolation`).
 
 `zkv-client` starts a new process for each operation, so this module avoids slow imports, including pathlib.
 """
@@ -37,6 +38,7 @@ __all__ = [
     "CLUSTER_FILE",
     "CONTROL_SOCKET",
     "ISOLATED_ENV",
+    "ISOLATION",
     "address_of",
     "find_location",
     "find_manager",
@@ -48,13 +50,84 @@ CLUSTER_FILE: Final = "cluster.json"
 CONTROL_SOCKET: Final = "control.sock"
 """File names in a run directory; see `zkv.launcher.files.rundir`."""
 ISOLATED_ENV: Final = "ZKV_ISOLATED"
-"""Set in a test run in which each test has its own cluster, or none."""
+"""Set in a test run in which each test has its own cluster, or none. It passes `Isolation` to child processes."""
 _OUTSIDE_OF_TEST: Final = (
     "there is no cluster, because the pytest option zkv_isolate is set and this call comes from outside a test that "
     "uses zkv_cluster: request that fixture, and move calls that run at import into a fixture or a test"
 )
 # The path of a Unix socket is limited to 108 bytes on Linux and 104 on macOS, including the terminator.
 _PATH_LIMIT_BYTES: Final = 100
+
+
+class Isolation:
+    """The clusters that a search may find in an isolated test run.
+
+    They are those that were admitted, and the one in the run directory if it was started after the isolation began. The
+    process that runs the tests also keeps this in memory, because a test may empty the environment.
+    """
+
+    def __init__(self) -> None:
+        self._text = ""
+        """The time at which the isolation began, and the admitted endpoints, separated by spaces."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this process belongs to an isolated test run."""
+        return bool(self._words())
+
+    @contextmanager
+    def since(self, began_s: float) -> Iterator[None]:
+        """Isolate this process and its children during the block. `began_s` is the present Unix time."""
+        outer_text = self._text
+        self._text = os.environ[ISOLATED_ENV] = str(began_s)
+        try:
+            yield
+        finally:
+            self._text = outer_text
+
+    def admit(self, managers: str) -> None:
+        """Let searches find this cluster, until `withdraw` has been called as often."""
+        if words := self._words():
+            self._store([*words, *_endpoints_of(managers)])
+
+    def withdraw(self, managers: str) -> None:
+        """Undo `admit`, so that the variable does not grow with the number of tests."""
+        if words := self._words():
+            for endpoint in set(_endpoints_of(managers)).intersection(words):
+                words.remove(endpoint)
+            self._store(words)
+
+    def check(self, managers: str) -> None:
+        """Raise ManagerUnreachable if this is an isolated test run, and the cluster does not belong to it."""
+        words = self._words()
+        if not words or set(_endpoints_of(managers)).intersection(words):
+            return
+        with suppress(OSError, ValueError):
+            started_s = os.stat(os.path.join(default_run_dir(), CONTROL_SOCKET)).st_mtime
+            if started_s >= float(words[0]) and is_launched(managers):
+                return
+        error = ManagerUnreachable(
+            f"the pytest option zkv_isolate forbids the cluster at {managers}, which the tests have not started: the "
+            "application has changed or removed ZKV_MANAGER or ZKV_RUN_DIR, as load_dotenv(override=True) does; "
+            "leave these variables as they are in tests"
+        )
+        error.certain = True
+        raise error
+
+    def _words(self) -> list[str]:
+        return (self._text or os.environ.get(ISOLATED_ENV, "")).split()
+
+    def _store(self, words: list[str]) -> None:
+        os.environ[ISOLATED_ENV] = " ".join(words)
+        if self._text:
+            self._text = os.environ[ISOLATED_ENV]
+
+
+ISOLATION: Final = Isolation()
+
+
+def _endpoints_of(managers: str) -> list[str]:
+    return managers_in(managers.replace("//localhost:", "//127.0.0.1:"))
 
 
 def default_run_dir() -> str:
@@ -67,14 +140,14 @@ def find_location(named: str | None) -> Location:
 
     If `named` has no host (None, `zkv://`, `zkv:///shop`), the managers are discovered, and ZKV_MANAGER also supplies
     the namespace and any options that `named` omits. Raises SettingError for a malformed name, and ManagerUnreachable
-    if ZKV_RUN_DIR names a directory in which no cluster is running.
+    if ZKV_RUN_DIR names a directory in which no cluster is running, or if an isolated test run forbids the cluster.
     """
     given = Location("") if named is None else parse_location(named)
     if given.managers:
         return given
     default = _location_in_environment()
     return Location(
-        default.managers or _local_manager(),
+        find_manager(),
         given.namespace or default.namespace,
         default.secret if given.secret is None else given.secret,
         default.timeout_s if given.timeout_s is None else given.timeout_s,
@@ -87,7 +160,9 @@ def find_manager(previous: str = "") -> str:
     A caller that has used a cluster passes it as `previous`, and gets it back if no other is found. While its own
     cluster is stopped, it therefore does not join an unrelated one at the default endpoint.
     """
-    return _location_in_environment().managers or _local_manager(previous)
+    managers = _location_in_environment().managers or _local_manager(previous)
+    ISOLATION.check(managers)
+    return managers
 
 
 def _location_in_environment() -> Location:
@@ -100,7 +175,7 @@ def _local_manager(previous: str = "") -> str:
     if found is None and os.environ.get("ZKV_RUN_DIR"):
         where = f"{default_run_dir()} (from ZKV_RUN_DIR)"
         text = f"no cluster is running in {where}: start one with `{START_COMMAND}`"
-        error = ManagerUnreachable(_OUTSIDE_OF_TEST if os.environ.get(ISOLATED_ENV) else text)
+        error = ManagerUnreachable(_OUTSIDE_OF_TEST if ISOLATION.is_active else text)
         error.certain = True
         raise error
     return found or previous or DEFAULT_MANAGER
@@ -131,7 +206,7 @@ def find_secret(manager: str, previous: SecretSource = "") -> SecretSource:
         cluster = json.load(file)
         if cluster["secret"] and is_launched(manager):
             return str(cluster["secret"])
-    return "" if os.environ.get(ISOLATED_ENV) else previous
+    return "" if ISOLATION.is_active else previous
 
 
 def _is_path(value: str) -> bool:
@@ -145,7 +220,7 @@ def _is_path(value: str) -> bool:
 
 def is_launched(manager: str) -> bool:
     """Return whether `manager` belongs to the cluster in the default run directory."""
-    meant = set(managers_in(manager.replace("//localhost:", "//127.0.0.1:")))
+    meant = set(_endpoints_of(manager))
     return not meant.isdisjoint(managers_in(_manager_in(default_run_dir()) or ""))
 
 
