@@ -19,6 +19,8 @@ OBJECT: Final = "*object"
 """The name of a further attribute, which holds the whole object as the writer's codec has encoded it."""
 UNREADABLE: Final = object()
 """Stands for a stored attribute that this process cannot decode."""
+ROW_STATE: Final = "_sa_instance_state"
+"""The attribute that ties a row of SQLAlchemy or SQLModel to its session. A reader creates a new one."""
 
 AttributeFinder = Callable[[Any], dict[str, Any]]
 
@@ -48,6 +50,19 @@ def attribute_finder(kind: type, fields: Iterable[str]) -> AttributeFinder | Non
         return found
 
     return find if has_dict or slots else None
+
+
+def new_object(kind: type) -> Any:
+    """Return an object without fields, and without calling the `__new__` or `__init__` of its class.
+
+    A row of SQLAlchemy is set up as a new one that belongs to no session. Its fields could not be assigned otherwise.
+    """
+    blank: Any = object.__new__(kind)
+    manager = kind.__dict__.get("_sa_class_manager")
+    if manager is not None:
+        manager.mapper.registry.configure(cascade=True)  # the first row that a program creates would do this
+        manager.setup_instance(blank)
+    return blank
 
 
 def restore_attributes(record: Any, attributes: dict[str, Any]) -> None:

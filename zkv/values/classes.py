@@ -14,8 +14,16 @@ from enum import Enum, Flag
 from typing import Any, NamedTuple
 
 from zkv.errors import UsageError, ZkvError
-from zkv.values.attributes import OBJECT, PREFIX, UNREADABLE, AttributeFinder, attribute_finder, restore_attributes
-from zkv.values.evolution import check_change, warn_of_renaming
+from zkv.values.attributes import (
+    OBJECT,
+    PREFIX,
+    UNREADABLE,
+    AttributeFinder,
+    attribute_finder,
+    new_object,
+    restore_attributes,
+)
+from zkv.values.evolution import check_change, note_ignored, warn_of_renaming
 from zkv.values.models import state
 from zkv.values.models.field_types import field_type_of, standard_type
 from zkv.values.names import class_of, display_name, is_findable, stored_name
@@ -92,20 +100,23 @@ def _instance(kind: type, known: Sequence[str], values: Sequence[Any], from_code
         if fits and kind.__dictoffset__:
             vars(items).update(vars(from_codec))
         return items
-    record = from_codec if fits else object.__new__(kind)
+    record = from_codec if fits else new_object(kind)
     for field, value in zip(known, values, strict=True):
         object.__setattr__(record, field, value)  # also works for a frozen dataclass
     return record
 
 
-def ignores_field(name: str, field: str) -> bool:
-    """Return whether the class called `name` can be read without the stored `field`, because it has no such field."""
+def ignore_field(name: str, field: str) -> bool:
+    """Note that the class called `name` is read without the stored `field`. Return False if the class needs it."""
     try:
         kind = class_of(name)
     except ZkvError:
         return False
     known = state.names_read_by(kind) if state.is_model(kind) else _fields_of(kind)
-    return known is not None and field not in known
+    if known is None or field in known:
+        return False
+    note_ignored(kind, [field])
+    return True
 
 
 def _other_record_from(kind: type, name: str, stored: dict[str, Any]) -> Any:
@@ -124,7 +135,9 @@ def _adapted(kind: type, known: Sequence[str], stored: dict[str, Any]) -> list[A
     values: dict[str, Any] = {}
     factories = {name: _default_factory(kind, name, values) for name in known if name not in stored}
     check_change(kind, stored, known, [name for name, factory in factories.items() if factory is None])
-    warn_of_renaming(kind, stored.keys() - {*known, *state.SPECIAL_FIELDS}, factories)
+    ignored = stored.keys() - {*known, *state.SPECIAL_FIELDS}
+    warn_of_renaming(kind, ignored, factories)
+    note_ignored(kind, [*ignored, *stored.get(state.EXTRA, ())])
     for name in known:
         factory = factories.get(name)
         values[name] = stored[name] if factory is None else factory()

@@ -35,6 +35,7 @@ from zkv.values.codes import (
     short,
     too_deep,
 )
+from zkv.values.evolution import IGNORED_FIELDS, warn_of_erasure
 from zkv.values.forms import FORMS, INT_HIGH, INT_LOW, NATIVE, Form, atom_from
 from zkv.values.keys import utf8_length
 from zkv.values.models.state import PRIVATE
@@ -73,10 +74,11 @@ class Typed:
     """An encoder and decoder of typed values.
 
     `codec` handles types that have no built-in encoding. `record_from` and `member_from` build the instances of an
-    application's own classes. `on_attributes` replaces the rules of `zkv.values.whole`.
+    application's own classes. `on_attributes` replaces the rules of `zkv.values.whole`. `stores` is false if the
+    encoded values are never stored.
     """
 
-    __slots__ = ("_codec", "_member_from", "_on_attributes", "_record_from")
+    __slots__ = ("_codec", "_member_from", "_on_attributes", "_record_from", "_stores")
 
     def __init__(
         self,
@@ -84,7 +86,10 @@ class Typed:
         record_from: Callable[[str, Sequence[Any]], Any] = classes.record_from,
         member_from: Callable[[str], Any] = classes.member_from,
         on_attributes: OnAttributes = _leave_fast_path,
+        *,
+        stores: bool = True,
     ) -> None:
+        self._stores = stores
         self._codec = codec
         self._record_from = record_from
         self._member_from = member_from
@@ -156,6 +161,8 @@ class Typed:
 
         With strict_types, the packer calls this for every non-native type.
         """
+        if IGNORED_FIELDS and self._stores and type(value) in IGNORED_FIELDS:
+            warn_of_erasure(type(value))
         form = FORMS[type(value)]
         if form is None or (packed := form.pack(value)) is None:
             return self._pack_other(value)
@@ -289,7 +296,7 @@ class Typed:
             except ZkvError:
                 if field.startswith(attributes.PREFIX):
                     values[field] = attributes.UNREADABLE
-                elif not classes.ignores_field(name, field):
+                elif not classes.ignore_field(name, field):
                     raise
                 skipped.append(field)
         return values

@@ -17,7 +17,7 @@ from zkv._signals import is_interruption
 from zkv.core.settings import ClusterSettings
 from zkv.core.units import exact_size
 from zkv.errors import TooLarge, UsageError
-from zkv.values.attributes import OBJECT, PREFIX
+from zkv.values.attributes import OBJECT, PREFIX, ROW_STATE
 from zkv.values.codes import CODE_RECORD, Wire, encoded_by, name_of
 from zkv.values.forms import packed_record
 from zkv.values.losses import warn_once
@@ -126,8 +126,8 @@ class _Pass:
         if {_UNSUPPORTED, _OWN_STATE} & set(obstacles.values()) and (encoded := self._offer(value)):
             kept[PREFIX + OBJECT] = encoded
             self._count(len(encoded.data), 0)
-        elif obstacles:
-            self._omit("; or ".join(sorted(set(obstacles.values()))), value, obstacles, packed)
+        elif lost := {name: obstacle for name, obstacle in obstacles.items() if name != ROW_STATE}:
+            self._omit("; or ".join(sorted(set(lost.values()))), value, lost, packed)
         return _with_private(packed, kept) if kept else packed
 
     def _verdict(self, attribute: Any) -> _Verdict:

@@ -7,6 +7,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from zkv import ZkvError
+from zkv.client.recipes.cache_keys import digest_of_value
 from zkv.codecs import PickleCodec
 from zkv.values import TYPED, Typed
 from zkv.values.evolution import decode_without_defaults
@@ -236,3 +237,53 @@ def test_attribute_without_its_class_or_a_place_is_skipped_with_a_warning(deploy
     stored = encode(mail)
     with pytest.warns(RuntimeWarning, match="speed"):
         assert deploy(reader)(to="ada") == decode(stored)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("field", ["speed: int = 1", "speed: Speed = Speed.FAST"])
+def test_class_that_has_ignored_a_field_warns_once_when_it_is_stored(deploy, kind, field, recwarn):
+    stored = encode(deploy(f"{SPEED}{kind} to: str; {field}")(to="ada"))
+    mail = deploy(f"{kind} to: str")
+    encode(mail(to="ada"))
+    read = decode(stored)
+    digest_of_value(read)
+    assert not recwarn
+    with pytest.warns(RuntimeWarning, match="speed"):
+        encode({"out": [mail(to=read.to)]})
+    encode(decode(stored))
+    assert not recwarn
+
+
+@pytest.mark.parametrize("new", [f"{MODEL} _speed: int = 1", "class Mail(BaseModel, extra='allow'): pass"])
+def test_model_warns_before_it_erases_a_private_or_extra_field(deploy, new):
+    stored = encode(deploy(new)(speed=1))
+    deploy(f"{MODEL} pass")
+    with pytest.warns(RuntimeWarning, match="speed"):
+        encode(decode(stored))
+
+
+def test_no_warning_if_the_field_is_kept_or_belongs_to_a_cached_result(deploy, recwarn):
+    stored = encode(deploy(f"{MODEL} to: str; speed: int = 1")(to="ada"))
+    deploy("class Mail(BaseModel, extra='allow'): to: str")
+    encode(decode(stored))
+    deploy(f"{MODEL} to: str")
+    encode(decode_without_defaults(decode, stored))
+    assert not recwarn
+
+
+TABLE = """
+from sqlalchemy import Column, Integer, MetaData, String, Table, orm
+table = Table("mail", MetaData(), Column("id", Integer, primary_key=True), Column("to", String))
+"""
+
+
+@pytest.mark.parametrize("kind", [DATACLASS, MODEL])
+def test_row_of_sqlalchemy_is_read_as_a_new_row_without_a_warning(deploy, kind, recwarn):
+    sqlalchemy = pytest.importorskip("sqlalchemy")
+    stored = encode(deploy(f"{kind} id: int; to: str")(id=1, to="ada"))
+    deploy(f"{TABLE}{kind} id: int; to: str\norm.registry().map_imperatively(Mail, table)")
+    row = decode(encode(decode(stored)))
+    sqlalchemy.orm.attributes.set_attribute(row, "to", "eve")
+    assert (row.id, row.to) == (1, "eve")
+    assert sqlalchemy.inspect(row).transient
+    assert not recwarn

@@ -22,6 +22,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime, time, timezone
 from enum import Enum
 from functools import cached_property, partial
+from itertools import pairwise
 from types import CodeType
 from typing import Any, Final
 
@@ -47,8 +48,8 @@ class _DetailEncoder(Typed):
 
 
 # Attributes are details, so neither encoding has them.
-_FIELDS: Final = Typed(on_attributes=lambda value, attributes, packed: packed)
-_DETAILS: Final = _DetailEncoder(on_attributes=lambda value, attributes, packed: packed)
+_FIELDS: Final = Typed(on_attributes=lambda value, attributes, packed: packed, stores=False)
+_DETAILS: Final = _DetailEncoder(on_attributes=lambda value, attributes, packed: packed, stores=False)
 
 
 def digest_of_arguments(arguments: Mapping[str, Any]) -> str:
@@ -154,16 +155,28 @@ def cache_name(function: Any, key: Callable[..., Any] | None) -> str:
     """Return the name under which the function's results are stored. Raise UsageError if it has no unique name.
 
     If this process has already cached a different function under the name (a second `def`, or the same function with
-    another wrapper or another `key`), append this function's fingerprint to the name.
+    another wrapper or another `key`), append this function's fingerprint to the name. Always do so in a program without
+    a file, such as a notebook, because nothing else may distinguish it from another one.
     """
     if "<" in getattr(function, "__qualname__", "<") or not inspect.ismodule(getattr(function, "__self__", sys)):
         raise UsageError("cannot derive a unique cache name for a lambda, nested function or bound method: pass name=")
     module = function.__module__
-    if module in _SCRIPTS:
-        module = os.path.realpath(getattr(sys.modules[module], "__file__", "main"))[-500:]  # all scripts are __main__
-    name = f"{module}.{function.__qualname__}"
     fingerprint = _fingerprint((function, key), set())
+    if module in _SCRIPTS:  # all scripts are __main__
+        variables = vars(sys.modules[module])
+        path = variables.get("__file__")
+        if not path or path == "<stdin>":
+            return f"{_name_without_file(variables)}.{function.__qualname__}#{fingerprint.hex()}"
+        module = os.path.realpath(path)[-500:]
+    name = f"{module}.{function.__qualname__}"
     return name if _DEFINITIONS.setdefault(name, fingerprint) == fingerprint else f"{name}#{fingerprint.hex()}"
+
+
+def _name_without_file(variables: Mapping[str, Any]) -> str:
+    """Return a name for a program that has no file, given its globals. It stays the same when a kernel restarts."""
+    notebook = variables.get("__vsc_ipynb_file__") or os.environ.get("JPY_SESSION_NAME")  # VS Code, or Jupyter
+    command = next((following for option, following in pairwise(sys.orig_argv) if option == "-c"), None)
+    return "main:" + _digest(ascii([os.path.realpath("."), notebook, command]).encode())
 
 
 def _fingerprint(value: Any, seen: set[int]) -> bytes:

@@ -14,8 +14,9 @@ from enum import Enum
 from typing import Any, Final
 
 from zkv.errors import UsageError, ZkvError
+from zkv.values.attributes import PREFIX, ROW_STATE, new_object
 from zkv.values.codes import name_of
-from zkv.values.evolution import check_change, warn_of_renaming
+from zkv.values.evolution import check_change, note_ignored, warn_of_renaming
 from zkv.values.models.field_types import wrapped
 from zkv.values.models.validation import validators_of
 from zkv.values.names import SCRIPT, is_findable, stored_name
@@ -64,7 +65,8 @@ def fields_of(model: Any) -> dict[str, Any]:
     try:
         fields = {name: state["__dict__"][name] for name in kind.model_fields}
     except KeyError as error:
-        raise IncompleteModel(f"cannot store a {name_of(kind)} with a missing field: {error}") from None
+        advice = "; call session.refresh(row) after a commit" if ROW_STATE in state["__dict__"] else ""
+        raise IncompleteModel(f"cannot store a {name_of(kind)} with a missing field: {error}{advice}") from None
     special = {
         UNSET: [name for name in fields if name not in state["__pydantic_fields_set__"]],
         EXTRA: state["__pydantic_extra__"],
@@ -113,14 +115,19 @@ def model_from(kind: Any, stored: dict[str, Any]) -> Any:
         values = _with_defaults(kind, _validated(kind, stored, unset, private.get(UNCHECKED, ())))
     except ValueError as error:
         raise ZkvError(f"cannot decode a {name_of(kind)}: {error}; read it with the class that stored it") from None
-    extra = extra if kind.model_config.get("extra") == "allow" else None
+    if kind.model_config.get("extra") != "allow":
+        note_ignored(kind, extra)
+        extra = None
+    if private:
+        unknown = private.keys() - {UNCHECKED, *kind.__private_attributes__}
+        note_ignored(kind, [name for name in unknown if not name.startswith(PREFIX)])
+    model = new_object(kind)
     state = {
-        "__dict__": values,
+        "__dict__": values | vars(model),
         "__pydantic_fields_set__": {*stored, *(extra or ())}.difference(unset),
         "__pydantic_extra__": extra,
         "__pydantic_private__": _private_attributes(kind, private, values),
     }
-    model = object.__new__(kind)
     for name, part in state.items():
         # A RootModel has None as a class attribute, and setting that would add it to the fields.
         if part is not None or getattr(kind, name) is not None:

@@ -1,5 +1,8 @@
 """Tests that distinguishable calls, and different functions, have different cache keys."""
 
+import os
+import subprocess
+import sys
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from copy import deepcopy
 from dataclasses import InitVar, dataclass
@@ -91,3 +94,40 @@ def test_name_of_one_function_differs_by_wrapper_and_key():
     names += [cache_name(function, lambda x: x.id), cache_name(function, lambda x: x.owner)]
     assert len(set(names)) == 5
     assert cache_name(times(2), None) == names[1]
+
+
+PROGRAM = """
+from zkv.client.recipes.cache_keys import cache_name
+SUBJECT = "sales"
+def load(year):
+    return SUBJECT, year in {"this", "next", "last"}
+print(cache_name(load, None))
+"""
+
+
+def name_in(*arguments, text="", notebook=""):
+    """Return the cache name that a program prints. Without arguments, it is read from the standard input."""
+    variables = os.environ | {"JPY_SESSION_NAME": notebook, "PYTHONHASHSEED": "random"}
+    return subprocess.check_output([sys.executable, *arguments], input=text, env=variables, text=True).strip()
+
+
+def test_programs_without_a_file_have_their_own_names_and_keep_them_after_a_restart():
+    def names():
+        return [
+            name_in("-c", PROGRAM),
+            name_in("-c", PROGRAM.replace("sales", "costs")),
+            name_in(text=PROGRAM),
+            name_in(text=PROGRAM.replace("next", "other")),
+            name_in(text=PROGRAM, notebook="sales.ipynb"),
+            name_in(text=PROGRAM, notebook="copy of sales.ipynb"),
+        ]
+
+    first = names()
+    assert len(set(first)) == len(first)
+    assert names() == first
+
+
+def test_function_of_a_script_is_named_after_its_path(tmp_path):
+    script = tmp_path / "report.py"
+    script.write_text(PROGRAM)
+    assert name_in(script) == f"{script.resolve()}.load"
