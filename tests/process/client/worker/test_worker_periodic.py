@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 
@@ -108,3 +109,42 @@ def test_series_continues_after_its_node_was_full(eviction, start):
         eventually(lambda: any(period > freed for _, period in kv.deque("runs")), "a later period has run")
         worker.terminate()
         worker.finish()
+
+
+@pytest.mark.slow
+def test_no_period_is_repeated_while_workers_and_nodes_are_killed(start, tmp_path):
+    (tmp_path / "once.py").write_text(
+        "from zkv import Client\nkv = Client(timeout_s=60)\n"
+        "def record(tx, job):\n    tx.deque('runs').append(job.id)\n    tx.queue('q').done(job)\n"
+        "def run(job):\n    kv.transact(record, job)\n"
+    )
+    with LocalCluster(3, 3, shards=16, respawn=True, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        start_worker = partial(start, cluster.manager, "once:run --queue q --every 1s --hide 5")
+        workers = [start_worker() for _ in range(3)]
+
+        def wait_for_runs():
+            wanted = len(kv.deque("runs")) + 3
+            eventually(lambda: len(kv.deque("runs")) >= wanted, "further periods have run")
+
+        for key in (kv.queue("q").key, QueueKeys("q").schedule):
+            wait_for_runs()
+            cluster.wait_healthy(WAIT_S)
+            cluster.kill(kv.locate(key))
+            workers.pop(0).kill()
+            workers.append(start_worker())
+        wait_for_runs()
+        runs = list(kv.deque("runs"))
+        assert len(set(runs)) == len(runs)
+
+
+def test_series_continues_after_its_dump_is_loaded(cluster, kv, work, tmp_path):
+    work("reports:report --queue q --every 1s --burst").finish()
+    marker = Marker(*kv.get(QueueKeys("q").schedule))
+    succeed("admin", "dump", str(tmp_path / "dump.zkv"), "--manager", cluster.manager)
+    kv.flush()
+    succeed("admin", "load", str(tmp_path / "dump.zkv"), "--manager", cluster.manager)
+    worker = work("reports:report --queue q --every 1s")
+    eventually(lambda: len(kv.deque("runs")) >= 2, "two periods have run")
+    worker.terminate()
+    worker.finish()
+    assert next(iter(kv.deque("runs")))[0] == job_id(marker.period_s)
