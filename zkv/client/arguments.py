@@ -15,9 +15,10 @@ from zkv.core.keys import TUPLE_PREFIX, TupleKey, are_plain, is_tuple, pack_tupl
 from zkv.core.namespaces import MARKER, MARKER_BYTES, QualifiedKey, is_reserved
 from zkv.core.protocol import ttls, wire
 from zkv.core.settings import MAX_KEY_BYTES
-from zkv.errors import TooLarge, UsageError
+from zkv.errors import UsageError
 from zkv.values import check_keys, plain
 from zkv.values.codes import short
+from zkv.values.keys import key_too_large
 
 TTL_LIMIT_S: Final = 100 * 366 * 86400
 """The longest time to live: 100 years."""
@@ -108,7 +109,7 @@ def _packed(key: TupleKey) -> bytes:
     assert isinstance(key[0], (str, bytes))
     _reject_reserved(key[0])
     if len(packed) > MAX_KEY_BYTES:
-        raise TooLarge(f"the key {short(key)} has {len(packed)} bytes when encoded, but the limit is {MAX_KEY_BYTES}")
+        raise key_too_large(key, len(packed))
     return packed
 
 

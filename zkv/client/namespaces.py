@@ -31,8 +31,7 @@ from zkv.core.namespaces import QualifiedKey, hidden_from, owner_of, prefix_of, 
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES
 from zkv.core.shardmap import ShardMap, shard_of, shard_of_namespace
-from zkv.errors import TooLarge
-from zkv.values.codes import short
+from zkv.values.keys import key_too_large
 
 
 def stored_key(namespace: str | None, key: StoredKey) -> StoredKey:
@@ -143,9 +142,9 @@ def _with_prefix(prefix: str, key: StoredKey) -> StoredKey:
 
 def _check_length(prefix: str, key: StoredKey) -> None:
     length = len(key.encode() if isinstance(key, str) else key)
-    limit = MAX_KEY_BYTES - (len(_with_prefix(prefix, key)) - len(key))
-    if length > limit:
-        raise TooLarge(f"the key {short(user_key(key))} has {length} bytes, but the limit is {limit}")
+    length += len(_with_prefix(prefix, key)) - len(key)
+    if length > MAX_KEY_BYTES:
+        raise key_too_large(user_key(key), length)
 
 
 def _add_prefix_length(limits: Any, prefix: str) -> None:

@@ -147,6 +147,16 @@ def cannot_increment(key: Key, op: int) -> WrongType:
     return WrongType(f"cannot increment {short(key)}: its value is not {what}")
 
 
+def is_increment(op: int) -> bool:
+    """Return whether an operation adds to a number."""
+    return op in (operations.INCR, operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.INCR_INTEGER)
+
+
+def sum_too_large(key: Key) -> TooLarge:
+    """Return the exception for an increment whose result is out of range."""
+    return TooLarge(f"the sum under {short(key)} would be too large: numbers are limited to 64 bits")
+
+
 def kind_name(kind: int) -> str:
     """Return the name of a kind of key. A later release may have kinds of collections that this one does not know."""
     return "value" if kind == operations.PLAIN_VALUE else KIND_NAMES.get(kind, "collection")
@@ -167,15 +177,17 @@ def listed_values(codec: Encoding, values: Sequence[Any]) -> list[Any]:
     ]
 
 
-def check_status(reply: OpResult, key: Key, shard_map: ShardMap) -> None:
+def check_status(reply: OpResult, key: Key, shard_map: ShardMap, *, op: int = operations.PUT) -> None:
     """Raise WrongType, TooLarge or OutOfMemory if the node rejected the write."""
     if reply.status:
-        error = rejection_of(reply.status, reply.value, reply.source, key, shard_map)
+        error = rejection_of(reply.status, reply.value, reply.source, key, shard_map, op=op)
         if error is not None:
             raise error
 
 
-def rejection_of(status: int, details: Any, source: int, key: Key, shard_map: ShardMap) -> ZkvError | None:
+def rejection_of(
+    status: int, details: Any, source: int, key: Key, shard_map: ShardMap, *, op: int = operations.PUT
+) -> ZkvError | None:
     """Return the exception for a write that was rejected for its type, its size or lack of memory.
 
     Otherwise return None.
@@ -184,11 +196,11 @@ def rejection_of(status: int, details: Any, source: int, key: Key, shard_map: Sh
     if status == wire.WRONG_TYPE:
         return WrongType(f"the value under {name.describe()} has the wrong type for this operation")
     if status == wire.TOO_LARGE:
-        return _too_large(details, name)
+        return _too_large(details, name, op)
     return out_of_memory(details, source, shard_map) if status == wire.NO_ROOM else None
 
 
-def _too_large(details: Any, name: KeyName) -> TooLarge:
+def _too_large(details: Any, name: KeyName, op: int) -> TooLarge:
     key = name.key
     key_limit, value_limit, prefix_bytes = [*(details if isinstance(details, list) else ()), 0, 0, 0][:3]
     if isinstance(key, tuple):
@@ -202,9 +214,11 @@ def _too_large(details: Any, name: KeyName) -> TooLarge:
             f"but the cluster's limit (--key-limit-bytes) is {key_limit:,}"
             + (f", of which the namespace uses {prefix_bytes}" if prefix_bytes else "")
         )
+    if is_increment(op):
+        return sum_too_large(key)
     return TooLarge(
         f"the value under {name.describe()} would be too large: the cluster's limit (--value-limit-bytes) is "
-        f"{exact_size(value_limit)}, and numbers are limited to 64 bits"
+        f"{exact_size(value_limit)}"
     )
 
 

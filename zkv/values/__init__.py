@@ -22,6 +22,7 @@ returns bytes. Both encodings represent bytes identically on the wire.
     whole       decides which attributes are stored
     stripping   removes the attributes from an encoded value
     losses      warns of a value that does not come back whole
+    unsupported explains why a value cannot be stored
     names       finds the class that a value names
     evolution   the rules for a class whose fields have changed
     models      pydantic models

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from zkv.core.columns import types_in
-from zkv.core.settings import MAX_KEY_BYTES
+from zkv.core.settings import MAX_KEY_BYTES, ClusterSettings
 from zkv.errors import TooLarge, UsageError
 from zkv.values.codes import name_of, short
 from zkv.values.forms import plain
@@ -37,8 +37,16 @@ def check_keys(keys: Sequence[Any], limit_bytes: int = MAX_KEY_BYTES) -> Sequenc
         else:
             raise UsageError(f"a key must be str, bytes or a tuple, not {name_of(type(key))}: {short(key)}")
         if length > limit_bytes:
-            raise TooLarge(f"the key {short(key)} has {length} bytes, but the limit is {limit_bytes}")
+            raise key_too_large(key, length, limit_bytes)
     return keys if kinds <= {str, bytes} else list(map(plain, keys))
+
+
+def key_too_large(key: Any, length: int, limit_bytes: int = MAX_KEY_BYTES) -> TooLarge:
+    """Return the error for a key of `length` bytes. Unless the caller has a lower limit, no cluster accepts it."""
+    limit = str(limit_bytes)
+    if limit_bytes == MAX_KEY_BYTES:
+        limit = f"{ClusterSettings().key_limit_bytes:,} by default (--key-limit-bytes), and at most {MAX_KEY_BYTES:,}"
+    return TooLarge(f"the key {short(key)} has {length:,} bytes, but the limit is {limit}")
 
 
 def utf8_length(text: str, what: str) -> int:

@@ -11,8 +11,10 @@ import msgpack
 from msgpack import ExtType
 
 from zkv._signals import is_interruption
+from zkv._startup import on_first_use
 from zkv.core.columns import types_in
-from zkv.core.settings import MAX_VALUE_BYTES
+from zkv.core.settings import MAX_VALUE_BYTES, ClusterSettings
+from zkv.core.units import exact_size
 from zkv.errors import ProtocolError, TooLarge, UsageError, WrongType, ZkvError
 from zkv.values import attributes, classes
 from zkv.values.arrays import array_from_wire
@@ -39,9 +41,11 @@ from zkv.values.evolution import IGNORED_FIELDS, warn_of_erasure
 from zkv.values.forms import FORMS, INT_HIGH, INT_LOW, NATIVE, Form, atom_from
 from zkv.values.keys import utf8_length
 from zkv.values.models.state import PRIVATE
-from zkv.values.names import is_findable
 from zkv.values.subclasses import BASE_FORMS, loses_hash
 from zkv.values.whole import COMPARED, OnAttributes, encode_whole, omit_attributes
+
+with on_first_use():
+    from zkv.values.unsupported import unsupported
 
 if TYPE_CHECKING:
     from zkv.codecs import Codec
@@ -184,7 +188,7 @@ class Typed:
         if codec_error is not None and loses_hash(type(value)):
             form = None  # it may be a dict key, which `_check_nested` checks only without a codec
         if form is None or (packed := form.pack(value)) is None:
-            raise codec_error or _unsupported(value)
+            raise codec_error or unsupported(value)
         if form.columns is not None and codec_error is not None:
             self._check_nested(value, as_base=True)  # the first check left this container to the codec
         if form.attributes is not None and (found := form.attributes(value)):
@@ -213,7 +217,7 @@ class Typed:
                             continue
                         form = FORMS[kind] or (BASE_FORMS[kind] if as_base else None)
                         if form is None and (self._codec is None or kind in NATIVE):
-                            raise _unsupported(item, within=(container, value))
+                            raise unsupported(item, container, value)
                         if form is not None and form.columns is not None:
                             below[id(item)] = item
                             if items is container and isinstance(container, dict | set | frozenset):
@@ -375,29 +379,10 @@ def _plain_column_fits(values: Sequence[Any], kinds: set[type], limit_bytes: int
 
 def check_size(wire: Any, length: int, limit_bytes: int) -> Any:
     """Return `wire`. Raise TooLarge if `length` exceeds the limit."""
-    if length > limit_bytes:
-        raise TooLarge(f"the value has {length} bytes, but the limit is {limit_bytes}")
-    return wire
-
-
-def _is_stored_by_name(kind: type) -> bool:
-    return any(hasattr(kind, mark) for mark in ("__dataclass_fields__", "__members__", "_fields", "model_fields"))
-
-
-def _unsupported(value: Any, within: Sequence[Any] = ()) -> UsageError:
-    kind = type(value)
-    owners = (name_of(type(outer)) for outer in within if _is_stored_by_name(type(outer)))
-    place, reason = next((f"It is inside a {owner}. " for owner in owners), ""), ""
-    if BASE_FORMS[kind] is not None:
-        reason = ", because converting it to its base type would change it"
-    elif _is_stored_by_name(kind) and not is_findable(kind):
-        reason = ", because a reader could not find its class by name at the top level of a module"
-    elif kind.__module__ == "numpy" and hasattr(value, "dtype"):
-        reason = f" and dtype {value.dtype}"
-    return UsageError(
-        f"cannot store a value of type {name_of(kind)}{reason}. "
-        f"{place}The supported types are str, bytes, numbers, bool, "
-        "None, dates and times, Decimal, UUID, Enum, lists, tuples, sets, dicts, dataclasses, named tuples, pydantic "
-        "2 models and numpy arrays. For other types, open the client with a codec (see zkv.codecs) or convert the "
-        "value to bytes"
-    )
+    if length <= limit_bytes:
+        return wire
+    limit = str(limit_bytes)
+    if limit_bytes == MAX_VALUE_BYTES:  # no cluster accepts the value, and this one's limit is not known here
+        default = exact_size(ClusterSettings().value_limit_bytes)
+        limit = f"{default} by default (--value-limit-bytes), and at most {exact_size(MAX_VALUE_BYTES)}"
+    raise TooLarge(f"the value has {length:,} bytes, but the limit is {limit}")

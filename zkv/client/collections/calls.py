@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from typing import Any
+from typing import Any, Final
 
 from msgpack import ExtType
 
@@ -15,18 +15,32 @@ from zkv.core import operations
 from zkv.core.client.calls import OpResult
 from zkv.core.key_names import name_of
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import MAX_ITEMS, MEMBER_BYTES, PAGE_BYTES, READS, SCORED_ITEMS, VERBS
+from zkv.core.protocol.collections import (
+    HASH,
+    MAX_ITEMS,
+    MEMBER_BYTES,
+    PAGE_BYTES,
+    QUEUE,
+    READS,
+    SCORED_ITEMS,
+    SET,
+    SORTED_SET,
+    STREAM,
+    VERBS,
+)
 from zkv.core.protocol.steps import StepResult
 from zkv.core.shardmap import ShardMap
 from zkv.core.units import exact_size
 from zkv.errors import LockLost, TooLarge, WrongType, ZkvError
 
+_ITEM_NAMES: Final[dict[int | None, str]] = {QUEUE: "a job", STREAM: "an entry"}
 
-def result_of(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> Any:
-    """Return the result in the reply to a COLLECTION or an EVALUATE, or raise its error."""
+
+def result_of(reply: OpResult, key: StoredKey, shard_map: ShardMap, call: Sequence[Any] = ()) -> Any:
+    """Return the result in the reply to a COLLECTION or an EVALUATE, or raise its error, as `call_failure` does."""
     if type(reply.value) is not list:  # a failure is [index, details]
         return _unpacked(reply.value)
-    raise call_failure(reply, key, shard_map) or LockLost(
+    raise call_failure(reply, key, shard_map, call) or LockLost(
         "a job of this transaction is no longer held: it was completed, released, or taken by another worker"
     )
 
@@ -54,11 +68,15 @@ def too_large_for_pipeline(key: StoredKey) -> TooLarge:
     )
 
 
-def call_failure(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> ZkvError | None:
-    """Return the error for a call that was rejected for its type, its size or lack of memory, or else None."""
+def call_failure(reply: OpResult, key: StoredKey, shard_map: ShardMap, call: Sequence[Any] = ()) -> ZkvError | None:
+    """Return the error for a call that was rejected for its type, its size or lack of memory, or else None.
+
+    A node does not say which of its checks has failed. Without the `call`, the error therefore lists several causes.
+    """
     name, details = name_of(key).describe(), reply.value[1]
     if reply.status == wire.WRONG_TYPE:
-        return WrongType(f"{name} holds a value or another kind of collection, or `incr` found no number")
+        other_cause = ", or `incr` found no number" if not call or ".incr" in call[0] else ""
+        return WrongType(f"{name} holds a value or another kind of collection{other_cause}")
     if reply.status == wire.TOO_LARGE and details is None:
         return TooLarge(
             f"the transaction changes too many items of collections, or copies too many bytes, in the shard of {name}: "
@@ -67,12 +85,43 @@ def call_failure(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> ZkvErr
     if reply.status == wire.TOO_LARGE and details == [MAX_ITEMS]:
         return too_large_for_pipeline(key)
     if reply.status == wire.TOO_LARGE:
-        return TooLarge(
-            f"the name of {name}, an item or a sum is too large: the limits are --key-limit-bytes ({details[0]:,}) for "
-            f"the name, {exact_size(MEMBER_BYTES)} for a field or member (on zkv 0.2, that of the name), "
-            f"--value-limit-bytes ({exact_size(details[1])}) for a value, and 64 bits for a sum or each part of an id"
-        )
+        return TooLarge(_exceeded_limit(key, call, details[0], details[1]))
     return rejection_of(reply.status, details, reply.source, key, shard_map)
+
+
+def _exceeded_limit(key: StoredKey, call: Sequence[Any], key_limit: int, value_limit: int) -> str:
+    """Describe the limit that a call has exceeded, or all limits if the call does not show which."""
+    name = name_of(key).describe()
+    if (key_bytes := _largest_bytes(key)) > key_limit:
+        return (
+            f"the name of {name} is too large: its key has {key_bytes:,} bytes, but the cluster's limit "
+            f"(--key-limit-bytes) is {key_limit:,}"
+        )
+    kind = VERBS[call[0]].kind if call else None
+    item_bytes = _largest_bytes(call[1:])
+    if kind not in (SET, SORTED_SET) and item_bytes > value_limit:
+        return (
+            f"{_ITEM_NAMES.get(kind, 'an item')} of {name} is too large: it has {item_bytes:,} bytes, but the "
+            f"cluster's limit (--value-limit-bytes) is {exact_size(value_limit)}"
+        )
+    if kind in (HASH, SET, SORTED_SET) and item_bytes > MEMBER_BYTES:
+        return f"a field or member of {name} is too large: the limit is {exact_size(MEMBER_BYTES)}"
+    return (
+        f"the name of {name}, an item or a sum is too large: the limits are --key-limit-bytes ({key_limit:,}) for the "
+        f"name with its namespace, {exact_size(MEMBER_BYTES)} for a field or member (on zkv 0.2, that of the name), "
+        f"--value-limit-bytes ({exact_size(value_limit)}) for a value, and 64 bits for a sum or each part of an id"
+    )
+
+
+def _largest_bytes(argument: Any) -> int:
+    """Return the size of the largest encoded item in an argument of a call."""
+    if isinstance(argument, ExtType):
+        return len(argument.data)
+    if isinstance(argument, list | tuple):
+        return max(map(_largest_bytes, argument), default=0)
+    if isinstance(argument, str):
+        return len(argument.encode())
+    return len(argument) if isinstance(argument, bytes) else 0
 
 
 def call_plan(
@@ -85,7 +134,7 @@ def call_plan(
     """Return the plan that executes `[verb, argument, …]` on a collection. `convert` is applied to its result."""
 
     def finish(reply: OpResult, shard_map: ShardMap) -> Any:
-        result = result_of(reply, key, shard_map)
+        result = result_of(reply, key, shard_map, call)
         return result if convert is None else convert(result)
 
     op, value = operations.COLLECTION, wire.pack(call)
@@ -97,7 +146,7 @@ def call_plan(
 def versioned_call_plan(key: StoredKey, call: Sequence[Any]) -> One[tuple[Any, int]]:
     """Return a plan like `call_plan`, whose result also has the version of the collection, or 0 if it is missing."""
     plan = call_plan(key, call)
-    plan.finish = lambda reply, shard_map: (result_of(reply, key, shard_map), reply.version)
+    plan.finish = lambda reply, shard_map: (result_of(reply, key, shard_map, call), reply.version)
     return plan
 
 

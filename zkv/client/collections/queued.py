@@ -43,7 +43,7 @@ class QueuedCollection(CollectionOperations, Queueing):
             yield One(
                 operations.COLLECTION,
                 self._key,
-                lambda reply, shard_map: result_of(reply, self._key, shard_map),
+                lambda reply, shard_map: result_of(reply, self._key, shard_map, call),
                 value=wire.pack(call),
                 operand=ALONE | (REQUIRED if is_required and self._pipeline._is_atomic else 0),
                 ttl_ms=0 if VERBS[call[0]].effect == READS else self._ttl_ms,

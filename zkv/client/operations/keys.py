@@ -329,7 +329,7 @@ class KeyOperations(MethodHints):
         def finish(reply: OpResult, shard_map: ShardMap) -> Any:
             if reply.status == wire.WRONG_TYPE:  # includes ints beyond 64 bits, which are opaque to nodes
                 raise cannot_increment(key, op)
-            check_status(reply, key, shard_map)
+            check_status(reply, key, shard_map, op=op)
             return reply.value
 
         return One(

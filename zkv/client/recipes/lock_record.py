@@ -47,7 +47,7 @@ class LockRecord:
         return One(
             operations.PUT_IF_VERSION,
             self._key,
-            _new_version,
+            self._new_version,
             value=TYPED.encode([self._owner, self.ttl_s]),
             operand=version,
             timeout_s=timeout_s,
@@ -59,7 +59,7 @@ class LockRecord:
         return One(
             operations.DELETE_IF_VERSION,
             self._key,
-            _new_version,
+            self._new_version,
             operand=version,
             timeout_s=timeout_s,
             ack=wire.ACK_ALL,
@@ -80,13 +80,12 @@ class LockRecord:
             return float(value[1])
         return self.ttl_s  # this key was not written by a lock
 
-
-def _new_version(reply: OpResult, shard_map: ShardMap) -> int | None:
-    """Return the new version, or None if the condition did not hold."""
-    if reply.status:
-        check_status(reply, "", shard_map)
-        return None
-    return reply.version
+    def _new_version(self, reply: OpResult, shard_map: ShardMap) -> int | None:
+        """Return the new version, or None if the condition did not hold."""
+        if reply.status:
+            check_status(reply, self._key, shard_map)
+            return None
+        return reply.version
 
 
 __all__ = ["LOCK_PREFIX", "LockRecord"]

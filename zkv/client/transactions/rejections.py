@@ -34,12 +34,14 @@ def error_of(share: Share, reply: OpResult, shard_map: ShardMap) -> ZkvError | N
             "the operations was executed"
         )
     if op.op == operations.COLLECTION or (reply.status == wire.TOO_LARGE and details is None):
-        return call_failure(reply, own_key, shard_map) or LockLost(
+        call = wire.unpack(op.value) if op.op == operations.COLLECTION else ()
+        return call_failure(reply, own_key, shard_map, call) or LockLost(
             "the transaction has not committed, because its job was already completed, released or taken again"
         )
     if reply.status == wire.TOO_LARGE and namespace is not None:
         details = [*details, len(prefix_of(namespace))]
     key = user_key(own_key)
-    return rejection_of(reply.status, details, reply.source, key, shard_map) or ConditionFailed(
+    rejection = rejection_of(reply.status, details, reply.source, key, shard_map, op=op.op)
+    return rejection or ConditionFailed(
         f"the condition on {short(key)} does not hold, so none of the operations was executed"
     )

@@ -18,7 +18,7 @@ from zkv.client.transactions.completeness import Completeness
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.footprint import YIELD_OPS, Footprint
 from zkv.client.transactions.group_commit.pending_reads import NOT_PENDING
-from zkv.client.translate import call_error
+from zkv.client.translate import call_error, is_increment, sum_too_large
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.protocol import ttls, wire
@@ -111,9 +111,11 @@ class TransactionView:
             operations.Arguments(plan.value, plan.operand or 0, plan.ttl_ms, self._footprint.most_bytes, 0),
         )
         if outcome.status == wire.TOO_LARGE:
+            if is_increment(op):
+                raise sum_too_large(user_key(key))
             raise TooLarge(
                 f"the value under {short(user_key(key))} would be too large: a transaction may write at most "
-                f"{exact_size(self._footprint.most_bytes)}, and numbers are limited to 64 bits"
+                f"{exact_size(self._footprint.most_bytes)}"
             )
         source, shard_map = self._sources.get(stored, _NO_SOURCE)
         finished = plan.finish(OpResult(outcome.status, version or 0, outcome.result, source), shard_map)

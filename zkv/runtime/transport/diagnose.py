@@ -207,7 +207,10 @@ def _check_mechanism(endpoint: str, keyring: Keyring | None, connection: socket.
     with connection.makefile("rb") as stream:
         mechanism = stream.read(_MECHANISM.stop)[_MECHANISM]
     if mechanism == b"CURVE" and keyring is None:
-        return Denial(f"{endpoint} requires a secret: pass its file with --secret, ZKV_SECRET_FILE or Client(secret=…)")
+        return Denial(
+            f"{endpoint} requires a secret: pass its file with --secret, ZKV_SECRET_FILE or Client(secret=…), "
+            "or its text in ZKV_SECRET"
+        )
     if mechanism == b"NULL\0" and keyring is not None:
         return Denial(
             f"{endpoint} has no secret, but this process uses {keyring.source}: give the secret to both or to neither"

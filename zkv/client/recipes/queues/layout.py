@@ -97,7 +97,7 @@ class QueueKeys:
 
     def __init__(self, name: str) -> None:
         if not isinstance(name, str) or not 0 < len(name) <= 256:
-            raise UsageError(f"the name of a queue must be a str of 1 to 256 characters, not {name!r}")
+            raise UsageError(f"the name of a queue must be a str of 1 to 256 characters, not {short(name)}")
         check_keys((name,))
         prefix = f"{KEY_PREFIX}{name.replace('%', '%25').replace(':', '%3A')}:"
         self.old_jobs, self.old_values = f"{prefix}job:", f"{prefix}value:"
