@@ -31,6 +31,7 @@ from zkv.core.namespaces import QualifiedKey, hidden_from, owner_of, prefix_of, 
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES
 from zkv.core.shardmap import ShardMap, shard_of, shard_of_namespace
+from zkv.errors import TooLarge
 from zkv.values.keys import key_too_large
 
 
@@ -142,9 +143,9 @@ def _with_prefix(prefix: str, key: StoredKey) -> StoredKey:
 
 def _check_length(prefix: str, key: StoredKey) -> None:
     length = len(key.encode() if isinstance(key, str) else key)
-    length += len(_with_prefix(prefix, key)) - len(key)
-    if length > MAX_KEY_BYTES:
-        raise key_too_large(user_key(key), length)
+    prefix_bytes = len(_with_prefix(prefix, key)) - len(key)
+    if length + prefix_bytes > MAX_KEY_BYTES:
+        raise TooLarge(f"{key_too_large(user_key(key), length)}, of which the namespace uses {prefix_bytes}")
 
 
 def _add_prefix_length(limits: Any, prefix: str) -> None:

@@ -49,7 +49,7 @@ class Location(NamedTuple):
 def parse_location(text: str, name: str = "manager") -> Location:
     """Parse a cluster address. Raises SettingError, whose message refers to the text as `name`."""
     invalid = SettingError(
-        f"{name} is {text!r}: write zkv://HOST, zkv://HOST:PORT or HOST:PORT, for example 127.0.0.1:5550; "
+        f"{name} is {text!r}: write zkv://HOST:PORT, tcp://HOST:PORT or HOST:PORT, for example 127.0.0.1:5550; "
         "separate several managers with commas"
     )
     if not isinstance(text, str):

@@ -102,11 +102,18 @@ class CollectionWrites:
                 self._on_lost_draft()
                 continue
             self._drafted = end
-            result = result_of(reply, split(self.key)[1], shard_map)
+            result = self._result_of(reply, op, shard_map)
             if is_last:
                 return result
         reply, shard_map = yield self._plan(operations.EVALUATE, op, [*self.rows, _row(op)])
-        return result_of(reply, split(self.key)[1], shard_map)
+        return self._result_of(reply, op, shard_map)
+
+    def _result_of(self, reply: OpResult, op: Op, shard_map: ShardMap) -> Any:
+        """Return the result of `op`, or raise its error or that of an earlier write."""
+        call = ()
+        if reply.status == wire.TOO_LARGE and op.op == operations.COLLECTION:
+            call = wire.unpack(op.value)
+        return result_of(reply, split(self.key)[1], shard_map, call)
 
     def _end_of_part(self) -> int:
         """Return the number of writes that the draft has after the next request."""
