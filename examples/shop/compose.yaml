@@ -26,7 +26,7 @@ services:
     command: uvicorn shop.web:app --host 0.0.0.0 --workers 2 --timeout-graceful-shutdown 5
     ports: ["127.0.0.1:8000:8000"]
     healthcheck:
-      test: [CMD, python, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:8000/health')"]
+      test: python -c "from urllib.request import urlopen; urlopen('http://127.0.0.1:8000/health')"
       interval: 5s
       start_period: 1m
 

@@ -24,7 +24,7 @@ x-node: &node
   depends_on:
     secret: {condition: service_completed_successfully}
   healthcheck:
-    test: [CMD, bash, -c, "true < /dev/tcp/$$HOSTNAME/5560"]
+    test: bash -c 'true < /dev/tcp/$$HOSTNAME/5560'
 
 services:
   secret:  # creates the cluster's secret if it is missing, and derives that of the applications
@@ -68,7 +68,7 @@ services:
     ports: ["127.0.0.1:6379:6379"]
     depends_on: [manager]
     healthcheck:
-      test: [CMD, bash, -c, "true < /dev/tcp/127.0.0.1/6379"]
+      test: bash -c 'true < /dev/tcp/127.0.0.1/6379'
 
 volumes:
   secret:

@@ -1,4 +1,4 @@
-"""Run the image and both Compose files, and disturb their containers beside an application that writes.
+"""Run the image and the Compose files, and disturb their containers beside an application that writes.
 
 Only `make test-containers` runs this file. Its process stands for the host, which reaches only published ports.
 """
@@ -277,7 +277,7 @@ def test_shop_serves_an_order_and_keeps_it_through_down_and_up():
     send("PUT", f"/orders/{uuid4()}", {"product": "lamp"})
     wait_until(lambda: send("GET", "/orders")[0]["invoice"] == 1, "the order has its invoice")
     counts = compose("exec", "-T", "reports", "zkv", "queue", "counts", "reports", "--json")
-    print(counts)
+    assert json.loads(counts)["delayed"] == 1
     compose.stop()
     compose("down")
     compose("up", "--no-build", "--wait")
