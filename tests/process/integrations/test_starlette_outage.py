@@ -1,5 +1,6 @@
 """A FastAPI site while its cluster is stopped or does not answer."""
 
+import asyncio
 import copy
 import json
 from contextlib import asynccontextmanager, suppress
@@ -11,7 +12,7 @@ from fastapi.testclient import TestClient
 from jinja2 import Template
 from starlette.testclient import WebSocketDenialResponse
 
-from tests.process.support import STEADY
+from tests.process.support import STEADY, WAIT_S, eventually
 from zkv import AsyncClient, LocalCluster, TimedOut, TooLarge, Unavailable
 from zkv.integrations.starlette import SessionMiddleware, rate_limit, renew_session
 from zkv.integrations.starlette.sessions import OUTAGE_READ_S
@@ -88,6 +89,12 @@ def site(kv, handled=(TimedOut, Unavailable, TooLarge)):
         with suppress(Unavailable):
             return request.session.get("user")
         return "stranger"
+
+    @app.get("/reason")
+    async def reason(request: Request):
+        with pytest.raises(TimedOut) as failure:
+            request.session.get("user")
+        return str(failure.value)
 
     @app.get("/fixed", dependencies=[Depends(rate_limit(kv, "fixed", 5, 60))])
     @app.get("/sliding", dependencies=[Depends(rate_limit(kv, "sliding", 5, 60, sliding=True))])
@@ -177,24 +184,40 @@ def test_failed_save_runs_no_background_task_without_other_middleware(stopped):
     assert app.state.mails == []
 
 
-def test_silent_cluster_delays_only_the_first_request_and_keeps_the_session():
-    timeouts_s = []
-
-    class Recording(AsyncClient):
-        def get(self, *arguments, timeout_s, **options):
-            timeouts_s.append(timeout_s)
-            return super().get(*arguments, timeout_s=timeout_s, **options)
-
-    with LocalCluster(1, shards=16, **STEADY) as cluster, TestClient(site(Recording(cluster.manager))) as browser:
+def test_silent_cluster_delays_only_the_first_request_and_keeps_the_session(caplog):
+    with LocalCluster(1, shards=16, **STEADY) as cluster, TestClient(site(AsyncClient(cluster.manager))) as browser:
         assert browser.get("/visit").json() == 1
         cluster.pause("server1")
         statuses = [browser.get(path).status_code for path in ["/about", "/about", "/visit"]]
+        reason = browser.get("/reason").json()
         cluster.resume("server1")
         assert statuses == [200, 200, 503]
-        assert timeouts_s == [None, OUTAGE_READ_S, OUTAGE_READ_S]
+        assert f"{OUTAGE_READ_S} s" in reason
 
-        assert any(browser.get("/use/get").is_success for _ in range(100))
+        eventually(lambda: browser.get("/use/get").is_success, "the session is read again")
         assert browser.get("/visit").json() == 2
-        assert timeouts_s[-1] is None
         assert browser.get("/visit", params={"padding": 2**24}).text == "TooLarge"
         assert browser.get("/visit").json() == 3
+    assert not [record for record in caplog.records if record.name == "asyncio"]
+
+
+def test_sessions_work_again_after_an_outage_if_every_read_is_slow():
+    class Distant(AsyncClient):
+        is_cut_off = False
+
+        async def get(self, *arguments, timeout_s=None, **options):
+            round_trip_s = 2 * OUTAGE_READ_S
+            if self.is_cut_off or (timeout_s or self.timeout_s) < round_trip_s:
+                raise TimedOut("no reply")
+            await asyncio.sleep(round_trip_s)
+            return await super().get(*arguments, **options)
+
+    with LocalCluster(1, shards=16, **STEADY) as cluster:
+        kv = Distant(cluster.manager, timeout_s=WAIT_S)
+        with TestClient(site(kv)) as browser:
+            assert browser.get("/visit").json() == 1
+            kv.is_cut_off = True
+            assert browser.get("/visit").status_code == 503
+            kv.is_cut_off = False
+            eventually(lambda: browser.get("/use/get").is_success, "the session is read again")
+            assert browser.get("/visit").json() == 2

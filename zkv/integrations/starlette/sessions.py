@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import secrets
 from copy import deepcopy
@@ -24,7 +25,10 @@ FORTNIGHT_S: Final = 14 * 86400
 BOUND_ID_PREFIX: Final = "s."
 """The prefix of session ids that are bound to their cookie's path and domain. The ids of zkv 0.1 contain no dot."""
 OUTAGE_READ_S: Final = 0.25
-"""The timeout of a read after a failed one. All requests with a cookie read, as `request.session` cannot wait."""
+"""How long a request waits for its session after a failed read.
+
+All requests with a cookie read their session, because `request.session` cannot wait.
+"""
 
 
 class _Unanswered(Exception):
@@ -47,7 +51,7 @@ class SessionMiddleware:
     life.
 
     If a session cannot be read because of an outage, the request goes on, and any use of the session raises TimedOut or
-    Unavailable. Until a read succeeds again, further reads wait for only a quarter of a second. If a session cannot be
+    Unavailable. Until a read succeeds again, requests wait for only a quarter of a second. If a session cannot be
     saved, the page's response is dropped, and its background tasks may not run. Both errors reach the application's
     exception handlers, unless a middleware that was added after this one uses the session.
     """
@@ -67,6 +71,7 @@ class SessionMiddleware:
     def __post_init__(self) -> None:
         check_async_client(self.kv)
         self._has_read_failed = False
+        self._outage_reads: set[asyncio.Task[dict[str, Any]]] = set()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
@@ -125,9 +130,27 @@ class SessionMiddleware:
 
     async def _read(self, token: str) -> dict[str, Any]:
         """Return the stored session, or an empty one if the cluster has none with this id."""
-        timeout_s = min(self.kv.timeout_s, OUTAGE_READ_S) if self._has_read_failed else None
+        if not self._has_read_failed:
+            return await self._get(token)
+        # The read continues without its request. Otherwise, no read would ever succeed again over a slow link.
+        read = asyncio.create_task(self._get(token))
+        self._outage_reads.add(read)
+        read.add_done_callback(self._forget_read)
+        await asyncio.wait([read], timeout=OUTAGE_READ_S)
+        if not read.done():
+            message = f"the session was not read within {OUTAGE_READ_S} s, which is the limit after a failed read"
+            raise TimedOut(message, outcome_unknown=False)
+        return read.result()
+
+    def _forget_read(self, read: asyncio.Task[dict[str, Any]]) -> None:
+        self._outage_reads.remove(read)
+        if not read.cancelled():
+            read.exception()  # asyncio would log an error that no request has seen
+
+    async def _get(self, token: str) -> dict[str, Any]:
+        """Read a session within the client's timeout, and record whether the cluster has answered."""
         try:
-            stored: dict[str, Any] = await self.kv.get(self._key(token), {}, read="primary", timeout_s=timeout_s)
+            stored: dict[str, Any] = await self.kv.get(self._key(token), {}, read="primary")
         except (TimedOut, Unavailable):
             self._has_read_failed = True
             raise
