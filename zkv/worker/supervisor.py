@@ -94,7 +94,8 @@ class Supervisor:
             source: options.async_queue(kv, source) for source in options.sources
         }
         self._namespace = kv.namespace
-        self._namespace_check = NamespaceCheck(kv, options.sources)
+        # A worker with a schedule adds its own jobs, so they cannot be in another namespace.
+        self._namespace_check = NamespaceCheck(kv, options.sources if self._schedule is None else ())
         self._pool = Pool(options, url, self._fail)
         resources.push_async_callback(self._pool.close)
         await self._pool.start()

@@ -9,6 +9,7 @@ from tests.support.hosts import on_host
 from zkv import AsyncClient
 from zkv.sim.hosts.substitutes import MANAGER_ADDRESS
 from zkv.worker import namespaces
+from zkv.worker.schedules import Interval
 
 on_cluster = on_host(QuietPrograms, _namespace="recipes", timeout_s=0.3)
 
@@ -49,3 +50,14 @@ async def test_worker_that_has_had_a_job_ignores_a_queue_of_the_same_name(part, 
     await asyncio.sleep(3)
     assert not warnings
     await worker.stop()
+
+
+@pytest.mark.parametrize("burst", [False, True])
+@on_cluster
+async def test_first_start_of_a_schedule_ignores_a_queue_of_the_same_name(part, start_worker, warnings, burst):
+    await put_in_shop("jobs")
+    worker = start_worker(part, schedule=Interval(366 * 86400), burst=burst)
+    await asyncio.sleep(3)
+    assert (await part.kv.queue("jobs").counts())["delayed"] == 1
+    assert not warnings
+    await (worker.ended if burst else worker.stop())
