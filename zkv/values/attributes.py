@@ -5,7 +5,7 @@ A record keeps them in its map `*private`, whose unknown entries zkv 0.5 neither
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from types import MemberDescriptorType
 from typing import Any, Final
@@ -63,6 +63,14 @@ def new_object(kind: type) -> Any:
         manager.mapper.registry.configure(cascade=True)  # the first row that a program creates would do this
         manager.setup_instance(blank)
     return blank
+
+
+def validated_columns(kind: type) -> Collection[str]:
+    """Return the columns of a row of SQLAlchemy whose assignment calls a validator, which may change the value."""
+    manager = kind.__dict__.get("_sa_class_manager")
+    if manager is None:
+        return ()
+    return [name for name in manager.mapper.validators if name in manager.mapper.columns]
 
 
 def restore_attributes(record: Any, attributes: dict[str, Any]) -> None:

@@ -22,6 +22,7 @@ from zkv.values.attributes import (
     attribute_finder,
     new_object,
     restore_attributes,
+    validated_columns,
 )
 from zkv.values.evolution import check_change, note_ignored, warn_of_renaming
 from zkv.values.models import state
@@ -101,8 +102,12 @@ def _instance(kind: type, known: Sequence[str], values: Sequence[Any], from_code
             vars(items).update(vars(from_codec))
         return items
     record = from_codec if fits else new_object(kind)
+    validated = validated_columns(kind)
     for field, value in zip(known, values, strict=True):
-        object.__setattr__(record, field, value)  # also works for a frozen dataclass
+        if field in validated:
+            vars(record)[field] = value  # a validator that hashes a password, for example, must not run twice
+        else:
+            object.__setattr__(record, field, value)  # also works for a frozen dataclass
     return record
 
 

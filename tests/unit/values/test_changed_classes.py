@@ -287,3 +287,24 @@ def test_row_of_sqlalchemy_is_read_as_a_new_row_without_a_warning(deploy, kind, 
     assert (row.id, row.to) == (1, "eve")
     assert sqlalchemy.inspect(row).transient
     assert not recwarn
+
+
+VALIDATED_ROW = """
+from sqlalchemy import orm
+class Base(orm.MappedAsDataclass, orm.DeclarativeBase): pass
+class Mail(Base):
+    __tablename__ = "mail"
+    to: orm.Mapped[str] = orm.mapped_column(primary_key=True)
+    @orm.validates("to")
+    def bracket(self, name, value):
+        return f"<{value}>"
+"""
+
+
+@pytest.mark.parametrize("typed", [TYPED, Typed(PickleCodec())])
+def test_validator_of_a_row_does_not_run_again_when_the_row_is_read(deploy, typed):
+    pytest.importorskip("sqlalchemy", minversion="2")
+    row = typed.decode(typed.encode(deploy(VALIDATED_ROW)(to="ada")))
+    assert row.to == "<ada>"
+    row.to = "eve"
+    assert row.to == "<eve>"
