@@ -165,7 +165,7 @@ def _isolate_if_wanted(config: pytest.Config) -> None:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         _disconnect_from_default_cluster()  # a plugin that was loaded earlier may have made a call
         _point_environment_at(None, patch)
-        patch.setenv(ISOLATED_ENV, "")  # so that the variable is restored after the run
+        patch.setenv(ISOLATED_ENV, os.environ.get(ISOLATED_ENV, ""))  # so that the variable is restored after the run
         stack.enter_context(ISOLATION.since(time.time()))
         config.pluginmanager.register(_Isolation(), "zkv_isolate")
 
@@ -187,6 +187,7 @@ def _clients_reach(cluster: LocalCluster | None) -> Iterator[None]:
     from zkv.runtime.client.discovery import ISOLATION
     from zkv.runtime.client.shared_connections import disconnect_from
 
+    ISOLATION.note_environment()
     _disconnect_from_default_cluster()  # the application may have changed the environment and connected
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         _point_environment_at(cluster, patch)
@@ -195,6 +196,7 @@ def _clients_reach(cluster: LocalCluster | None) -> Iterator[None]:
             stack.callback(ISOLATION.withdraw, cluster.manager)
             stack.callback(disconnect_from, cluster.manager)  # the environment may no longer name it
         yield
+        ISOLATION.note_environment()
         _disconnect_from_default_cluster()
 
 

@@ -128,8 +128,6 @@ class ClientBase:
         self._adopt_namespace(location.namespace, "the URL")
         self._has_explicit_manager = bool(location.managers)
         self.manager = location.managers or DEFAULT_MANAGER
-        self._is_copied_from_environment = manager == os.environ.get("ZKV_MANAGER")
-        """Whether the caller has passed the value of ZKV_MANAGER, which an isolated test run does not trust."""
         if not self._has_explicit_manager:
             default = Location("")
             with suppress(UsageError):  # the first call reports a malformed ZKV_MANAGER
@@ -204,8 +202,8 @@ class ClientBase:
             manager = default.managers or find_manager(self.manager)
             ISOLATION.check(manager)
             self.manager = manager
-        elif self._is_copied_from_environment:
-            ISOLATION.check(self.manager)
+        else:
+            ISOLATION.check_named(self.manager)
         if self._given_secret is None:
             self._secret = find_secret(self.manager, self._secret)
         return (self.manager, self._secret) != previous

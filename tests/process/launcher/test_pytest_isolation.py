@@ -196,6 +196,52 @@ def test_removed(tmp_path):
     passes(isolated, text, 3)
 
 
+@pytest.mark.parametrize("place", ["import", "test"])
+def test_address_that_was_copied_from_the_changed_variable_is_refused_later(
+    isolated: pytest.Pytester, developers_cluster: LocalCluster, place: str
+) -> None:
+    text = f"""
+from zkv.integrations.clients import client_at
+
+URL = {developers_cluster.manager.replace("tcp://127.0.0.1", "zkv://localhost") + "/shop"!r}
+
+def load_settings(place):
+    if place == {place!r}:
+        os.environ["ZKV_MANAGER"] = URL
+
+load_settings("import")
+
+def test_first():
+    load_settings("test")
+
+def test_second():
+    secret = {developers_cluster.secret!r}
+    for client in (zkv.Client(URL, secret=secret), client_at(URL, secret=secret)):
+        with client, pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
+            client.incr("visits")
+"""
+    passes(isolated, text, 2)
+
+
+def test_worker_of_xdist_may_use_a_cluster_that_the_controller_has_started(isolated: pytest.Pytester) -> None:
+    pytest.importorskip("xdist")
+    isolated.makeconftest("""
+import os, zkv
+
+def pytest_configure(config):
+    if not hasattr(config, "workerinput"):
+        cluster = zkv.LocalCluster(1, shards=4, start_timeout_s=60)
+        config.add_cleanup(cluster.close)
+        os.environ["SUITE_MANAGER"] = cluster.manager
+""")
+    text = """
+def test_visit(monkeypatch):
+    monkeypatch.setenv("ZKV_MANAGER", os.environ["SUITE_MANAGER"])
+    assert application.visit() == 1
+"""
+    passes(isolated, text, 1, "-p", "xdist", "-n", "1")
+
+
 def test_variables_may_name_other_clusters_of_the_test(isolated: pytest.Pytester) -> None:
     text = """
 def test_local_cluster(monkeypatch):

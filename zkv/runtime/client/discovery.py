@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 from zkv.core.locations import Location, parse_location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, managers_in
-from zkv.errors import START_COMMAND, ManagerUnreachable, SettingError, ZkvError, holds_secret
+from zkv.errors import START_COMMAND, ManagerUnreachable, SettingError, UsageError, ZkvError, holds_secret
 from zkv.runtime.files.origin import is_copied_cluster
 from zkv.runtime.system import has_proc, path_of_descriptor
 
@@ -69,6 +69,8 @@ class Isolation:
     def __init__(self) -> None:
         self._text = ""
         """The time at which the isolation began, and the admitted endpoints, separated by spaces."""
+        self._foreign: set[str] = set()
+        """The endpoints of forbidden clusters that ZKV_MANAGER has named. The application may have kept a copy."""
 
     @property
     def is_active(self) -> bool:
@@ -77,13 +79,18 @@ class Isolation:
 
     @contextmanager
     def since(self, began_s: float) -> Iterator[None]:
-        """Isolate this process and its children during the block. `began_s` is the present Unix time."""
+        """Isolate this process and its children during the block. `began_s` is the present Unix time.
+
+        A run inside another one, such as a worker of pytest-xdist, continues the isolation of that one.
+        """
         outer_text = self._text
-        self._text = os.environ[ISOLATED_ENV] = str(began_s)
+        self._text = os.environ[ISOLATED_ENV] = " ".join(self._words()) or str(began_s)
         try:
             yield
         finally:
             self._text = outer_text
+            if not outer_text:
+                self._foreign.clear()
 
     def admit(self, managers: str) -> None:
         """Let searches find this cluster, until `withdraw` has been called as often."""
@@ -99,20 +106,39 @@ class Isolation:
 
     def check(self, managers: str) -> None:
         """Raise ManagerUnreachable if this is an isolated test run, and the cluster does not belong to it."""
-        words = self._words()
-        if not words or set(_endpoints_of(managers)).intersection(words):
+        if self._allows(managers):
             return
-        with suppress(OSError, ValueError):
-            started_s = os.stat(os.path.join(default_run_dir(), CONTROL_SOCKET)).st_mtime
-            if started_s >= float(words[0]) and is_launched(managers):
-                return
         error = ManagerUnreachable(
-            f"the pytest option zkv_isolate forbids the cluster at {managers}, which the tests have not started: the "
-            "application has changed or removed ZKV_MANAGER or ZKV_RUN_DIR, as load_dotenv(override=True) does; "
-            "leave these variables as they are in tests"
+            f"the pytest option zkv_isolate forbids the cluster at {managers}: the application has changed or removed "
+            "ZKV_MANAGER or ZKV_RUN_DIR, as load_dotenv(override=True) does; leave these variables as they are in "
+            "tests, or set ZKV_RUN_DIR to the cluster's run directory if a test has started it"
         )
         error.certain = True
         raise error
+
+    def check_named(self, managers: str) -> None:
+        """Check a cluster that the caller has named, if it may have taken the address from ZKV_MANAGER."""
+        if self.is_active:
+            self.note_environment()
+            if self._foreign.intersection(_endpoints_of(managers)):
+                self.check(managers)
+
+    def note_environment(self) -> None:
+        """Remember the cluster in ZKV_MANAGER for `check_named`, if it is forbidden."""
+        with suppress(UsageError):  # a malformed address leads nowhere
+            managers = _location_in_environment().managers
+            if managers and not self._allows(managers):
+                self._foreign.update(_endpoints_of(managers))
+
+    def _allows(self, managers: str) -> bool:
+        words = self._words()
+        if not words or set(_endpoints_of(managers)).intersection(words):
+            return True
+        try:
+            started_s = os.stat(os.path.join(default_run_dir(), CONTROL_SOCKET)).st_mtime
+            return started_s >= float(words[0]) and is_launched(managers)
+        except (OSError, ValueError):
+            return False
 
     def _words(self) -> list[str]:
         return (self._text or os.environ.get(ISOLATED_ENV, "")).split()
