@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import json
 import os
-import time
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -164,9 +163,8 @@ def _isolate_if_wanted(config: pytest.Config) -> None:
         config.add_cleanup(stack.close)
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         _disconnect_from_default_cluster()  # a plugin that was loaded earlier may have made a call
+        patch.setenv(ISOLATED_ENV, stack.enter_context(ISOLATION.forbidding_developers_clusters()))
         _point_environment_at(None, patch)
-        patch.setenv(ISOLATED_ENV, os.environ.get(ISOLATED_ENV, ""))  # so that the variable is restored after the run
-        stack.enter_context(ISOLATION.since(time.time()))
         config.pluginmanager.register(_Isolation(), "zkv_isolate")
 
 
@@ -192,8 +190,6 @@ def _clients_reach(cluster: LocalCluster | None) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         _point_environment_at(cluster, patch)
         if cluster is not None:
-            ISOLATION.admit(cluster.manager)  # again, because the test may close it to cause an outage
-            stack.callback(ISOLATION.withdraw, cluster.manager)
             stack.callback(disconnect_from, cluster.manager)  # the environment may no longer name it
         yield
         ISOLATION.note_environment()

@@ -29,7 +29,6 @@ from zkv.launcher.files.resume import Options
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.files.spec_builder import build_spec
 from zkv.launcher.spec import MANAGER, Autoscale, web_flags
-from zkv.runtime.client.discovery import ISOLATION
 from zkv.runtime.clock import now_ms
 from zkv.runtime.files.places import expand_home
 from zkv.runtime.partition_file import Partition
@@ -226,8 +225,6 @@ class LocalCluster:
         self._finalizer = weakref.finalize(
             self, _stop_cluster, os.getpid(), launcher, self._run_dir, self._temporary, data_path
         )
-        ISOLATION.admit(self.manager)
-        self._withdraw = weakref.finalize(self, ISOLATION.withdraw, self.manager)
         notes = [*built.warnings, *built.notes]
         notes += [f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items()]
         try:
@@ -481,7 +478,6 @@ class LocalCluster:
         If the cluster has a `data_dir`, a RuntimeWarning names the nodes that could not save their data there, for
         example because the disk has failed. Nodes that had exited before are not reported.
         """
-        self._withdraw()
         self._finalizer()
 
     def __enter__(self) -> LocalCluster:
@@ -490,7 +486,6 @@ class LocalCluster:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._withdraw()
         self._finalizer()  # not through `close`, so that a warning names the caller's line in both cases
 
     def __repr__(self) -> str:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from tests.process.support import STEADY
-from zkv import LocalCluster
+from zkv import LocalCluster, ManagerUnreachable
+from zkv.runtime.client import discovery
 
 pytestmark = pytest.mark.process
 
@@ -186,14 +189,24 @@ def test_overridden(zkv_cluster, variables):
             with zkv.Client(address) as kv, pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
                 kv.incr("visits")
 
-def test_removed(tmp_path):
-    from zkv.runtime.client.discovery import find_manager
-
-    with mock.patch.dict(os.environ, HOME=str(tmp_path), clear=True):
-        with pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
-            find_manager()
 """
-    passes(isolated, text, 3)
+    passes(isolated, text, 2)
+
+
+@pytest.mark.parametrize("is_listening", [True, False])
+def test_default_address_is_forbidden_only_if_it_is_in_use_before_the_tests(monkeypatch, tmp_path, is_listening):
+    for name in ("ZKV_MANAGER", "ZKV_RUN_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with socket.socket() as server:
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        server.bind(("127.0.0.1", 0))
+        if is_listening:
+            server.listen()
+        monkeypatch.setattr(discovery, "DEFAULT_MANAGER", f"tcp://127.0.0.1:{server.getsockname()[1]}")
+        outcome = pytest.raises(ManagerUnreachable, match="zkv_isolate") if is_listening else nullcontext()
+        with discovery.ISOLATION.forbidding_developers_clusters(), outcome:
+            assert discovery.find_manager() == discovery.DEFAULT_MANAGER
 
 
 @pytest.mark.parametrize("place", ["import", "test"])
@@ -245,18 +258,20 @@ def test_visit(monkeypatch):
 def test_variables_may_name_other_clusters_of_the_test(isolated: pytest.Pytester) -> None:
     text = """
 def test_local_cluster(monkeypatch):
-    before = os.environ["ZKV_ISOLATED"]
     with zkv.LocalCluster(1, shards=4, start_timeout_s=60) as other:
         monkeypatch.setenv("ZKV_MANAGER", other.manager.replace("127.0.0.1", "localhost") + "/shop")
         subprocess.run([sys.executable, "-c", "import application; application.visit()"], check=True)
         assert application.visit() == 2
-    assert os.environ["ZKV_ISOLATED"] == before
 
 def test_launched_cluster(monkeypatch, tmp_path):
     monkeypatch.setenv("ZKV_RUN_DIR", str(tmp_path))
     subprocess.run([sys.executable, "-m", "zkv", *"start --detach --nodes 1 --shards 4 --port 0".split()], check=True)
     try:
         assert application.visit() == 1
+        with monkeypatch.context() as patch:  # as for a cluster in a container
+            patch.setenv("ZKV_MANAGER", zkv.runtime.client.discovery.find_manager())
+            patch.setenv("ZKV_RUN_DIR", os.devnull)
+            assert application.visit() == 2
     finally:
         subprocess.run([sys.executable, "-m", "zkv", "stop"], check=True)
 """

@@ -240,13 +240,11 @@ def resolve_location(named: str | None) -> Location:
 
     Raises SettingError, ManagerUnreachable.
     """
-    from zkv.runtime.client.discovery import ISOLATION, find_location
+    from zkv.runtime.client.discovery import find_location
 
     is_flag = bool(named) and named != os.environ.get("ZKV_MANAGER")
     location = find_location(named if is_flag else None)
     check_managers(location.managers)
-    if is_flag:
-        ISOLATION.admit(location.managers)  # the command's children get this cluster through ZKV_MANAGER
     ctx = click.get_current_context(silent=True)
     if ctx is not None and is_flag and location.secret is not None and not _is_flag(ctx, "secret"):
         _export_secret(ctx, None, location.secret)

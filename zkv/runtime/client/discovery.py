@@ -10,7 +10,7 @@ The secret comes from ZKV_SECRET_FILE, or else from the text in ZKV_SECRET. Othe
 ZKV_MANAGER or from the run directory, provided that these refer to the same cluster.
 
 The pytest plugin sets these variables to isolate a test run from the developer's cluster. The application under test
-may change them again, so the search then also refuses every cluster that the tests have not started (`Isolation`).
+may change them again, so the search then also refuses the clusters that it could find before (`Isolation`).
 
 `zkv-client` starts a new process for each operation, so this module avoids slow imports, including pathlib.
 """
@@ -26,7 +26,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from zkv.core.locations import Location, parse_location
-from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, managers_in
+from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, managers_in, split_endpoint
 from zkv.errors import START_COMMAND, ManagerUnreachable, SettingError, UsageError, ZkvError, holds_secret
 from zkv.runtime.files.origin import is_copied_cluster
 from zkv.runtime.system import has_proc, path_of_descriptor
@@ -49,6 +49,7 @@ __all__ = [
 CLUSTER_FILE: Final = "cluster.json"
 CONTROL_SOCKET: Final = "control.sock"
 """File names in a run directory; see `zkv.launcher.files.rundir`."""
+DEFAULT_RUN_DIR: Final = "~/.zkv/default"
 ISOLATED_ENV: Final = "ZKV_ISOLATED"
 """Set in a test run in which each test has its own cluster, or none. It passes `Isolation` to child processes."""
 _OUTSIDE_OF_TEST: Final = (
@@ -60,17 +61,16 @@ _PATH_LIMIT_BYTES: Final = 100
 
 
 class Isolation:
-    """The clusters that a search may find in an isolated test run.
+    """The developer's clusters, which an isolated test run must not find.
 
-    They are those that were admitted, and the one in the run directory if it was started after the isolation began. The
-    process that runs the tests also keeps this in memory, because a test may empty the environment.
+    The process that runs the tests also keeps them in memory, because a test may empty the environment.
     """
 
     def __init__(self) -> None:
         self._text = ""
-        """The time at which the isolation began, and the admitted endpoints, separated by spaces."""
-        self._foreign: set[str] = set()
-        """The endpoints of forbidden clusters that ZKV_MANAGER has named. The application may have kept a copy."""
+        """The value of ZKV_ISOLATED: "1", and then the forbidden endpoints, separated by spaces."""
+        self._leaked: set[str] = set()
+        """The endpoints that ZKV_MANAGER has named during the run. The application may have kept a copy."""
 
     @property
     def is_active(self) -> bool:
@@ -78,75 +78,43 @@ class Isolation:
         return bool(self._words())
 
     @contextmanager
-    def since(self, began_s: float) -> Iterator[None]:
-        """Isolate this process and its children during the block. `began_s` is the present Unix time.
+    def forbidding_developers_clusters(self) -> Iterator[str]:
+        """Forbid the clusters that a search can find now, and yield the value of ZKV_ISOLATED for child processes.
 
         A run inside another one, such as a worker of pytest-xdist, continues the isolation of that one.
         """
         outer_text = self._text
-        self._text = os.environ[ISOLATED_ENV] = " ".join(self._words()) or str(began_s)
+        self._text = " ".join(self._words() or ["1", *_developers_endpoints()])
         try:
-            yield
+            yield self._text
         finally:
             self._text = outer_text
-            if not outer_text:
-                self._foreign.clear()
-
-    def admit(self, managers: str) -> None:
-        """Let searches find this cluster, until `withdraw` has been called as often."""
-        if words := self._words():
-            self._store([*words, *_endpoints_of(managers)])
-
-    def withdraw(self, managers: str) -> None:
-        """Undo `admit`, so that the variable does not grow with the number of tests."""
-        if words := self._words():
-            for endpoint in set(_endpoints_of(managers)).intersection(words):
-                words.remove(endpoint)
-            self._store(words)
 
     def check(self, managers: str) -> None:
-        """Raise ManagerUnreachable if this is an isolated test run, and the cluster does not belong to it."""
-        if self._allows(managers):
+        """Raise ManagerUnreachable if a search has found a forbidden cluster."""
+        if set(self._words()).isdisjoint(_endpoints_of(managers)):
             return
         error = ManagerUnreachable(
-            f"the pytest option zkv_isolate forbids the cluster at {managers}: the application has changed or removed "
-            "ZKV_MANAGER or ZKV_RUN_DIR, as load_dotenv(override=True) does; leave these variables as they are in "
-            "tests, or set ZKV_RUN_DIR to the cluster's run directory if a test has started it"
+            f"the pytest option zkv_isolate forbids your own cluster at {managers}: the application has changed or "
+            "removed ZKV_MANAGER or ZKV_RUN_DIR, as load_dotenv(override=True) does; leave these variables as they "
+            "are in tests"
         )
         error.certain = True
         raise error
 
     def check_named(self, managers: str) -> None:
         """Check a cluster that the caller has named, if it may have taken the address from ZKV_MANAGER."""
-        if self.is_active:
-            self.note_environment()
-            if self._foreign.intersection(_endpoints_of(managers)):
-                self.check(managers)
+        self.note_environment()
+        if self._leaked.intersection(_endpoints_of(managers)):
+            self.check(managers)
 
     def note_environment(self) -> None:
         """Remember the cluster in ZKV_MANAGER for `check_named`, if it is forbidden."""
-        with suppress(UsageError):  # a malformed address leads nowhere
-            managers = _location_in_environment().managers
-            if managers and not self._allows(managers):
-                self._foreign.update(_endpoints_of(managers))
-
-    def _allows(self, managers: str) -> bool:
-        words = self._words()
-        if not words or set(_endpoints_of(managers)).intersection(words):
-            return True
-        try:
-            started_s = os.stat(os.path.join(default_run_dir(), CONTROL_SOCKET)).st_mtime
-            return started_s >= float(words[0]) and is_launched(managers)
-        except (OSError, ValueError):
-            return False
+        if words := self._words():
+            self._leaked.update(set(_endpoints_in_environment()).intersection(words))
 
     def _words(self) -> list[str]:
         return (self._text or os.environ.get(ISOLATED_ENV, "")).split()
-
-    def _store(self, words: list[str]) -> None:
-        os.environ[ISOLATED_ENV] = " ".join(words)
-        if self._text:
-            self._text = os.environ[ISOLATED_ENV]
 
 
 ISOLATION: Final = Isolation()
@@ -156,9 +124,40 @@ def _endpoints_of(managers: str) -> list[str]:
     return managers_in(managers.replace("//localhost:", "//127.0.0.1:"))
 
 
+def _endpoints_in_environment() -> list[str]:
+    try:
+        managers = _location_in_environment().managers
+    except UsageError:  # a malformed address leads nowhere
+        return []
+    return _endpoints_of(managers) if managers else []
+
+
+def _developers_endpoints() -> list[str]:
+    """Return the endpoints of every cluster that a search can find, whichever variables are removed."""
+    endpoints = _endpoints_in_environment()
+    for run_dir in (default_run_dir(), os.path.expanduser(DEFAULT_RUN_DIR)):
+        if managers := _manager_in(run_dir):
+            endpoints += _endpoints_of(managers)
+    # If the default port is free, the tests may use it for a cluster of their own.
+    if _is_in_use(DEFAULT_MANAGER):
+        endpoints.append(DEFAULT_MANAGER)
+    return endpoints
+
+
+def _is_in_use(endpoint: str) -> bool:
+    """Return whether a process listens at an endpoint of this machine. This does not connect to it."""
+    with socket.socket() as trial:
+        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            trial.bind(split_endpoint(endpoint))
+        except OSError:
+            return True
+    return False
+
+
 def default_run_dir() -> str:
     """Return ZKV_RUN_DIR, or else `~/.zkv/default`, which does not depend on the working directory or login session."""
-    return os.path.abspath(os.path.expanduser(os.environ.get("ZKV_RUN_DIR") or "~/.zkv/default"))
+    return os.path.abspath(os.path.expanduser(os.environ.get("ZKV_RUN_DIR") or DEFAULT_RUN_DIR))
 
 
 def find_location(named: str | None) -> Location:
