@@ -10,6 +10,7 @@ from uuid import uuid4
 import pytest
 from fastapi.testclient import TestClient
 
+from shop.store import load_prices
 from shop.web import ORDERS_PER_MINUTE, app
 from zkv import Client, LocalCluster
 
@@ -59,6 +60,15 @@ def test_customer_sees_only_own_orders(browser: TestClient) -> None:
     browser.cookies.clear()
     assert browser.get("/orders").status_code == 401
     assert order(browser, "lamp") == 401
+
+
+def test_prices_are_cached(browser: TestClient, zkv_client: Client) -> None:
+    keys_before = zkv_client.count()
+
+    assert browser.portal is not None
+    assert browser.portal.call(load_prices)["lamp"] == 4000
+
+    assert zkv_client.count() > keys_before
 
 
 def test_unknown_product_is_refused(browser: TestClient) -> None:

@@ -230,7 +230,10 @@ class AsyncConnection(BaseConnection):
         if self.notice_fork():
             raise ConnectionRetired("the connection belongs to the parent process")
         if not self._loop.is_closed():
-            raise UsageError("this client belongs to another event loop: create a separate client for each loop")
+            raise UsageError(
+                "this client belongs to another event loop: create a separate client for each loop; in a test, use "
+                "only one TestClient at a time"
+            )
         self.close_if_orphaned()
         raise ConnectionRetired("the event loop of this connection is closed")
 
