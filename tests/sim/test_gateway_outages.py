@@ -323,3 +323,41 @@ def test_trial_of_a_pipeline_accepts_a_lost_result_if_the_nodes_keep_none(mode, 
 
     monkeypatch.setattr(sessions, "RESULTS_BYTES", 0)
     check()
+
+
+@holding_queues
+async def test_run_of_gets_is_held_for_a_worker_and_for_the_keys_of_a_task_queue(part):
+    worker, producer, other = await connect(part, 3)
+    await worker("set rq:worker:1 busy")
+    async with outage(part):
+        worker.send("get a", "get b", "get c")
+        producer.send("get rq:job:1", "get rq:job:2", "get rq:job:3")
+        assert await other.pipeline("get a", "get b", "get c") == ["TRYAGAIN"] * 3
+    assert [await worker.read() for _ in range(3)] == ["oldest", None, None]
+    assert [await producer.read() for _ in range(3)] == [None] * 3
+
+
+@holding_all
+async def test_run_of_gets_is_held_if_all_commands_are(part):
+    (client,) = await connect(part, 1)
+    async with outage(part):
+        client.send("get a", "get b", "get c")
+        await asyncio.sleep(3 * part.timeout_s)
+    assert [await client.read() for _ in range(3)] == ["oldest", None, None]
+
+
+@holding_queues
+async def test_run_of_gets_fails_as_soon_as_one_that_has_plans(part):
+    async def failure_times_ms(client, name):
+        began_ms = part.now_ms
+        client.send(f"{name} a", f"{name} b", f"{name} c")
+        times_ms = []
+        for _ in range(3):
+            assert await client.read() == "TRYAGAIN"
+            times_ms.append(part.now_ms - began_ms)
+        return times_ms
+
+    first, second = await connect(part, 2)
+    async with outage(part):
+        run, planned = await asyncio.gather(failure_times_ms(first, "get"), failure_times_ms(second, "Get"))
+    assert run == pytest.approx(planned, rel=0.2)

@@ -95,6 +95,8 @@ ELEMENT_OVERHEAD_BYTES: Final = 8
 """What an element of a reply counts against that, besides its bytes, before it is encoded."""
 RUN_COMMANDS: Final = 512
 """Commands of a pipeline that are executed together."""
+SHORTEST_BATCH: Final = 3
+"""Fewer calls are faster one by one than as a transaction."""
 DIRECT_ARGUMENTS: Final = 500
 DIRECT_BYTES: Final = 512 * KIB
 """Up to these sizes, the client sends any write to a collection as one request, which makes it atomic."""

@@ -15,6 +15,7 @@ from zkv.gateway.accounts import Account, Accounts
 from zkv.gateway.execution.cursors import Cursors
 from zkv.gateway.execution.database import Database, is_final
 from zkv.gateway.execution.dollars import Dollars
+from zkv.gateway.execution.get_runs import execute_gets
 from zkv.gateway.execution.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import NO_AUTH, outage_of, reply_to
 from zkv.gateway.formats.data import Name
@@ -31,14 +32,12 @@ from zkv.gateway.outages.task_queues import is_safe_to_repeat, proof_of_duplicat
 from zkv.gateway.pubsub.postponed_messages import PostponedMessages
 from zkv.gateway.pubsub.subscriptions import Subscriptions
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several, Status
-from zkv.gateway.resp.requests import Request
+from zkv.gateway.resp.requests import GetRun, Request
 from zkv.runtime.clock import now_s
 
 _QUEUED: Final = Status("QUEUED")
 _NOTHING: Final = Status("")
 """Stands for no plan or no reply, because None is a reply. It is compared by identity, and never sent."""
-SHORTEST_BATCH: Final = 3
-"""Fewer calls are faster one by one than as a transaction."""
 
 
 class Peer(Protocol):
@@ -52,6 +51,8 @@ class Peer(Protocol):
     address: str
 
     def next_request(self) -> Request | None: ...
+    def peek_gets(self) -> GetRun | None: ...
+    def consume(self, run: GetRun) -> None: ...
     def send(self, reply: Reply) -> None: ...
     def keep_reading(self) -> None: ...
     def count_for(self, account: Account | None) -> None: ...
@@ -159,6 +160,8 @@ class Session:
         holder.task = asyncio.current_task()
         self._answered_s = now_s()
         try:
+            while (gets := self.peer.peek_gets()) and self._needs_no_plans(gets):
+                await self._serve_gets(gets)
             plan = self._next_plan()
             while plan is not _NOTHING:
                 holder.is_held = self._is_next_held
@@ -204,6 +207,32 @@ class Session:
         self.traffic.count(self._unanswered, replies, (self._answered_s - began_s) / count)
         del self._unanswered[:count]
         self.peer.send(replies[0] if count == 1 else Several(replies))
+
+    def _needs_no_plans(self, gets: GetRun) -> bool:
+        """Return whether none of these GETs may have to be refused, queued or held."""
+        if self.account is None or self.subscriptions or self.queued is not None:
+            return False
+        return not self.holder.must_hold_any_get(gets.keys)
+
+    async def _serve_gets(self, gets: GetRun) -> None:
+        """Do what `_serve_once` does for a run of GETs, but make plans only if their batch fails. Raises Dropped."""
+        self.peer.consume(gets)
+        self.commands += len(gets.keys)
+        self.holder.is_held = False
+        self.holder.begin()
+        replies = await execute_gets(self.database, gets.keys, by_key=self.host.orders_by_key)
+        if replies:
+            began_s = self._answered_s
+            self._answered_s = now_s()
+            self.traffic.count_gets(replies, self._answered_s - began_s)
+            self.peer.send(Several(replies))
+        if CommandError in map(type, replies):
+            self._note_errors(replies)
+        for key in gets.keys[len(replies) :]:
+            request = [b"get", key]
+            command = table.find(request)
+            self._unanswered.append((command, request))
+            await self._serve_once([command.plan(self, request)], [])
 
     def _next_plan(self) -> Plan:
         """Return the plan of the next request that has arrived, or `_NOTHING`."""
@@ -287,7 +316,7 @@ class Session:
         self.holder.begin()
         if self.host.orders_by_key:
             return await self.database.execute_by_key(run)
-        return await self.database.execute_in_order(run) if len(run) >= SHORTEST_BATCH else []
+        return await self.database.execute_in_order(run) if len(run) >= limits.SHORTEST_BATCH else []
 
     def _written_by(self, command: table.Command, request: Request) -> list[Request]:
         """Return the requests of a command that must not take effect twice. A blocking pop puts its item back."""

@@ -56,7 +56,7 @@ def in_pieces(rng, data):
     return [data[start:end] for start, end in pairwise([0, *cuts, len(data)])]
 
 
-def parsed(pieces, is_trusted=True, may_wait=lambda: False):
+def parsed(pieces, is_trusted=True, may_wait=lambda: False, takes_runs=False):
     """Return the requests, followed by the text of the error if there is one.
 
     If `may_wait()` is true, the next piece arrives before the parser has finished, as it does behind a slow command.
@@ -68,6 +68,10 @@ def parsed(pieces, is_trusted=True, may_wait=lambda: False):
         while parser.can_advance and (number == len(pieces) or not may_wait()):
             steps += 1
             assert steps <= fed + number, "the parser makes no progress"
+            if takes_runs and (run := parser.peek_gets()):
+                parser.consume(run)
+                found += [[b"GET", key] for key in run.keys]
+                continue
             try:
                 request = parser.next_request(is_trusted)
             except BadRequest as problem:
@@ -116,6 +120,29 @@ def test_damaged_input_has_one_outcome_and_raises_only_bad_request(seed, is_trus
     for _ in range(500):
         data = damaged(rng, random_input(rng)[1])
         assert parsed(in_pieces(rng, data), is_trusted, lambda: rng.random() < 0.3) == parsed([data], is_trusted), data
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_runs_of_gets_are_the_same_as_their_requests_in_valid_and_damaged_input(seed):
+    rng = random.Random(seed)
+    unusual = [b"", b"\xff", b"\r", b"k" * 511, b"k" * 512, b"a\r\n" + packed("GET", "b") * 3]
+    for _ in range(500):
+        keys = rng.choices([b"key", b"other", rng.choice(unusual)], k=rng.randrange(1, 9))
+        data = b"".join(packed("GET", key) for key in keys)
+        data = damaged(rng, data) if rng.random() < 0.5 else data
+        for pieces in ([data], in_pieces(rng, data)):
+            assert parsed(pieces, may_wait=lambda: rng.random() < 0.3, takes_runs=True) == parsed([data]), data
+
+
+@pytest.mark.parametrize(
+    ("gets", "rest", "length"),
+    [(2, b"", 0), (3, b"", 3), (3, packed("PING"), 0), (limits.RUN_COMMANDS + 1, b"", limits.RUN_COMMANDS)],
+)
+def test_run_of_gets_ends_with_the_input_or_has_the_greatest_length(gets, rest, length):
+    parser = RequestParser()
+    parser.feed(packed("get", "a") * gets + rest)
+    run = parser.peek_gets()
+    assert (run.keys if run else []) == [b"a"] * length
 
 
 def test_request_at_any_length_near_that_of_a_short_one_has_its_arguments_and_their_size():

@@ -2,6 +2,7 @@
 
 plans          what a command does, independent of whether it runs alone, in a batch or in a transaction
 database       executes plans
+get_runs       executes a pipeline of GETs without plans
 expiry         converts the times of expiry
 budget         the limit on the replies that are built at once
 pacing         the time and the turns of large commands

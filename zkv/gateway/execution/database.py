@@ -282,10 +282,7 @@ class Database:
         try:
             return await self._try_batch(calls, {}, is_pipeline=True) or []
         except ZkvError as error:
-            if error.outcome_unknown:
-                return [reply_to(error)] * len(calls)
-            # The client must get a reply before it sends the pipeline again, so the first call has had its time.
-            return [reply_to(error)] if now_s() - started_s > limits.DEADLINE_S / 2 else []
+            return replies_to_failed_run(error, len(calls), started_s)
 
     async def execute_by_key(self, calls: Sequence[KeyCommand]) -> list[Reply]:
         """Execute calls in their order for each key. Only the last on a key may be one that is ever run again."""
@@ -297,7 +294,10 @@ class Database:
         except ZkvError:  # one is too large for a pipeline
             return [await self.execute(call) for call in calls]
         try:
-            results = await (self._get_all(calls, return_exceptions=True) if are_gets else pipeline.execute())
+            if are_gets:
+                results = await self.get_all([call.key for call in calls], return_exceptions=True)
+            else:
+                results = await pipeline.execute()
         except ZkvError as error:
             return [reply_to(error)] * len(calls)
         replies = await _replies(calls, results, pipeline)
@@ -308,6 +308,12 @@ class Database:
                 elif isinstance(result, WrongType):
                     replies[at] = await _wrong_type(call, self.client)
         return replies
+
+    async def get_all(self, keys: Sequence[Name], **options: Any) -> list[Any]:
+        """Return the value of each key, as `mget` does. A key that is named many times is fetched and decoded once."""
+        distinct = list(dict.fromkeys(keys))
+        values = await self.client.mget(distinct, **options)
+        return values if len(distinct) == len(keys) else list(map(dict(zip(distinct, values, strict=True)).get, keys))
 
     async def transact(
         self, keys: Iterable[Name], body: Body, until_s: float | None = None, watched: WatchedKeys = UNWATCHED
@@ -348,7 +354,8 @@ class Database:
         try:
             if not watched and all(call.is_get for call in calls):
                 timeout_s = BRIEF_PREPARE_S if is_pipeline else None
-                results = await self._get_all(calls, atomic=True, timeout_s=timeout_s) if calls else []
+                keys = [call.key for call in calls]
+                results = await self.get_all(keys, atomic=True, timeout_s=timeout_s) if keys else []
             else:
                 results = await self._send_batch(pipeline, calls)
         except ZkvError as error:
@@ -356,13 +363,6 @@ class Database:
                 return None
             raise
         return await _replies(calls, results, pipeline if is_pipeline else None)  # an EXEC stays applied as a whole
-
-    async def _get_all(self, calls: Sequence[KeyCommand], **options: Any) -> list[Any]:
-        """Return the value of each call's key. A key that is named many times is fetched and decoded once."""
-        keys = [call.key for call in calls]
-        distinct = list(dict.fromkeys(keys))
-        values = await self.client.mget(distinct, **options)
-        return values if len(distinct) == len(keys) else list(map(dict(zip(distinct, values, strict=True)).get, keys))
 
     async def _send_batch(self, pipeline: AsyncPipeline, calls: Sequence[KeyCommand]) -> list[Any]:
         await collect(call.send(pipeline) for call in calls)
@@ -375,6 +375,16 @@ class Database:
             if isinstance(result, ZkvError):  # each command has its own reply, and a read has changed nothing
                 result.outcome_unknown = call.writes
         return results
+
+
+def replies_to_failed_run(error: ZkvError, calls: int, started_s: float) -> list[Reply]:
+    """Return the replies to the first calls of a pipeline whose batch has failed. The others have changed nothing."""
+    if error.outcome_unknown:
+        return [reply_to(error)] * calls
+    if _is_rejection(error):
+        return []
+    # The client must get a reply before it sends the pipeline again, so the first call has had its time.
+    return [reply_to(error)] if now_s() - started_s > limits.DEADLINE_S / 2 else []
 
 
 def is_final(call: KeyCommand) -> bool:

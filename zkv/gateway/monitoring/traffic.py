@@ -62,6 +62,17 @@ class Traffic:
             if name in _LOOKUPS and not has_failed:
                 self._count_lookup(name, request, reply)
 
+    def count_gets(self, replies: Sequence[Reply], duration_s: float) -> None:
+        """Do what `count` does for GETs that have taken this long together."""
+        totals = self.commands["get"]
+        totals.calls += len(replies)
+        totals.duration_s += duration_s
+        kinds = list(map(type, replies))
+        errors = kinds.count(CommandError)
+        self.errors += errors
+        self.lookups += len(replies) - errors
+        self.hits += kinds.count(bytes)
+
     def _count_lookup(self, name: str, request: Request, reply: Reply) -> None:
         if name in _MISSES:
             keys, hits = 1, reply != _MISSES[name]

@@ -17,7 +17,7 @@ from zkv.gateway.failures import NO_AUTH
 from zkv.gateway.network.capacity import TOO_MANY_CLIENTS, Connections
 from zkv.gateway.network.tls import TlsError, TlsStream
 from zkv.gateway.resp.replies import CommandError, Reply, encode
-from zkv.gateway.resp.requests import BadRequest, Request, RequestParser
+from zkv.gateway.resp.requests import BadRequest, GetRun, Request, RequestParser
 from zkv.gateway.session import Host, Session
 from zkv.runtime.clock import now_s
 from zkv.runtime.transport.keepalive import keep_alive
@@ -119,6 +119,18 @@ class Connection(asyncio.Protocol):
                     self._connections.measure(self)
                 return request
         return None
+
+    def peek_gets(self) -> GetRun | None:
+        """Return the next requests if they are a run of GETs, unless it is the turn of other connections."""
+        run = self._parser.peek_gets()
+        if run is None or self._is_closing or now_s() > self._turn_ends_s:
+            return None
+        return run
+
+    def consume(self, run: GetRun) -> None:
+        """Take the requests that `peek_gets` has just returned."""
+        self._parser.consume(run)
+        self._executing_bytes += run.size + limits.ARGUMENT_OVERHEAD_BYTES * len(run.keys)
 
     def send(self, reply: Reply) -> None:
         """Send a reply before the gateway next waits for anything."""

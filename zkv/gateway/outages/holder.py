@@ -10,7 +10,7 @@ A held command takes effect at most once, and before the later commands of its c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
 from itertools import takewhile
 from typing import Final
@@ -23,7 +23,7 @@ from zkv.gateway.execution.plans import Action, KeyCommand, Plan
 from zkv.gateway.failures import is_lost_result, outage_of
 from zkv.gateway.outages.holds import TICK_S, Dropped, Holds
 from zkv.gateway.outages.resends import OpenWrites
-from zkv.gateway.outages.task_queues import sender_of
+from zkv.gateway.outages.task_queues import has_queue_key, sender_of
 from zkv.gateway.resp.replies import Reply
 from zkv.gateway.resp.requests import Request
 from zkv.gateway.table import Command
@@ -75,6 +75,12 @@ class Holder:
             self.is_worker = sender == "worker"
             return True
         return self.is_worker
+
+    def must_hold_any_get(self, keys: Sequence[bytes]) -> bool:
+        """Return whether `must_hold` is true for a GET of any of these keys. A GET never marks a worker."""
+        if self._holds.mode != "auto":
+            return self._holds.mode == "always"
+        return self.is_worker or has_queue_key(keys)
 
     def begin(self, plan: Plan = None, *, is_exec: bool = False) -> None:
         """Note that a plan begins, or without one a batch of calls. Raises Dropped if the client has left."""

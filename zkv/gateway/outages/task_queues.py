@@ -9,7 +9,8 @@ comes to the same conclusion, and a program that runs beside a worker is not mis
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import repeat
 from typing import Final
 
 from zkv.core.library_keys import LIBRARY_KEYS, Sender, expressions_of
@@ -40,6 +41,13 @@ def sender_of(command: Command, request: Request) -> Sender | None:
     if command.name in _BY_ARGUMENTS and (sender := _BY_ARGUMENTS[command.name](command, request)):
         return sender
     return _by_name(command, request[1]) if len(request) > 1 else None
+
+
+def has_queue_key(keys: Sequence[bytes]) -> bool:
+    """Return whether `sender_of` would recognize a GET of any of these keys."""
+    if any(map(_HELD_START.match, keys)):
+        return True
+    return any(map(_HELD_PART.search, keys, repeat(0), repeat(SEARCHED_BYTES)))
 
 
 def proof_of_duplicate(first: Request) -> Request | None:

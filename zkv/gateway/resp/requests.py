@@ -7,7 +7,7 @@ its length, so that a request of 16 bytes occupies it for more than a second.
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 from zkv.gateway import limits
 
@@ -21,6 +21,9 @@ _SHORT_BYTES: Final = 512
 _SHORT_COUNTS: Final = {b"*%d\r\n" % count: count for count in range(1, 10)}
 """The size and the first lines of short requests. Both are within the limits that hold before AUTH."""
 _LENGTH_LINES: Final = [b"$%d" % length for length in range(_SHORT_BYTES)]
+_SHORT_GET: Final = rb"\*2\r\n\$3\r\n(?:GET|get)\r\n\$\d{1,3}\r\n[^\r\n]{0,%d}+\r\n" % (_SHORT_BYTES - 1)
+_GET_LINES: Final = 5
+_GETS: Final = re.compile(rb"(?:%b){%d,%d}" % (_SHORT_GET, limits.SHORTEST_BATCH, limits.RUN_COMMANDS))
 _HTTP_REQUEST: Final = re.compile(rb"\S++ /\S*+ HTTP/\d\.\d")
 _ARRAY: Final = ord("*")
 _BULK: Final = ord("$")
@@ -33,6 +36,14 @@ _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\
 
 class BadRequest(Exception):
     """The input violates the protocol or a limit, so the connection cannot continue."""
+
+
+class GetRun(NamedTuple):
+    """GET requests that follow each other."""
+
+    keys: list[bytes]
+    size: int
+    """The number of bytes that they occupy in the input."""
 
 
 class RequestParser:
@@ -75,9 +86,7 @@ class RequestParser:
     def next_request(self, is_trusted: bool) -> Request | None:
         """Parse briefly, and return a request if that completes one. Needs `can_advance`. Raises BadRequest."""
         if len(self._data) - self._start < self._needed:
-            rest = self._data[self._start :]
-            self._data, self._start = b"".join([rest, *self._chunks] if rest else self._chunks), 0
-            self._chunks.clear()
+            self._join_chunks()
         start = self._start
         if self._lacking:
             request = self._parse_array(is_trusted)
@@ -89,6 +98,36 @@ class RequestParser:
         if self._start == len(self._data):
             self._data, self._start = b"", 0
         return request or None
+
+    def peek_gets(self) -> GetRun | None:
+        """Return the next requests, without consuming them, if they are a run of GETs with short keys of one line."""
+        if not self._data:
+            self._join_chunks()
+        if self._lacking or (found := _GETS.match(self._data, self._start)) is None:
+            return None
+        lines = found[0].split(b"\r\n")
+        keys = lines[4::_GET_LINES]
+        # A shorter run is left to `next_request`, because the command after it may be able to join its batch.
+        if found.end() < len(self._data) and len(keys) < limits.RUN_COMMANDS:
+            return None
+        # The expression does not compare a key with its announced length.
+        if lines[3::_GET_LINES] != [*map(_LENGTH_LINES.__getitem__, map(len, keys))]:
+            return None
+        return GetRun(keys, found.end() - self._start)
+
+    def consume(self, run: GetRun) -> None:
+        """Advance past the requests that `peek_gets` has just returned."""
+        self._start += run.size
+        self.unparsed_bytes -= run.size
+        self._needed = 1
+        if self._start == len(self._data):
+            self._data, self._start = b"", 0
+
+    def _join_chunks(self) -> None:
+        rest = self._data[self._start :]
+        self._data = b"".join([rest, *self._chunks] if rest else self._chunks)
+        self._start = 0
+        self._chunks.clear()
 
     def _split_short_array(self) -> Request | None:
         """Do what `_parse_array` does, but faster, if the request is short and complete and no argument has a CRLF."""

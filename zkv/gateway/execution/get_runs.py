@@ -1,0 +1,42 @@
+"""Execute a pipeline of GETs as one read, without a plan for each command.
+
+The results are those of `Database.execute_in_order` or `Database.execute_by_key`. Parsing, planning and counting each
+GET by itself would take longer than the read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from zkv.client.for_gateway import BRIEF_PREPARE_S
+from zkv.errors import ZkvError
+from zkv.gateway.execution.budget import ReplyBudget
+from zkv.gateway.execution.database import Database, replies_to_failed_run
+from zkv.gateway.failures import reply_to
+from zkv.gateway.formats.data import all_stored, bulk
+from zkv.gateway.resp.replies import CommandError, Reply
+from zkv.runtime.clock import now_s
+
+
+async def execute_gets(database: Database, keys: Sequence[bytes], *, by_key: bool) -> list[Reply]:
+    """Return the replies to the first GETs. The others must be executed one by one. Raises RepliesTooLarge."""
+    names = all_stored(keys)
+    started_s = now_s()
+    try:
+        if by_key:
+            values = await database.get_all(names, return_exceptions=True)
+        else:
+            values = await database.get_all(names, atomic=True, timeout_s=BRIEF_PREPARE_S)
+    except ZkvError as error:
+        if by_key:
+            return [reply_to(error)] * len(keys)
+        return replies_to_failed_run(error, len(keys), started_s)
+    return list(map(ReplyBudget().charge, map(_reply_for, values)))
+
+
+def _reply_for(value: Any) -> Reply:
+    try:
+        return bulk(value)
+    except CommandError as error:
+        return reply_to(value) if isinstance(value, ZkvError) else error
