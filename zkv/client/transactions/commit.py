@@ -33,7 +33,7 @@ from zkv.core.limits import GRACE_MS
 from zkv.core.protocol import steps, wire
 from zkv.core.protocol.messages import packed
 from zkv.core.shardmap import ShardMap
-from zkv.errors import ClosedError, TooLarge, ZkvError
+from zkv.errors import ClosedError, ZkvError
 
 CLEANUP_S: Final = 1.0
 """Timeout of ABORT and FINISH. After this time the nodes take over."""
@@ -43,7 +43,8 @@ LOCK_WAIT_MS: Final = 300.0
 """The longest wait of one LOCK. The next one continues in its place, and the record is renewed in between."""
 BRIEF_WAIT_MS: Final = 20
 BRIEF_PREPARE_S: Final = 1.0
-"""How long an attempt that does not wait lets an ATOMIC wait for locks, and waits for the reply to a PREPARE."""
+"""How long an attempt that does not wait lets an ATOMIC wait for locks, and waits for the reply to a PREPARE or to a
+round of reads."""
 _NO_SHARE: Final = Share([], [], [], [])
 
 
@@ -296,14 +297,10 @@ class TransactionAttempt:
 
         Return the reply of each shard. Its version is the position of the shard at that moment.
         """
-        if not all(map(portions.fits_one_step, shares.values())):
-            raise TooLarge(
-                f"without the right to write, an atomic pipeline may have at most {steps.STEP_OPS:,} calls on the "
-                "collections of one shard: split it into several, or use `transact`"
-            )
         replies: dict[int, OpResult] = {}
         for wave in portions.waves(shares):
-            replies.update(zip(wave, (yield from self._send_checked(operations.ATOMIC, wave)), strict=True))
+            found = yield from self._send_checked(operations.ATOMIC, wave, is_round=True)
+            replies.update(zip(wave, found, strict=True))
         return replies
 
     def _is_large(self, shares: Mapping[int, Share]) -> bool:
@@ -427,13 +424,15 @@ class TransactionAttempt:
         participants: Sequence[int] = (),
         decides: bool = False,
         staged: int | None = None,
+        is_round: bool = False,
     ) -> Generator[Step, Any, list[OpResult]]:
         """Send a step to each shard of `shares` and return the replies. `decides` means that it commits writes.
 
-        With `staged`, the step has the part of the operations that follows so many.
+        With `staged`, the step has the part of the operations that follows so many. `is_round` means that it is one of
+        the steps of a read without locks.
         """
         timeout_s = self._left_s()
-        if op == operations.PREPARE and not self._waits:
+        if not self._waits and (is_round or op == operations.PREPARE):
             timeout_s = min(timeout_s, BRIEF_PREPARE_S)
         values = None
         if op != operations.COMMIT:
@@ -511,13 +510,15 @@ class TransactionAttempt:
             return []
         keys = [internal_key(shard, self.transaction) for shard in shards]
         plan: Step
+        wait_ms = BRIEF_WAIT_MS if op == operations.ATOMIC and not self._waits else None
         if len(keys) == 1 and op != operations.LOCK:
-            wait_ms = BRIEF_WAIT_MS if op == operations.ATOMIC and not self._waits else None
             operand = self._version if op == operations.COMMIT else wait_ms
             plan = One(op, keys[0], self._one_reply, value=values and values[0], operand=operand, timeout_s=timeout_s)
         else:  # with `shards`, a LOCK gets a request of its own, so that its wait delays no other transaction
             plan = Many(op, keys, self._all_replies, values=values, timeout_s=timeout_s, shards=shards, stored=True)
-            plan.operands = [self._lock_wait_ms] * len(keys) if op == operations.LOCK else None
+            if op == operations.LOCK:
+                wait_ms = self._lock_wait_ms
+            plan.operands = None if wait_ms is None else [wait_ms] * len(keys)
         try:
             replies: list[OpResult | ZkvError] = yield plan
         except ZkvError as error:

@@ -23,6 +23,7 @@ from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import StillLocked, TransactionAttempt
 from zkv.client.transactions.footprint import Footprint, Share
 from zkv.client.transactions.group_commit.groups import CommitGroup, written_keys
+from zkv.client.transactions.lockless_reads import only_read
 from zkv.errors import AccessDenied, TimedOut
 from zkv.values.codes import short
 
@@ -148,7 +149,7 @@ class Contender:
 
     def take_turn_for(self, footprint: Footprint) -> Generator[Step, Any, bool]:
         """Take the turn that a footprint needs. Return whether another caller has probably made its reads stale."""
-        if not footprint.ops:
+        if only_read(footprint.ops):
             return False
         shards = footprint.shares(self.shards)
         spans_shards = len(shards) > 1

@@ -1,8 +1,9 @@
 """Run the attempts of a transaction until one commits or the deadline passes (SAFETY 43, 48, 58).
 
-An attempt is optimistic: it takes no lock until it commits, unless its keys are contended (`contender`). After
-`OPTIMISTIC_ATTEMPTS` failed commits, each attempt first locks all that the previous one has used, so that a large
-transaction does not starve among small ones.
+An attempt is optimistic: it takes no lock until it commits, unless its keys are contended (`contender`). If it only
+reads, it takes none at all before its first conflict (`lockless_reads`). After `OPTIMISTIC_ATTEMPTS` failed commits,
+each attempt first locks all that the previous one has used, so that a large transaction does not starve among small
+ones.
 
 Invariant: an error that depends on a run reaches the caller only if the reads of that run are valid, whether the
 function raises it or a node reports it at the commit.
@@ -29,6 +30,7 @@ from zkv.client.transactions.group_commit.groups import Rerun
 from zkv.client.transactions.group_commit.membership import Membership
 from zkv.client.transactions.group_commit.pending_reads import PendingReads
 from zkv.client.transactions.lockless_reads import only_read, read_without_locks
+from zkv.client.transactions.portions import needs_parts
 from zkv.client.transactions.watched_keys import (
     UNWATCHED,
     WatchedKey,
@@ -381,9 +383,22 @@ class Coordinator:
     def _commit_reads(
         self, footprint: Footprint, shares: Mapping[int, Share], attempt: TransactionAttempt
     ) -> Generator[Step, Any, dict[int, OpResult]]:
-        """Commit shares that only read. If there are several, take locks unless the user is known to lack the right."""
-        namespace, unlockable = self._client.namespace, self._shared.unlockable
-        if len(shares) == 1 or attempt.has_locks or (shares and namespace not in unlockable):
+        """Commit shares that only read. Locks are replicated writes, so they are taken only after a conflict."""
+        namespace = self._client.namespace
+        unlockable = self._shared.unlockable
+        is_one_step = len(shares) == 1 and not any(map(needs_parts, shares.values()))
+        if is_one_step or attempt.has_locks:
+            uses_commit = True
+        elif not shares or namespace in unlockable:
+            uses_commit = False
+        elif self.conflicts:
+            uses_commit = True
+        else:
+            replies = yield from self._try_without_locks(footprint, shares, attempt)
+            if replies is not None:
+                return replies
+            uses_commit = True
+        if uses_commit:
             try:
                 return (yield from self._commit_shares(footprint, shares, attempt, writes=False))
             except AccessDenied:
@@ -392,8 +407,32 @@ class Coordinator:
                 elif not attempt.has_asked_for_locks:  # a single share needs them only if it is sent in parts
                     raise
             yield from attempt.restart(self._new_id)
+        return (yield from self._read_without_locks(shares, attempt))
+
+    def _try_without_locks(
+        self, footprint: Footprint, shares: Mapping[int, Share], attempt: TransactionAttempt
+    ) -> Generator[Step, Any, dict[int, OpResult] | None]:
+        """Commit shares that only read, or return None if the same run should be committed with locks."""
+        try:
+            return (yield from self._read_without_locks(shares, attempt))
+        except Conflict:
+            # A key that was read is probably stale, and no lock helps then. A range fails on any write to its shard.
+            if footprint.reads and not footprint.ranges:
+                raise
+        except (TimedOut, Unavailable):
+            raise
+        except ZkvError:
+            # Only locks can show that the reads were valid at the moment at which an operation was rejected.
+            if not is_rejection_unproven(shares):
+                raise
+        yield from attempt.restart(self._new_id)
+        return None
+
+    def _read_without_locks(
+        self, shares: Mapping[int, Share], attempt: TransactionAttempt
+    ) -> Generator[Step, Any, dict[int, OpResult]]:
         has_since = self._shared.has_feature(features.GATEWAY_CALLS)
-        return (yield from read_without_locks(attempt, shares, self._busy_shard, nodes_check_since=has_since))
+        return read_without_locks(attempt, shares, self._busy_shard, nodes_check_since=has_since)
 
     def _may_exceed_limits(self, footprint: Footprint) -> bool:
         """Return `TransactionStep.is_move` for several shards. A primary sees the keys of workers only in its own."""
@@ -431,6 +470,11 @@ def is_rejection_in_doubt(footprint: Footprint, shard: int | None, shards: int) 
     if shard is None or shard not in (shares := footprint.shares(shards)) or not shares[shard].ops:
         return False
     return any(share.has_reads for at, share in shares.items() if at != shard)
+
+
+def is_rejection_unproven(shares: Mapping[int, Share]) -> bool:
+    """Return whether a step without locks may have rejected an operation at a moment at which a read was stale."""
+    return any(share.ops for share in shares.values()) and any(share.has_reads for share in shares.values())
 
 
 class Expectation(One[None]):

@@ -1,4 +1,4 @@
-"""Commit a transaction that only reads, without locks, which a user may lack the right to take (SAFETY 43).
+"""Commit a transaction that only reads, without locks and therefore without any write (SAFETY 43).
 
 Each shard executes its share by itself, and reports its position. When all have done so, each confirms that the keys of
 its share have not been written since that position. All results were therefore true between these two rounds.
@@ -14,6 +14,7 @@ from typing import Any
 
 from zkv.client.collections.calls import step_replies
 from zkv.client.plans import Step
+from zkv.client.transactions import portions
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.footprint import Share
 from zkv.core import operations
@@ -37,22 +38,62 @@ def read_without_locks(
 
     `busy` is the shard that has caused the last conflict. `nodes_check_since` says whether a read may name a position.
     """
-    pivot = busy if busy is not None and busy in shares and (shares[busy].ops or shares[busy].ranges) else None
+    pivot = _pivot_of(shares, busy)
     others = {shard: share for shard, share in shares.items() if shard != pivot}
-    first = yield from attempt.read({shard: share for shard, share in others.items() if _needs_position(share)})
-    between = {} if pivot is None else (yield from attempt.read({pivot: shares[pivot]}))
+    results: dict[int, OpResult] = {}
+    positioned = {shard: share for shard, share in others.items() if _needs_position(share)}
+    positions = yield from _execute(attempt, positioned, results)
+    if pivot is not None:
+        yield from _execute(attempt, {pivot: shares[pivot]}, results)
     # A node cannot tell whether a range has been written, and one of zkv 0.3 cannot tell it of a missing key either.
-    whole = [shard for shard in first if shares[shard].ranges or not nodes_check_since]
-    for shard, reply in first.items():
-        others[shard] = _confirmation(shares[shard], reply, names_position=shard not in whole)
+    whole = [shard for shard in positions if shares[shard].ranges or not nodes_check_since]
+    for shard, position in positions.items():
+        others[shard] = _confirmation(shares[shard], results, None if shard in whole else position)
     second = yield from attempt.read(others)
-    if written := [shard for shard in whole if second[shard].version != first[shard].version]:
+    if written := [shard for shard in whole if second[shard].version != positions[shard]]:
         attempt.contended += written
         raise Conflict
-    results: dict[int, OpResult] = {}
-    for shard, reply in (first | between).items():
-        results.update(zip(shares[shard].places, step_replies(reply), strict=True))
     return results
+
+
+def _pivot_of(shares: Mapping[int, Share], busy: int | None) -> int | None:
+    """Return the shard that gains most from executing its share between the rounds, if any does."""
+    positioned = [shard for shard, share in shares.items() if _needs_position(share)]
+    candidates = [shard for shard in positioned if not portions.needs_parts(shares[shard])]
+    if busy in candidates:
+        return busy
+    if len(positioned) == len(candidates) == 1:  # the first round is then empty
+        return candidates[0]
+    return next((shard for shard in candidates if shares[shard].ranges), None)
+
+
+def _execute(
+    attempt: TransactionAttempt, shares: Mapping[int, Share], results: dict[int, OpResult]
+) -> Generator[Step, Any, dict[int, int]]:
+    """Execute shares, add to `results` by the index in the footprint, and return the first position of each shard.
+
+    A large share takes several steps. Its confirmation covers the time since the first of them.
+    """
+    positions: dict[int, int] = {}
+    rest = dict(shares)
+    while rest:
+        parts = {shard: _first_part(share) for shard, share in rest.items()}
+        for shard, reply in (yield from attempt.read(parts)).items():
+            positions.setdefault(shard, reply.version)
+            results.update(zip(parts[shard].places, step_replies(reply), strict=True))
+            share = rest.pop(shard)
+            done = len(parts[shard].ops)
+            if done < len(share.ops):
+                rest[shard] = Share([], [], share.ops[done:], share.places[done:])
+    return positions
+
+
+def _first_part(share: Share) -> Share:
+    """Return as much of a share as a node executes quickly."""
+    if not portions.needs_parts(share):
+        return share
+    ops = portions.next_part(share.ops, 0)
+    return share._replace(ops=ops, places=share.places[: len(ops)])
 
 
 def _needs_position(share: Share) -> bool:
@@ -60,10 +101,11 @@ def _needs_position(share: Share) -> bool:
     return bool(share.ops or share.ranges) or not all(read.version for read in share.reads)
 
 
-def _confirmation(share: Share, reply: OpResult, *, names_position: bool) -> Share:
-    """Return the share that validates the keys of `share` again, after it has had this reply."""
-    if not names_position:  # the step must still wait for prepared writes, and expire what is due
-        return share._replace(ops=[Op(operations.EXISTS, op.key) for op in share.ops])
+def _confirmation(share: Share, results: Mapping[int, OpResult], position: int | None) -> Share:
+    """Return the share that validates the keys of `share` again, and that they are unwritten since `position`."""
+    if position is None:  # the step must still wait for prepared writes, and expire what is due
+        keys = dict.fromkeys(op.key for op in share.ops)
+        return share._replace(ops=[Op(operations.EXISTS, key) for key in keys])
     versions = {read.key: read.version for read in share.reads}
-    versions |= {op.key: result.version for op, result in zip(share.ops, step_replies(reply), strict=True)}
-    return Share([Read(key, version, reply.version) for key, version in versions.items()], [], [], [])
+    versions |= {op.key: results[place].version for op, place in zip(share.ops, share.places, strict=True)}
+    return Share([Read(key, version, position) for key, version in versions.items()], [], [], [])

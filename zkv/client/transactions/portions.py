@@ -11,8 +11,8 @@ from typing import Final
 
 from zkv.client.transactions.footprint import Share, size_on_wire
 from zkv.core import operations
-from zkv.core.limits import KIB, OLD_TRANSACTION_BYTES, OLD_TRANSACTION_KEYS, SHARE_KEYS
-from zkv.core.protocol.steps import STEP_OPS, Op
+from zkv.core.limits import KIB, OLD_TRANSACTION_BYTES, OLD_TRANSACTION_KEYS
+from zkv.core.protocol.steps import Op
 
 WAVE_KEYS: Final = OLD_TRANSACTION_KEYS
 WAVE_BYTES: Final = OLD_TRANSACTION_BYTES
@@ -26,12 +26,6 @@ PART_BYTES: Final = 256 * KIB
 def needs_parts(share: Share) -> bool:
     """Return whether a share has too many operations for one request."""
     return CALL_KEYS * len(share.ops) > WAVE_KEYS and _load_of(share)[0] - len(share.reads) > WAVE_KEYS
-
-
-def fits_one_step(share: Share) -> bool:
-    """Return whether a node accepts the operations of a share in one request, although parts may be better."""
-    ops = share.ops
-    return len(ops) <= STEP_OPS or (len(ops) <= SHARE_KEYS and all(step_op.value is None for step_op in ops))
 
 
 def next_part(ops: Sequence[Op], staged: int) -> list[Op]:

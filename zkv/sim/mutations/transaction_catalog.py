@@ -8,7 +8,7 @@ from zkv.client.contention.key_queues import Ticket
 from zkv.client.transactions import coordinator, view
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
-from zkv.core.node.execution import room
+from zkv.core.node.execution import room, step_executor
 from zkv.core.node.execution.lock_queue import LockQueue
 from zkv.core.node.execution.order import RequestOrder
 from zkv.core.node.execution.parts import Parts
@@ -90,7 +90,7 @@ def rule_42_range_not_held(patch: Patch) -> None:
 @transaction_mutation
 def rule_42_unchanged_step_forgotten(patch: Patch) -> None:
     """An ATOMIC whose writes changed nothing leaves no result, so that its retry is executed."""
-    patch.edit(StepExecutor, "_execute", " or (claim.writes and not rows)", "")
+    patch.set(step_executor, "may_write", lambda ops: False)
 
 
 @transaction_mutation

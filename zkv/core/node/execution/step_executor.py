@@ -37,7 +37,7 @@ from zkv.core.node.storage.locks import Claim, Key, OpenTransaction
 from zkv.core.node.storage.sessions import TOO_MANY_POPPED
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import CODE_POPPED
+from zkv.core.protocol.collections import CODE_POPPED, READS, VERBS
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import (
     COMMITTED,
@@ -66,6 +66,17 @@ class Writer(NamedTuple):
 
 
 RESOLVER: Final = Writer(SYSTEM, wire.DELETE_EVENT, 0, 0)
+
+
+def may_write(ops: Iterable[Op]) -> bool:
+    """Return whether these operations could change a key if a retry evaluated them again (SAFETY 24)."""
+    for step_op in ops:
+        if step_op.op == operations.COLLECTION:
+            if VERBS[step_op.value[0]].effect != READS:
+                return True
+        elif step_op.op in operations.WRITES:
+            return True
+    return False
 
 
 class StepExecutor:
@@ -188,7 +199,7 @@ class StepExecutor:
         room.admit_writes(self.memory, staging, rows, used, None if own is None else key)
         self.state.stats.commits += 1
         result = wire.pack(StepResult(self.next_version(shard), results))
-        if own is not None or (claim.writes and not rows):
+        if own is not None or (claim.writes and not rows and may_write(step.ops)):
             rows.append((key, None, 0))  # release its locks, or at least leave a result for retries (SAFETY 24)
         updated = staging.dependencies.updated_keys(rows) if self.primary.open_flushes.flushes else ()
         return self.apply(writer, shard, rows, ExtType(CODE_POPPED, result) if returns_pops else result, updated)
