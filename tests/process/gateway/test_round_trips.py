@@ -1,4 +1,4 @@
-"""The requests that commands and transactions cost in a namespace that lives in one shard.
+"""The requests that commands and transactions cost, mostly in a namespace that lives in one shard.
 
 An ATOMIC step and a call on a collection are each at most one replicated write, and an EVALUATE only reads.
 """
@@ -10,6 +10,7 @@ from itertools import count
 import pytest
 
 from tests.support.gateway import OK, error_of
+from tests.support.gateway_reads import FILLING, MISSING, PRESENT, READS, for_keys
 from zkv.client import async_client, sync_client
 from zkv.client.namespaces import in_namespace
 from zkv.client.plans import Many, One
@@ -162,3 +163,36 @@ def test_delete_of_more_keys_than_a_transaction_may_use_is_split(ask, kv):
     assert kv.count() == 0
     kv.mput(dict.fromkeys(keys, 1))
     assert len(ask("keys", "key*")) == ask("del", *keys) == len(keys)
+
+
+READING_SCRIPT = """
+for _, request in ipairs(ARGV) do
+    local words = {}
+    for word in string.gmatch(request, '%S+') do table.insert(words, word) end
+    redis.pcall(unpack(words))
+end
+return #ARGV
+"""
+
+
+@pytest.mark.parametrize("namespace", ["spread"])
+def test_scripts_that_only_read_replicate_nothing_in_several_shards(ask, kv):
+    probes = {f"probe{number}": 1 for number in range(100)}
+
+    def sum_of_new_versions():
+        return sum(result.version for result in kv.mput(probes))
+
+    def versions_taken_by(requests):
+        """Return a number that grows with the entries that any node has replicated meanwhile."""
+        before = sum_of_new_versions()
+        assert ask("eval", READING_SCRIPT, 0, *requests) == len(requests)
+        return sum_of_new_versions() - before
+
+    def least_versions(requests):
+        return min(versions_taken_by(requests) for _ in range(3))  # the nodes also drop old tombstones
+
+    ask.pipeline([text.split() for text in FILLING])
+    idle = least_versions([])
+    assert versions_taken_by(["set written 1"]) > idle
+    scripts = [for_keys(request, numbers) for request in READS for numbers in (PRESENT, MISSING)]
+    assert [script for script in scripts if versions_taken_by(script) > idle and least_versions(script) > idle] == []
