@@ -74,7 +74,7 @@ def test_members_of_32_kib_are_stored_whatever_their_bytes(kv, kind):
     collection, names = getattr(kv, kind)("c"), [bytes(MEMBER_BYTES), "é" * (MEMBER_BYTES // 2)]
     for name in names:
         WRITES[kind](collection, name)
-    with pytest.raises(TooLarge, match="32KiB for a field or member"):
+    with pytest.raises(TooLarge, match=r"field or member.*32KiB"):
         WRITES[kind](collection, bytes(MEMBER_BYTES + 1))
     assert list(collection) == names
 
