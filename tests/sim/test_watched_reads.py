@@ -11,7 +11,7 @@ from zkv.sim.transactions.watched_reads import WatchedReads
 def test_rule_43_watched_key_that_comes_and_goes_fails_the_transaction(has_old_nodes):
     script, errors = Script(), []
     actions, client = script.workload.actions, script.client
-    writer, actions.has_old_nodes = WatchedReads(actions), has_old_nodes
+    writer, actions.has_old_nodes = WatchedReads(actions, script.collections), has_old_nodes
 
     def watch_and_write(changed):
         (read,) = yield from observe(actions.committer_of(client), [b"watched"], 1.0)

@@ -387,18 +387,13 @@ class Coordinator:
         namespace = self._client.namespace
         unlockable = self._shared.unlockable
         is_one_step = len(shares) == 1 and not any(map(needs_parts, shares.values()))
-        if is_one_step or attempt.has_locks:
-            uses_commit = True
-        elif not shares or namespace in unlockable:
-            uses_commit = False
-        elif self.conflicts:
-            uses_commit = True
-        else:
+        must_commit = is_one_step or attempt.has_locks
+        may_lock = bool(shares) and namespace not in unlockable
+        if may_lock and not (must_commit or self.conflicts):
             replies = yield from self._try_without_locks(footprint, shares, attempt)
             if replies is not None:
                 return replies
-            uses_commit = True
-        if uses_commit:
+        if must_commit or may_lock:
             try:
                 return (yield from self._commit_shares(footprint, shares, attempt, writes=False))
             except AccessDenied:

@@ -50,10 +50,15 @@ def read_without_locks(
     for shard, position in positions.items():
         others[shard] = _confirmation(shares[shard], results, None if shard in whole else position)
     second = yield from attempt.read(others)
-    if written := [shard for shard in whole if second[shard].version != positions[shard]]:
+    if written := [shard for shard in whole if _has_moved(second[shard], positions[shard])]:
         attempt.contended += written
         raise Conflict
     return results
+
+
+def _has_moved(reply: OpResult, position: int) -> bool:
+    """Return whether anything has been written to a shard between `position` and this reply."""
+    return reply.version != position
 
 
 def _pivot_of(shares: Mapping[int, Share], busy: int | None) -> int | None:

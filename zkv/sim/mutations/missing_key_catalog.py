@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from zkv.client.transactions import lockless_reads, watched_keys
+from collections.abc import Mapping
+from typing import Any
+
+from zkv.client.plans import Procedure
+from zkv.client.transactions import coordinator, lockless_reads, watched_keys
+from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.footprint import Share
 from zkv.core.node.execution.step_executor import StepExecutor
 from zkv.core.node.storage.dropped_tombstones import DroppedTombstones
@@ -38,4 +43,34 @@ def rule_43_missing_keys_watched_by_version(patch: Patch) -> None:
 @watched_mutation
 def rule_43_lockless_reads_not_confirmed(patch: Patch) -> None:
     """The second round of a transaction without locks names no keys."""
-    patch.set(lockless_reads, "_confirmation", lambda share, reply, names_position: Share([], [], [], []))
+    patch.set(lockless_reads, "_confirmation", lambda share, results, position: Share([], [], [], []))
+
+
+@watched_mutation
+def rule_43_missing_keys_confirmed_by_version(patch: Patch) -> None:
+    """The first round skips a shard in which the transaction has read a missing key."""
+    patch.set(lockless_reads, "_needs_position", lambda share: bool(share.ops or share.ranges))
+
+
+@watched_mutation
+def rule_43_ranges_confirmed_by_contents(patch: Patch) -> None:
+    """A range only has to have the same entries in both rounds."""
+    patch.set(lockless_reads, "_has_moved", lambda reply, position: False)
+
+
+@watched_mutation
+def rule_43_last_position_confirmed(patch: Patch) -> None:
+    """The second round covers only the time since the end of the first."""
+    execute = lockless_reads._execute
+
+    def execute_and_ask(attempt: TransactionAttempt, shares: Mapping[int, Share], results: Any) -> Procedure[Any]:
+        yield from execute(attempt, shares, results)
+        return (yield from execute(attempt, dict.fromkeys(shares, Share([], [], [], [])), results))
+
+    patch.set(lockless_reads, "_execute", execute_and_ask)
+
+
+@watched_mutation
+def rule_43_lockless_rejection_trusted(patch: Patch) -> None:
+    """The error of an operation in the first round reaches the caller, although other reads are not confirmed."""
+    patch.set(coordinator, "is_rejection_unproven", lambda shares: False)

@@ -274,6 +274,24 @@ class CollectionActions:
 
         return self._transact(client, function, "short transactions on collections")
 
+    def read_only(self, client: ClientProcess) -> Procedure[None]:
+        """Read all of each collection, in a transaction or in an atomic pipeline."""
+        names = [name for name in self.names if name.kind != QUEUE]
+
+        def function(tx: RecordingTransaction) -> Procedure[None]:
+            for name in names:
+                yield from self._call(tx, *self._whole_reads(name))
+
+        if self._rng.random() < 0.5:
+            return self._transact(client, function, "transactions that only read collections")
+        return run_atomic_pipeline(self._actions, client, [self._draw(name, READING[name.kind]) for name in names])
+
+    def fill_or_empty(self, client: ClientProcess) -> Procedure[None]:
+        """Add to one collection and then empty another, which may be the same."""
+        filled = self._rng.choice(self.names)
+        emptied = self._rng.choice(self.names)
+        yield from self._plain(client, [self._draw(filled, BLIND[filled.kind]), self._emptying(emptied)])
+
     def _long(self, client: ClientProcess) -> Procedure[None]:
         """Make 10 to 40 calls on one collection, which another call sometimes changes meanwhile."""
         rng = self._rng

@@ -1,4 +1,4 @@
-"""Actions with watched keys, and transactions of a client that may not take locks (SAFETY 43).
+"""Actions with watched keys, and transactions that only read, with and without the right to lock (SAFETY 43).
 
 `Timeline` judges both: an attempt's reads must show one moment, up to which its watched keys were not written.
 """
@@ -17,6 +17,7 @@ from zkv.core import operations
 from zkv.core.protocol.steps import Op
 from zkv.errors import AccessDenied, ZkvError
 from zkv.sim.processes import ClientProcess
+from zkv.sim.transactions.collection_actions import CollectionActions
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, RecordingTransaction
 from zkv.sim.transactions.history import Observation
 from zkv.sim.transactions.interpreter import Watched
@@ -27,7 +28,7 @@ REFUSED: Final = "watched transactions refused"
 WITHOUT_LOCKS: Final = "reads without the right to lock"
 COUNTERS: Final = (COMMITTED, REFUSED, WITHOUT_LOCKS)
 MOVE_RATE: Final = 0.25
-"""The probability that a flag is moved before a step of a read without locks."""
+"""The probability that a writer acts before a step of a read without locks."""
 EXERCISE_ROUNDS: Final = 8
 EXERCISE_MS: Final = 2000.0
 """Limits on the actions that begin after healing."""
@@ -38,13 +39,15 @@ OLD_NODES_SHARE: Final = 0.25
 class WatchedReads:
     """The actions of one run. They use keys of their own, which are mostly missing, and those of `Actions`."""
 
-    def __init__(self, actions: Actions) -> None:
+    def __init__(self, actions: Actions, collections: CollectionActions) -> None:
         self._actions, self._rng, self._counters = actions, actions.rng, actions.sim.counters
         self._flags = [b"flag%d" % number for number in range(actions.size + 1)]
         actions.has_old_nodes = self._rng.random() < OLD_NODES_SHARE
         reads: list[Action] = [partial(self._read_in_commit, keys=keys) for keys in (self._flags, actions.accounts)]
         reads += [self._read_in_turn, *actions.reading_transactions]
         self.all: list[Action] = [partial(self._without_locks, read) for read in reads]
+        self.all += [partial(self._disturbed, read, self._move_flag) for read in (reads[0], self._read_in_turn)]
+        self.all += [partial(self._disturbed, collections.read_only, collections.fill_or_empty)] * 2
         self.all += [self._watch, self._watch, self._move_flag] * 2
 
     def exercise(self, client: ClientProcess) -> Procedure[None]:
@@ -136,10 +139,13 @@ class WatchedReads:
         yield from self._actions.transact(client, queue, self._actions._timeout_s(), on_commit)
 
     def _without_locks(self, action: Action, client: ClientProcess) -> Procedure[None]:
-        """Run an action, and refuse its locks as the nodes do for a user that may only read.
+        """Run an action, and refuse its locks as the nodes do for a user that may only read."""
+        return self._disturbed(action, self._move_flag, client, may_lock=False)
 
-        The steps of a read follow each other too quickly for other clients, so a flag is sometimes moved between them.
-        """
+    def _disturbed(
+        self, action: Action, writer: Action, client: ClientProcess, *, may_lock: bool = True
+    ) -> Procedure[None]:
+        """Run an action, and sometimes a writer between its steps, which are too close together for other clients."""
         with closing(action(client)) as procedure:
             resume: Callable[[], Any] = partial(next, procedure)
             while True:
@@ -149,9 +155,9 @@ class WatchedReads:
                     return
                 op = step.plan.op if isinstance(step, Watched) else None
                 if op == operations.ATOMIC and self._rng.random() < MOVE_RATE:
-                    yield from self._move_flag(client)
+                    yield from writer(client)
                 try:
-                    if op in (operations.LOCK, operations.PREPARE):
+                    if not may_lock and op in (operations.LOCK, operations.PREPARE):
                         raise AccessDenied("this user may not take locks")
                     resume = partial(procedure.send, (yield step))
                 except ZkvError as error:

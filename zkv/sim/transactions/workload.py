@@ -73,7 +73,7 @@ class TransactionWorkload(ClientWorkload):
 
     def favour_watched_reads(self) -> None:
         """Let about half of the actions watch keys or read without locks, also after healing."""
-        added = WatchedReads(self.actions)
+        added = WatchedReads(self.actions, self.collections)
         self._mix += added.all * (1 + len(self._mix) // len(added.all))
         self._exercises.append(added.exercise)
 
