@@ -125,6 +125,18 @@ def test_reader_takes_locks_if_all_its_keys_are_written_all_the_time(bench, read
     assert operations.PREPARE in runner.sent or operations.LOCK in runner.sent
 
 
+def test_rule_43_existing_key_is_confirmed_beside_a_missing_one(bench):
+    """T is missing only after S has changed."""
+
+    def change_both():
+        bench.put("P", S, "new")
+        bench.delete("Q", T)
+
+    runner = Runner(bench)
+    before_calls(runner, None, change_both)
+    assert by_function(runner) == ["new", None]
+
+
 def test_rule_43_ranges_that_are_empty_in_turn_are_not_reported_as_both_empty(bench):
     rows, moves = {"P": ROW1, "Q": pack_tuple((T, 1))}, count()
 

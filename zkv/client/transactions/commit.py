@@ -25,7 +25,7 @@ from zkv.client.results import StoredKey
 from zkv.client.transactions import least_size, portions, rejections
 from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.footprint import YIELD_OPS, Share
-from zkv.client.translate import replies_of
+from zkv.client.translate import call_error, replies_of
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.keys import internal_key
@@ -303,6 +303,17 @@ class TransactionAttempt:
             replies.update(zip(wave, found, strict=True))
         return replies
 
+    def read_versions(self, keys: Sequence[StoredKey]) -> Many[list[int]]:
+        """Return the plan that reads the versions of stored keys, with plain reads instead of steps."""
+
+        def finish(call: Call, _: ShardMap) -> list[int]:
+            if call.failures:
+                raise call_error(call, self._manager)
+            return _versions_of(call)
+
+        timeout_s = self._left_s() if self._waits else min(self._left_s(), BRIEF_PREPARE_S)
+        return Many(operations.EXISTS, keys, finish, timeout_s=timeout_s, stored=True)
+
     def _is_large(self, shares: Mapping[int, Share]) -> bool:
         return self._heavy is not None and not (self._heavy.isdisjoint(shares) and portions.fits_one_wave(shares))
 
@@ -532,6 +543,10 @@ class TransactionAttempt:
     def _all_replies(self, call: Call, shard_map: ShardMap) -> list[OpResult | ZkvError]:
         self._map = shard_map
         return replies_of(call, self._manager)
+
+
+def _versions_of(call: Call) -> list[int]:
+    return list(call.columns()[0])
 
 
 def _is_success(reply: OpResult | ZkvError) -> bool:

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from zkv._signals import find_signal
 from zkv.client.current_map import may_be_misrouted
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import Committer, FetchMap, Many, One, Pause, Step
+from zkv.client.plans import Committer, FetchMap, One, Pause, Step
 from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.contender import Contender
@@ -40,9 +40,9 @@ from zkv.client.transactions.watched_keys import (
     check_events,
     check_versions,
 )
-from zkv.client.translate import call_error, live_version
+from zkv.client.translate import live_version
 from zkv.core import features, operations
-from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.calls import OpResult
 from zkv.core.key_names import name_of
 from zkv.core.protocol.steps import Op
 from zkv.core.protocol.wire import new_tuple
@@ -358,7 +358,7 @@ class Coordinator:
             yield from attempt.drop_lost_locks(self._new_id)
         if self.watched:
             yield from check_cluster(self.watched, self.left_s)
-        if ops or self.watched or (footprint.requests > 1 and (footprint.ranges or 0 in footprint.reads.values())):
+        if ops or self.watched or (footprint.requests > 1 and not can_be_read_again(footprint)):
             shares = footprint.by_shard(shards, ()) if footprint.ops and not ops else footprint.shares(shards)
             if only_read(ops):
                 replies = yield from self._commit_reads(footprint, shares, attempt)
@@ -370,8 +370,10 @@ class Coordinator:
                 yield from attempt.lock_until_commit(shares, self.contender.deadline_ms)
                 yield from check_events(unchecked, shards, self.manager, self.left_s)
             return (yield from self._commit_shares(footprint, shares, attempt, writes=True))
-        if footprint.requests > 1 and (yield self._read_versions(footprint)) != list(footprint.reads.values()):
-            raise Conflict
+        if footprint.requests > 1:
+            versions = yield attempt.read_versions(list(footprint.reads))
+            if versions != list(footprint.reads.values()):
+                raise Conflict
         yield from attempt.abort()
         return {}
 
@@ -451,13 +453,10 @@ class Coordinator:
         self.contender.after_commit(self._clock() - began_ms, is_complete=True)
         return replies
 
-    def _read_versions(self, footprint: Footprint) -> Many[list[int]]:
-        def finish(call: Call, _: ShardMap) -> list[int]:
-            if call.failures:
-                raise call_error(call, self.manager)
-            return list(call.columns()[0])
 
-        return Many(operations.EXISTS, list(footprint.reads), finish, timeout_s=self.left_s(), stored=True)
+def can_be_read_again(footprint: Footprint) -> bool:
+    """Return whether versions show every change to what was read. A missing key may have existed in between."""
+    return not footprint.ranges and 0 not in footprint.reads.values()
 
 
 def is_rejection_in_doubt(footprint: Footprint, shard: int | None, shards: int) -> bool:

@@ -10,7 +10,7 @@ shard cannot make the transaction fail.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from zkv.client.collections.calls import step_replies
 from zkv.client.plans import Step
@@ -21,6 +21,9 @@ from zkv.core import operations
 from zkv.core.client.calls import OpResult
 from zkv.core.protocol.collections import READS, VERBS, verb_of
 from zkv.core.protocol.steps import Op, Read
+
+STEPS_PER_ROUND_TRIP: Final = 8
+"""About so many steps cost as much as a further round trip."""
 
 
 def only_read(ops: Iterable[Op]) -> bool:
@@ -49,6 +52,10 @@ def read_without_locks(
     whole = [shard for shard in positions if shares[shard].ranges or not nodes_check_since]
     for shard, position in positions.items():
         others[shard] = _confirmation(shares[shard], results, None if shard in whole else position)
+    plain = {shard: share for shard, share in others.items() if shard not in positions}
+    if not positions or len(plain) > STEPS_PER_ROUND_TRIP:
+        yield from _confirm_existing_keys(attempt, plain)
+        others = {shard: others[shard] for shard in positions}
     second = yield from attempt.read(others)
     if written := [shard for shard in whole if _has_moved(second[shard], positions[shard])]:
         attempt.contended += written
@@ -59,6 +66,18 @@ def read_without_locks(
 def _has_moved(reply: OpResult, position: int) -> bool:
     """Return whether anything has been written to a shard between `position` and this reply."""
     return reply.version != position
+
+
+def _confirm_existing_keys(attempt: TransactionAttempt, shares: Mapping[int, Share]) -> Generator[Step, Any, None]:
+    """Raise `Conflict` unless these keys still have their versions. One batch of reads is cheaper than many steps."""
+    reads = [(shard, read) for shard, share in shares.items() for read in share.reads]
+    if not reads:
+        return
+    versions = yield attempt.read_versions([read.key for _, read in reads])
+    for (shard, read), version in zip(reads, versions, strict=True):
+        if version != read.version:
+            attempt.contended.append(shard)
+            raise Conflict
 
 
 def _pivot_of(shares: Mapping[int, Share], busy: int | None) -> int | None:

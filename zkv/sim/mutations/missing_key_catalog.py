@@ -74,3 +74,9 @@ def rule_43_last_position_confirmed(patch: Patch) -> None:
 def rule_43_lockless_rejection_trusted(patch: Patch) -> None:
     """The error of an operation in the first round reaches the caller, although other reads are not confirmed."""
     patch.set(coordinator, "is_rejection_unproven", lambda shares: False)
+
+
+@watched_mutation
+def rule_43_existing_keys_not_confirmed(patch: Patch) -> None:
+    """The second round omits the shards in which all keys exist."""
+    patch.set(lockless_reads, "_confirm_existing_keys", lambda attempt, shares: iter(()))

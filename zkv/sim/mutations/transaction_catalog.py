@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.client.contention.key_queues import Ticket
-from zkv.client.transactions import coordinator, view
+from zkv.client.transactions import commit, coordinator, view
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
+from zkv.core.client.calls import Call
 from zkv.core.node.execution import room, step_executor
 from zkv.core.node.execution.lock_queue import LockQueue
 from zkv.core.node.execution.order import RequestOrder
@@ -156,13 +157,13 @@ def rule_43_later_reads_not_validated(patch: Patch) -> None:
 @transaction_mutation
 def rule_43_missing_keys_read_again(patch: Patch) -> None:
     """A transaction without writes validates missing keys by reading them again."""
-    patch.edit(Coordinator, "_commit", " or 0 in footprint.reads.values()", "")
-    patch.edit(
-        Coordinator,
-        "_read_versions",
-        "list(call.columns()[0])",
-        "[version * exists for version, exists in zip(*call.columns()[:2])]",
-    )
+
+    def versions_of_existing_keys(call: Call) -> list[int]:
+        versions, found, *_ = call.columns()
+        return [version if exists else 0 for version, exists in zip(versions, found, strict=True)]
+
+    patch.set(coordinator, "can_be_read_again", lambda footprint: not footprint.ranges)
+    patch.set(commit, "_versions_of", versions_of_existing_keys)
 
 
 @transaction_mutation
