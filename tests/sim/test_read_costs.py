@@ -7,6 +7,7 @@ The real `AsyncClient` calls simulated nodes. The blocking client runs the same 
 import asyncio
 import inspect
 import queue
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -17,6 +18,8 @@ import zkv
 from tests.sim.test_call_costs import SETTINGS, QuietPrograms
 from tests.support.hosts import on_host
 from zkv.client.plans import Blocking
+from zkv.client.transactions.commit import TransactionAttempt
+from zkv.core import operations
 
 KEYS = [f"key{number}" for number in range(5)]
 WAIT_S = 0.05
@@ -276,3 +279,33 @@ async def test_read_writes_nothing(part, is_present):
         if positions(part.sim) != before:
             writing.append(name)
     assert writing == []
+
+
+async def read_hashes(kv):
+    pipeline = kv.pipeline(atomic=True)
+    for key in KEYS:
+        pipeline.hash(key).get("a")
+    await pipeline.execute()
+
+
+@on_host(QuietPrograms, SETTINGS, _namespace="recipes", timeout_s=3.0)
+async def test_readers_of_busy_collections_do_not_compete_for_locks(part, monkeypatch):
+    """Each call on a collection locks it exclusively, so the readers of one client must take turns."""
+    kv = part.kv
+    sent = Counter()
+    send = TransactionAttempt._send
+
+    def count_and_send(attempt, op, *arguments):
+        sent[op] += 1
+        return send(attempt, op, *arguments)
+
+    async def write():
+        while not reading.done():
+            await kv.hash(KEYS[0]).put("a", part.now_ms)
+
+    await read_hashes(kv)
+    monkeypatch.setattr(TransactionAttempt, "_send", count_and_send)
+    reading = asyncio.gather(*(read_hashes(kv) for _ in range(30)))
+    await asyncio.gather(reading, write())
+    assert sent[operations.PREPARE] > 0, "the readers must have met conflicts"
+    assert sent[operations.LOCK] == 0

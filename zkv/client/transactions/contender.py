@@ -149,8 +149,24 @@ class Contender:
 
     def take_turn_for(self, footprint: Footprint) -> Generator[Step, Any, bool]:
         """Take the turn that a footprint needs. Return whether another caller has probably made its reads stale."""
-        if only_read(footprint.ops):
+        if not footprint.ops:
             return False
+        is_shared = only_read(footprint.ops)
+        queues = self._shared.queues
+        # A read without locks needs no turn, unless it would only conflict with the callers that have or await one.
+        if is_shared and not (queues and queues.any_busy(footprint.keys)):
+            return False
+        return (yield from self._take_turn_for_ops(footprint, is_shared=is_shared))
+
+    def take_turn_to_lock(self, footprint: Footprint) -> Generator[Step, Any, None]:
+        """Take the turn that operations which only read need before they lock their keys.
+
+        Any call on a collection locks it as a write does, so the readers of one process would keep each other out.
+        """
+        if footprint.ops and only_read(footprint.ops):
+            yield from self._take_turn_for_ops(footprint, is_shared=False)
+
+    def _take_turn_for_ops(self, footprint: Footprint, *, is_shared: bool) -> Generator[Step, Any, bool]:
         shards = footprint.shares(self.shards)
         spans_shards = len(shards) > 1
         if not spans_shards and (self.expected_keys or self.is_watching_batch or not footprint.requests):
@@ -163,6 +179,8 @@ class Contender:
         # A transaction for a silent node would only wait in its room, and keep out those for other nodes.
         needs_room = spans_shards and not (self._shared.queues and any(map(self._shared.is_silent, shards)))
         reads: list[Hashable] = [*(keys if writes else ()), *[COMMITTING] * needs_room]
+        if is_shared:
+            writes = []
         if self.ticket.try_take(reads, writes):
             return (yield from self._follow_groups(footprint.reads))
         is_stale = not self.ticket.queued_for.keys().isdisjoint(footprint.reads)

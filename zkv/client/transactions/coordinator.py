@@ -395,6 +395,8 @@ class Coordinator:
             replies = yield from self._try_without_locks(footprint, shares, attempt)
             if replies is not None:
                 return replies
+        if may_lock and not must_commit:
+            yield from self.contender.take_turn_to_lock(footprint)
         if must_commit or may_lock:
             try:
                 return (yield from self._commit_shares(footprint, shares, attempt, writes=False))
