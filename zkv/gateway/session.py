@@ -349,7 +349,7 @@ class Session:
             if holder.writes.running:
                 await holder.wait_for_finishing()
             if copies := [write for write in holder.writes.running if holder.writes.is_copy(write, is_worker=True)]:
-                holder.begin()
+                holder.begin_delay()
                 requests = (request for write in copies for request in write.requests)
                 await self.database.wait_for_writes(table.find(request).plan(self, request) for request in requests)
             replies = await self._execute_together(run) if len(run) > 1 else []

@@ -62,6 +62,10 @@ class Holder:
         self._plan: Plan = None
         self._is_exec = False
         self._began_s = self._input_s = 0.0
+        self._unanswered_s = 0.0
+        """Since when the client has been waiting for the current plan. That includes a wait before the plan began."""
+        self._is_delayed = False
+        """Whether the next plan has been waiting for the writes of other clients."""
         self._input_tick = 0
         ended.add_done_callback(self._on_end)
 
@@ -87,12 +91,20 @@ class Holder:
         if self.state in (State.LEFT, State.CLOSED):
             raise Dropped
         self._plan, self._is_exec, self._began_s = plan, is_exec, now_s()
+        if not self._is_delayed:
+            self._unanswered_s = self._began_s
+        self._is_delayed = False
+
+    def begin_delay(self) -> None:
+        """Like `begin`, for a wait for the writes of other clients that precedes the next plan."""
+        self.begin()
+        self._is_delayed = True
 
     async def wait_for_finishing(self) -> None:
         """Let clients that may have timed out finish first. Each waits only for older ones, so there is no cycle."""
         older = takewhile(lambda task: task is not self.task, self._holds.finishing)
         if tasks := [task for task in older if not task.done() and self._holds.finishing[task] is self._database()]:
-            self.begin()
+            self.begin_delay()
             with self.writes.without_effect():
                 await asyncio.wait(tasks, timeout=limits.DEADLINE_S)
 
@@ -135,10 +147,10 @@ class Holder:
         """Note that the client has closed its side. If it was waiting for a reply, it has given up."""
         if self.task is None or self._ended.done():
             return
-        if now_s() >= self._began_s + limits.PATIENCE_S and self._holds.ticks.is_old(self._input_tick):
+        if now_s() >= self._unanswered_s + limits.PATIENCE_S and self._holds.ticks.is_old(self._input_tick):
             self._leave()
             self._drop_if_due()
-        elif self.is_held and now_s() >= max(self._began_s, self._input_s) + limits.SHORTEST_TIMEOUT_S:
+        elif self.is_held and now_s() >= max(self._unanswered_s, self._input_s) + limits.SHORTEST_TIMEOUT_S:
             self._holds.finishing[self.task] = self._database()
             self._ended.get_loop().call_later(limits.DEADLINE_S, self._holds.finishing.pop, self.task)
 
