@@ -62,8 +62,6 @@ class Holder:
         self._plan: Plan = None
         self._is_exec = False
         self._began_s = self._input_s = 0.0
-        self._unanswered_s = 0.0
-        """Since when the client has been waiting for the current plan. That includes a wait before the plan began."""
         self._is_delayed = False
         """Whether the next plan has been waiting for the writes of other clients."""
         self._input_tick = 0
@@ -90,13 +88,14 @@ class Holder:
         """Note that a plan begins, or without one a batch of calls. Raises Dropped if the client has left."""
         if self.state in (State.LEFT, State.CLOSED):
             raise Dropped
-        self._plan, self._is_exec, self._began_s = plan, is_exec, now_s()
+        self._plan = plan
+        self._is_exec = is_exec
         if not self._is_delayed:
-            self._unanswered_s = self._began_s
+            self._began_s = now_s()
         self._is_delayed = False
 
     def begin_delay(self) -> None:
-        """Like `begin`, for a wait for the writes of other clients that precedes the next plan."""
+        """Like `begin`, for a wait for the writes of other clients. It counts toward the time of the next plan."""
         self.begin()
         self._is_delayed = True
 
@@ -147,10 +146,10 @@ class Holder:
         """Note that the client has closed its side. If it was waiting for a reply, it has given up."""
         if self.task is None or self._ended.done():
             return
-        if now_s() >= self._unanswered_s + limits.PATIENCE_S and self._holds.ticks.is_old(self._input_tick):
+        if now_s() >= self._began_s + limits.PATIENCE_S and self._holds.ticks.is_old(self._input_tick):
             self._leave()
             self._drop_if_due()
-        elif self.is_held and now_s() >= max(self._unanswered_s, self._input_s) + limits.SHORTEST_TIMEOUT_S:
+        elif self.is_held and now_s() >= max(self._began_s, self._input_s) + limits.SHORTEST_TIMEOUT_S:
             self._holds.finishing[self.task] = self._database()
             self._ended.get_loop().call_later(limits.DEADLINE_S, self._holds.finishing.pop, self.task)
 
