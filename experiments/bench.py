@@ -33,7 +33,8 @@ Script = tuple[str, int]
 
 EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "throughput": [("speed/throughput.py --runs 5", 1200)],
-    "calls": [("speed/calls.py", 700)],
+    "calls": [("speed/calls.py", 1000)],
+    "floor": [("speed/floor.py", 120)],
     "latency": [("latency/latency.py", 180)],
     "balancing": [("latency/balancing.py --runs 3", 400)],
     "acknowledgement": [("failures/acknowledgement.py --deaths 3", 140)],

@@ -27,6 +27,7 @@ HEADLINE: Final = re.compile(r"(?<=<!-- headline figures -->\n).*?(?=<!-- end of
 WIDTH: Final = 120
 USED: Final = (
     "calls",
+    "floor",
     "resharding",
     "deployments",
     "cached_reads",
@@ -51,6 +52,8 @@ CALLS: Final = {
     "get": "`get`",
     "put": "`put`",
     "mget-5": "`mget` of 5 keys",
+    "mget-5-miss": "`mget` of 5 keys, one missing",
+    "mget-5-mix": "`mget` of 5 keys, with 5 % writes to them",
     "mget-1000": "`mget` of 1,000 keys",
     "mput-1000": "`mput` of 1,000 keys",
     "pipeline": "pipeline of `incr` and `touch`",
@@ -64,6 +67,12 @@ CALLS: Final = {
     "search": "find 10 of 20,000 keys by prefix",
     "gateway-get": "`GET` through the gateway",
     "gateway-set": "`SET` through the gateway",
+    "gateway-mget-5": "gateway: `MGET` of 5 keys",
+    "gateway-mget-5-miss": "gateway: `MGET` of 5 keys, one missing",
+    "gateway-mget-5-mix": "gateway: `MGET` of 5 keys, with 5 % writes to them",
+    "gateway-get-100": "gateway: pipeline of 100 `GET`s",
+    "gateway-get-100-miss": "gateway: pipeline of 100 `GET`s, one missing",
+    "gateway-hget-10": "gateway: pipeline of 10 `HGET`s",
 }
 CALLERS: Final = {"one": "1 caller", "threads": "4 threads", "tasks": "100 tasks", "beside": "beside another client"}
 HEADLINE_CALLS: Final = ("get", "put", "mput-1000", "two-shards", "gateway-set")
@@ -188,6 +197,15 @@ def call_row(call: str, callers: Iterable[str]) -> list[str]:
 def calls() -> str:
     head = ["call", "zkv, per second", "Redis, per second", *CALLERS.values()]
     return table(head, (call_row(call, CALLERS) for call in CALLS))
+
+
+def floor() -> str:
+    stores = ("zkv", "bare, ZeroMQ", "bare, TCP")
+    rows = [
+        [CALLS[line["call"]], line["threads"], *(relative(line["per_s"], store, "Redis") for store in stores)]
+        for line in recorded("floor")
+    ]
+    return table(["call", "threads", "zkv", "bare store on ZeroMQ", "bare store on TCP"], rows)
 
 
 def layouts() -> str:

@@ -71,10 +71,11 @@ class Clients(NamedTuple):
 class Stores:
     """A cluster with a gateway, Redis, and their clients. They hold the data, and run until `stack` is closed."""
 
-    def __init__(self, stack: ExitStack, *, secret: bool, shards: int = 1024) -> None:
+    def __init__(self, stack: ExitStack, *, secret: bool, shards: int = 1024, nodes: int = 3) -> None:
         self._stack, self._runner = stack, stack.enter_context(asyncio.Runner())
         children = stack.enter_context(Children())
-        cluster = LocalCluster(3, 3, data_dir=children.directory / "data", shards=shards, secure=secret, gateway=True)
+        data_dir = children.directory / "data"
+        cluster = LocalCluster(nodes, 3, data_dir=data_dir, shards=shards, secure=secret, gateway=True)
         self._cluster = stack.enter_context(cluster)
         port = redis_servers.start_redis(children, 2, tls=secret, append_only=True)
         self._redis_options = redis_servers.client_options(children, port, tls=secret)
@@ -88,6 +89,7 @@ class Stores:
         workloads.fill_redis(self.redis.of_threads[0])
         with cluster.client(namespace="redis", timeout_s=TIMEOUT_S) as behind_gateway:
             behind_gateway.mput(workloads.ITEMS)
+        workloads.fill_hashes(self.gateway.of_threads[0])
 
     @contextmanager
     def turns(self, names: Sequence[str], callers: str) -> Iterator[dict[str, Turn]]:
@@ -138,7 +140,7 @@ def measure(spread: Stores, single: Stores, group: list[str], callers: str, roun
 def show(name: str, callers: str, per_s: Rates) -> None:
     ours, theirs, *in_one_shard = map(median, per_s.values())
     ratios = "".join(f"{rate / theirs:11.3f}" for rate in (ours, *in_one_shard))
-    click.echo(f"{name:13}{callers:9}{ours:10,.1f}{theirs:10,.1f}{ratios}")
+    click.echo(f"{name:21}{callers:9}{ours:10,.1f}{theirs:10,.1f}{ratios}")
 
 
 def missed_targets(name: str, callers: str, per_s: Rates) -> Iterator[str]:
@@ -153,20 +155,25 @@ def missed_targets(name: str, callers: str, per_s: Rates) -> Iterator[str]:
 @click.option("--callers", "kinds", type=click.Choice(CALLERS), multiple=True, default=CALLERS, help="May be repeated.")
 @click.option("--rounds", type=click.IntRange(min=1), default=7, show_default=True, help="Turns of each side.")
 @click.option("--secret", is_flag=True, help="Encrypt the connections.")
-def main(calls: Sequence[str], kinds: Sequence[str], rounds: int, secret: bool) -> None:
+@click.option(
+    "--nodes", type=click.IntRange(min=3), default=3, show_default=True, help="Only runs with 3 are recorded."
+)
+def main(calls: Sequence[str], kinds: Sequence[str], rounds: int, secret: bool, nodes: int) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
     common = {"secret": secret, "peers": redis_servers.versions()}
-    click.echo(f"{'call':13}{'callers':9}{'zkv/s':>10}{'Redis/s':>10}{'ratio':>11}{'one shard':>11}")
+    click.echo(f"{'call':21}{'callers':9}{'zkv/s':>10}{'Redis/s':>10}{'ratio':>11}{'one shard':>11}")
     missed: list[str] = []
     with ExitStack() as stack:
-        spread, single = Stores(stack, secret=secret), Stores(stack, secret=secret, shards=1)
+        spread = Stores(stack, secret=secret, nodes=nodes)
+        single = Stores(stack, secret=secret, nodes=nodes, shards=1)
         for group in groups_of(calls or list(WORKLOADS)):
             for callers in (kind for kind in kinds if WORKLOADS[group[0]].is_concurrent or kind in ("one", "beside")):
                 for name, per_s in measure(spread, single, group, callers, rounds).items():
                     show(name, callers, per_s)
                     missed += missed_targets(name, callers, per_s)
-                    record("calls", key=KEY, call=name, callers=callers, per_s=per_s, **common)
+                    if nodes == 3:
+                        record("calls", key=KEY, call=name, callers=callers, per_s=per_s, **common)
     conclude(missed)
 
 

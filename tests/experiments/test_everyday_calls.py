@@ -1,12 +1,13 @@
 """The everyday calls do the work that the benchmarks page says, with both kinds of client."""
 
 import asyncio
+from contextlib import ExitStack
 
 import pytest
 
 from experiments import benchmarks_page
 from experiments.shared.turns import interleave
-from experiments.speed.everyday import workloads
+from experiments.speed.everyday import bare_store, workloads
 from experiments.speed.everyday.workloads import ACCOUNTS, SHARDS, VALUE, WORKLOADS, finish, finish_async, key
 from zkv import AsyncClient
 from zkv.core.shardmap import shard_of
@@ -43,6 +44,27 @@ def test_calls_take_effect_with_a_blocking_and_an_asyncio_client(local_cluster):
     with cluster.client(timeout_s=60) as kv:
         workloads.fill(kv)
         for results in ({name: finish(its.zkv(kv, 0)) for name, its in native.items()}, asyncio.run(call_all())):
-            assert [results["get"], results["hash-get"], *results["mget-5"], *results["mget-1000"]] == [VALUE] * 1007
+            assert [results["get"], results["hash-get"], *results["mget-1000"]] == [VALUE] * 1002
         assert kv.mget([*ACCOUNTS[0], (key(0), 1), (key(0), 2), "total", "visits:0"]) == [-2, 2, -2, 2, 2, 2]
         assert not any(kv.queue("jobs").counts().values())
+
+
+def test_read_of_several_keys_checks_its_result():
+    class Store(dict):
+        def mget(self, keys):
+            return list(map(self.get, keys))
+
+    finish(WORKLOADS["mget-5-miss"].zkv(Store(workloads.ITEMS), 7))
+    with pytest.raises(RuntimeError):
+        finish(WORKLOADS["mget-5-miss"].zkv(Store(), 7))
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("transport", [bare_store.TCP, bare_store.ZEROMQ], ids=["TCP", "ZeroMQ"])
+def test_bare_store_logs_a_write_on_every_node_before_it_replies(transport, tmp_path):
+    with ExitStack() as stack:
+        writer, reader = bare_store.start_store(transport, stack, tmp_path, nodes=3, clients=2)
+        assert reader.get("key") is None
+        writer.put("key", VALUE)
+        assert [log.read_bytes().count(VALUE) for log in tmp_path.glob("*.log")] == [1, 1, 1]
+        assert reader.get("key") == VALUE

@@ -7,7 +7,7 @@ it is a generator: it yields what each method of the client returns, and is sent
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from functools import cache
+from functools import cache, partial
 from itertools import chain
 from types import GeneratorType
 from typing import Any, Final, NamedTuple
@@ -24,7 +24,9 @@ ITEMS: Final[dict[Any, bytes]] = dict.fromkeys(KEYS, VALUE)
 RARE_KEYS: Final = [f"rare:{number}" for number in range(10)]
 OTHER_KEYS: Final = 16_000
 """These bring the number of keys to about 20,000."""
+HASHES: Final = [f"user:{number}" for number in range(10)]
 ENTRIES: Final = 100
+CALLS_PER_WRITE: Final = 20
 SHARDS: Final = ClusterSettings().shards
 TRANSFER: Final = "redis.call('DECR', KEYS[1]) return redis.call('INCR', KEYS[2])"
 
@@ -69,9 +71,10 @@ def key(number: int) -> str:
     return KEYS[number % SIZE]
 
 
-def five_keys(number: int) -> list[str]:
-    first = 5 * number % SIZE
-    return KEYS[first : first + 5]
+def several_keys(number: int, count: int, missing: int = 0) -> list[str]:
+    """Return the keys of a call, of which the last `missing` do not exist."""
+    first = count * number % SIZE
+    return KEYS[first : first + count - missing] + [f"missing:{number}:{place}" for place in range(missing)]
 
 
 def _in_two_shards(number: int) -> tuple[str, str]:
@@ -97,6 +100,10 @@ def fill(kv: Client) -> None:
     kv.mput(_plain_keys())
     kv.hash("hash").update(ITEMS)
     kv.sorted_set("scores").update(dict.fromkeys(KEYS, 0))
+
+
+def _put(kv: Any, number: int) -> Any:
+    return kv.put(key(number), VALUE)
 
 
 def _transact(kv: Any, function: Callable[..., Steps], *arguments: Any) -> Any:
@@ -159,6 +166,12 @@ def fill_redis(link: Any) -> None:
     link.hset("hash", mapping=ITEMS)
     link.zadd("scores", dict.fromkeys(KEYS, 0))
     link.xgroup_create("events", "workers", "0", mkstream=True)
+    fill_hashes(link)
+
+
+def fill_hashes(link: Any) -> None:
+    for name in HASHES:
+        link.hset(name, "name", VALUE)
 
 
 def _write(link: Any, *commands: tuple[Any, ...]) -> Any:
@@ -195,6 +208,43 @@ def _redis_transfer(link: Any, number: int) -> Any:
     return _write(link, ("EVAL", TRANSFER, 2, *ACCOUNTS[number % SIZE]))
 
 
+def _gateway_set(link: Any, number: int) -> Any:
+    return link.set(key(number), VALUE)
+
+
+# --- reads of several keys, which check their results -----------------------------------------------------------------
+
+
+def _mget_5(client: Any, number: int, missing: int = 0) -> Steps:
+    values = yield client.mget(several_keys(number, 5, missing))
+    _expect(values, [VALUE] * (5 - missing) + [None] * missing)
+
+
+def _get_100(link: Any, number: int, missing: int = 0) -> Steps:
+    pipeline = link.pipeline(transaction=False)
+    for name in several_keys(number, 100, missing):
+        pipeline.get(name)
+    _expect((yield pipeline.execute()), [VALUE] * (100 - missing) + [None] * missing)
+
+
+def _hget_10(link: Any, _: int) -> Steps:
+    pipeline = link.pipeline(transaction=False)
+    for name in HASHES:
+        pipeline.hget(name, "name")
+    _expect((yield pipeline.execute()), [VALUE] * len(HASHES))
+
+
+def _mix(write: Call, client: Any, number: int) -> Any:
+    """Read five keys, or now and then write one of those that the next call reads."""
+    if number % CALLS_PER_WRITE:
+        return _mget_5(client, number)
+    return write(client, 5 * (number + 1))
+
+
+_mget_5_with_miss: Final = partial(_mget_5, missing=1)
+_get_100_with_miss: Final = partial(_get_100, missing=1)
+_redis_mix: Final = partial(_mix, _set)
+
 WORKLOADS: Final = {
     "search": Workload(
         lambda kv, _: _expect(sorted(kv.keys("rare:")), RARE_KEYS),
@@ -202,8 +252,10 @@ WORKLOADS: Final = {
         is_concurrent=False,
     ),
     "get": Workload(_get, _get),
-    "put": Workload(lambda kv, n: kv.put(key(n), VALUE), _set),
-    "mget-5": Workload(lambda kv, n: kv.mget(five_keys(n)), lambda link, n: link.mget(five_keys(n))),
+    "put": Workload(_put, _set),
+    "mget-5": Workload(_mget_5, _mget_5),
+    "mget-5-miss": Workload(_mget_5_with_miss, _mget_5_with_miss),
+    "mget-5-mix": Workload(partial(_mix, _put), _redis_mix),
     "mget-1000": Workload(lambda kv, _: kv.mget(KEYS), lambda link, _: link.mget(KEYS)),
     "mput-1000": Workload(
         lambda kv, _: kv.mput(ITEMS), lambda link, _: _write(link, ("MSET", *chain.from_iterable(ITEMS.items())))
@@ -226,6 +278,12 @@ WORKLOADS: Final = {
         lambda link, n: _write(link, ("MULTI",), ("SET", key(n), VALUE), ("INCR", "total"), ("EXEC",)),
     ),
     "gateway-get": Workload(_get, _get, uses_gateway=True),
-    "gateway-set": Workload(lambda link, n: link.set(key(n), VALUE), _set, uses_gateway=True),
+    "gateway-set": Workload(_gateway_set, _set, uses_gateway=True),
+    "gateway-mget-5": Workload(_mget_5, _mget_5, uses_gateway=True),
+    "gateway-mget-5-miss": Workload(_mget_5_with_miss, _mget_5_with_miss, uses_gateway=True),
+    "gateway-mget-5-mix": Workload(partial(_mix, _gateway_set), _redis_mix, uses_gateway=True),
+    "gateway-get-100": Workload(_get_100, _get_100, uses_gateway=True),
+    "gateway-get-100-miss": Workload(_get_100_with_miss, _get_100_with_miss, uses_gateway=True),
+    "gateway-hget-10": Workload(_hget_10, _hget_10, uses_gateway=True),
 }
 """The search comes first, before other calls have added keys."""
