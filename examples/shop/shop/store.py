@@ -55,7 +55,7 @@ async def write_invoice(tx: AsyncTransaction, job: Job[Order]) -> None:
 
 
 async def write_report(tx: AsyncTransaction, job: Job[datetime]) -> None:
-    """Report the revenue since the last report, start counting anew, and complete the job."""
+    """Report the revenue since the last report, reset the counts, and complete the job."""
     report = Report(until=job.value, cents=await tx.get("revenue", 0))
     await tx.deque("reports", maxlen=30).append(report)
     await tx.delete("revenue")

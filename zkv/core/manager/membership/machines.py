@@ -2,7 +2,7 @@
 
 A node that has only its hostname to go by also reports the id of its kernel's boot, which containers share. The first
 host that the manager hears with such an id is given to all later nodes with that id. A machine without containers
-therefore keeps its name, and a container that is created anew takes the host of its neighbours.
+therefore keeps its name, and a container that is created again takes the host of its neighbours.
 
 The ids are not stored, because members repeat their JOIN as soon as they hear a new manager.
 """
