@@ -517,6 +517,7 @@ def page() -> str:
     """Return the text of docs/benchmarks.md."""
     parts = (
         calls,
+        floor,
         layouts,
         resharding,
         deployments,

@@ -141,7 +141,7 @@ def _connect_zmq(port: int) -> zmq.Socket[bytes]:
 
 def _serve_zmq(pipe: Connection, wal: Path) -> None:
     """Do what `_serve_tcp` does on a ROUTER, with a DEALER for each backup."""
-    router = zmq.Context.instance().socket(zmq.ROUTER)
+    router: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.ROUTER)
     router.set(zmq.LINGER, 0)
     more = int(zmq.SNDMORE)
 
