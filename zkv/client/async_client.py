@@ -406,7 +406,7 @@ class AsyncClient(
         ...     await kv.get("color")
         >>> asyncio.run(use_it_closed())
         Traceback (most recent call last):
-        zkv.errors.ClosedError: this client is closed: use it inside `async with client:`, which opens it again
+        zkv.errors.ClosedError: this client is closed
         """
         ended = asyncio.get_running_loop().create_future()
         self._closings.append(ended)
@@ -460,7 +460,7 @@ class AsyncClient(
         Reconnect after a fork, an error during a step, or the loss of the cluster or loop.
         """
         if self._handle.closed:
-            raise ClosedError("this client is closed: use it inside `async with client:`, which opens it again")
+            raise ClosedError("this client is closed")
         connection = self._connection
         if connection is None or not self._is_usable(connection):
             self._discover_cluster()

@@ -402,7 +402,7 @@ class Client(
         >>> kv.close()
         >>> kv.get("color")
         Traceback (most recent call last):
-        zkv.errors.ClosedError: this client is closed: use it inside `with client:`, which opens it again
+        zkv.errors.ClosedError: this client is closed
         """
         self._disconnect()
 
@@ -450,7 +450,7 @@ class Client(
         ):
             return connection  # the common case, without a further function call
         if self._handle.closed:
-            raise ClosedError("this client is closed: use it inside `with client:`, which opens it again")
+            raise ClosedError("this client is closed")
         if sys.is_finalizing():
             raise ClosedError("cannot use a client during interpreter shutdown: call it from `atexit`, not a finalizer")
         if connection is None or (
