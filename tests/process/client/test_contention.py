@@ -359,9 +359,8 @@ def test_rule_68_members_commit_whatever_happens_to_the_first(cluster, monkeypat
             futures.append(pool.submit(counter, client, f"own{len(futures)}"))
             eventually(lambda: waiting_in(kv) == len(futures), "the thread waits")
         if mishap == "no thread":
-            threads = SimpleNamespace(
-                Lock=threading.Lock, Thread=type("Refused", (threading.Thread,), {"start": refuse})
-            )
+            refused = type("Refused", (threading.Thread,), {"start": refuse})
+            threads = SimpleNamespace(Lock=threading.Lock, RLock=threading.RLock, Thread=refused)
             monkeypatch.setattr("zkv.client.sync_client.threading", threads)
         else:
             monkeypatch.setattr(CommitGroups, "bind", bind_and_close)

@@ -49,7 +49,6 @@ SETS: Final = {
 SETTINGS: Final = next(manifest["data"] for manifest in OBJECTS if manifest["kind"] == "ConfigMap")
 PODS: Final = {f"{name}-{number}": spec for name, spec in SETS.items() for number in range(spec.get("replicas", 7))}
 ETCD, MANAGERS, _ALL_NODES = ([pod for pod in PODS if kind in pod] for kind in ("etcd", "manager", "node"))
-CONTAINERFILE: Final = (ROOT / "launch" / "containers" / "Containerfile").read_text()
 PAGE: Final = (ROOT / "docs" / "operating" / "kubernetes.md").read_text()
 CONTAINERFILE: Final = ROOT / re.findall(r"docker build -f (\S+)", PAGE)[0]
 NODES, MORE_NODES = _ALL_NODES[:4], _ALL_NODES[4:]
@@ -79,7 +78,7 @@ def test_pods_meet_the_restricted_standard_and_can_read_their_secrets() -> None:
         pod = template["spec"]
         context = pod["securityContext"]
         assert (context["runAsNonRoot"], context["seccompProfile"]) == (True, {"type": "RuntimeDefault"})
-        assert f"USER {context['runAsUser']}:{context['fsGroup']}\n" in CONTAINERFILE
+        assert f"USER {context['runAsUser']}:{context['fsGroup']}\n" in CONTAINERFILE.read_text()
         assert not re.search("host(Network|PID|IPC|Port|Path)|sysctls", str(pod))
         for container in pod["containers"] + pod.get("initContainers", []):
             assert container["securityContext"] == {
