@@ -42,6 +42,8 @@ WAYS = {
     "multi": lambda request: [["multi"], request, ["exists", "a", "b"], ["exec"]],
     "script": lambda request: [["eval", SCRIPT, 0, *request]],
 }
+# One of two nodes is full first, and refuses half of the keys while the other still has room.
+REFUSALS_OF_FULL_CLUSTER = 24
 _NUMBERS = count()
 
 
@@ -50,11 +52,13 @@ def with_prefix(requests, prefix):
 
 
 def fill(ask, sizes):
-    """Store values of each size until several in a row are refused."""
+    """Store values of each size until so many in a row are refused that every node must be full."""
     for size in sizes:
-        while OK in (replies := [ask("set", next(_NUMBERS), "x" * size) for _ in range(4)]):
-            pass
-    assert error_of(replies[0]).startswith("OOM")
+        refusals = 0
+        while refusals < REFUSALS_OF_FULL_CLUSTER:
+            reply = ask("set", next(_NUMBERS), "x" * size)
+            refusals = 0 if reply == OK else refusals + 1
+    assert error_of(reply).startswith("OOM")
 
 
 def memory(ask, field):
