@@ -71,6 +71,7 @@ FILLING = [
 KEYS = [*(request[1].encode() for request in FILLING), b"missing", b"object", b"objects", b"fields", b"members", b"log"]
 KEYS_OF_GROUP = {
     "strings": [b"text", b"number", b"float"],
+    "bitmaps": [b"text", b"number", b"float"],
     "lists": [b"list", b"objects"],
     "hashes": [b"hash", b"fields"],
     "sets": [b"set", b"members"],

@@ -1,6 +1,7 @@
 """The functions of the commands, by the groups of Redis. Importing a module adds its commands to the table.
 
 strings, keys, scans           strings; keys of any kind and their expiry; the commands that visit all keys or elements
+bitmaps                        the bits of strings; `string_plans` has what it shares with `strings`
 hashes, sets, sorted_sets/     those collections; `members` has what they share
 lists, streams/                those collections
 hyperloglogs, sorting          PFADD, PFCOUNT and PFMERGE; SORT
@@ -18,6 +19,7 @@ from typing import Final
 
 MODULES: Final = (
     "strings",
+    "bitmaps",
     "keys",
     "hashes",
     "lists",

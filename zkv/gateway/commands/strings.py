@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from math import isfinite
@@ -11,11 +11,11 @@ from typing import Any, Final
 from zkv import AsyncTransaction
 from zkv.client import for_gateway
 from zkv.core.limits import MIB, SHARE_BYTES
+from zkv.gateway.commands.string_plans import bounds_of, examine, padded, read, rewrite
 from zkv.gateway.execution.expiry import EX, PX, UNITS, expiry_of, plan_with
 from zkv.gateway.execution.pacing import in_portions
 from zkv.gateway.execution.plans import DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.formats.bitfields import Operation, parse_bit, parse_operations
 from zkv.gateway.formats.data import (
     INT_MIN,
     Name,
@@ -32,46 +32,13 @@ from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, command
 
-_REDIS_STRING_BYTES: Final = 512 * MIB
-_BAD_BIT: Final = "ERR bit is not an integer or out of range"
 _SET_OPTIONS: Final = {b"nx": "condition", b"xx": "condition", b"get": "get", b"keepttl": "expiry"}
 _GETEX_OPTIONS: Final = {b"persist": "expiry"}
 """Each word with its group. Different words of one group exclude each other."""
 
 
-def _get(key: Name, convert: Callable[[Any], Reply] = bulk) -> KeyCommand:
-    return KeyCommand(key, lambda kv: kv.get(key), convert, is_direct=True, writes=False, is_get=True)
-
-
-def _examine(key: bytes, reply_for: Callable[[bytes], Reply]) -> KeyCommand:
-    """Return a read whose reply is a function of the string, which is empty if the key is missing."""
-    return _get(stored(key), lambda value: reply_for(bulk(value) or b""))
-
-
 def _put(key: Name, value: Name, ttl_s: float | None = None) -> KeyCommand:
     return KeyCommand(key, lambda kv: kv.put(key, value, ttl_s=ttl_s), lambda _: OK, is_direct=True)
-
-
-def _rewrite(key: bytes, change: Callable[[bytes | None], tuple[bytes | None, Reply]]) -> TransactionCommand:
-    """Return a plan that keeps the expiry. `change` returns the new string, or None to write nothing, and the reply."""
-    name = stored(key)
-
-    async def run(tx: AsyncTransaction) -> Reply:
-        new, reply = change(bulk(await tx.get(name)))
-        if new is not None:
-            await tx.put(name, stored(new), keep_ttl=True)
-        return reply
-
-    return TransactionCommand([name], run)
-
-
-def _padded(text: bytes | None, length: int) -> bytes:
-    """Return a string with at least this length. Raises CommandError if a transaction could not write it."""
-    if length > _REDIS_STRING_BYTES:
-        raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
-    if max(length, len(text or b"")) >= SHARE_BYTES:
-        raise CommandError(f"ERR the zkv gateway changes parts only of strings below {SHARE_BYTES // MIB} MiB")
-    return (text or b"").ljust(length, b"\0")
 
 
 def _options(arguments: Sequence[bytes], groups: dict[bytes, str]) -> tuple[dict[str, bytes], bytes]:
@@ -92,7 +59,7 @@ def _options(arguments: Sequence[bytes], groups: dict[bytes, str]) -> tuple[dict
 
 @command("get")
 def get(session: Session, key: bytes) -> Plan:
-    return _get(stored(key))
+    return read(stored(key))
 
 
 @command("mget", keys=ALL_KEYS)
@@ -104,7 +71,7 @@ def mget(session: Session, key: bytes, *keys: bytes) -> Plan:
         found = {name: reply for name, reply in zip(distinct, replies, strict=True) if type(reply) is not CommandError}
         return list(map(found.get, names))
 
-    return KeyCommands(list(map(_get, distinct)), combine)
+    return KeyCommands(list(map(read, distinct)), combine)
 
 
 @command("set", "write")
@@ -205,7 +172,7 @@ def getex(session: Session, key: bytes, *options: bytes) -> Plan:
             await tx.persist(name)
         return value
 
-    return TransactionCommand([name], run) if chosen else _get(name)
+    return TransactionCommand([name], run) if chosen else read(name)
 
 
 # --- numbers ----------------------------------------------------------------------------------------------------------
@@ -263,34 +230,25 @@ def incrbyfloat(session: Session, key: bytes, increment: bytes) -> Plan:
 # --- parts of strings -------------------------------------------------------------------------------------------------
 
 
-def _span(start: int, end: int, length: int) -> tuple[int, int]:
-    """Return the bounds of the slice for an inclusive range. As in Redis 7.0, an end before the string means 0."""
-    if 0 > start > end:
-        return 0, 0
-    start, end = (max(index + length, 0) if index < 0 else index for index in (start, end))
-    stop = min(end + 1, length)
-    return min(start, stop), stop
-
-
 @command("strlen")
 def strlen(session: Session, key: bytes) -> Plan:
-    return _examine(key, len)
+    return examine(key, len)
 
 
 @command("substr")
 @command("getrange")
 def getrange(session: Session, key: bytes, start: bytes, end: bytes) -> Plan:
     first, last = integer(start), integer(end)
-    return _examine(key, lambda text: text[slice(*_span(first, last, len(text)))])
+    return examine(key, lambda text: text[slice(*bounds_of(first, last, len(text)))])
 
 
 @command("append", "write")
 def append(session: Session, key: bytes, value: bytes) -> Plan:
     def change(old: bytes | None) -> tuple[bytes | None, Reply]:
         length = len(old or b"") + len(value)
-        return _padded((old or b"") + value, length), length
+        return padded((old or b"") + value, length), length
 
-    return _rewrite(key, change)  # the client's `append` counts characters, and cannot join text and bytes
+    return rewrite(key, change)  # the client's `append` counts characters, and cannot join text and bytes
 
 
 @command("setrange", "write")
@@ -301,69 +259,7 @@ def setrange(session: Session, key: bytes, offset: bytes, value: bytes) -> Plan:
     def change(old: bytes | None) -> tuple[bytes | None, Reply]:
         if not value:
             return None, len(old or b"")
-        text = _padded(old, stop := start + len(value))
+        text = padded(old, stop := start + len(value))
         return text[:start] + value + text[stop:], len(text)
 
-    return _rewrite(key, change)
-
-
-# --- bits -------------------------------------------------------------------------------------------------------------
-
-
-def _apply(key: bytes, operations: Sequence[Operation], combine: Callable[[list[Reply]], Reply] = list) -> Plan:
-    """Return the plan for operations on bit fields. As in Redis, even a write that overflows lengthens the string."""
-    length = max((operation.field.span.stop for operation in operations if operation.writes), default=0)
-    if not length:
-        return _examine(key, lambda text: combine([operation.field.read(text) for operation in operations]))
-
-    def change(old: bytes | None) -> tuple[bytes | None, Reply]:
-        text = bytearray(_padded(old, length))
-        reply = combine([operation.apply(text) for operation in operations])
-        return None if (new := bytes(text)) == old else new, reply
-
-    return _rewrite(key, change)
-
-
-@command("getbit")
-def getbit(session: Session, key: bytes, offset: bytes) -> Plan:
-    return _examine(key, parse_bit(offset).read)
-
-
-@command("setbit", "write")
-def setbit(session: Session, key: bytes, offset: bytes, value: bytes) -> Plan:
-    field = parse_bit(offset)
-    if value not in (b"0", b"1"):
-        raise CommandError(_BAD_BIT)
-    return _apply(key, [Operation(b"set", field, int(value))], lambda replies: replies[0])
-
-
-@command("bitfield", "write")
-def bitfield(session: Session, key: bytes, *arguments: bytes) -> Plan:
-    return _apply(key, parse_operations(arguments))
-
-
-@command("bitfield_ro")
-def bitfield_ro(session: Session, key: bytes, *arguments: bytes) -> Plan:
-    operations = parse_operations(arguments)
-    if any(operation.writes for operation in operations):
-        raise CommandError("ERR BITFIELD_RO only supports the GET subcommand")
-    return _apply(key, operations)
-
-
-@command("bitcount")
-def bitcount(session: Session, key: bytes, *span: bytes) -> Plan:
-    def count(value: Any) -> Reply:
-        if (text := bulk(value)) is None:
-            return 0  # Redis 7.0 does not look at the arguments then
-        if len(span) not in (0, 2, 3):
-            raise CommandError(SYNTAX)
-        first, last = map(integer, span[:2]) if span else (0, -1)
-        if 0 > first > last:
-            return 0
-        if (bits := {b"byte": 8, b"bit": 1}.get(span[2].lower() if span[2:] else b"byte")) is None:
-            raise CommandError(SYNTAX)
-        start, stop = (bits * bound for bound in _span(first, last, 8 * len(text) // bits))
-        number = int.from_bytes(text[start // 8 : (stop + 7) // 8]) >> -stop % 8
-        return number.bit_count() - (number >> stop - start).bit_count()
-
-    return _get(stored(key), count)
+    return rewrite(key, change)
