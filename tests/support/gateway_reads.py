@@ -12,7 +12,7 @@ _FILLING = (
 )
 _READS = """
     get string#; mget string# string@; strlen string#; getrange string# 0 1; substr string# 0 1; getbit string# 0;
-    bitfield_ro string# get u8 0; bitcount string#;
+    bitfield_ro string# get u8 0; bitcount string#; bitpos string# 1; lcs string# string@;
     exists string# hash@; touch string# hash@; type hash#; ttl string#; pttl hash#; expiretime string#;
     pexpiretime hash#; memory usage hash#;
     hget hash# f; hstrlen hash# f; hmget hash# f g; hexists hash# f; hlen hash#; hgetall hash#; hkeys hash#;

@@ -144,6 +144,8 @@ TTL_S: Final = 100 * 366 * 86400
 """The longest time to live, which is that of the client."""
 ATOMIC_ENTRIES: Final = 16 * 1024
 """The items that a command by itself adds or removes at one moment, or half as many of a sorted set."""
+COMPARED_BYTES: Final = 8192
+"""The length of each string of LCS, whose time and memory grow with the product of the lengths."""
 COPIED_ENTRIES: Final = 250_000
 """The items that COPY, RENAME or a STORE command writes, or half as many of a sorted set. See `SHARE_NEW_ENTRIES`."""
 SNAPSHOT_S: Final = 30.0

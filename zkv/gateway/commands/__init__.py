@@ -2,6 +2,7 @@
 
 strings, keys, scans           strings; keys of any kind and their expiry; the commands that visit all keys or elements
 bitmaps                        the bits of strings; `string_plans` has what it shares with `strings`
+subsequences                   LCS
 hashes, sets, sorted_sets/     those collections; `members` has what they share
 lists, streams/                those collections
 hyperloglogs, sorting          PFADD, PFCOUNT and PFMERGE; SORT
@@ -20,6 +21,7 @@ from typing import Final
 MODULES: Final = (
     "strings",
     "bitmaps",
+    "subsequences",
     "keys",
     "hashes",
     "lists",

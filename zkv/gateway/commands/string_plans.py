@@ -48,8 +48,6 @@ def padded(text: bytes | None, length: int) -> bytes:
 
 def bounds_of(start: int, end: int, length: int) -> tuple[int, int]:
     """Return the bounds of the slice for an inclusive range. As in Redis 7.0, an end before the string means 0."""
-    if 0 > start > end:
-        return 0, 0
     start, end = (max(index + length, 0) if index < 0 else index for index in (start, end))
     stop = min(end + 1, length)
     return min(start, stop), stop

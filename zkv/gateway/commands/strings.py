@@ -239,6 +239,8 @@ def strlen(session: Session, key: bytes) -> Plan:
 @command("getrange")
 def getrange(session: Session, key: bytes, start: bytes, end: bytes) -> Plan:
     first, last = integer(start), integer(end)
+    if 0 > first > last:  # Redis checks this before it moves both to the start of the string
+        return examine(key, lambda _: b"")
     return examine(key, lambda text: text[slice(*bounds_of(first, last, len(text)))])
 
 
