@@ -19,6 +19,13 @@ _COLUMN_WORD: Final = re.compile(
     r"|parameter|property|price|cost|amount|qty|quantity|count|total|stock|score|age|size|weight|colou?r|status|type"
     r"|category|tag|role|date|time|timestamp|year|ttl)s?|(col|column|field)\d+|k|v"
 )
+_UNNAMED: Final = re.compile(r"(Unnamed: \d+(\.\d+)?|\.\.\.\d+)?")
+"""No name, or the name that pandas or R's readr has given to a column without one."""
+
+
+def is_unnamed(name: str) -> bool:
+    """Return whether a cell of a header gives its column no real name."""
+    return bool(_UNNAMED.fullmatch(name.strip()))
 
 
 def normalized(name: str) -> str:
@@ -77,7 +84,8 @@ def is_header(row: CsvRow, options: ReadOptions) -> bool:
     """Return whether a row has the names that the options select, or else usual column names in its first two cells."""
     if names := _column_names(options):
         return names <= set(map(normalized, row.cells))
-    return len(row.filled) > 1 and all(map(_is_column_name, row.filled[:2]))
+    named = [cell for cell in row.cells if not is_unnamed(cell)]
+    return len(named) > 1 and all(map(_is_column_name, named[:2]))
 
 
 def _is_column_name(cell: str) -> bool:

@@ -12,9 +12,10 @@ from zkv.errors import UsageError
 from zkv.text.render import counted
 from zkv.text.tuple_keys import parse_tuple
 from zkv.transfer.csv_delimiter import find_delimiter
-from zkv.transfer.csv_layout import find_header, normalized
+from zkv.transfer.csv_layout import find_header, is_unnamed, normalized
 from zkv.transfer.csv_parsing import CsvRow, Dialect, Null, Sample, parse_rows, parse_tab_rows, quoting_of_start
-from zkv.transfer.records import BadInput, ReadOptions, Record, check_roles, ttl_to_ms
+from zkv.transfer.expiries import NEVER, ExpiryReader, as_argument, is_expiry_name, unused_expiry_warning
+from zkv.transfer.records import BadInput, ReadOptions, Record, check_roles
 from zkv.transfer.text_input import BOM, Line, TextInput
 from zkv.values import TYPED
 from zkv.values.codes import short
@@ -42,7 +43,11 @@ def read_csv(text: TextInput, options: ReadOptions, notes: list[str]) -> Iterato
     if header is not None and all(cell.startswith(" ") for cell in header.cells[1:]):
         dialect = dialect._replace(skips_spaces=True)
         notes.append("spaces after delimiters were removed, because the header has them too")
-    columns = _Columns(header, options, notes) if header else None
+    expiries = ExpiryReader(options)
+    columns = None
+    if header:
+        _check_row_numbers(header, first_rows, options, notes)
+        columns = _Columns(header, options, notes)
     remarks.key_name = columns.key_name if columns else None
     lines = chain(sample.lines, lines)
     for row in parse_tab_rows(lines, dialect, notes) if infers_quoting else parse_rows(lines, dialect):
@@ -55,12 +60,13 @@ def read_csv(text: TextInput, options: ReadOptions, notes: list[str]) -> Iterato
                 )
             columns = columns or _Columns(row, options, notes, is_header=False)
             try:
-                record = columns.record(row)
+                record = columns.record(row, expiries)
             except UsageError as error:
                 raise BadInput(str(error), row.line) from None
             remarks.examine(row, record, options.quoting, delimiter)
             yield record
     notes += remarks.notes()
+    notes += expiries.notes()
 
 
 def _after_preamble(lines: Iterator[Line], remarks: _Remarks) -> tuple[Iterator[Line], str]:
@@ -89,6 +95,27 @@ def _find_header(rows: list[CsvRow], delimiter: str, options: ReadOptions, notes
     else:
         notes.append("no line was taken as a header")
     return header
+
+
+def _check_row_numbers(header: CsvRow, rows: list[CsvRow], options: ReadOptions, notes: list[str]) -> None:
+    """Raise BadInput if the default key is the row number that a data frame writes. Warn if it may be."""
+    if options.key_column or not is_unnamed(header.cells[0]):
+        return
+    ttl_name = normalized(options.ttl_column or "")
+    names = [cell.strip() for cell in header.cells if not is_unnamed(cell) and normalized(cell) != ttl_name]
+    needed = 1 if options.as_dict else 2
+    if len(names) < needed:  # no other column could be the key
+        return
+    cells = [row.cells[0].strip() for row in rows if row.line > header.line and row.filled]
+    if not cells or not all(map(str.isdecimal, cells)):
+        return
+    others = [name for name in names if normalized(name) != normalized(options.value_column or "")]
+    example = next((name for name in others if normalized(name) == "key"), (others or names)[0])
+    advice = f"name the key's column, as in --key-column {as_argument(example)}"
+    if cells[0] in ("0", "1") and cells == [str(int(cells[0]) + offset) for offset in range(len(cells))]:
+        cause = "column 1 has no name and holds row numbers"
+        raise BadInput(f"{cause}: {advice}, or pass --key-column 1 if the numbers are the keys", header.line)
+    notes.append(f"Warning: the keys come from a column of numbers without a name; if they are row numbers, {advice}")
 
 
 class _Remarks:
@@ -141,6 +168,8 @@ class _Columns:
         while is_header and not self._names[-1]:
             self._names.pop()
         self._normalized = list(map(normalized, self._names))
+        self._labels = len(list(takewhile(is_unnamed, self._names))) if is_header else 0
+        """The number of leading columns without a name, in which a data frame writes the labels of its rows."""
         self._ttl = self._find(options.ttl_column, "ttl") if options.ttl_column else None
         self._key = self._find(options.key_column, "key")
         self.key_name = self._normalized[self._key]
@@ -148,18 +177,36 @@ class _Columns:
         roles = {"key": self._key, "value": self._value, "ttl": self._ttl}
         if len(self._names) > 1 or self._ttl is not None:  # a list of keys has no other column for the value
             check_roles(roles, self._describe, options, first.line)
-        if self._value is None and ("" in self._names or len(set(self._names)) < len(self._names)):
+        self._first_in_dict = len(list(takewhile("".__eq__, self._names)))
+        in_dict = self._names[self._first_in_dict :]
+        if self._value is None and (not in_dict or "" in in_dict or len(set(in_dict)) < len(in_dict)):
             raise BadInput("--as-dict needs a header with a different name for each column: add the names", first.line)
-        value = "the whole row" if self._value is None else self._describe(self._value)
-        notes.append(f"the key is {self._describe(self._key)}, and the value is {value}")
-        unused = [index for index in range(len(self._names)) if index not in (self._key, self._value, self._ttl)]
-        if unused and self._value is not None:
-            listed = ", ".join(map(self._describe, unused[:10])) + ", …" * (len(unused) > 10)
-            notes.append(f"not imported: {listed}; --as-dict stores all columns")
+        if options.ttl_format not in (None, "ignore") and self._ttl is None:
+            raise BadInput("--ttl-format does not say which column has the expiry: pass --ttl-column too", first.line)
+        notes += self._notes(options)
 
-    def record(self, row: CsvRow) -> Record:
+    def _notes(self, options: ReadOptions) -> Iterator[str]:
+        value = "the whole row" if self._value is None else self._describe(self._value)
+        yield f"the key is {self._describe(self._key)}, and the value is {value}"
+        candidates = range(self._first_in_dict if self._value is None else len(self._names))
+        if unused := [index for index in candidates if index not in (self._key, self._value, self._ttl)]:
+            listed = ", ".join(map(self._describe, unused[:10])) + ", …" * (len(unused) > 10)
+            is_named = any(self._names[index] for index in unused)
+            yield f"not imported: {listed}; --as-dict stores all columns" if is_named else f"not imported: {listed}"
+        if self._ttl is not None or options.ttl_format == "ignore":
+            return
+        expiries = [index for index, name in enumerate(self._names) if index != self._key and is_expiry_name(name)]
+        for index in expiries[:10]:
+            yield unused_expiry_warning(self._describe(index), as_argument(self._names[index]))
+
+    def record(self, row: CsvRow, expiries: ExpiryReader) -> Record:
         """Return the record of a row. Raises UsageError."""
         cells, width = row.cells, len(self._names)
+        if len(cells) == width + 1 and cells[0] == "1" and cells[-1].strip() and row.line == self._line + 1:
+            raise UsageError(
+                f"the row {short(cells)} has one cell more than line {self._line}: if it starts with a row number, add "
+                "a name for that column, and otherwise put quotes around cells that contain the delimiter"
+            )
         if len(cells) < width or any(map(str.strip, cells[width:])):
             raise UsageError(
                 f"the row {short(cells)} has {counted(len(cells), 'cell')}, but line {self._line} has {width}: put "
@@ -174,25 +221,27 @@ class _Columns:
                 "if both rows are data"
             )
         values = [None if type(cell) is Null else cell for cell in cells]
-        value = dict(zip(self._names, values, strict=False)) if self._value is None else values[self._value]
-        ttl = "" if self._ttl is None else cells[self._ttl].strip()
-        # Only whole seconds: 1.500 and 1,500 mean different numbers in different countries.
-        ttl = re.sub(r"(?<=\d)\.0$", "", ttl)  # as pandas writes a column with gaps
-        if ttl and not re.fullmatch(r"[0-9]{1,12}", ttl):
-            raise UsageError(f"the TTL {short(ttl)} is not a whole number of seconds: correct it, or leave it empty")
-        ttl_ms = ttl_to_ms(int(ttl)) if ttl else 0
-        return Record(parse_tuple(key) if self._of_tuples else key, TYPED.encode(value), ttl_ms=ttl_ms, line=row.line)
+        start = self._first_in_dict
+        if self._value is None:
+            value: object = dict(zip(self._names[start:], values[start:], strict=False))
+        else:
+            value = values[self._value]
+        expiry = NEVER if self._ttl is None else expiries.read(values[self._ttl], self._names[self._ttl], row.line)
+        stored_key = parse_tuple(key) if self._of_tuples else key
+        return Record(stored_key, TYPED.encode(value), None, expiry.expires_ms, expiry.ttl_ms, row.line)
 
     def _find(self, column: str | None, role: str) -> int:
         """Return the index of the column that an option selects by name or by number."""
         flag, names = f"--{role}-column", self._normalized
         if column is None:
             free = [index for index in range(len(names)) if role == "key" or index not in (self._key, self._ttl)]
+            if role == "value" and self._key >= self._labels:
+                free = [index for index in free if index >= self._labels] or free
             default = free[0] if free else int(self._key == 0)
             if role in names and names[default:][:1] != [role]:
                 cause = f"column {names.index(role) + 1} is named {role!r}, but the default is column {default + 1}"
                 raise BadInput(f"{cause}: pass {flag}", self._line)
-            if role == "value" and len(free) > 1 and (self._key, default) != (0, 1):
+            if role == "value" and len(free) > 1 and (self._key, default) not in self._usual_pairs():
                 raise BadInput(f"several columns could hold the value: pass {flag} or --as-dict", self._line)
             column = str(default + 1)
         elif names.count(normalized(column)) > 1:
@@ -203,6 +252,10 @@ class _Columns:
             return int(column) - 1
         found = short(self._names) if any(names) else counted(len(names), "column")
         raise BadInput(f"there is no column {column!r}, only {found}: check {flag} and --delimiter", self._line)
+
+    def _usual_pairs(self) -> list[tuple[int, int]]:
+        """Return the positions of a key and its value that need no option: the first two, or two after the labels."""
+        return [(0, 1), (self._labels, self._labels + 1)]
 
     def _describe(self, index: int) -> str:
         return f"column {short(self._names[index]) if self._names[index] else index + 1}"

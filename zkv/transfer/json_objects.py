@@ -1,11 +1,11 @@
-"""Parses the objects of a JSON file one at a time, whether they are lines or the items of an array."""
+"""Parses the objects of a JSON file one at a time, whether they are lines, array items or fields."""
 
 from __future__ import annotations
 
 import json
 import math
 import re
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, cast
 
@@ -65,6 +65,43 @@ def objects_of_arrays(pieces: Iterator[Line], names: Container[str] | None) -> I
             has_more = text.expect(",]") == ","
 
 
+def indented_objects(pieces: Iterator[Line], names: Container[str] | None) -> Iterator[JsonObject]:
+    """Yield objects that follow each other and may span several lines, as `jq` writes them."""
+    text = _Text(pieces)
+    while text.peek():
+        line = text.line
+        with _parsing(line, 0):
+            fields = text.take_object(names)
+        yield line, 0, fields
+
+
+def members_of_object(pieces: Iterator[Line]) -> Iterator[tuple[int, str, Any]]:
+    """Yield the line, the name and the value of each field of a file that is one object. Raises BadInput."""
+    text = _Text(pieces)
+    if not text.peek():
+        return
+    if text.peek() != "{":
+        cause = f"the file starts with {text.peek()!r}, and not with a JSON object"
+        raise BadInput(f"{cause}: pass --skip-lines, or remove --format json-map", text.line)
+    text.expect("{")
+    has_more = text.peek() != "}"
+    if not has_more:
+        text.expect("}")
+    while has_more:
+        if text.peek() != '"':
+            text.expect('"')  # raises the error
+        line = text.line
+        with _parsing(line, 0):
+            name = text.take_value()
+            text.expect(":")
+            text.peek()
+            value = text.take_value()
+        yield line, name, value
+        has_more = text.expect(",}") == ","
+    if text.peek():
+        raise BadInput("the file continues after its first object: remove --format json-map", text.line)
+
+
 class _Text:
     """A position in a text, of which only the part that is being parsed is in memory."""
 
@@ -92,20 +129,30 @@ class _Text:
         return found
 
     def take_object(self, names: Container[str] | None) -> dict[str, Any]:
-        """Parse the object at the position, and read more text while that may complete it."""
+        """Parse the object at the position. `names` are its valid fields, if known."""
+        return cast("dict[str, Any]", self.take_value(lambda: _check_start(self._buffer, self._at, names)))
+
+    def take_value(self, check: Callable[[], None] = lambda: None) -> Any:
+        """Parse the value at the position, and read more text while that may complete it. Call `check` before."""
         while True:
-            _check_start(self._buffer, self._at, names)
+            check()
             try:
-                fields, end = _DECODER.raw_decode(self._buffer, self._at)
+                value, end = _DECODER.raw_decode(self._buffer, self._at)
             except json.JSONDecodeError as error:
                 is_cut = error.pos > len(self._buffer) - _TOKEN_CHARACTERS or error.msg.startswith("Unterminated")
                 if len(self._buffer) - self._at > LINE_LIMIT:
                     raise UsageError(f"it has more than {LINE_LIMIT:,} characters: split the value") from None
                 if not (is_cut and self._read_more()):
                     raise UsageError(f"invalid JSON ({error.msg}): {_ADVICE}") from None
-            else:
-                self._advance(end)
-                return cast("dict[str, Any]", fields)
+                continue
+            # The beginning of a number is a valid number too.
+            if isinstance(value, int | float) and end > len(self._buffer) - _TOKEN_CHARACTERS:
+                length = end - self._at
+                if self._read_more():
+                    continue
+                end = self._at + length
+            self._advance(end)
+            return value
 
     def _advance(self, to: int) -> None:
         self.line += self._buffer.count("\n", self._at, to)
@@ -134,14 +181,19 @@ def _check_start(text: str, at: int, names: Container[str] | None) -> None:
     """Raise UsageError if the beginning of a value shows that it is no valid record."""
     if at == len(text):
         raise UsageError("the file ends before it: check that the file is complete")
+    if text.startswith("[", at) and not text.startswith("{", _skip_space(text, at + 1)):
+        raise UsageError(
+            f"{short(text[at : at + 100].strip())} is not a JSON object: write each row as an object, as a data "
+            "frame's to_json(orient='records') does"
+        )
     if not text.startswith("{", at):
         raise UsageError(f"{short(text[at : at + 100].strip())} is not a JSON object: {_ADVICE}")
     if names is None or len(text) - at < _LONG_CHARACTERS or not (found := _FIRST_FIELD.match(text, at)):
         return
     if found[1] not in names:
         raise UsageError(
-            f"the field {short(found[1])} is unknown: if it holds the entries, extract them with `jq`, and otherwise "
-            "pass --key-column, and --value-column or --as-dict"
+            f"the field {short(found[1])} is unknown: if it holds the entries, extract them with `jq`; if it is "
+            "a key, pass --format json-map; and otherwise pass --key-column, and --value-column or --as-dict"
         )
 
 

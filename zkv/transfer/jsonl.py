@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from zkv.client.recipes.queues.layout import QueueKeys, queue_name
@@ -15,8 +14,17 @@ from zkv.core.protocol.collections import KIND_NAMES, QUEUE, STREAM
 from zkv.core.text import CONTROLS
 from zkv.errors import UsageError
 from zkv.text.tuple_keys import key_to_json, parse_tuple, tuple_from_json
+from zkv.transfer.expiries import EPOCH, MILLISECOND, NEVER, Expiry, ExpiryReader
 from zkv.transfer.json_items import item_from_json, item_to_json
-from zkv.transfer.json_objects import JsonObject, located, objects_of_arrays, objects_of_lines
+from zkv.transfer.json_objects import (
+    JsonObject,
+    indented_objects,
+    located,
+    members_of_object,
+    objects_of_arrays,
+    objects_of_lines,
+)
+from zkv.transfer.json_selection import REDIS_TYPES, FieldSelection, describe_single_object, required, selects_fields
 from zkv.transfer.json_streams import (
     BOUNDS_FIELDS,
     STREAM_FIELDS,
@@ -26,16 +34,14 @@ from zkv.transfer.json_streams import (
     groups_from_json,
 )
 from zkv.transfer.json_types import from_json, to_json
-from zkv.transfer.records import BadInput, CollectionPart, ReadOptions, Record, check_roles, ttl_to_ms
-from zkv.transfer.text_input import Line, TextInput
+from zkv.transfer.records import BadInput, CollectionPart, ReadOptions, Record, check_roles
+from zkv.transfer.text_input import TextInput
 from zkv.values.codes import short
 from zkv.values.keys import utf8_length
 
 FIELDS: Final = ("key", "value", "key_type", "type", "namespace", "ttl", "expires_at")
 COLLECTION_FIELDS: Final = ("key", "collection", "items", "part", "more", "key_type", "namespace", "ttl", "expires_at")
 _KINDS: Final = {name: kind for kind, name in KIND_NAMES.items()}
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MILLISECOND: Final = timedelta(milliseconds=1)
 
 
 def format_line(record: Record) -> bytes:
@@ -46,7 +52,7 @@ def format_line(record: Record) -> bytes:
     else:
         value_type, value = to_json(record.value)
         content = {"value": value}
-    expiry = record.expires_ms and (_EPOCH + record.expires_ms * _MILLISECOND).isoformat(timespec="milliseconds")
+    expiry = record.expires_ms and (EPOCH + record.expires_ms * MILLISECOND).isoformat(timespec="milliseconds")
     optional = {
         "key_type": key_type,
         "type": value_type,
@@ -93,69 +99,95 @@ def _part_from_json(fields: dict[str, Any]) -> CollectionPart:
     return CollectionPart(_KINDS[name], stored, number, has_more)
 
 
-def read_json(text: TextInput, options: ReadOptions) -> Iterator[Record]:
-    """Yield the record of each line that is not empty, or of each item if the file is an array. Raises BadInput."""
-    if text.starts_with_array:
-        return _records(objects_of_arrays(text.pieces(), _valid_fields(options)), options)
-    return read_jsonl(text.lines(), options)
+def read_json(
+    text: TextInput, options: ReadOptions, notes: list[str], *, has_namespace: bool = False
+) -> Iterator[Record]:
+    """Yield the records of a file, and append to `notes` what was assumed and left out. Raises BadInput.
 
-
-def read_jsonl(lines: Iterable[Line], options: ReadOptions) -> Iterator[Record]:
-    """Yield the record of each line that is not empty. Raises BadInput."""
-    return _records(objects_of_lines(lines, _valid_fields(options)), options)
-
-
-def _valid_fields(options: ReadOptions) -> frozenset[str] | None:
-    """Return the fields that an object may have, or None if the options select some from arbitrary objects."""
-    selects_fields = options.key_column or options.value_column or options.ttl_column or options.as_dict
-    return None if selects_fields else frozenset((*FIELDS, *COLLECTION_FIELDS, *STREAM_FIELDS))
-
-
-def _records(objects: Iterable[JsonObject], options: ReadOptions) -> Iterator[Record]:
+    `has_namespace` is as for `FieldSelection`.
+    """
     if options.delimiter or options.quoting or options.header is not None:
         raise BadInput("--delimiter, --quoting and --header apply only to CSV: remove them, or pass --format csv")
     value = None if options.as_dict else options.value_column or "value"
     roles = {"key": options.key_column or "key", "value": value, "ttl": options.ttl_column}
     check_roles(roles, "the field {!r}".format, options)
-    selects_fields = _valid_fields(options) is None
-    for line, item, fields in objects:
+    expiries = ExpiryReader(options)
+    selection = FieldSelection(options, expiries, has_namespace=has_namespace)
+    if text.format == "json-map":
+        yield from _records_of_map(text, options, selection)
+    else:
+        yield from _records_of_objects(_objects(text, options), options, selection, expiries)
+    notes += selection.finish()
+    notes += expiries.notes()
+
+
+def _objects(text: TextInput, options: ReadOptions) -> Iterator[JsonObject]:
+    names = None if selects_fields(options) else frozenset((*FIELDS, *COLLECTION_FIELDS, *STREAM_FIELDS))
+    if text.starts_with_array:
+        return objects_of_arrays(text.pieces(), names)
+    if text.starts_with_open_object:
+        return indented_objects(text.pieces(), names)
+    return objects_of_lines(text.lines(), names)
+
+
+def _records_of_map(text: TextInput, options: ReadOptions, selection: FieldSelection) -> Iterator[Record]:
+    for line, name, value in members_of_object(text.pieces()):
         try:
-            record = _record(_select(fields, options) if selects_fields else fields, line)
-            if options.tuple_keys and isinstance(record.key, str):
-                record = record._replace(key=parse_tuple(record.key))
+            fields, expiry = selection.select_member(name, value, line)
+            record = _record(fields, expiry, line, options)
         except UsageError as error:
+            raise BadInput(f"field {short(name)}: {error}", line) from None
+        yield record
+
+
+def _records_of_objects(
+    objects: Iterator[JsonObject], options: ReadOptions, selection: FieldSelection, expiries: ExpiryReader
+) -> Iterator[Record]:
+    is_selecting = selects_fields(options)
+    for number, (line, item, fields) in enumerate(objects):
+        try:
+            if is_selecting:
+                standard, expiry = selection.select(fields, line)
+                record = _record(standard, expiry, line, options)
+            else:
+                record = _record(fields, NEVER, line, options)
+                record = _with_standard_expiry(record, fields, expiries)
+        except UsageError as error:
+            key_field = options.key_column or "key"
+            may_be_map = number == 0 and not item and bool(fields) and key_field not in fields
+            if may_be_map and _is_exhausted(objects):
+                raise BadInput(describe_single_object(fields, key_field), line) from None
             raise located(error, line, item) from None
         yield record
 
 
-def _select(fields: dict[str, Any], options: ReadOptions) -> dict[str, Any]:
-    """Convert an object with arbitrary fields to a line with the standard fields."""
-    key = _required(fields, options.key_column or "key")
-    return {
-        "key": str(key) if type(key) is int else key,
-        "value": fields if options.as_dict else _required(fields, options.value_column or "value"),
-        "ttl": _required(fields, options.ttl_column) if options.ttl_column else None,
-    }
+def _is_exhausted(objects: Iterable[JsonObject]) -> bool:
+    try:
+        return not any(objects)
+    except BadInput:
+        return False
 
 
-def _required(fields: dict[str, Any], name: str) -> Any:
-    if name not in fields:
-        raise UsageError(
-            f"the field {name!r} is missing, and the line has {short(list(fields))}: select fields with --key-column, "
-            "and --value-column or --as-dict"
-        )
-    return fields[name]
+def _with_standard_expiry(record: Record, fields: dict[str, Any], expiries: ExpiryReader) -> Record:
+    duration = expiries.read(fields.get("ttl"), "ttl", record.line)
+    date = expiries.read(fields.get("expires_at"), "expires_at", record.line, is_date=True)
+    if NEVER not in (duration, date):
+        raise UsageError("the line has both ttl and expires_at: remove one of them, or select one with --ttl-column")
+    expiry = duration if date == NEVER else date
+    return record._replace(expires_ms=expiry.expires_ms, ttl_ms=expiry.ttl_ms)
 
 
-def _record(fields: dict[str, Any], line: int) -> Record:
+def _record(fields: dict[str, Any], expiry: Expiry, line: int, options: ReadOptions) -> Record:
     is_collection = ("collection" in fields or "items" in fields) and "value" not in fields
-    key = _required(fields, "key")
-    value = _part_from_json(fields) if is_collection else _required(fields, "value")
+    key = required(fields, "key")
+    value = _part_from_json(fields) if is_collection else required(fields, "value")
     if not is_collection and (unknown := [name for name in fields if name not in FIELDS]):
         raise UsageError(
             f"the field {short(unknown[0])} is not one of {', '.join(FIELDS)}: remove it, or pass --value-column "
-            "value to ignore other fields, or --as-dict to store whole objects"
+            "value to leave out the unknown fields, or --as-dict to store whole objects"
         )
+    if fields.get("type") in REDIS_TYPES:
+        raise UsageError(f"the type {fields['type']!r} is one of Redis: pass --value-column value to leave it out")
     if isinstance(key, str):
         utf8_length(key, "key")  # refuses lone surrogates
         key = from_json(fields.get("key_type"), key)
@@ -167,15 +199,15 @@ def _record(fields: dict[str, Any], line: int) -> Record:
         raise UsageError(f"the key {short(key)} is not a string or an array: put it in quotes")
     if is_collection and value.kind == QUEUE:
         _check_queue(key, value)
-    namespace, ttl, expiry = fields.get("namespace"), fields.get("ttl"), fields.get("expires_at")
-    if ttl is not None and expiry is not None:
-        raise UsageError("the line has both ttl and expires_at: remove one of them")
+    if options.tuple_keys and isinstance(key, str):
+        key = parse_tuple(key)
+    namespace = fields.get("namespace")
     return Record(
         key,
         value if is_collection else from_json(fields.get("type"), value),
         None if namespace is None else checked_namespace(namespace),
-        0 if expiry is None else _parse_expiry(expiry),
-        0 if ttl is None else ttl_to_ms(ttl),
+        expiry.expires_ms,
+        expiry.ttl_ms,
         line,
     )
 
@@ -187,12 +219,3 @@ def _check_queue(key: Any, part: CollectionPart) -> None:
     ((name, count),) = Counter(item[0] for item in part.items).most_common(1)
     if count > 1:
         raise UsageError(f"{count} jobs have the id {short(name)}: give each job an id of its own")
-
-
-def _parse_expiry(text: Any) -> int:
-    try:
-        return max(1, (datetime.fromisoformat(text) - _EPOCH) // _MILLISECOND)  # 0 would mean no expiry
-    except (TypeError, ValueError):
-        raise UsageError(
-            f"expires_at is {short(text)}: give a time with its zone, as in 2030-01-31T12:00:00Z"
-        ) from None

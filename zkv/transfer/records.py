@@ -72,6 +72,8 @@ class ReadOptions(NamedTuple):
     ttl_column: str | None = None
     as_dict: bool = False
     tuple_keys: bool = False
+    ttl_format: str | None = None
+    time_zone: str | None = None
 
 
 class BadInput(UsageError):
@@ -94,11 +96,9 @@ def check_roles(roles: Mapping[str, Any], describe: Callable[[Any], str], option
             raise BadInput(f"{cause}: select different ones with --{first}-column and --{second}-column", line)
 
 
-def ttl_to_ms(seconds: object) -> int:
-    """Convert a TTL to milliseconds. Raises UsageError if it is not a number in the allowed range."""
-    if isinstance(seconds, str):
-        raise UsageError(f"the TTL {short(seconds)} is a string: write a number of seconds without quotes")
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0.001 <= seconds <= TTL_LIMIT_S:
+def ttl_to_ms(seconds: float) -> int:
+    """Convert a TTL to milliseconds. Raises UsageError if it is not in the allowed range."""
+    if not 0.001 <= seconds <= TTL_LIMIT_S:
         raise UsageError(
             f"the TTL {short(seconds)} is invalid: give a number of seconds from 0.001 to {TTL_LIMIT_S}, or leave it "
             "out for a key that does not expire"

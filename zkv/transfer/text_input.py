@@ -46,6 +46,7 @@ _FORMATS: Final = {
     **dict.fromkeys((".csv", ".tsv", ".tab", ".psv"), "csv"),
     **dict.fromkeys((".jsonl", ".ndjson", ".json"), "jsonl"),
 }
+_ARRAY_OF_ROWS: Final = re.compile(r"[\s\ufeff]*\[\s*\[[^][]*\]\s*(,\s*\[|\]\s*\Z)")
 
 Line = tuple[int, str]
 """The number of a line, and its text or a piece of it, including the line ending."""
@@ -68,9 +69,11 @@ class TextInput:
         except (LookupError, UnicodeError):
             raise BadInput(f"--encoding {self._encoding!r} is unknown: use a name such as utf-8 or cp1251") from None
         text = "".join(io.StringIO(text, newline="").readlines()[options.skip_lines :])
-        is_json = re.match(r"[\s\ufeff]*(\{|\[\s*(\{|\]\s*\Z))", text)
+        is_json = re.match(r"[\s\ufeff]*(\{|\[\s*(\{|\]\s*\Z))", text) or _ARRAY_OF_ROWS.match(text)
         self.format = options.format or _FORMATS.get(self.suffix, "jsonl" if is_json else "csv")
         self.starts_with_array = bool(re.match(r"[\s\ufeff]*\[", text))
+        self.starts_with_open_object = bool(re.match(r"[\s\ufeff]*\{([^\r\n]*[,:{\[])?[ \t]*[\r\n]", text))
+        """Whether the first line starts a JSON object that continues in the next line."""
         self._skip_lines, self._notes = options.skip_lines, notes
         self._may_be_1252 = self.format == "csv" and self._encoding == "utf-8" and not options.encoding
         self._first_1252_line = 0

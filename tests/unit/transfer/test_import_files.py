@@ -1,5 +1,6 @@
 """`zkv import --dry-run` on files: what is read, and what is refused."""
 
+import io
 import json
 from itertools import permutations
 
@@ -15,7 +16,7 @@ from zkv.client.recipes.queues.layout import QueueKeys
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import CODE_COLLECTION
 from zkv.transfer import csv_parsing, text_input
-from zkv.transfer.jsonl import format_line, read_jsonl
+from zkv.transfer.jsonl import format_line, read_json
 from zkv.transfer.records import BadInput, ReadOptions, Record
 from zkv.values import TYPED
 
@@ -25,6 +26,11 @@ STORED = {"007": "Café", "B-2": "Nut, large"}
 
 def dry_run(data, *options):
     return CliRunner().invoke(main, ["import", "-", "--dry-run", *options], input=data)
+
+
+def read_line(line):
+    options = ReadOptions()
+    return list(read_json(text_input.TextInput(io.BytesIO(line), "keys.jsonl", options, []), options, []))
 
 
 def entries(data, *options):
@@ -103,7 +109,7 @@ REFUSED = {
     "other script": ("key,value\na,Привет\n".encode("cp1251"), 2),
     "mixed encodings": ("key,value\na,é\n".encode() + b"b,\xe9\n", 3),
     "nul": ("key,value\na,b\0\n", 2),
-    "quoted ttl": ('{"key": "b", "value": 1, "ttl": "5"}', 1),
+    "ttl with a unit": ('{"key": "b", "value": 1, "ttl": "5m"}', 1),
     "workbook": (b"PK\x03\x04", 0),
     "truncated": (GOOD + '{"key": "b", "val', 2),
     "array in a line": (GOOD + '[{"key": "a", "value": 1}]', 2),
@@ -113,7 +119,7 @@ REFUSED = {
     "numeric key": ('{"key": 1, "value": 1}', 1),
     "unknown type": ('{"key": "b", "value": "", "type": "pickle"}', 1),
     "bad base64": ('{"key": "b", "value": "!", "type": "base64"}', 1),
-    "zero ttl": ('{"key": "b", "value": 1, "ttl": 0}', 1),
+    "negative ttl": ('{"key": "b", "value": 1, "ttl": -3}', 1),
     "no zone": ('{"key": "b", "value": 1, "expires_at": "2030-01-01"}', 1),
     "reserved key": ('{"key": "\\u0000zkv:ns:a:b", "value": 1}', 1),
     "surrogate": ('{"key": "\\ud800", "value": 1}', 1),
@@ -152,7 +158,7 @@ STORED_VALUES = VALUES.map(TYPED.encode) | st.builds(ExtType, CODES, st.binary()
 @given(st.text() | st.binary(), STORED_VALUES, st.sampled_from([None, "shop"]), st.integers(0, 2**42))
 def test_line_reads_back_as_the_same_stored_bytes(key, value, namespace, expires_ms):
     record = Record(key, value, namespace, expires_ms, line=1)
-    (read,) = read_jsonl([(1, format_line(record).decode())], ReadOptions())
+    (read,) = read_line(format_line(record))
     assert wire.pack(list(read)) == wire.pack(list(record))
 
 
@@ -186,7 +192,7 @@ def test_error_quotes_text_as_it_is_written():
 )
 def test_invalid_collection_is_refused_with_its_line(rest):
     with pytest.raises(BadInput) as caught:
-        list(read_jsonl([(3, f'{{"key": "a", {rest}}}')], ReadOptions()))
+        read_line(f'\n\n{{"key": "a", {rest}}}'.encode())
     assert caught.value.line == 3
 
 
@@ -194,7 +200,7 @@ def test_invalid_collection_is_refused_with_its_line(rest):
 def test_queue_is_accepted_only_with_jobs_that_workers_would_receive(name):
     def read(key, ids):
         line = {"key": key, "collection": "queue", "items": [{"id": job_id, "value": 1} for job_id in ids]}
-        return list(read_jsonl([(1, json.dumps(line))], ReadOptions()))
+        return read_line(json.dumps(line).encode())
 
     key = QueueKeys(name).collection
     assert [record.key for record in read(key, "ab")] == [key]

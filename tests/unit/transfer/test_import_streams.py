@@ -32,7 +32,7 @@ def records(chunks):
     """Return the records of a pipe that delivers `chunks`."""
     options = ReadOptions()
     text = TextInput(_stream_of(iter(chunks)), "-", options, [])
-    return read_csv(text, options, []) if text.format == "csv" else read_json(text, options)
+    return read_csv(text, options, []) if text.format == "csv" else read_json(text, options, [])
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 2**16])

@@ -134,7 +134,9 @@ The exit status is 5 if keys of Redis cannot be copied, even in a dry run, or if
 @click.option("--key-prefix", default="", metavar="TEXT", help="Put TEXT before each key or partition.")
 @ttl_option(help="The TTL of entries that have none.")
 @click.option(
-    "--format", type=click.Choice(["jsonl", "csv"]), help="The file's format.  [default: by its name or content]"
+    "--format",
+    type=click.Choice(["jsonl", "csv", "json-map"]),
+    help="The file's format. json-map is one JSON object of keys and values.  [default: by its name or content]",
 )
 @click.option("--encoding", metavar="NAME", help="The file's encoding.  [default: detected]")
 @click.option(
@@ -150,7 +152,14 @@ The exit status is 5 if keys of Redis cannot be copied, even in a dry run, or if
 @click.option("--skip-lines", type=click.IntRange(min=0), default=0, metavar="N", help="Ignore the first N lines.")
 @click.option("--key-column", metavar="COLUMN", help="The key's column (name, or number from 1) or JSON field.")
 @click.option("--value-column", metavar="COLUMN", help="The value's column or JSON field.")
-@click.option("--ttl-column", metavar="COLUMN", help="The column or JSON field with the TTL in seconds.")
+@click.option("--ttl-column", metavar="COLUMN", help="The column or JSON field with the TTL or the date of expiry.")
+@click.option(
+    "--ttl-format",
+    type=click.Choice(["seconds", "milliseconds", "minutes", "hours", "days", "date", "ignore"]),
+    help="What a number in that column means: a duration, or a date as a Unix time. ignore imports no expiries.  "
+    "[default: by the column's name, or seconds]",
+)
+@click.option("--time-zone", metavar="ZONE", help="The zone of expiry dates that have none, such as UTC or Asia/Tokyo.")
 @click.option("--as-dict", is_flag=True, help="Store each whole row or JSON object as a dict.")
 @click.option("--tuple-keys", is_flag=True, help="""Parse each key as a tuple: ('events', 5) or ["events", 5].""")
 @click.option("--match", metavar="PATTERN", help="Redis: copy only the keys that match, such as 'user:*'.")
@@ -195,11 +204,15 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
         fields["source"] = source
         settings, date_ms = (None, time.time_ns() // 10**6) if dry_run else _ask_manager(context)
         now_ms = ClusterTime(date_ms).now_ms
-        records = redis.records(now_ms, notes) if is_url else _read_file(stack, source, reading, notes)
+        namespace = context.named_namespace if dry_run else context.location.namespace
+        if is_url:
+            records = redis.records(now_ms, notes)
+        else:
+            records = _read_file(stack, source, reading, notes, has_namespace=bool(namespace))
         duplicates = "last" if is_url else options["duplicates"]  # SCAN may return a key twice
         database = stack.enter_context(temporary_database())
         staging = ImportStaging(database, settings, now_ms, duplicates, None if dry_run else context.open)
-        adjust = _adjuster(context.named_namespace if dry_run else context.location.namespace, options)
+        adjust = _adjuster(namespace, options)
         locks = 0
         with counter("{:,} entries checked") as show:
             for number, record in enumerate(records, 1):
@@ -287,7 +300,9 @@ def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int]:
     return settings, now.to_date(now.cluster_ms)
 
 
-def _read_file(stack: ExitStack, name: str, options: ReadOptions, notes: list[str]) -> Iterator[Record]:
+def _read_file(
+    stack: ExitStack, name: str, options: ReadOptions, notes: list[str], *, has_namespace: bool
+) -> Iterator[Record]:
     from zkv.transfer.csv_rows import read_csv
     from zkv.transfer.jsonl import read_json
     from zkv.transfer.text_input import TextInput
@@ -299,7 +314,9 @@ def _read_file(stack: ExitStack, name: str, options: ReadOptions, notes: list[st
     except OSError as error:
         raise UsageError(f"{name} cannot be read: {error.strerror}") from None
     text = TextInput(file, name, options, notes)
-    return read_csv(text, options, notes) if text.format == "csv" else read_json(text, options)
+    if text.format == "csv":
+        return read_csv(text, options, notes)
+    return read_json(text, options, notes, has_namespace=has_namespace)
 
 
 def _adjuster(namespace: str | None, options: dict[str, Any]) -> Callable[[Record], Record]:

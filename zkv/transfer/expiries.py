@@ -1,0 +1,247 @@
+"""Reads the expiries in the cells of a CSV file and in the fields of a JSON file, as durations or as dates."""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+import time
+from collections import Counter
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta, tzinfo
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from zkv.client.arguments import TTL_LIMIT_S
+from zkv.errors import UsageError
+from zkv.transfer.records import BadInput, ReadOptions, ttl_to_ms
+from zkv.values.codes import short
+
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+MILLISECOND: Final = timedelta(milliseconds=1)
+
+_DAY_S: Final = 86_400
+_UNITS_S: Final = {"milliseconds": 0.001, "seconds": 1, "minutes": 60, "hours": 3600, "days": _DAY_S}
+_UNIT_WORDS: Final = {
+    **dict.fromkeys(("pttl", "pexpire", "ttlms", "ms", "msec", "millis", "milliseconds"), "milliseconds"),
+    **dict.fromkeys(("mins", "minutes"), "minutes"),
+    **dict.fromkeys(("hrs", "hours"), "hours"),
+    "days": "days",
+}
+_DURATION_NAME: Final = re.compile(
+    r"\b((?<!absolute )p?ttl|ttlms|time to live|lifetime$|max age|expires? (in|after))\b"
+)
+_DATE_NAME: Final = re.compile(r"\b(p?expir\w*|exp|valid (until|to)|absolute ttl)\b")
+_NEVER_WORDS: Final = frozenset(
+    {"", "-", "null", "nil", "(nil)", "\\n", "none", "nan", "nat", "na", "n/a", "#n/a", "<na>", "false"}
+    | {"never", "inf", "+inf", "infinity", "forever", "persistent", "no expiry", "no limit"}
+)
+_NEVER_DATE: Final = re.compile(r"0000-00-00|0001-01-01|9999-12-31")
+"""The dates that MySQL, Go and many databases write for "no date"."""
+_NUMBER: Final = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?(e[-+]?[0-9]{1,2})?")
+"""R writes 1e+05. A spreadsheet's 1.8E+12 is not accepted, because it has been rounded."""
+_GROUPED_NUMBER: Final = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
+"""1.500 means different numbers in different countries."""
+_COMPACT_DATE: Final = re.compile(r"20[0-9]{2}(0[1-9]|1[0-2])(0[1-9]|[12][0-9]|3[01])")
+_FIRST_UNIX_S: Final = 10**9
+"""A smaller number would be a date before September 2001, so it is not a Unix time."""
+_FIRST_UNIX_MS: Final = 1000 * _FIRST_UNIX_S
+_NEAR_S: Final = 10 * 365 * _DAY_S
+"""A duration is refused if, as a Unix time, it is this close to the present."""
+_VERY_LONG_S: Final = frozenset(
+    {10**9, 2**31 - 1} | {years * days * _DAY_S for years in (50, 100) for days in (365, 365.25)}
+)
+"""The durations that programs use for "very long". They are not taken for Unix times."""
+_LAST_UNIX_S: Final = 253_402_300_799
+"""The end of the year 9999."""
+_IGNORE: Final = "or pass --ttl-format ignore to import the keys without their expiries"
+_REMARKS: Final = {
+    "zero": "Warning: an expiry of 0 was read as no expiry {}; if Redis wrote it, the key was about to expire",
+    "missing": "the TTL -2, which Redis reports for a missing key, was read as expired {}",
+    "long": "Warning: a number that could be a Unix time was read as a duration {}; if it is a date, pass "
+    "--ttl-format date",
+    "short": "a number was read as a duration from the time of the import {}; --ttl-format selects its unit",
+}
+
+
+class Expiry(NamedTuple):
+    """The fields of a `Record` that have the same names."""
+
+    expires_ms: int = 0
+    ttl_ms: int = 0
+
+
+NEVER: Final = Expiry()
+_EXPIRED: Final = Expiry(expires_ms=1)
+
+
+class _Name(NamedTuple):
+    """What the name of a column or a field says about its content."""
+
+    is_expiry: bool
+    suggests_date: bool
+    unit: str
+
+
+@lru_cache(maxsize=256)
+def _meaning(name: str) -> _Name:
+    words = re.sub(r"[\W_]+|(?<=[a-z])(?=[A-Z])", " ", name).lower()
+    is_duration = bool(_DURATION_NAME.search(words))
+    is_date = bool(_DATE_NAME.search(words))
+    units = [_UNIT_WORDS[word] for word in words.split() if word in _UNIT_WORDS]
+    return _Name(is_duration or is_date, is_date and not is_duration, units[0] if units else "seconds")
+
+
+def is_expiry_name(name: str) -> bool:
+    """Return whether a column or a field has a name such as "TTL", "ttl_ms" or "expiresAt"."""
+    return len(name) <= 40 and _meaning(name).is_expiry
+
+
+def as_argument(name: str) -> str:
+    """Return a name as it is typed in a shell. A name that is not safe to print is escaped instead."""
+    return shlex.quote(name) if name.isprintable() and len(name) <= 60 else short(name)
+
+
+def unused_expiry_warning(subject: str, argument: str) -> str:
+    """Return the warning about a column or a field that seems to hold expiries, and that no option has selected."""
+    return f"Warning: {subject} was not used as the expiry; if the keys should expire, pass --ttl-column {argument}"
+
+
+class ExpiryReader:
+    """Converts the expiries of one file, and counts those whose meaning it had to assume. Raises BadInput."""
+
+    def __init__(self, options: ReadOptions) -> None:
+        self._format = options.ttl_format
+        self._zone = _find_zone(options.time_zone) if options.time_zone else None
+        self._now_s = time.time()
+        self._counts: Counter[str] = Counter()
+        self._first_lines: dict[str, int] = {}
+
+    def read(self, value: object, name: str, line: int, *, is_date: bool = False) -> Expiry:
+        """Return the expiry that `value` stands for in the column or field `name`. Raises UsageError.
+
+        `is_date` says that the field is known to hold dates.
+        """
+        if self._format == "ignore" or value is None or value is False:
+            return NEVER
+        if isinstance(value, str):
+            return self._read_text(value.strip(), name, line, is_date)
+        if isinstance(value, int | float) and not isinstance(value, bool):
+            return self._read_number(value, name, line, is_date)
+        raise UsageError(f"the expiry {short(value)} is not a number or a date: correct it, {_IGNORE}")
+
+    def notes(self) -> Iterator[str]:
+        """Yield what was assumed."""
+        if self._format == "ignore":
+            yield "the expiries in the file were ignored"
+        for kind, count in self._counts.items():
+            line = self._first_lines[kind]
+            where = f"in line {line}" if count == 1 else f"in {count:,} entries, the first in line {line}"
+            yield _REMARKS[kind].format(where)
+
+    def _remark(self, kind: str, line: int) -> None:
+        self._counts[kind] += 1
+        self._first_lines.setdefault(kind, line)
+
+    def _read_text(self, text: str, name: str, line: int, is_date: bool) -> Expiry:
+        if text.lower() in _NEVER_WORDS or _NEVER_DATE.match(text):
+            return NEVER
+        if _GROUPED_NUMBER.fullmatch(text):
+            raise UsageError(f"the TTL {short(text)} could have decimals or thousands: write a whole number")
+        if _NUMBER.fullmatch(text):
+            return self._read_number(int(text) if text.isdecimal() else float(text), name, line, is_date)
+        return self._read_date(text)
+
+    def _read_number(self, number: float, name: str, line: int, is_date: bool) -> Expiry:
+        if number in (-1, math.inf, _LAST_UNIX_S) or (isinstance(number, float) and math.isnan(number)):
+            return NEVER
+        if number == 0:
+            self._remark("zero", line)
+            return NEVER
+        if number == -2:
+            self._remark("missing", line)
+            return _EXPIRED
+        if not 0 < number < 1000 * _FIRST_UNIX_MS:
+            raise UsageError(f"the expiry {short(number)} is out of range: write -1 for no expiry, {_IGNORE}")
+        if is_date or self._format == "date":
+            return self._read_numeric_date(number)
+        if self._format:
+            return _duration(number, self._format)
+        return self._read_by_name(number, _meaning(name), line)
+
+    def _read_by_name(self, number: float, name: _Name, line: int) -> Expiry:
+        """Read a positive number whose meaning no option has given."""
+        seconds = number * _UNITS_S[name.unit]
+        could_be_unix = min(seconds, number) >= _FIRST_UNIX_S
+        is_unix = could_be_unix and seconds not in _VERY_LONG_S
+        is_compact = name.unit == "seconds" and _is_compact_date(number)
+        if name.suggests_date and (is_unix or is_compact):
+            return self._read_numeric_date(number)
+        if is_unix and self._is_near_date(number):
+            date = EPOCH + _unix_ms(number) * MILLISECOND
+            advice = "pass --ttl-format date if it is a date"
+            if seconds <= TTL_LIMIT_S:
+                advice += f", or --ttl-format {name.unit} if it is a duration"
+            raise UsageError(f"the TTL {short(number)} looks like the Unix time of {date:%Y-%m-%d}: {advice}")
+        if could_be_unix:
+            self._remark("long", line)
+        elif name.suggests_date:
+            self._remark("short", line)
+        return _duration(number, name.unit)
+
+    def _is_near_date(self, number: float) -> bool:
+        return abs(_unix_ms(number) / 1000 - self._now_s) < _NEAR_S
+
+    def _read_numeric_date(self, number: float) -> Expiry:
+        if _is_compact_date(number):
+            return self._read_date(str(int(number)))
+        if number < _FIRST_UNIX_S:
+            raise UsageError(
+                f"the date {short(number)} is too small for a Unix time: if it is a duration, select it with "
+                "--ttl-column and pass --ttl-format seconds"
+            )
+        return Expiry(expires_ms=_unix_ms(number))
+
+    def _read_date(self, text: str) -> Expiry:
+        try:
+            date = datetime.fromisoformat(re.sub(r" ?(UTC|GMT)$", "Z", text))
+        except ValueError:
+            raise UsageError(
+                f"the expiry {short(text)} is not a plain number or a date such as 2030-01-31T12:00:00Z: correct it, "
+                f"{_IGNORE}"
+            ) from None
+        if date.tzinfo is None and self._zone is None:
+            raise UsageError(f"the date {short(text)} has no time zone: pass --time-zone with UTC or a zone's name")
+        date = date.replace(tzinfo=date.tzinfo or self._zone)
+        return Expiry(expires_ms=max(1, (date - EPOCH) // MILLISECOND))  # 0 would mean no expiry
+
+
+def _duration(number: float, unit: str) -> Expiry:
+    seconds = number * _UNITS_S[unit]
+    if not 0.001 <= seconds <= TTL_LIMIT_S:
+        raise UsageError(
+            f"a TTL of {short(number)} {unit} is not between a millisecond and 100 years: write -1 for no expiry, or "
+            "pass --ttl-format with another unit or with date"
+        )
+    return Expiry(ttl_ms=ttl_to_ms(seconds))
+
+
+def _unix_ms(number: float) -> int:
+    """Convert a Unix time in seconds or in milliseconds."""
+    return round(number if number >= _FIRST_UNIX_MS else 1000 * number)
+
+
+def _is_compact_date(number: float) -> bool:
+    """Return whether a number is like 20300131."""
+    return number == int(number) and bool(_COMPACT_DATE.fullmatch(str(int(number))))
+
+
+def _find_zone(name: str) -> tzinfo:
+    if name.upper() == "UTC":  # needs no database of time zones
+        return UTC
+    from zoneinfo import ZoneInfo
+
+    try:
+        return ZoneInfo(name)
+    except (LookupError, ValueError, OSError):
+        raise BadInput(f"--time-zone {short(name)} is unknown: use UTC, or a name such as Europe/Paris") from None
