@@ -173,6 +173,8 @@ COUNTED_GATEWAYS: Final = 1024
 CHANNEL_BYTES: Final = 1 * KIB
 CONNECTION_SUBSCRIPTIONS: Final = 50_000
 SUBSCRIPTIONS: Final = 200_000
+LOOKAHEAD_REQUESTS: Final = 1000
+"""How many changes of subscriptions in a connection's input a PUBLISH on another connection cannot overtake."""
 SUBSCRIBED_PATTERN_BYTES: Final = 128 * KIB
 """All different patterns of a gateway's subscribers. A message may have to be matched against all of them."""
 ATOMIC_MESSAGES: Final = 4096

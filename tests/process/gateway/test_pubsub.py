@@ -1,13 +1,16 @@
 """Pub/Sub."""
 
+import asyncio
 import random
+import threading
 
 import pytest
 
+from tests.process.support import WAIT_S
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from zkv.gateway import limits
 from zkv.gateway.formats.patterns import Pattern
-from zkv.gateway.pubsub.subscriptions import MESSAGES
+from zkv.gateway.pubsub.subscriptions import MESSAGES, _Feed
 
 pytestmark = pytest.mark.process
 
@@ -94,6 +97,23 @@ def test_messages_of_an_exec_in_another_database_keep_their_order(ask, subscribe
     assert ask.pipeline([("select", 1), ("multi",), first, *requests, ("exec",)])[-1][1:] == [1] * 10
     *messages, _ = replies_until_ping(subscriber, "unsubscribe")
     assert [int(message[2]) for message in messages] == list(range(10))
+
+
+def test_a_script_does_not_overtake_an_earlier_subscription(ask, subscriber, monkeypatch):
+    began, catch_up = threading.Event(), _Feed.catch_up
+
+    async def slowly(feed, stream):
+        began.set()
+        await asyncio.sleep(0.3)
+        await catch_up(feed, stream)
+
+    script = "redis.call('publish', 'other', 'no') return redis.call('publish', 'room', 'hi')"
+    assert ask("eval", script, 0) == 0
+    monkeypatch.setattr(_Feed, "catch_up", slowly)
+    subscriber.send("subscribe", "room")
+    assert began.wait(WAIT_S)
+    assert ask("eval", script, 0) == 1
+    assert [subscriber.read(), subscriber.read()] == [[b"subscribe", b"room", 1], [b"message", b"room", b"hi"]]
 
 
 def test_a_subscriber_that_has_lost_messages_is_disconnected(ask, subscriber, kv):

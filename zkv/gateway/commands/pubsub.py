@@ -6,17 +6,20 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from zkv import AsyncClient, AsyncTransaction
-from zkv.client.for_gateway import qualified_key
+from zkv.client.for_gateway import HELD_TIMEOUT_S, qualified_key
 from zkv.core.gateway_keys import MESSAGES
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
+from zkv.gateway.execution.database import Database, execute_inside
 from zkv.gateway.execution.plans import Action, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import reply_to
 from zkv.gateway.formats.patterns import Pattern
-from zkv.gateway.pubsub.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL, Kind, message_stream
+from zkv.gateway.pubsub.pending_changes import CHANNEL, PATTERN, SHARD_CHANNEL, Change, Kind, wait_for
+from zkv.gateway.pubsub.subscriptions import message_stream
 from zkv.gateway.resp.replies import CommandError, Reply, Several
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
+from zkv.runtime.clock import now_s
 
 
 def _check_names(names: Sequence[bytes]) -> None:
@@ -84,13 +87,37 @@ def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Pl
         return postpone(None) if is_postponed else count(await add(tx))
 
     call = KeyCommand(key, add, count, is_direct=True)
-    if not session.database_number and len(message) < limits.DIRECT_BYTES // 2:
+    earlier = session.host.subscriptions.pending.concerning(kind, channel)
+    if not earlier and not session.database_number and len(message) < limits.DIRECT_BYTES // 2:
         return call
     inside: DataPlan = KeyCommands([], postpone) if is_postponed else call
     if _must_check_right(session):
         inside = TransactionCommand((), check_and_add)
+    if earlier:
+        return _after_changes(earlier, database, call, inside)
     # Sent alone, a large message is still one request, and is not subject to the limits of a transaction.
     return Action(lambda: database.execute(call), inside)
+
+
+def _after_changes(earlier: Sequence[Change], database: Database, call: KeyCommand, inside: DataPlan) -> Plan:
+    """Return a plan that publishes once some changes of subscriptions have taken effect."""
+
+    async def run() -> Reply:
+        timeout_s = database.client.timeout_s
+        until_s = now_s() + timeout_s
+        await wait_for(earlier, timeout_s)
+        # The wait counts towards the command's time, because its client sends it again if the reply is late.
+        token = HELD_TIMEOUT_S.set(max(until_s - now_s(), limits.DEADLINE_S / 3))
+        try:
+            return await database.execute(call)
+        finally:
+            HELD_TIMEOUT_S.reset(token)
+
+    async def body(tx: AsyncTransaction) -> Reply:
+        await wait_for(earlier, database.client.timeout_s)
+        return await execute_inside(inside, tx)
+
+    return Action(run, TransactionCommand((), body))
 
 
 def _home(session: Session) -> AsyncClient:

@@ -6,7 +6,9 @@ import asyncio
 import logging
 import socket
 import ssl
+from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, cast
 
 from zkv.gateway import limits
@@ -16,6 +18,8 @@ from zkv.gateway.execution.pacing import allow_extra_time
 from zkv.gateway.failures import NO_AUTH
 from zkv.gateway.network.capacity import TOO_MANY_CLIENTS, Connections
 from zkv.gateway.network.tls import TlsError, TlsStream
+from zkv.gateway.pubsub.lookahead import BEGINS_WITH_CHANGE, Lookahead
+from zkv.gateway.pubsub.pending_changes import Kind
 from zkv.gateway.resp.replies import CommandError, Reply, encode
 from zkv.gateway.resp.requests import BadRequest, GetRun, Request, RequestParser
 from zkv.gateway.session import Host, Session
@@ -52,6 +56,7 @@ class Connection(asyncio.Protocol):
         self.request_bytes = 0
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self.session = Session(host, self, number)
+        self.lookahead = Lookahead(host.subscriptions.pending, partial(host.subscriptions.names, self.session))
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -74,6 +79,9 @@ class Connection(asyncio.Protocol):
         if self._tls is not None and not (data := self._decrypt(self._tls, data)):
             return
         self._parser.feed(data)
+        # Another connection's task may run before this one's, so a change must be pending at once.
+        if self.lookahead.is_active or (BEGINS_WITH_CHANGE(data) and self._can_subscribe_now()):
+            self.lookahead.read(self._parser)
         self.session.holder.on_input()
         self.session.traffic.input_bytes += len(data)
         if self._arrival is None and self._parser.unparsed_bytes > limits.BACKLOG_BYTES:
@@ -99,12 +107,16 @@ class Connection(asyncio.Protocol):
 
     def next_request(self) -> Request | None:
         """Return the next request, or None if no complete one has arrived or it is the turn of other connections."""
-        while self._parser.can_advance and not self._is_closing:
+        while (self.lookahead.is_active or self._parser.can_advance) and not self._is_closing:
             if now_s() > self._turn_ends_s:
                 self._has_input = self._is_yielding = True
                 break
             try:
-                request = self._parser.next_request(self.session.account is not None)
+                if self.lookahead.is_active:
+                    request, size = self.lookahead.take() or (None, 0)
+                else:
+                    request = self._parser.next_request(self.session.account is not None)
+                    size = self._parser.request_bytes
             except BadRequest as problem:
                 self._problem, self._is_closing = problem, True
                 break
@@ -113,7 +125,7 @@ class Connection(asyncio.Protocol):
             elif request[0] in _HTTP:
                 self.close()
             else:
-                self.request_bytes = self._parser.request_bytes
+                self.request_bytes = size
                 self._executing_bytes += self.request_bytes + limits.ARGUMENT_OVERHEAD_BYTES * len(request)
                 if len(request) > _FEW_ARGUMENTS:
                     self._connections.measure(self)
@@ -122,6 +134,8 @@ class Connection(asyncio.Protocol):
 
     def peek_gets(self) -> GetRun | None:
         """Return the next requests if they are a run of GETs, unless it is the turn of other connections."""
+        if self.lookahead.is_active:
+            return None
         run = self._parser.peek_gets()
         if run is None or self._is_closing or now_s() > self._turn_ends_s:
             return None
@@ -131,6 +145,11 @@ class Connection(asyncio.Protocol):
         """Take the requests that `peek_gets` has just returned."""
         self._parser.consume(run)
         self._executing_bytes += run.size + limits.ARGUMENT_OVERHEAD_BYTES * len(run.keys)
+
+    def begin_change(self, kind: Kind, names: Sequence[bytes]) -> None:
+        """Make later messages wait for the change of subscriptions that begins, and for those that follow it."""
+        self.lookahead.begin(kind, names)
+        self.lookahead.read(self._parser)
 
     def send(self, reply: Reply) -> None:
         """Send a reply before the gateway next waits for anything."""
@@ -187,6 +206,7 @@ class Connection(asyncio.Protocol):
     def abort(self) -> None:
         """Close the connection at once, and drop its input and its replies."""
         self._parser = RequestParser()
+        self.lookahead.discard()
         self.close()
         self._is_aborted = True
         self._output, self._output_bytes = [], 0
@@ -199,7 +219,12 @@ class Connection(asyncio.Protocol):
             return 0
         queued = self.session.queued.size if self.session.queued and self.session.queued.requests else 0
         tls = 0 if self._tls is None else self._tls.held_bytes
-        return self._parser.held_bytes + self._executing_bytes + queued + self._unread_bytes() + tls
+        waiting = self._parser.held_bytes + self.lookahead.held_bytes
+        return waiting + self._executing_bytes + queued + self._unread_bytes() + tls
+
+    def _can_subscribe_now(self) -> bool:
+        """Return whether the session is idle, is logged in, and is not in a transaction."""
+        return self._arrival is not None and self.session.account is not None and self.session.queued is None
 
     def _must_read_ahead(self) -> bool:
         """Return whether a held command is stalled. The end of its connection comes behind the backlog."""
@@ -219,6 +244,7 @@ class Connection(asyncio.Protocol):
         return 0 if self._is_lost else self._output_bytes + self._transport.get_write_buffer_size()
 
     def _end(self) -> None:
+        self.lookahead.close()
         if not self.ended.done():
             self.ended.set_result(None)
         self._wake()

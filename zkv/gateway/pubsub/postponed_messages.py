@@ -17,7 +17,8 @@ from zkv.core.limits import MIB, TRANSACTION_KEYS
 from zkv.errors import OutOfMemory, TooLarge, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
-from zkv.gateway.pubsub.subscriptions import SHARD_CHANNEL, Kind, message_stream
+from zkv.gateway.pubsub.pending_changes import SHARD_CHANNEL, Kind
+from zkv.gateway.pubsub.subscriptions import message_stream
 
 T = TypeVar("T")
 _LOG: Final = logging.getLogger("zkv.gateway")

@@ -3,7 +3,8 @@
 All messages are entries of one stream in database 0, which gives them one order. Each account follows it with its own
 rights while it has subscribers. A subscription changes only after the follower has delivered every entry that existed
 when the command arrived. A subscriber therefore gets no message from before its SUBSCRIBE, and all from before its
-UNSUBSCRIBE. If the follower cannot continue without a gap, its subscribers are disconnected.
+UNSUBSCRIBE. If the follower cannot continue without a gap, its subscribers are disconnected. A later PUBLISH on this
+gateway waits for the change (see `pending_changes`).
 
 An EXEC or a script adds its messages to the stream within its own transaction (but see `postponed_messages`).
 
@@ -18,7 +19,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from itertools import chain
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from zkv import AsyncFollower
 from zkv.client.for_gateway import Key
@@ -30,6 +31,7 @@ from zkv.gateway import limits
 from zkv.gateway.accounts import Account
 from zkv.gateway.formats.patterns import Pattern
 from zkv.gateway.outages.holds import Dropped
+from zkv.gateway.pubsub.pending_changes import CHANNEL, KINDS, PATTERN, SHARD_CHANNEL, Kind, PendingChanges
 from zkv.gateway.pubsub.subscriber_counts import SubscriberCounts
 from zkv.gateway.resp.replies import CommandError, Push
 from zkv.runtime.clock import now_s
@@ -45,20 +47,7 @@ class Listener(Protocol):
     account: Account | None
     subscriptions: int
     peer: Any
-    """Its connection, a `zkv.gateway.session.Peer`."""
-
-
-class Kind(NamedTuple):
-    """A kind of subscription."""
-
-    letter: bytes
-    """What precedes "subscribe", "unsubscribe" and "message"."""
-
-
-CHANNEL: Final = Kind(b"")
-PATTERN: Final = Kind(b"p")
-SHARD_CHANNEL: Final = Kind(b"s")
-_KINDS: Final = CHANNEL, PATTERN, SHARD_CHANNEL
+    """Its connection, a `zkv.gateway.network.connection.Connection`."""
 
 
 def message_stream(kv: Any, key: Key = MESSAGES) -> Any:
@@ -111,7 +100,7 @@ class _Subscriber:
     def __init__(self, session: Listener, feed: _Feed, on_end: Callable[[object], None]) -> None:
         self.session, self.feed, self.on_end = session, feed, on_end
         self.user = session.account and session.account.user
-        self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in _KINDS}
+        self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in KINDS}
         self.held: list[Push] | None = None
         """While a change is being shared, its acknowledgements and the messages that must not overtake them."""
 
@@ -158,9 +147,10 @@ class Subscriptions:
         """`accounts` returns those that are open."""
         self._has_several_users = has_several_users
         self.counts = SubscriberCounts(accounts)
+        self.pending = PendingChanges()
         self._feeds: dict[Account, _Feed] = {}
         self._subscribers: dict[Listener, _Subscriber] = {}
-        self._audiences: dict[Kind, dict[bytes, _Audience]] = {kind: {} for kind in _KINDS}
+        self._audiences: dict[Kind, dict[bytes, _Audience]] = {kind: {} for kind in KINDS}
         self._patterns: dict[bytes, Pattern] = {}
         self._by_prefix: PrefixTree[dict[Pattern, None]] = PrefixTree()
         """The patterns by the text before their first wildcard. A channel is matched only against those that fit."""
@@ -173,8 +163,14 @@ class Subscriptions:
         """Return how many times a message on a channel would be delivered."""
         return sum(len(audience) for _, audience in self._deliveries(kind, channel))
 
+    def names(self, session: Listener, kind: Kind) -> Iterable[bytes]:
+        """Return the channels or patterns to which a session is subscribed."""
+        subscriber = self._subscribers.get(session)
+        return () if subscriber is None else subscriber.names[kind]
+
     async def subscribe(self, session: Listener, kind: Kind, names: Sequence[bytes]) -> None:
         """Add subscriptions. Raises CommandError or ZkvError, and adds none then."""
+        session.peer.begin_change(kind, names)
         self._check_room(session, kind, names)
         patterns = {}
         for name in dict.fromkeys(names) if kind == PATTERN else ():
@@ -192,12 +188,13 @@ class Subscriptions:
 
     async def unsubscribe(self, session: Listener, kind: Kind, names: Sequence[bytes]) -> None:
         """Remove some subscriptions, or without `names` all of one kind. Raises ZkvError, and removes none then."""
+        session.peer.begin_change(kind, names)
         if session in self._subscribers:
             async with self._caught_up(session):
                 if session not in self._subscribers:
                     raise Dropped  # its connection is ending, and an acknowledgement would hide missed messages
         subscriber = self._subscribers.get(session)
-        chosen: Sequence[bytes | None] = names or list(subscriber.names[kind] if subscriber else ()) or [None]
+        chosen: Sequence[bytes | None] = names or list(self.names(session, kind)) or [None]
         if subscriber is None:
             for name in chosen:
                 session.peer.send(Push([kind.letter + b"unsubscribe", name, 0]))
@@ -212,7 +209,8 @@ class Subscriptions:
         await self._acknowledge(subscriber)
 
     async def _acknowledge(self, subscriber: _Subscriber) -> None:
-        """Send what has been held back, once the other gateways can count the change."""
+        """Let the publishers continue, and send what has been held back once other gateways can count the change."""
+        subscriber.session.peer.lookahead.finish()
         try:
             await self.counts.wait_until_stored()
         finally:
