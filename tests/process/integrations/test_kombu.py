@@ -2,6 +2,7 @@
 
 import gc
 import os
+import re
 import subprocess
 import sys
 import time
@@ -12,12 +13,14 @@ from unittest.mock import Mock
 import pytest
 from kombu import Connection, Exchange, Queue
 from kombu.asynchronous import Hub
+from kombu.transport import virtual
 
 from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
 from tests.process.support import STEADY, WAIT_S, environment, eventually
 from zkv import LocalCluster, TimedOut, TooLarge, UsageError
 from zkv.integrations.clients import close_all
 from zkv.integrations.kombu import EXCHANGES, QUEUES, event_loop
+from zkv.integrations.redis_options import warn_once
 
 pytestmark = [pytest.mark.process, pytest.mark.usefixtures("kv")]
 
@@ -218,10 +221,54 @@ def test_prefixes_separate_queues_and_bindings(url, kv):
     assert sorted(kv.keys("a:")) == [f"a:{EXCHANGES}news", f"a:{QUEUES}jobs"]
 
 
-@pytest.mark.parametrize("options", [{"hide_s": "30"}, {"global_keyprefix": 1}, {"queue_order_strategy": "random"}])
+@pytest.mark.parametrize(
+    "options", [{"hide_s": "30"}, {"global_keyprefix": 1}, {"queue_order_strategy": "random"}, {"highest_priority": 5}]
+)
 def test_invalid_transport_option_is_refused(url, options):
     with pytest.raises(UsageError, match=next(iter(options))):
         Connection(url, transport_options=options).connect()
+
+
+@pytest.fixture
+def warnings_logged(caplog):
+    """Return the warnings of this test, even if an earlier one has had the same."""
+    warn_once.cache_clear()
+    return lambda: [record.getMessage() for record in caplog.records if record.name == "kombu.transport.zkv"]
+
+
+@pytest.mark.parametrize(
+    ("options", "order", "warnings"),
+    [
+        ({}, [9, 5, None, 0], 1),
+        ({"priority_steps": list(range(10))}, [9, 5, None, 0], 2),
+        ({"highest_priority": 9}, [9, 5, None, 0], 0),
+        ({"highest_priority": 0}, [None, 0, 5, 9], 0),
+        ({"highest_priority": 0, "priority_steps": [0, 3, 6, 9]}, [None, 0, 5, 9], 0),
+    ],
+)
+def test_order_of_priorities_is_chosen_or_warned_of(url, other, warnings_logged, options, order, warnings):
+    with Connection(url, transport_options=options) as connection:
+        for priority in (5, None, 9, 0):
+            publish(connection, "jobs", [priority], priority=priority)
+    assert payloads(other, "jobs") == [[priority] for priority in order]
+    assert ["highest_priority" in text for text in warnings_logged()] == [True] * warnings
+
+
+def test_messages_without_a_priority_cause_no_warning(connection, warnings_logged):
+    publish(connection, "jobs", 1)
+    publish(connection, "jobs", 2, priority=0)
+    assert warnings_logged() == []
+
+
+def test_each_option_of_redis_is_used_or_warned_of_once(url, warnings_logged):
+    redis = pytest.importorskip("kombu.transport.redis")
+    shared = {*virtual.Channel.from_transport_options, "global_keyprefix", "queue_order_strategy"}
+    ignored = set(redis.SentinelChannel.from_transport_options) - shared
+    for _ in range(2):
+        with Connection(url, transport_options=dict.fromkeys(ignored, 1)) as connection:
+            connection.connect()
+    named = [re.search(r"option (\w+)", text)[1] for text in warnings_logged()]
+    assert sorted(named) == sorted(ignored)
 
 
 def test_alternative_url_keeps_its_namespace():

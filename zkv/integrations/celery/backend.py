@@ -22,6 +22,7 @@ from zkv.integrations.celery.callbacks import Callbacks
 from zkv.integrations.celery.chords import Chord, part_name
 from zkv.integrations.celery.result_waits import Meta, ResultWait
 from zkv.integrations.clients import client_at
+from zkv.integrations.redis_options import warn_of_redis_options
 from zkv.runtime.clock import now_s
 
 MIN_INTERVAL_S: Final = 0.01
@@ -64,6 +65,7 @@ class ZkvBackend(KeyValueStoreBackend):
         """Key -> the last state that `on_message` has received, so that another wait does not repeat it."""
         self._callbacks = None if detect_environment() == "default" else Callbacks(self)
         given = self.app.conf.get("result_backend_transport_options") or {}
+        warn_of_redis_options(logger, given)
         self._retry_policy = {**self.retry_policy, **given.get("retry_policy", {})}
 
     def _ttl_s(self, setting: str) -> float | None:

@@ -10,6 +10,7 @@ channel         `Channel`, which implements kombu's operations with the modules 
 session         the state of a connection in one process
 topology        queues and bindings: their keys, their expiry, and their repair after a flush
 messages        the stored form of a message, and its expiry
+priorities      which priority is the highest
 keeper          unacknowledged messages, and the thread that renews what a connection holds
 receiver        decides which queue to take from, and how much
 event_loop      delivers messages in kombu's event loop, which a Celery worker runs

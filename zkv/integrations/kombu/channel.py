@@ -91,8 +91,9 @@ class Channel(virtual.Channel):
     def _put_to_all(self, stored_names: Collection[str], message: RawMessage) -> None:
         queues = list(map(self._topology.jobs, stored_names))
         value = messages.encode(message)
+        priority = self._transport._priorities.of_job(self._get_message_priority(message))
         try:
-            put_to_all(queues, value, priority=self._get_message_priority(message))
+            put_to_all(queues, value, priority=priority)
         except TooLarge as error:
             raise TooLarge(
                 f"the message has {len(value)} bytes when encoded, which exceeds a limit of the cluster: raise "

@@ -17,8 +17,10 @@ from zkv.integrations.kombu.celery_worker import enable_mingle_and_gossip
 from zkv.integrations.kombu.channel import Channel
 from zkv.integrations.kombu.event_loop import LoopAdapter
 from zkv.integrations.kombu.keeper import Keeper
+from zkv.integrations.kombu.priorities import Priorities
 from zkv.integrations.kombu.session import Session
-from zkv.integrations.kombu.topology import QUEUES, Topology
+from zkv.integrations.kombu.topology import QUEUES, Topology, logger
+from zkv.integrations.redis_options import warn_of_redis_options
 
 if TYPE_CHECKING:
     from kombu import Connection
@@ -33,6 +35,12 @@ class Transport(virtual.Transport):
     - `global_keyprefix`: a prefix for all keys. By default, there is none.
     - `queue_order_strategy`: how a consumer chooses among its queues. With "round_robin", the default, it takes from
       them in turn. With "priority" it empties them in the given order, and with "sorted" in the order of their names.
+    - `highest_priority`: the priority that is delivered first, which is 9 as with RabbitMQ, or 0 as with Redis. The
+      default is 9, and logs a warning if the application uses priorities. Give all publishers the same value, including
+      the workers. Messages that are already in a queue keep their order.
+
+    The options that only Redis uses are ignored with a warning in the log. All ten priorities are distinct, whatever
+    `priority_steps` says, and they order the messages within each queue.
 
     Celery and Flower find the transport by themselves, as in `celery -b zkv://HOST:PORT/NAMESPACE inspect ping`. To use
     kombu without Celery, install the extra `kombu`, and import `zkv.integrations.kombu`.
@@ -78,6 +86,8 @@ class Transport(virtual.Transport):
             raise UsageError(f"the transport option global_keyprefix must be a str, not {self.key_prefix!r}")
         if self.queue_order not in QUEUE_ORDERS:
             raise UsageError(f"queue_order_strategy must be one of {', '.join(QUEUE_ORDERS)}, not {self.queue_order!r}")
+        self._priorities = Priorities(given)
+        warn_of_redis_options(logger, given)
         self._session = self._new_session()
         enable_mingle_and_gossip(self.driver_type)
 
