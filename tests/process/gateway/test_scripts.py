@@ -41,6 +41,14 @@ return {struct.unpack(">Bc0hsd", struct.pack(">Bc0hsd", 2, "ab", -5, "x", 7))}
 """.strip().splitlines()
 
 
+def test_result_that_contains_itself_ends_in_an_error_as_in_redis(ask):
+    reply = ask("eval", "local t = {7} t[2] = t return t", 0)
+    for _ in range(limits.SCRIPT_REPLY_DEPTH):
+        number, reply = reply
+        assert number == 7
+    assert error_of(reply) == "ERR reached lua stack limit"
+
+
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_results_and_errors_equal_those_of_redis(ask, redis_port, protocol):
     requests = [["eval", script, 1, "k", b"\xff"] for script in AS_IN_REDIS]

@@ -277,7 +277,7 @@ local function reply_of(value, depth)
   if kind == "number" then return value > -2 ^ 63 and value < 2 ^ 63 and (math.modf(value)) or -2 ^ 63 end
   if kind == "boolean" then return protocol == 3 and {boolean = value} or value and 1 end
   if kind ~= "table" then return false end
-  if depth == 0 then refuse("reached lua stack limit") end
+  if depth == 0 then return {err = "ERR reached lua stack limit"} end
   local function field(name, wanted, owner)
     local found = rawget(owner or value, name)
     return type(found) == wanted and found
