@@ -120,9 +120,11 @@ def next_pages(client: AsyncClient, scan: Scan) -> Awaitable[list[ShardPage]]:
 # --- pipelines and transactions ---------------------------------------------------------------------------------------
 
 
-def atomic_pipeline(client: AsyncClient, watched: WatchedKeys, *, waits: bool) -> AsyncPipeline:
+def atomic_pipeline(
+    client: AsyncClient, watched: WatchedKeys, timeout_s: float | None, *, waits: bool
+) -> AsyncPipeline:
     """Return a pipeline that fails if a watched key has changed. Unless it `waits`, it also fails on a locked key."""
-    pipeline = client.pipeline(atomic=True, return_exceptions=True)
+    pipeline = client.pipeline(atomic=True, return_exceptions=True, timeout_s=timeout_s)
     pipeline._waits = waits
     pipeline._watched = watched
     return pipeline

@@ -8,6 +8,16 @@ from zkv.core.limits import KIB, MIB
 
 DEADLINE_S: Final = 3.0
 """The time for one command. It must be shorter than the timeouts of clients: redis-py resends a command after 5 s."""
+BURST_WAIT_S: Final = 30.0
+"""How long a transaction waits for those ahead of it while they make progress. That does not count as its own time."""
+RUNNING_TRANSACTIONS: Final = 256
+RUNNING_FOR_SCRIPT: Final = 128
+RUNNING_FOR_KEY: Final = 64
+"""The transactions that a database runs at a time: in all, with one script, and on one key (a full commit group)."""
+LANE_KEYS: Final = 4
+"""How many of a transaction's keys, and of its scripts, count toward those limits."""
+ROOM_LAPSE_S: Final = 1.0
+"""A transaction no longer counts toward them when neither it nor one ahead of it has finished for this long."""
 USUAL_WORK: Final = 256
 USUAL_BYTES: Final = 1 * MIB
 """The reads and writes of a transaction, and the size of its values, for which that time suffices."""
@@ -74,6 +84,10 @@ CLOSING_S: Final = 5.0
 """How long a connection that is being closed may take to read its replies."""
 TURN_S: Final = 0.02
 """How long one connection's pipeline is executed before the others are served."""
+INTAKE_S: Final = 0.1
+INTAKE_CONNECTIONS: Final = 64
+"""How long one iteration of the event loop serves new input, and how many of the remaining connections each later
+iteration serves."""
 REQUEST_BYTES: Final = 64 * MIB
 REQUEST_ARGUMENTS: Final = 1024 * 1024
 COMMAND_ARGUMENTS: Final = 256 * 1024

@@ -17,6 +17,7 @@ from zkv.gateway.accounts import Account, Accounts
 from zkv.gateway.commands import MODULES
 from zkv.gateway.execution.cursors import Cursors
 from zkv.gateway.execution.dollars import Dollars
+from zkv.gateway.execution.intake import Intake
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.quick_runs import FailedScripts
 from zkv.gateway.lua.store import ScriptStore
@@ -73,6 +74,7 @@ class Gateway:
         self.cursors = Cursors()
         self.dollars = Dollars()
         self._reporter = Reporter(manager, namespace, self.accounts.open_accounts, lambda: len(self.connections))
+        self.intake = Intake()
         self.holds = Holds(hold)
         self.outages = OutageLog()
         self.statistics = Statistics()

@@ -16,6 +16,7 @@ from zkv.gateway.execution.cursors import Cursors
 from zkv.gateway.execution.database import Database, is_final
 from zkv.gateway.execution.dollars import Dollars
 from zkv.gateway.execution.get_runs import execute_gets
+from zkv.gateway.execution.intake import Intake
 from zkv.gateway.execution.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import NO_AUTH, outage_of, reply_to
 from zkv.gateway.formats.data import Name
@@ -50,6 +51,7 @@ class Peer(Protocol):
 
     address: str
 
+    def begin_turn(self) -> None: ...
     def next_request(self) -> Request | None: ...
     def peek_gets(self) -> GetRun | None: ...
     def consume(self, run: GetRun) -> None: ...
@@ -71,6 +73,7 @@ class Host(Protocol):
     interpreters: Pool
     failed_scripts: FailedScripts
     accounts: Accounts
+    intake: Intake
     holds: Holds
     outages: OutageLog
     statistics: Statistics
@@ -158,8 +161,12 @@ class Session:
         """Execute the requests that have arrived, and send their replies."""
         holder = self.holder
         holder.task = asyncio.current_task()
-        self._answered_s = now_s()
         try:
+            if self.host.intake.must_wait():
+                holder.begin()  # the input is dropped if the client gives up meanwhile
+                await self.host.intake.wait()
+                self.peer.begin_turn()
+            self._answered_s = now_s()
             while (gets := self.peer.peek_gets()) and self._needs_no_plans(gets):
                 await self._serve_gets(gets)
             plan = self._next_plan()

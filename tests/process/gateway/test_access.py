@@ -62,7 +62,7 @@ def test_publish_outside_database_0_is_refused_after_the_right_is_revoked(cluste
 
 def test_exec_that_publishes_outside_database_0_stays_a_batch(cluster, ask, monkeypatch):
     monkeypatch.setattr(limits, "PUBLISH_CHECK_S", 20.0)
-    monkeypatch.setattr(Database, "transact", lambda *_: 1 / 0)
+    monkeypatch.setattr(Database, "_transact", lambda *_: 1 / 0)
     assert ask.pipeline([["auth", Path(cluster.secret).read_text()], ["select", 1]]) == [OK] * 2
     assert ask.pipeline([["multi"], ["sadd", "a", 1], ["publish", "news", "x"], ["exec"]])[-1] == [1, 0]
 

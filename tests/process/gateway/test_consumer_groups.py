@@ -55,7 +55,7 @@ def test_entry_is_delivered_claimed_and_acknowledged(run, kv):
 
 def test_usual_commands_need_no_transaction(run, kv, monkeypatch):
     ids = fill(kv, 200)
-    monkeypatch.setattr(Database, "transact", None)
+    monkeypatch.setattr(Database, "_transact", None)
     assert ids_of(run(f"{READ} ann count 100 block 0 streams s >")) == ids[:100]
     assert ids_of(run(f"{READ} ann count 100 streams s t > >")) == ids[100:]
     assert run("xack s g", *ids) == 200

@@ -39,7 +39,7 @@ def test_changes_keep_the_expiry_unless_they_replace_the_string(ask):
 
 
 def test_common_commands_need_no_transaction(ask, monkeypatch):
-    monkeypatch.delattr(Database, "transact")
+    monkeypatch.delattr(Database, "_transact")
     lines = "set a 5 ex 100", "incrby a 2", "incrbyfloat b 1", "expire c 5", "persist a", "exists a c", "del a c"
     requests = [line.split() for line in lines]
     assert [ask(*request) for request in requests] == [OK, 7, b"1", 0, 1, 1, 1]

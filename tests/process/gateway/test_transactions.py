@@ -109,7 +109,7 @@ def test_only_a_long_exec_that_was_not_executed_in_time_is_told_to_split(ask, mo
     async def time_out(*_):
         raise TimedOut("too late", outcome_unknown=code == "UNKNOWN")
 
-    monkeypatch.setattr(Database, "transact", time_out)
+    monkeypatch.setattr(Database, "_transact", time_out)
     refusal = error_of(execute(ask, *[IN_TRANSACTION] * length))
     assert refusal.startswith(code)
     assert ("transaction=False" in refusal) == (length > 1 and code == "TRYAGAIN")

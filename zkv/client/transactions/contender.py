@@ -11,7 +11,7 @@ Invariant: a transaction never waits for its turn or for a commit group while it
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -47,6 +47,8 @@ class Contender:
         self.updated_key: StoredKey | None = None
         """The key, if the transaction is an `update`."""
         self.deadline_ms = shared.clock() + limit_ms
+        self.extend_deadline: Callable[[], object] | None = None
+        """Moves `deadline_ms` by any extra time, which the transaction can also earn while it waits."""
         self.ticket = shared.queues.new_ticket()
         self.shards = 0
         """The number of shards of the cluster, which the coordinator sets before the first attempt."""
@@ -145,6 +147,8 @@ class Contender:
 
     def _last_start_ms(self, turn_ms: float = 0.0) -> float:
         """Return the time at which the transaction stops waiting, given how long a turn takes."""
+        if self.extend_deadline is not None:
+            self.extend_deadline()
         return self.deadline_ms - min(self._limit_ms / 2, max(RESERVE_MS, RESERVE_TURNS * turn_ms))
 
     def take_turn_for(self, footprint: Footprint) -> Generator[Step, Any, bool]:

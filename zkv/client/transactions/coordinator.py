@@ -152,6 +152,8 @@ class Coordinator:
     def run(self, body: Body) -> Generator[Step, Any, Committed]:
         """Run `body` and commit its footprint. After a conflict, run it again only if it has read something."""
         try:
+            if self._extra_time is not None:
+                self.contender.extend_deadline = self.extra_ms
             shard_map: ShardMap = yield FetchMap(self.left_s())
             self.contender.shards = len(shard_map.shards)
             if self._shared.has_feature(features.GATEWAY_CALLS):
@@ -164,6 +166,7 @@ class Coordinator:
             return Committed(result, [replies[place] for place in range(len(replies))], self._later_map or shard_map)
         finally:
             self.contender.ticket.release()
+            self.contender.extend_deadline = None  # a cycle would keep the footprint until the next collection
 
     def _run_attempts(self, body: Body, shards: int) -> Generator[Step, Any, tuple[Any, dict[int, OpResult]]]:
         contender, footprint = self.contender, self._declared

@@ -154,7 +154,7 @@ def _plan(
             is_quick = session.quick_runs.begin(digest)
             return await interpreter.run(digest, rest[:count], rest[count:], run.serve, is_quick=is_quick)
 
-    return TransactionCommand(all_stored(rest[:count]), body, uses_other_keys=True)
+    return TransactionCommand(all_stored(rest[:count]), body, uses_other_keys=True, script=digest)
 
 
 class _Run:

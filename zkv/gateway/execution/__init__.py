@@ -2,6 +2,8 @@
 
 plans          what a command does, independent of whether it runs alone, in a batch or in a transaction
 database       executes plans
+intake         spreads the input of a burst over several iterations of the event loop
+admission      lets the transactions of a burst wait, so that only a few run at a time
 get_runs       executes a pipeline of GETs without plans
 expiry         converts the times of expiry
 budget         the limit on the replies that are built at once

@@ -8,7 +8,7 @@ transaction.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import islice
 from math import inf
@@ -28,6 +28,7 @@ from zkv.client.for_gateway import (
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, TimedOut, TooLarge, UsageError, WrongType, ZkvError
 from zkv.gateway import limits
+from zkv.gateway.execution.admission import Admission
 from zkv.gateway.execution.budget import RepliesTooLarge, ReplyBudget
 from zkv.gateway.execution.pacing import collect, in_portions
 from zkv.gateway.execution.plans import Action, Body, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
@@ -40,6 +41,8 @@ from zkv.runtime.clock import now_s
 _REJECTIONS: Final = WrongType, TooLarge, ConditionFailed
 """The failures of a call that a transaction can avoid, or can turn into the reply of Redis."""
 _SHORTEST_S: Final = 0.001
+_TIMEOUT_DIGITS: Final = 3
+"""Errors quote the timeout, so it is rounded."""
 _UNUSED_VERSION: Final = 2**63 - 1
 
 
@@ -185,6 +188,7 @@ class Database:
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
+        self._admission = Admission()
         self.watch_retries = WatchRetries()
         self.stalled_s = -inf
         """When `check_stall` has last found a stall."""
@@ -249,28 +253,33 @@ class Database:
         calls = [call for plan in plans for call in _calls_of(plan)]
         is_batch = TransactionCommand not in map(type, plans)
         is_batch &= bool(calls) or not watched  # an empty batch is not sent
-        replies = None
         if is_batch and len(calls) == 1 and calls[0].is_direct and not watched:
-            replies = await self._try_single(calls[0])
-        elif is_batch:
-            try:
-                replies = await self._try_batch(calls, watched, is_pipeline=False)
-            except TimedOut as error:  # a transaction function reads before its commit, so no node keeps those results
-                if error.outcome_unknown or not is_lost_result(error):
-                    raise
-        if replies is not None:
-            rest = iter(replies)
-            return [_combined(plan, rest) for plan in plans]
+            if (replies := await self._try_single(calls[0])) is not None:
+                return _all_combined(plans, replies)
+            is_batch = False
 
         async def run(tx: AsyncTransaction) -> list[Reply]:
             on_run()
             return await _execute_all(plans, tx)
 
-        return list(await self.transact(keys, run, until_s, watched))
+        scripts = (plan.script for plan in plans if type(plan) is TransactionCommand and plan.script)
+        async with self._admission.admit(keys, scripts) as delay_s:
+            until_s += delay_s
+            try:
+                replies = await self._try_batch(calls, watched, until_s) if is_batch else None
+            except TimedOut as error:  # a transaction function reads before its commit, so no node keeps those results
+                if error.outcome_unknown or not is_lost_result(error):
+                    raise
+                replies = None
+            if replies is not None:
+                return _all_combined(plans, replies)
+            return list(await self._transact(keys, run, until_s, watched))
 
     async def execute_as_batch(self, calls: Sequence[KeyCommand]) -> list[Reply] | None:
         """Execute calls at one moment, without a transaction function. Return None if that was refused as a whole."""
-        return await self._try_batch(calls, UNWATCHED, is_pipeline=False)
+        until_s = now_s() + limits.DEADLINE_S
+        async with self._admission.admit(call.key for call in calls) as delay_s:
+            return await self._try_batch(calls, UNWATCHED, until_s + delay_s)
 
     async def execute_in_order(self, calls: Sequence[KeyCommand]) -> list[Reply]:
         """Try to execute the calls of a pipeline at one moment, which is the cheapest way to keep their order.
@@ -280,7 +289,7 @@ class Database:
         """
         started_s = now_s()
         try:
-            return await self._try_batch(calls, {}, is_pipeline=True) or []
+            return await self._try_batch(calls, {}, None) or []
         except ZkvError as error:
             return replies_to_failed_run(error, len(calls), started_s)
 
@@ -315,11 +324,13 @@ class Database:
         values = await self.client.mget(distinct, **options)
         return values if len(distinct) == len(keys) else list(map(dict(zip(distinct, values, strict=True)).get, keys))
 
-    async def transact(
-        self, keys: Iterable[Name], body: Body, until_s: float | None = None, watched: WatchedKeys = UNWATCHED
-    ) -> Reply:
+    async def transact(self, keys: Collection[Name], body: Body, until_s: float | None = None) -> Reply:
         """Run a transaction when it is its turn on all of `keys`, and return its result."""
         until_s = until_s or now_s() + limits.DEADLINE_S
+        async with self._admission.admit(keys) as delay_s:
+            return await self._transact(keys, body, until_s + delay_s, UNWATCHED)
+
+    async def _transact(self, keys: Iterable[Name], body: Body, until_s: float, watched: WatchedKeys) -> Reply:
         valid = [key async for portion in in_portions(list(keys)) for key in valid_keys(portion)]
 
         async def run(tx: AsyncTransaction) -> Reply:
@@ -330,8 +341,7 @@ class Database:
             async with _until(run_until_s, tx, "its transaction did not finish in time", self.check_stall):
                 return await body(tx)
 
-        timeout_s = HELD_TIMEOUT_S.get() or max(until_s - now_s(), _SHORTEST_S)
-        return await for_gateway.transact_on(self.client, valid, run, timeout_s, watched)
+        return await for_gateway.transact_on(self.client, valid, run, _timeout_s(until_s), watched)
 
     async def _try_single(self, call: KeyCommand) -> list[Reply] | None:
         """Do what `_try_batch` does for one direct call, which is atomic by itself.
@@ -347,13 +357,18 @@ class Database:
         return await _replies([call], [result], None)
 
     async def _try_batch(
-        self, calls: Sequence[KeyCommand], watched: WatchedKeys, *, is_pipeline: bool
+        self, calls: Sequence[KeyCommand], watched: WatchedKeys, until_s: float | None
     ) -> list[Reply] | None:
-        """Execute calls at one moment, and return their replies. Return None if they were rejected as a whole."""
-        pipeline = for_gateway.atomic_pipeline(self.client, watched, waits=not is_pipeline)
+        """Execute calls at one moment, and return their replies. Return None if they were rejected as a whole.
+
+        The calls of a pipeline have no `until_s`, because their batch does not wait for other transactions.
+        """
+        is_pipeline = until_s is None
+        timeout_s = None if until_s is None else _timeout_s(until_s)
+        pipeline = for_gateway.atomic_pipeline(self.client, watched, timeout_s, waits=not is_pipeline)
         try:
             if not watched and all(call.is_get for call in calls):
-                timeout_s = BRIEF_PREPARE_S if is_pipeline else None
+                timeout_s = BRIEF_PREPARE_S if is_pipeline else timeout_s
                 keys = [call.key for call in calls]
                 results = await self.get_all(keys, atomic=True, timeout_s=timeout_s) if keys else []
             else:
@@ -390,6 +405,17 @@ def replies_to_failed_run(error: ZkvError, calls: int, started_s: float) -> list
 def is_final(call: KeyCommand) -> bool:
     """Return whether the outcome of a call always stands, so that it is not run again as a transaction."""
     return call.is_direct and (call.body is None or call.is_get)
+
+
+def _timeout_s(until_s: float) -> float:
+    """Return the timeout of a transaction whose command has time until then, unless it is held."""
+    return HELD_TIMEOUT_S.get() or max(round(until_s - now_s(), _TIMEOUT_DIGITS), _SHORTEST_S)
+
+
+def _all_combined(plans: Sequence[Plan], replies: list[Reply]) -> list[Reply]:
+    """Return the replies to plans, given those to their calls."""
+    rest = iter(replies)
+    return [_combined(plan, rest) for plan in plans]
 
 
 def _combined(plan: Plan, replies: Iterator[Reply]) -> Reply:

@@ -65,6 +65,8 @@ class TransactionCommand:
     alone: Alone | None = None
     uses_other_keys: bool = field(default=False, kw_only=True)
     """Whether it may use keys that it does not declare. If not, an EXEC may run it beside commands on other keys."""
+    script: bytes | None = field(default=None, kw_only=True)
+    """The digest of its script, if it runs one."""
 
 
 @final

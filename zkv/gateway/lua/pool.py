@@ -21,6 +21,7 @@ from zkv.core.shares import share_of
 from zkv.errors import LaunchError, TimedOut, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
+from zkv.gateway.execution.admission import timeout_without_progress
 from zkv.gateway.lua import child
 from zkv.gateway.lua.values import from_lua
 from zkv.gateway.resp.replies import CommandError, Reply
@@ -175,7 +176,7 @@ class Pool:
             if limited is not None:
                 await self._enter_share(stack, limited, digest)
             try:
-                async with asyncio.timeout(limits.DEADLINE_S):
+                async with timeout_without_progress(limits.DEADLINE_S):
                     await stack.enter_async_context(share)
                     await stack.enter_async_context(self._places)
             except TimeoutError:
@@ -192,7 +193,7 @@ class Pool:
             (account.user, digest), asyncio.Semaphore(share_of(limits.PROCESSES_FOR_ONE_SCRIPT))
         )
         try:
-            async with asyncio.timeout(limits.SHARE_WAIT * limits.DEADLINE_S):
+            async with timeout_without_progress(limits.SHARE_WAIT * limits.DEADLINE_S):
                 await stack.enter_async_context(script_share)
                 await stack.enter_async_context(share)
         except TimeoutError:

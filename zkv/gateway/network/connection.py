@@ -13,6 +13,7 @@ from typing import Final, cast
 
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
+from zkv.gateway.execution.admission import HAS_LEFT
 from zkv.gateway.execution.budget import RepliesTooLarge
 from zkv.gateway.execution.pacing import allow_extra_time
 from zkv.gateway.failures import NO_AUTH
@@ -104,6 +105,10 @@ class Connection(asyncio.Protocol):
         self.session.holder.on_disconnect()
         self._end()
         self._leave()
+
+    def begin_turn(self) -> None:
+        """Let `next_request` return requests for the length of a turn."""
+        self._turn_ends_s = now_s() + limits.TURN_S
 
     def next_request(self) -> Request | None:
         """Return the next request, or None if no complete one has arrived or it is the turn of other connections."""
@@ -312,6 +317,7 @@ class Connection(asyncio.Protocol):
 
     async def _serve(self) -> None:
         allow_extra_time(self.ended.done)
+        HAS_LEFT.set(self.ended.done)
         try:
             while not self._is_closing and (self._has_input or not self.ended.done()):
                 if not self._has_input:
@@ -321,7 +327,7 @@ class Connection(asyncio.Protocol):
                 elif self._is_yielding:
                     await asyncio.sleep(0)
                 self._has_input = self._is_yielding = False
-                self._turn_ends_s = now_s() + limits.TURN_S
+                self.begin_turn()
                 await self.session.serve()
                 self._executing_bytes = 0
                 self._flush()

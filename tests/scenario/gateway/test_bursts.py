@@ -1,0 +1,176 @@
+"""A burst of transactions waits while it makes progress (SAFETY 58, 69), in virtual time with the real time limits."""
+
+import asyncio
+
+import pytest
+
+from tests.support.hosts import on_host
+from zkv.gateway import limits
+from zkv.gateway.execution import database
+from zkv.gateway.execution.admission import Admission, timeout_without_progress
+from zkv.runtime.clock import now_s
+from zkv.sim.gateway.part import GatewayPart
+from zkv.sim.gateway.redis import CLOSED, Redis
+
+RUN_S = 0.04
+"""The processor time of a command in a transaction."""
+CALLERS = 180
+FORMS = {
+    "command on one key": lambda own: ["setrange hot 0 x"],
+    "command on many keys": lambda own: [f"setrange {own} 0 x"],
+    "exec on a shared key": lambda own: ["multi", f"setrange {own} 0 x", "setrange hot 0 x", "exec"],
+}
+
+
+def with_gateway(hold="never"):
+    times = {"timeout_s": limits.DEADLINE_S, "held_call_s": limits.HELD_CALL_S}
+    return on_host(GatewayPart, hold=hold, orders_by_key=False, **times)
+
+
+@pytest.fixture(autouse=True)
+def runs(monkeypatch):
+    """Let the commands of transactions share one slow processor, and return a list with an item for each run."""
+    runs = []
+    processor = asyncio.Lock()
+    execute_inside = database.execute_inside
+
+    async def execute_slowly(plan, tx):
+        async with processor:
+            await asyncio.sleep(RUN_S)
+        runs.append(plan)
+        return await execute_inside(plan, tx)
+
+    monkeypatch.setattr(database, "execute_inside", execute_slowly)
+    monkeypatch.setattr(limits, "RUNNING_FOR_KEY", 8)
+    monkeypatch.setattr(limits, "RUNNING_TRANSACTIONS", 16)
+    return runs
+
+
+async def connect(part, count):
+    clients = [Redis(part.targets[0]) for _ in range(count)]
+    await asyncio.gather(*(client("get ready") for client in clients))
+    return clients
+
+
+async def call(client, commands):
+    """Return the last reply, and the time until it."""
+    began_s = now_s()
+    replies = await client.pipeline(*commands)
+    return replies[-1], now_s() - began_s
+
+
+def burst(clients, form):
+    return asyncio.gather(*(call(client, FORMS[form](f"own{at}")) for at, client in enumerate(clients)))
+
+
+@pytest.mark.parametrize("form", FORMS)
+@with_gateway()
+async def test_burst_that_takes_longer_than_the_deadline_is_served(part, form):
+    results = await burst(await connect(part, CALLERS), form)
+    assert all(reply in (1, [1, 1]) for reply, _ in results)
+    assert max(taken_s for _, taken_s in results) > 2 * limits.DEADLINE_S
+
+
+@pytest.mark.parametrize("form", FORMS)
+@with_gateway()
+async def test_commands_that_have_begun_keep_waiting_for_those_ahead(part, form, monkeypatch):
+    monkeypatch.setattr(limits, "RUNNING_FOR_KEY", CALLERS)
+    monkeypatch.setattr(limits, "RUNNING_TRANSACTIONS", CALLERS)
+    results = await burst(await connect(part, CALLERS), form)
+    assert all(reply in (1, [1, 1]) for reply, _ in results)
+
+
+@with_gateway()
+async def test_burst_of_batches_across_shards_is_served(part):
+    clients = await connect(part, CALLERS)
+    replies = await asyncio.gather(*(client("multi", *(f"incr {key}" for key in "abcd"), "exec") for client in clients))
+    assert sorted(replies) == [[number] * 4 for number in range(1, CALLERS + 1)]
+
+
+@with_gateway()
+async def test_only_the_surplus_is_refused_and_no_work_is_wasted(part, runs, monkeypatch):
+    monkeypatch.setattr(limits, "BURST_WAIT_S", 5.0)
+    results = await burst(await connect(part, CALLERS), "command on many keys")
+    refusals = [(reply, taken_s) for reply, taken_s in results if reply != 1]
+    assert len(runs) == CALLERS - len(refusals) >= limits.BURST_WAIT_S / RUN_S
+    assert refusals
+    for reply, taken_s in refusals:
+        assert "too many transactions" in reply.text
+        assert taken_s == pytest.approx(limits.BURST_WAIT_S, abs=0.1)
+
+
+@with_gateway()
+async def test_bystander_does_not_wait_for_a_burst_on_another_key(part):
+    bystander, *clients = await connect(part, CALLERS)
+    results = burst(clients, "command on one key")
+    await asyncio.sleep(0.5)
+    reply, taken_s = await call(bystander, ["setrange quiet 0 x"])
+    assert reply == 1
+    assert taken_s < 5 * RUN_S
+    await results
+
+
+@pytest.mark.parametrize("form", FORMS)
+@with_gateway()
+async def test_outage_ends_a_burst_after_the_usual_deadline(part, form):
+    results = burst(await connect(part, CALLERS), form)
+    await asyncio.sleep(2)
+    part.sim.nodes["server1"].pause()
+    for reply, taken_s in await results:
+        assert reply in (1, [1, 1], "TRYAGAIN", "UNKNOWN")
+        assert taken_s < 2 + limits.DEADLINE_S + 1
+    part.sim.nodes["server1"].resume()
+
+
+@with_gateway("always")
+async def test_held_burst_outlasts_an_outage(part):
+    clients = await connect(part, 50)
+    part.sim.nodes["server1"].pause()
+    results = burst(clients, "command on one key")
+    await asyncio.sleep(4 * limits.DEADLINE_S)
+    part.sim.nodes["server1"].resume()
+    assert {reply for reply, _ in await results} == {1}
+
+
+@pytest.mark.parametrize("timeout_s", [0.02, 0.5, 4.0])
+@with_gateway()
+async def test_waiting_command_does_not_begin_after_its_client_has_left(part, timeout_s):
+    leaver, *clients = await connect(part, CALLERS)
+    results = burst(clients, "command on one key")
+    await asyncio.sleep(0.1)
+    leaver.send("setrange hot 0 late")
+    leaver.leave_after(timeout_s)
+    await results
+    assert await leaver.read() in (CLOSED, "TRYAGAIN")
+    assert await clients[0]("get hot") == "x"
+
+
+@with_gateway()
+async def test_stuck_commands_let_others_pass_and_get_no_time_from_them(part):
+    admission = Admission()
+
+    async def get_stuck():
+        async with admission.admit(()), timeout_without_progress(limits.DEADLINE_S):
+            await asyncio.Event().wait()
+
+    began_s = now_s()
+    stuck = asyncio.gather(*(get_stuck() for _ in range(limits.RUNNING_TRANSACTIONS)), return_exceptions=True)
+    await asyncio.sleep(0)
+    async with admission.admit(["a"]):
+        assert now_s() - began_s == pytest.approx(limits.ROOM_LAPSE_S, abs=0.1)
+    assert {type(error) for error in await stuck} == {TimeoutError}
+    assert now_s() - began_s == pytest.approx(limits.DEADLINE_S, abs=0.1)
+    assert not admission._lanes
+    assert not admission._running
+
+
+@with_gateway()
+async def test_progress_in_a_later_lane_counts_for_those_that_wait_in_an_earlier_one(part):
+    admission = Admission()
+
+    async def work(*keys):
+        async with admission.admit(keys):
+            await asyncio.sleep(0.5)
+
+    await asyncio.gather(*(work("b") for _ in range(100)), *(work("a", "b") for _ in range(20)))
+    assert not admission._lanes
