@@ -27,7 +27,8 @@ def argument(rng, check):
         ids, numbers = rng.choices(IDS, k=2), rng.choices((0, 1, 2**31, 2**63 - 1), k=3)
         run = [*ids, b"a", numbers[0], row[0] is True, row[1] is False, rng.choice((None, 0, 9)), numbers[1], b"x"]
         options = [*rng.choices((None, -(2**63), *numbers), k=3), ids[0], True, row[1] is True]
-        if check(candidate := rng.choice((row[0], row, [row], [row, row], [job], [[*job, b"x"]], ids, [run], options))):
+        candidates = row[0], row, [row], [row, row], [job], [[*job, b"x"]], ids, [run], options, numbers
+        if check(candidate := rng.choice(candidates)):
             break
     return candidate
 

@@ -40,6 +40,14 @@ async def test_commands_of_a_client_that_has_left_do_not_follow_those_that_it_se
 
 
 @holding_all
+async def test_held_exec_with_steps_executes_each_once(part):
+    (client,) = await connect(part, 1)
+    async with outage(part):
+        client.send("multi", "incr n", "dbsize", "flushdb", "incr m", "keys *", "exec")
+    assert [await client.read() for _ in range(7)][-1] == [1, 2, "OK", 1, ["m"]]
+
+
+@holding_all
 async def test_item_that_is_popped_for_a_client_that_has_left_goes_back(part):
     client, other = await connect(part, 2)
     await client("rpush jobs a b")

@@ -1,8 +1,13 @@
-"""Let a key expire at a moment of this machine's clock, however long its write is delayed (SAFETY 28)."""
+"""Convert between dates and the expiries of keys, which are in cluster time (SAFETY 28).
+
+A date reads back unchanged if both conversions use the same offset. The offset is therefore 0 while the two clocks
+agree, and otherwise changes only when a measurement contradicts it.
+"""
 
 from __future__ import annotations
 
-from math import ceil
+from collections.abc import Callable
+from math import ceil, inf
 from typing import Final
 
 from zkv.client.arguments import FixedTtl, checked_key
@@ -19,29 +24,26 @@ TRUSTED_S: Final = 5.0
 """How long a measurement of cluster time is used."""
 FAST_READ_S: Final = 0.1
 MAX_READS: Final = 3
-"""A key expires late by at most the duration of the best read, so a slow one is repeated."""
+"""A key's expiry is wrong by up to the duration of the best read, so a slow one is repeated."""
+EARLY_MS: Final = 10
+LATE_MS: Final = 100
+"""By how much more a key may expire early or late, so that the offset can stay as it is."""
 
 
 class Expiry:
-    """When a key is to expire: `ttl_s` from now if it `is_fixed`, and otherwise `ttl_s` after its write."""
+    """When a key is to expire: `ttl_s` after its write, or at `date_ms` if that is given, which is `ttl_s` from now."""
 
-    def __init__(self, ttl_s: float, *, is_fixed: bool) -> None:
+    def __init__(self, ttl_s: float, date_ms: int | None = None) -> None:
         self._ttl_s = ttl_s
         self._until_s = now_s() + ttl_s
-        self._is_fixed = is_fixed and ttl_s > 0
+        self.date_ms = date_ms if ttl_s > 0 else None
 
     def known_ttl_s(self, client: AsyncClient) -> float | None:
         """Return what `ttl_s` would, or None if that needs a request."""
-        if not self._is_fixed:
+        if self.date_ms is None:
             return self._ttl_s
-        if not client._knows_feature(features.FIXED_EXPIRIES):
-            return None
-        shared = client._shared_state()
-        if now_s() > shared.time_measured_s + TRUSTED_S:
-            return None
-        ttl_s = FixedTtl(self._ttl_s)
-        ttl_s.cluster_ms = ceil(1000 * self._until_s + shared.time_offset_ms)
-        return ttl_s
+        offset_ms = _known_offset_ms(client, self.date_ms - 1000 * self._until_s)
+        return None if offset_ms is None else _fixed_ttl(self._ttl_s, self.date_ms + offset_ms)
 
     async def ttl_s(self, tx: AsyncTransaction, key: Key) -> float:
         """Return the `ttl_s` for a write to `key`. It is not positive if the time had passed from the start.
@@ -49,8 +51,7 @@ class Expiry:
         If it has passed since, the key lasts until the commit. A later write would otherwise create it without a TTL.
         Without the feature `fixed-expiries`, it is the duration that remains once the key's primary has answered.
         """
-        client = tx._client
-        assert isinstance(client, AsyncClient)
+        client = _client_of(tx)
         if self.known_ttl_s(client) is None:
             await _measure_time(client, key)
         known_s = self.known_ttl_s(client)
@@ -63,21 +64,93 @@ class Expiry:
 
     def left_s(self) -> float:
         """Return how long a key would live that is written now."""
-        return round(self._until_s - now_s(), 3) if self._is_fixed else self._ttl_s
+        return self._ttl_s if self.date_ms is None else round(self._until_s - now_s(), 3)
+
+
+class DateReader:
+    """Reads the dates at which keys expire. `now_ms` is the present date."""
+
+    def __init__(self, now_ms: int) -> None:
+        self._origin_ms = now_ms - 1000 * now_s()
+
+    def known_offset_ms(self, client: AsyncClient) -> int | None:
+        """Return what `date_of` needs, or None if a transaction must call `read` instead."""
+        return _known_offset_ms(client, self._origin_ms) if client._knows_feature(features.GATEWAY_CALLS_2) else None
+
+    async def read(self, tx: AsyncTransaction, key: Key) -> float | None:
+        """Return the date in milliseconds, `math.inf` if the key has no expiry, or None if it does not exist."""
+        client = _client_of(tx)
+        if self.known_offset_ms(client) is None:
+            await _measure_time(client, key)
+        if (offset_ms := self.known_offset_ms(client)) is not None:
+            return date_of(await tx._expires_ms(key), offset_ms)
+        left_s = await tx.ttl(key)
+        return None if left_s is None else self._origin_ms + 1000 * (now_s() + left_s)
+
+
+def date_of(expires_ms: int | None, offset_ms: int) -> float | None:
+    """Turn the result of `_expires_ms` into that of `DateReader.read`."""
+    if expires_ms is None:
+        return None
+    return inf if expires_ms == operations.NO_EXPIRY else expires_ms - offset_ms
+
+
+async def copy_expiry(tx: AsyncTransaction, source: Key, target: Key, now_ms: Callable[[], int]) -> None:
+    """Give `target`, which has no expiry, that of `source`. `now_ms` returns the present date."""
+    if _client_of(tx)._knows_feature(features.GATEWAY_CALLS_2):
+        if (expires_ms := await tx._expires_ms(source)) != operations.NO_EXPIRY:
+            await tx.touch(target, _fixed_ttl(SHORTEST_TTL_S, expires_ms or 0))  # without one, it has just expired
+    elif (left_s := await tx.ttl(source)) != inf:
+        left_s = left_s or SHORTEST_TTL_S
+        await Expiry(left_s, now_ms() + round(1000 * left_s)).apply(tx, target)
+
+
+def _client_of(tx: AsyncTransaction) -> AsyncClient:
+    assert isinstance(tx._client, AsyncClient)
+    return tx._client
+
+
+def _fixed_ttl(ttl_s: float, cluster_ms: int) -> FixedTtl:
+    fixed = FixedTtl(ttl_s)
+    fixed.cluster_ms = cluster_ms
+    return fixed
+
+
+def _known_offset_ms(client: AsyncClient, origin_ms: float) -> int | None:
+    """Return what turns a date into a cluster time, or None if that needs a request.
+
+    `origin_ms` is the date at which `now_s` was 0.
+    """
+    if not client._knows_feature(features.FIXED_EXPIRIES):
+        return None
+    shared = client._shared_state()
+    if now_s() > shared.time_measured_s + TRUSTED_S:
+        return None
+    lowest_ms = shared.least_time_offset_ms - origin_ms
+    highest_ms = shared.time_offset_ms - origin_ms
+    for offset_ms in (0, shared.date_offset_ms):
+        if lowest_ms - EARLY_MS <= offset_ms <= highest_ms + LATE_MS:
+            return offset_ms
+    shared.date_offset_ms = ceil(highest_ms)
+    return shared.date_offset_ms
 
 
 async def _measure_time(client: AsyncClient, key: Key) -> None:
-    """Learn an upper bound on cluster time from the primary of a key, so that nothing expires early."""
+    """Learn bounds on cluster time from the primary of a key."""
     if not client._knows_feature(features.FIXED_EXPIRIES):
         await client.exists(key)  # a new client knows no feature yet
         if not client._knows_feature(features.FIXED_EXPIRIES):
             return
-    offsets_ms = []
+    lowest_ms, highest_ms = -inf, inf
     for _ in range(MAX_READS):
         sent_s = now_s()
         read = One(operations.TTL, checked_key(key), lambda reply, _: reply.value, operand=ttls.FIXED)
-        offsets_ms.append(await client._run(read) - 1000 * sent_s)
+        cluster_ms = await client._run(read)
+        lowest_ms = max(lowest_ms, cluster_ms - 1000 * now_s())
+        highest_ms = min(highest_ms, cluster_ms - 1000 * sent_s)
         if now_s() - sent_s <= FAST_READ_S:
             break
     shared = client._shared_state()
-    shared.time_offset_ms, shared.time_measured_s = min(offsets_ms), now_s()
+    shared.least_time_offset_ms = lowest_ms
+    shared.time_offset_ms = highest_ms
+    shared.time_measured_s = now_s()

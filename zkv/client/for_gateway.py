@@ -17,15 +17,16 @@ from zkv.client.arguments import checked_key
 from zkv.client.async_client import AsyncClient
 from zkv.client.collections.base import CollectionOperations, parts_of
 from zkv.client.collections.deques import AsyncDeque
+from zkv.client.collections.hashes import AsyncHash
 from zkv.client.collections.sets import AsyncSet
 from zkv.client.collections.sorted_sets import AsyncSortedSet
 from zkv.client.contention.key_queues import KeyQueues, Ticket
 from zkv.client.contention.shared import SharedState
-from zkv.client.expiries import Expiry
+from zkv.client.expiries import DateReader, Expiry, copy_expiry, date_of
 from zkv.client.flush import Flush, check_complete
 from zkv.client.namespaces import stored_key
 from zkv.client.pipelines import AsyncPipeline
-from zkv.client.plans import One, Procedure
+from zkv.client.plans import FetchMap, One, Procedure
 from zkv.client.polling.interests import Item, wait_in_task
 from zkv.client.results import Key, StoredKey
 from zkv.client.scan import Scan, ShardPage
@@ -98,6 +99,24 @@ def longest_wait_s(client: AsyncClient) -> float:
 def knows_feature(client: AsyncClient, name: str) -> bool:
     """Return whether the cluster is known to have enabled a feature."""
     return client._knows_feature(name)
+
+
+async def fewest_backups(client: AsyncClient) -> int:
+    """Return how many backups have each write before it is acknowledged, in the shard that has the fewest."""
+    shard_map = await client._run(FetchMap(None))
+    if not client._get_connection().core.state.acks_after_all:
+        return 0
+    return int(min(len(shard.replicas) for shard in shard_map.shards) - 1)
+
+
+def expires_ms(kv: Any, key: Key) -> Any:
+    """Read the cluster time at which a key expires, on a client, a pipeline or a transaction. See `date_of`."""
+    return kv._expires_ms(key)
+
+
+def incr_decimal(kv: Any, key: Key, by: float) -> Any:
+    """Add to a number as `operations.decimal_sum` does, on a client or a pipeline."""
+    return kv._incr_decimal(key, by)
 
 
 def qualified_key(client: AsyncClient, key: tuple[str, int]) -> QualifiedKey:
@@ -229,6 +248,16 @@ def call_collection(tx: AsyncTransaction, key: StoredKey, call: Sequence[Any], *
 def pop_text(deque: AsyncDeque, *, left: bool) -> Awaitable[list[Any]]:
     """Pop at most one item. Raises WrongType, and removes nothing, unless it is text or a number."""
     return deque._pop_text(left=left)
+
+
+def pop_random(members: AsyncSet, most: int) -> Awaitable[list[Any]]:
+    """Pop one page of up to `most` members, which are chosen uniformly."""
+    return members._pop_random(most)
+
+
+def incr_field_decimal(fields: AsyncHash, field: Any, by: float) -> Awaitable[float]:
+    """Add to the number in a field as `operations.decimal_sum` does."""
+    return fields._incr_decimal(field, by)
 
 
 def end_page(deque: AsyncDeque, most: int, *, left: bool) -> Awaitable[list[Any]]:

@@ -149,7 +149,7 @@ def cannot_increment(key: Key, op: int) -> WrongType:
 
 def is_increment(op: int) -> bool:
     """Return whether an operation adds to a number."""
-    return op in (operations.INCR, operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.INCR_INTEGER)
+    return op in operations.TABLE and operations.TABLE[op].effect == "incr"
 
 
 def sum_too_large(key: Key) -> TooLarge:

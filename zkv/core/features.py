@@ -54,6 +54,8 @@ RESOLVE_RELAYS: Final = "resolve-relays"
 """The manager and the members pass on a RESOLVE for another node, and RESOLVE has the verb KEEP."""
 GATEWAY_CALLS: Final = "gateway-calls"
 """Nodes execute the operands and verbs that the gateway of zkv 0.4 needs."""
+GATEWAY_CALLS_2: Final = "gateway-calls-2"
+"""Nodes execute INCR_DECIMAL, `hash.incr_decimal` and `set.pop_at`, and TTL with the operand `ttls.EXPIRY`."""
 QUOTAS: Final = "quotas"
 """Nodes keep the table of the policies of namespaces, and enforce it."""
 QUOTA_TALLIES: Final = "quota-tallies"
@@ -119,6 +121,7 @@ SUPPORTED: Final = frozenset(
         FOLLOWED_STREAMS,
         FULL_COLLECTIONS,
         GATEWAY_CALLS,
+        GATEWAY_CALLS_2,
         GROUPS,
         HOME_FINISHES,
         JOB_CAUSES,

@@ -187,6 +187,23 @@ def _incr_integer(version: int, value: Any, expires_ms: int, args: Arguments) ->
     return Outcome(changes=True, value=total, result=total, expires_ms=expires_ms)
 
 
+def decimal_sum(first: float, second: float) -> float:
+    """Return the float that is nearest to the sum of two numbers as they are printed, so that 0.1 and 0.2 give 0.3."""
+    import decimal
+
+    context = decimal.Context(prec=40, traps=[])
+    return float(context.add(decimal.Decimal(repr(first)), decimal.Decimal(repr(second))))
+
+
+def _incr_decimal(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
+    number = 0 if value is None else value
+    if type(number) not in (int, float) or type(args.value) not in (int, float):
+        return WRONG_TYPE
+    if not isfinite(total := decimal_sum(number, args.value)):
+        return TOO_LARGE
+    return Outcome(changes=True, value=total, result=total, expires_ms=expires_ms)
+
+
 def _append(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
     given = args.value
     if type(given) not in (str, bytes) or (value is not None and type(value) is not type(given)):
@@ -217,6 +234,8 @@ def _ttl(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
         return Outcome(result=args.now_ms)
     if value is None:
         return Outcome()
+    if args.operand == ttls.EXPIRY:
+        return Outcome(result=expires_ms or NO_EXPIRY)
     return Outcome(result=max(0, expires_ms - args.now_ms) if expires_ms else NO_EXPIRY)
 
 
@@ -632,6 +651,18 @@ DELETE_IF_OLD: Final = add(
     55, "delete if old", _delete_if_old, effect="delete", reads="metadata", feature=features.OPEN_FLUSHES
 )
 """Delete an entry whose contents are not newer than the version in the operand. CONFLICT if that is unknown."""
+INCR_DECIMAL: Final = add(
+    56,
+    "incr decimal",
+    _incr_decimal,
+    effect="incr",
+    value=True,
+    result="the sum",
+    short_result=True,
+    fast=True,
+    feature=features.GATEWAY_CALLS_2,
+)
+"""An increment that stores the float of `decimal_sum`."""
 DELETES: Final = frozenset((DELETE, DELETE_IF_VERSION, DELETE_IF_OLD))
 REPLACING: Final = DELETES | {PUT, GETSET, PUT_VALUE}
 """The writes to one entry whose new value does not depend on the old one. A flush takes all others for updates."""

@@ -154,8 +154,8 @@ POLL_GAP_S: Final = 0.1
 """How soon after its timeout an XREAD with "$" can be continued. The timeouts of Redis can be this late."""
 TRIMMED_ENTRIES: Final = 1024
 """What XADD or XTRIM removes at most with `~` and without LIMIT."""
-TTL_S: Final = 100 * 366 * 86400
-"""The longest time to live, which is that of the client."""
+TTL_S: Final = 36_525 * 86400
+"""A longer time to live is shortened to these 100 years, which are a little less than the client's limit."""
 ATOMIC_ENTRIES: Final = 16 * 1024
 """The items that a command by itself adds or removes at one moment, or half as many of a sorted set."""
 COMPARED_BYTES: Final = 8192
@@ -200,4 +200,4 @@ RANDOM_ITEMS: Final = 100_000
 RANDOM_BYTES: Final = 64 * MIB
 """The reply to a negative count of SRANDMEMBER and its like, which repeats items."""
 RANDOM_POP_MEMBERS: Final = 1024
-"""A random choice reads the whole set. From a larger one, SPOP takes the last members instead."""
+"""While the cluster lacks `gateway-calls-2`, SPOP reads the whole set. From a larger one, it takes the last members."""

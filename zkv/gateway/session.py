@@ -93,6 +93,8 @@ class Queued:
     """The first error in queueing, after which EXEC executes nothing."""
     is_held: bool = False
     """Whether one of them is held during an outage, so that the EXEC is too."""
+    has_steps: bool = False
+    """Whether one of them is a command on all keys, so that the EXEC is not one transaction."""
 
 
 class Session:
@@ -301,6 +303,7 @@ class Session:
                 "ERR the transaction is too large (for a bulk load with redis-py, use pipeline(transaction=False))"
             )
         queued.requests.append((command, request))
+        queued.has_steps |= "all_keys" in command.flags
         return _QUEUED
 
     def _gather_run(self, first: KeyCommand) -> tuple[list[KeyCommand], Plan]:
@@ -339,7 +342,7 @@ class Session:
             self._note_errors(replies)
             plans = run[len(replies) :]
         for plan in plans:
-            self.holder.begin(plan, is_exec=self.queued is not None)
+            self.holder.begin(plan, is_exec=self.queued is not None and not self.queued.has_steps)
             self._answer(reply := await self.execute(plan))
             if type(reply) is CommandError:
                 self._note_errors([reply])
@@ -378,7 +381,7 @@ class Session:
             self.watched = watched  # each run of EXEC takes them
             return self.execute(plan)
 
-        self.holder.begin(plan, is_exec=queued is not None)
+        self.holder.begin(plan, is_exec=queued is not None and not queued.has_steps)
         reply = await self.holder.hold(execute, is_blocking=plan is self._blocking)
         if reply is NULL_ARRAY and queued is not None and await self._would_lose_job(queued):
             return CommandError("TRYAGAIN the command was not executed: the cluster could not check its WATCH")

@@ -11,9 +11,9 @@ from zkv.gateway.execution.plans import Plan
 from zkv.gateway.failures import quoted, wrong_arity
 from zkv.gateway.resp.replies import CommandError
 
-Flag = Literal["write", "blocking", "noscript", "no_multi", "no_auth", "unqueued", "subscribed"]
+Flag = Literal["write", "blocking", "noscript", "no_multi", "no_auth", "unqueued", "subscribed", "all_keys"]
 """Most are the flags of Redis. An "unqueued" command is executed at once after MULTI, and a "subscribed" one is allowed
-on a RESP2 connection that has subscriptions."""
+on a RESP2 connection that has subscriptions. A command on "all_keys" of a database cannot be part of a transaction."""
 F = TypeVar("F", bound=Callable[..., Plan])
 
 

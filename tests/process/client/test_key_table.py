@@ -153,12 +153,12 @@ def measure(monkeypatch):
 
 def test_cases_cover_every_method_and_every_row_that_a_method_sends(setup_client):
     assert {case.method for case in CASES} == {
-        name for name, found in vars(KeyOperations).items() if isinstance(found, Operation)
+        name for name, found in vars(KeyOperations).items() if isinstance(found, Operation) and name[0] != "_"
     }
     pipeline = setup_client.pipeline()
     for case in CASES:
         case.call(pipeline, "key", 1)
-    internal = {operations.RENEW, operations.DELETE_IF_OLD}
+    internal = {operations.RENEW, operations.DELETE_IF_OLD, operations.INCR_DECIMAL}
     assert {plan.op for plan, _ in pipeline._queued} == operations.EVALUATIONS.keys() - internal
 
 

@@ -66,12 +66,10 @@ def test_conditions_compare_expiries(ask):
     steps = [(5000, "gt"), (5000, "lt"), (6000, "lt"), (4000, "gt"), (6000, "gt"), (7000, "nx")]
     assert [ask("expire", "key", *step) for step in steps] == [0, 1, 0, 0, 1, 0]
     assert 5000 < ask("ttl", "key") <= 6000
-    assert "100 years" in error_of(ask("expire", "key", 10**10))
 
 
 def test_absolute_times_agree_with_relative_ones(ask):
     date = int(time.time()) + 100_000
     ask("set", "key", 1, "exat", date)
     assert 99_000 < ask("ttl", "key") <= 100_000
-    assert ask("expiretime", "key") == pytest.approx(date, abs=1000)
-    assert ask("pexpiretime", "key") == pytest.approx(1000 * date, abs=10**6)
+    assert (ask("expiretime", "key"), ask("pexpiretime", "key")) == (date, 1000 * date)

@@ -222,7 +222,7 @@ def test_interrupted_trim_reports_unknown_and_has_made_progress(ask, before_step
 
 def test_interrupted_pop_returns_the_items_that_it_has_removed(ask, before_step):
     fill(ask, "set")
-    before_step("set.pop", 3, time_out)
+    before_step("set.pop_at", 3, time_out)
     popped = ask("spop", "a", SCALED - 1)
     assert 0 < len(popped) == SCALED - ask("scard", "a") < SCALED - 1
     assert sorted(popped + ask("spop", "a", SCALED)) == words_for(SCALED)["NAMES"]

@@ -60,11 +60,6 @@ def test_scan_selects_by_pattern_and_type(ask, kv):
     assert error_of(ask("scan", 0, "count", 0)) == error_of(ask("scan", 0, "match")) == "ERR syntax error"
 
 
-def test_commands_that_are_not_atomic_are_refused_in_multi(ask):
-    for request in (["keys", "*"], ["scan", 0], ["dbsize"], ["randomkey"], ["flushdb"], ["flushall"]):
-        assert request[0] in error_of(ask.pipeline([["multi"], request, ["discard"]])[1])
-
-
 def test_script_lists_keys_only_before_its_writes(ask):
     ask("mset", "a1", 1, "a2", 2, "b", 3)
     assert ask("eval", "return redis.call('del', unpack(redis.call('keys', 'a*')))", 0) == 2

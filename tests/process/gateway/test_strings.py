@@ -47,13 +47,12 @@ def test_common_commands_need_no_transaction(ask, monkeypatch):
     assert (ask("hset", "h", "n", 5), ask("hincrby", "h", "n", 2)) == (1, 7)
 
 
-def test_large_offsets_long_keys_and_distant_expiries_are_refused(ask, kv):
+def test_large_offsets_long_keys_and_overflowing_expiries_are_refused(ask, kv):
     for request in (
         ("setrange", "key", TRANSACTION_BYTES, "x"),
         ("setbit", "key", 2**32 - 1, 1),
         ("bitfield", "key", "set", "u8", 0, 1, "set", "u8", 2**32 - 8, 1),
         ("bitfield", "key", *("set", "u8", 0, 1) * (MAX_OPERATIONS + 1)),
-        ("set", "key", 1, "ex", 10**10),
         ("set", "key", 1, "px", 2**63 - 1),
         *((name, key, 1) for name in ("set", "append", "incrby") for key in ("k" * 5000, "k" * 70_000, "\0zkv:ns:a")),
         ("mset", "key", 1, "k" * 5000, 1),

@@ -47,7 +47,7 @@ async def test_rule_28_outage_does_not_move_a_date(part, monkeypatch, name):
             client.send(*(text.replace("@", str(date_ms)) for text in DATED[name]))
         for _ in DATED[name]:
             await client.read()
-        assert await client("pexpiretime a") == (-2 if left_ms == 100 else pytest.approx(date_ms, abs=20))
+        assert await client("pexpiretime a") == (-2 if left_ms == 100 else date_ms)
 
 
 @holding_all
@@ -55,7 +55,24 @@ async def test_transaction_reads_and_copies_the_date_that_it_has_set(part, monke
     set_date(part, monkeypatch)
     (client,) = await connect(part, 1)
     replies = await client("multi", f"set a 1 pxat {2 * DATE_MS}", "pexpiretime a", "rename a b", "exec")
-    assert [replies[1], await client("pexpiretime b")] == pytest.approx([2 * DATE_MS] * 2, abs=20)
+    assert [replies[1], await client("pexpiretime b")] == [2 * DATE_MS] * 2
+
+
+@pytest.mark.parametrize("ahead_ms", [-5000, -300, -50, 0, 5, 50, 300])
+@holding_all
+async def test_rule_28_date_reads_back_and_is_kept_whatever_the_clocks_differ_by(part, monkeypatch, ahead_ms):
+    def date_ms():
+        return next(iter(part.sim.nodes.values())).core.state.cluster_ms - ahead_ms
+
+    (client,) = await connect(part, 1)
+    origin_ms = date_ms() - part.now_ms
+    monkeypatch.setattr(expiry, "time", SimpleNamespace(time_ns=lambda: int(origin_ms + part.now_ms) * 10**6))
+    monkeypatch.setattr("zkv.client.expiries.TRUSTED_S", 0.3)
+    until_ms = date_ms() + 30_000
+    await client(f"set a 1 pxat {until_ms}")
+    await asyncio.sleep(0.4)  # the gateway measures the time again
+    assert await client("pexpiretime a") == until_ms
+    assert -30 < await client("pttl a") - (until_ms - date_ms()) < 120
 
 
 @holding_all

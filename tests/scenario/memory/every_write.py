@@ -92,7 +92,7 @@ def _plain_writes(size):
     old, new = b"o" * size.item_bytes, b"n" * size.item_bytes
     replacing = [operations.PUT, operations.PUT_IF_VERSION, operations.PUT_KEEPING_TTL, operations.GETSET]
     replacing.append(operations.PUT_VALUE)
-    increments = [operations.INCR, operations.INCR_WITH_TTL, operations.INCR_INTEGER]
+    increments = [operations.INCR, operations.INCR_WITH_TTL, operations.INCR_INTEGER, operations.INCR_DECIMAL]
     yield from _writes(
         [],
         growing=[
@@ -146,6 +146,7 @@ def _collection_writes(size):
             verb("hash.add", more[0], new),
             verb("hash.incr", more[0], 1),
             verb("hash.incr_integer", more[0], 1),
+            verb("hash.incr_decimal", more[0], 0.5),
         ],
         steady=[
             verb("hash.update", [(name, new) for name in names]),
@@ -178,7 +179,7 @@ def _collection_writes(size):
     yield from _writes(
         [set_],
         growing=[verb("set.add", joining)],
-        steady=[verb("set.discard", members[:2]), verb("set.pop", 2), verb("set.clear")],
+        steady=[verb("set.discard", members[:2]), verb("set.pop", 2), verb("set.pop_at", [5, 0]), verb("set.clear")],
     )
     yield from _writes(
         [scores],

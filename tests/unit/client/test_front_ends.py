@@ -91,6 +91,8 @@ def test_every_operation_is_bound_as_method(front_end: type) -> None:
 def test_pipeline_has_single_key_operations_of_client(pipeline: type) -> None:
     names = {name for name, found in vars(KeyOperations).items() if isinstance(found, Operation)}
     assert names == {
+        "_expires_ms",
+        "_incr_decimal",
         "get",
         "entry",
         "exists",

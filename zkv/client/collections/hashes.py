@@ -110,6 +110,11 @@ class HashOperations(CollectionOperations, Generic[E, V]):
         return self._plan("incr", _field(field), checked_number(by, "by", finite=True))
 
     @operation
+    def _incr_decimal(self, field: E, by: float) -> Plan[Any]:
+        """Do what `incr` does, but store the sum of `operations.decimal_sum`."""
+        return self._plan("incr_decimal", _field(field), by)
+
+    @operation
     def setdefault(self, field: E, default: V | None = None) -> Generator[Step, Any, V | Any]:
         """Return the value of `field`. If it does not exist, store and return `default`.
 

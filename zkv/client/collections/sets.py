@@ -15,6 +15,7 @@ from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operatio
 from zkv.client.results import E
 from zkv.core.keys import Element, pack_element
 from zkv.core.protocol.collections import BRIEF_ITEMS
+from zkv.runtime.randomness import SYSTEM_RANDOM
 from zkv.values.codes import short
 
 
@@ -133,6 +134,13 @@ class SetOperations(CollectionOperations, Generic[E]):
         packed, has_more = yield from self._call("page", b"" if after is None else _member(after))
         members = list(map(unpacked_element, packed))
         return members, members[-1] if has_more else None
+
+    @operation
+    def _pop_random(self, most: int) -> Generator[Step, Any, list[E]]:
+        """Do what `pop_many` does, but choose the members uniformly."""
+        draws = [SYSTEM_RANDOM.getrandbits(63) for _ in range(min(most, BRIEF_ITEMS))]
+        members = yield from self._pop("pop_at", draws, undo=self._put_back)
+        return list(map(unpacked_element, members))
 
     @operation
     def _undo_pop(self, members: list[Any]) -> Generator[Step, Any, None]:

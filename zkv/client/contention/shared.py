@@ -34,6 +34,10 @@ class SharedState:
         self.time_offset_ms = 0.0
         self.time_measured_s = float("-inf")
         """How far cluster time is at most ahead of this machine's clock, and when `expiries` has measured that."""
+        self.least_time_offset_ms = 0.0
+        """How far it is at least ahead."""
+        self.date_offset_ms = 0
+        """What `expiries` has last added to a date if the two clocks disagreed."""
         self.queues = KeyQueues(clock)
         self.groups = CommitGroups(clock)
         self.stand_ins: list[ClientHandle] = []

@@ -25,7 +25,7 @@ from zkv.client.translate import cannot_increment, check_status, kind_name, live
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
 from zkv.core.durations import Duration
-from zkv.core.protocol import wire
+from zkv.core.protocol import ttls, wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
 from zkv.values import Encoding
@@ -407,6 +407,23 @@ class KeyOperations(MethodHints):
             return seconds_left(reply.value)
 
         return One(operations.TTL, checked_key(key), finish, timeout_s=timeout_s)
+
+    @operation
+    def _expires_ms(self, key: Key) -> One[int | None]:
+        """Return the cluster time at which `key` expires, `operations.NO_EXPIRY`, or None if it does not exist."""
+        return One(operations.TTL, checked_key(key), lambda reply, _: reply.value, operand=ttls.EXPIRY)
+
+    @operation
+    def _incr_decimal(self, key: Key, by: float) -> One[float]:
+        """Do what `incr` does, but store the sum of `operations.decimal_sum`."""
+
+        def finish(reply: OpResult, shard_map: ShardMap) -> Any:
+            if reply.status == wire.WRONG_TYPE:
+                raise cannot_increment(key, operations.INCR_DECIMAL)
+            check_status(reply, key, shard_map, op=operations.INCR_DECIMAL)
+            return reply.value
+
+        return One(operations.INCR_DECIMAL, checked_key(key), finish, value=by)
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 

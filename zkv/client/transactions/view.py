@@ -92,7 +92,8 @@ class TransactionView:
         """
         op, key, stored = plan.op, plan.key, self._stored(plan.key)
         if op in (operations.KIND, operations.TTL):  # the primary knows these without the value
-            result = yield from self._read_kind(key) if op == operations.KIND else self._read_ttl_ms(key)
+            steps = self._read_kind(key) if op == operations.KIND else self._read_ttl_ms(key, plan.operand or 0)
+            result = yield from steps
             return plan.finish(OpResult(wire.OK, 0, result, 0), _NO_SOURCE[1])
         if op in operations.WRITES:
             self._check_writable(stored)
@@ -345,32 +346,41 @@ class TransactionView:
             return operations.kind_of(self._seen[stored])
         return (yield from self._read_metadata(operations.KIND, key))
 
-    def _read_ttl_ms(self, key: StoredKey) -> Generator[Step, Any, int | None]:
-        """Return what a TTL operation would for a checked key, after the buffered writes."""
+    def _read_ttl_ms(self, key: StoredKey, operand: int) -> Generator[Step, Any, int | None]:
+        """Return what a TTL operation would for a checked key, after the buffered writes.
+
+        A row of an evaluation has no operand, so it carries that of TTL as its value.
+        """
         self._check_open()
         if (stored := self._stored(key)) not in self._written:
-            return (yield from self._read_metadata(operations.TTL, key))
+            return (yield from self._read_metadata(operations.TTL, key, operand))
         last = self._footprint.ops[self._written[stored]]
         if last.op == operations.DELETE:
             return None
-        is_fixed = last.ttl_ms >= ttls.FIXED  # only the primary knows how much of it is left
-        if last.op in (operations.PUT, operations.TOUCH) and not is_fixed:
-            return last.ttl_ms or operations.NO_EXPIRY
-        if is_fixed or (stored in self._calls and self._calls[stored].has_calls):
+        if last.op in (operations.PUT, operations.TOUCH):
+            if not last.ttl_ms:
+                return operations.NO_EXPIRY
+            if operand == ttls.EXPIRY and last.ttl_ms >= ttls.FIXED:
+                return last.ttl_ms - ttls.FIXED
+            if operand != ttls.EXPIRY and last.ttl_ms < ttls.FIXED:
+                return last.ttl_ms
+        needs_time = last.ttl_ms >= ttls.FIXED or last.op in (operations.PUT, operations.TOUCH)  # of the primary
+        if needs_time or (stored in self._calls and self._calls[stored].has_calls):
             with (yield from self._reserve_key(stored)):
-                left_ms: int | None = yield from self._evaluate(key, Op(operations.TTL, stored))
+                left_ms: int | None = yield from self._evaluate(key, Op(operations.TTL, stored, operand or None))
             return left_ms
-        left_ms = yield from self._read_metadata(operations.TTL, key)  # every write has kept the stored expiry
+        left_ms = yield from self._read_metadata(operations.TTL, key, operand)  # every write has kept the stored expiry
         return operations.NO_EXPIRY if left_ms is None else left_ms
 
-    def _read_metadata(self, op: int, key: StoredKey) -> Generator[Step, Any, int | None]:
+    def _read_metadata(self, op: int, key: StoredKey, operand: int = 0) -> Generator[Step, Any, int | None]:
         """Return the result of EXISTS, KIND or TTL on a key without the buffered writes, and record the read."""
         stored = self._stored(key)
         yield from self._before_read([stored])
-        result: int | None = yield from self._evaluate_pending(key, (), Op(op, stored))
+        result: int | None = yield from self._evaluate_pending(key, (), Op(op, stored, operand or None))
         if result is not NOT_PENDING:
             return result
-        reply, shard_map = yield One(op, key, lambda *both: both, timeout_s=self._coordinator.left_s())
+        left_s = self._coordinator.left_s()
+        reply, shard_map = yield One(op, key, lambda *both: both, operand=operand or None, timeout_s=left_s)
         self._check_open()
         result = cast("int | None", reply.value)
         self._sources.setdefault(stored, (reply.source, shard_map))

@@ -132,6 +132,7 @@ class Intake:
             self.liveness.welcome_lease_ms = wire.real(welcome.settings.get("lease_ms", 0))
             self.state.value_limit_bytes = int(wire.real(welcome.settings.get("value_limit_bytes", 0)))
             self.state.min_in_sync = int(wire.real(welcome.settings.get("min_in_sync", 0)))
+            self.state.acks_after_all = welcome.settings.get("ack") == "all"
             self.state.set_drift_margin(wire.real(welcome.settings.get("drift_margin", self.state.drift_margin), 1.0))
             self.state.gate.was_early = not header.map_version
             if header.map_version:

@@ -33,6 +33,8 @@ class ClientState:
         self.missed_direct: dict[int, bytes] = {}
         """Node -> a request that would have suited a direct connection. The runtime takes these, and may open one."""
         self.gate = FeatureGate()
+        self.acks_after_all = False
+        """Whether the cluster is known to have the setting `ack` "all"."""
         self.value_limit_bytes = 0
         """The cluster's setting of that name, or 0 until the manager has told it."""
         self.min_in_sync = 0

@@ -279,7 +279,12 @@ def _read_series(key: Any, packed: Any) -> list[Op]:
 def _read_rows(key: Any, rows: Any, start: int) -> list[Op]:
     if type(rows) is not list or not 0 < len(rows) <= min(STEP_OPS, SHARE_ENTRIES - start) + 1:
         raise Malformed(f"invalid evaluation: expected 1 to {STEP_OPS + 1} operations in {STEP_BYTES} bytes")
-    return [_checked(CODECS[Op].decode([inner, key, value, 0, ttl_ms])) for inner, value, ttl_ms in rows]
+    ops = []
+    for inner, value, ttl_ms in rows:
+        asks_for_expiry = inner == operations.TTL and value == ttls.EXPIRY  # a row has no operand
+        operand = ttls.EXPIRY if asks_for_expiry else 0
+        ops.append(_checked(CODECS[Op].decode([inner, key, value, operand, ttl_ms])))
+    return ops
 
 
 def _checked(step_op: Op) -> Op:

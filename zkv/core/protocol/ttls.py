@@ -8,6 +8,8 @@ from zkv.core.limits import TTL_LIMIT_MS
 
 FIXED: Final = 2**48
 """A fixed expiry is this number plus a cluster time. As the operand of TTL, it asks for the cluster time."""
+EXPIRY: Final = FIXED + 1
+"""As the operand of TTL, this asks for the cluster time at which the entry expires, in place of the time until then."""
 _LAST_FIXED: Final = FIXED + 2 * TTL_LIMIT_MS
 FIELD_TEST: Final = f"type({{0}}) is int and (0 <= {{0}} <= {TTL_LIMIT_MS} or {FIXED} <= {{0}} <= {_LAST_FIXED})"
 """`is_valid` as the test of a field in a message."""

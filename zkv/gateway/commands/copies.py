@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from math import inf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
@@ -27,13 +26,13 @@ from zkv.client.for_gateway import (
 from zkv.core.protocol.collections import BRIEF_ITEMS
 from zkv.errors import TooLarge, Unsupported
 from zkv.gateway import limits
+from zkv.gateway.execution.expiry import PXAT
 from zkv.gateway.execution.plans import TransactionCommand
 from zkv.gateway.failures import CommandTooLarge
 from zkv.gateway.formats.data import Name
 from zkv.gateway.resp.replies import CommandError, Reply
 
 _KINDS: Final = "value", "hash", "deque", "set", "sorted set", "stream"
-_SHORTEST_TTL_S: Final = 0.001
 
 
 def opened(kv: Any, kind: str, key: Name) -> Any:
@@ -67,8 +66,7 @@ async def copy_key(tx: AsyncTransaction, kind: str, source: Name, target: Name, 
             await _copy_collection(tx, kind, source, target)
     except TooLarge as error:  # a part may have been written, so the whole transaction must fail
         raise CommandTooLarge(f"the zkv gateway cannot {command} this key: {error}") from None
-    if (left_s := await tx.ttl(source)) != inf:  # read last, or the time of the copy would be added to it
-        await for_gateway.Expiry(left_s or _SHORTEST_TTL_S, is_fixed=True).apply(tx, target)
+    await for_gateway.copy_expiry(tx, source, target, PXAT.start_ms)  # last, as the copy takes time
 
 
 async def _copy_collection(tx: AsyncTransaction, kind: str, source: Name, target: Name) -> None:

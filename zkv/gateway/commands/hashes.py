@@ -7,6 +7,9 @@ from math import isfinite
 from typing import Any, Final
 
 from zkv import AsyncTransaction
+from zkv.client import for_gateway
+from zkv.core import features
+from zkv.core.operations import decimal_sum
 from zkv.gateway.commands.members import Choice, text_of
 from zkv.gateway.commands.splitting import with_items
 from zkv.gateway.execution.plans import KeyCommand, Plan, TransactionCommand
@@ -135,11 +138,14 @@ def hincrbyfloat(session: Session, key: bytes, field: bytes, increment: bytes) -
 
     async def body(tx: AsyncTransaction) -> Reply:
         text = bulk(await tx.hash(name).get(stored(field), 0)) or b""
-        if not isfinite(total := real(text, "ERR hash value is not a float") + by):
+        if not isfinite(total := decimal_sum(real(text, "ERR hash value is not a float"), by)):
             raise CommandError("ERR increment would produce NaN or Infinity")
         await tx.hash(name).put(stored(field), total)
         return bulk(total)
 
-    if abs(by) >= _SAFE_INCREMENT:
+    def send(kv: Any) -> Any:
+        return for_gateway.incr_field_decimal(kv.hash(name), stored(field), by)
+
+    if abs(by) >= _SAFE_INCREMENT or not for_gateway.knows_feature(session.database.client, features.GATEWAY_CALLS_2):
         return TransactionCommand([name], body)
-    return KeyCommand(name, lambda kv: kv.hash(name).incr(stored(field), by), bulk, is_direct=True, body=body)
+    return KeyCommand(name, send, bulk, is_direct=True, body=body)

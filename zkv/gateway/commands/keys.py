@@ -8,7 +8,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.client.for_gateway import moving_to
+from zkv.client.for_gateway import DateReader, date_of, expires_ms, moving_to
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import copy_key
 from zkv.gateway.commands.splitting import after_first_step
@@ -113,10 +113,13 @@ def _expire(session: Session, name: str, unit: Unit, key: Name, when: bytes, opt
         return plan_with(session.database, key, expiry, partial(_touch, key))
 
     async def run(tx: AsyncTransaction) -> Reply:
-        if (left_s := await tx.ttl(key)) is None:
+        if expiry.date_ms is None:
+            old, new = await tx.ttl(key), expiry.left_s()
+        else:
+            old, new = await DateReader(PXAT.start_ms()).read(tx, key), expiry.date_ms
+        if old is None:
             return 0
-        ttl_s = expiry.left_s()
-        holds = {b"nx": left_s == inf, b"xx": left_s < inf, b"gt": ttl_s > left_s, b"lt": ttl_s < left_s}
+        holds = {b"nx": old == inf, b"xx": old < inf, b"gt": new > old, b"lt": new < old}
         if not all(holds[condition] for condition in conditions):
             return 0
         await expiry.apply(tx, key)
@@ -145,39 +148,58 @@ def pexpireat(session: Session, key: bytes, milliseconds: bytes, *options: bytes
     return _expire(session, "pexpireat", PXAT, stored(key), milliseconds, options)
 
 
-def _expiry(key: Name, unit: Unit) -> KeyCommand:
+def _time_reply(unit: Unit, time_ms: float | None) -> Reply:
+    if time_ms is None:
+        return -2
+    return -1 if time_ms == inf else (round(time_ms) + unit.ms // 2) // unit.ms
+
+
+def _time_left(key: Name, unit: Unit) -> KeyCommand:
     def convert(left_s: float | None) -> Reply:
-        if left_s is None or left_s == inf:
-            return -2 if left_s is None else -1
-        return (unit.start_ms() + round(1000 * left_s) + unit.ms // 2) // unit.ms
+        return _time_reply(unit, None if left_s is None else 1000 * left_s)
 
     return KeyCommand(key, lambda kv: kv.ttl(key), convert, is_direct=True, writes=False)
 
 
+def _date(session: Session, key: Name, unit: Unit) -> Plan:
+    dates = DateReader(unit.start_ms())
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        return _time_reply(unit, await dates.read(tx, key))
+
+    if (offset_ms := dates.known_offset_ms(session.database.client)) is None:
+        return TransactionCommand([key], run)
+
+    def convert(found: int | None) -> Reply:
+        return _time_reply(unit, date_of(found, offset_ms))
+
+    return KeyCommand(key, lambda kv: expires_ms(kv, key), convert, is_direct=True, writes=False)
+
+
 @command("ttl")
 def ttl(session: Session, key: bytes) -> Plan:
-    return _expiry(stored(key), EX)
+    return _time_left(stored(key), EX)
 
 
 @command("pttl")
 def pttl(session: Session, key: bytes) -> Plan:
-    return _expiry(stored(key), PX)
+    return _time_left(stored(key), PX)
 
 
 @command("expiretime")
 def expiretime(session: Session, key: bytes) -> Plan:
-    return _expiry(stored(key), EXAT)
+    return _date(session, stored(key), EXAT)
 
 
 @command("pexpiretime")
 def pexpiretime(session: Session, key: bytes) -> Plan:
-    return _expiry(stored(key), PXAT)
+    return _date(session, stored(key), PXAT)
 
 
 @command("persist", "write")
 def persist(session: Session, key: bytes) -> Plan:
     name = stored(key)
-    calls = _expiry(name, PX), KeyCommand(name, lambda kv: kv.persist(name), _flag, is_direct=True)
+    calls = _time_left(name, PX), KeyCommand(name, lambda kv: kv.persist(name), _flag, is_direct=True)
     return KeyCommands(calls, lambda replies: _first_error(replies) or int(replies[0] >= 0))
 
 

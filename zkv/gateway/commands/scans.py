@@ -32,6 +32,8 @@ from zkv.runtime.randomness import SYSTEM_RANDOM
 _BYTES_KEYS: Final = 2**52
 """The cursor at which the bytes keys begin. Those of `keys_page` are lower, so the sum is exact in JavaScript."""
 _KEYS_AT_ONCE: Final = 8192
+_SAMPLED_KEYS: Final = 256
+"""RANDOMKEY chooses among at least so many keys."""
 _SCORED_AT_ONCE: Final = 1000
 _STORED_CURSORS: Final = "zkv:gateway:cursors"
 """The partition in which zkv 0.3 stores the element after which each cursor continues."""
@@ -147,7 +149,7 @@ def _check_flush_mode(words: Sequence[bytes]) -> None:
         raise CommandError(SYNTAX)
 
 
-@command("scan", "no_multi", keys=NO_KEYS)
+@command("scan", "all_keys", keys=NO_KEYS)
 def scan(session: Session, cursor: bytes, *words: bytes) -> Plan:
     start, (pattern, limit, type_name) = _cursor(cursor), _options(words, has_type=True)
 
@@ -166,7 +168,7 @@ def scan(session: Session, cursor: bytes, *words: bytes) -> Plan:
     return repeatable(run)
 
 
-@command("keys", "no_multi", keys=NO_KEYS)
+@command("keys", "all_keys", keys=NO_KEYS)
 def keys(session: Session, text: bytes) -> Plan:
     pattern = Pattern(text)
 
@@ -183,33 +185,44 @@ def keys(session: Session, text: bytes) -> Plan:
     return repeatable(run)
 
 
-@command("dbsize", "no_multi", keys=NO_KEYS)
+@command("dbsize", "all_keys", keys=NO_KEYS)
 def dbsize(session: Session) -> Plan:
     return repeatable(lambda: _size(session.database.client))
 
 
-@command("randomkey", "no_multi", keys=NO_KEYS)
+async def _sample(kv: AsyncClient, prefix: Name) -> tuple[list[bytes], float]:
+    """Return the visible keys that follow a random cursor, or all if they are few, and an estimate of their total."""
+    cursor = SYSTEM_RANDOM.randrange(_BYTES_KEYS)
+    passed = 0
+    names: dict[bytes, None] = {}
+    while passed < _BYTES_KEYS and len(names) < _SAMPLED_KEYS:
+        keys, following = await kv.keys_page(prefix, cursor, _SAMPLED_KEYS)
+        names |= dict.fromkeys(_visible(keys))
+        passed += (following or _BYTES_KEYS) - cursor
+        cursor = following
+    return list(names), len(names) * max(1, _BYTES_KEYS / max(passed, 1))
+
+
+@command("randomkey", "all_keys", keys=NO_KEYS)
 def randomkey(session: Session) -> Plan:
     async def run() -> Reply:
-        for cursor in (SYSTEM_RANDOM.randrange(_BYTES_KEYS), 0):
-            while True:
-                names, cursor = await _page(session.database.client, cursor, limit=100)
-                if names:
-                    return SYSTEM_RANDOM.choice(names)
-                if not cursor:
-                    break
-        return None
+        samples = [await _sample(session.database.client, prefix) for prefix in _prefixes()]
+        totals = [total for _, total in samples]
+        if not any(totals):
+            return None
+        ((names, _),) = SYSTEM_RANDOM.choices(samples, totals)
+        return SYSTEM_RANDOM.choice(names)
 
     return repeatable(run)
 
 
-@command("flushdb", "write", "noscript", "no_multi", keys=NO_KEYS)
+@command("flushdb", "write", "noscript", "all_keys", keys=NO_KEYS)
 def flushdb(session: Session, *words: bytes) -> Plan:
     _check_flush_mode(words)
     return Action(lambda: _flush([session.database.client]))
 
 
-@command("flushall", "write", "noscript", "no_multi", keys=NO_KEYS)
+@command("flushall", "write", "noscript", "all_keys", keys=NO_KEYS)
 def flushall(session: Session, *words: bytes) -> Plan:
     _check_flush_mode(words)
 

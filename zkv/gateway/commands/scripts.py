@@ -210,7 +210,7 @@ class _Run:
                 raise CommandError("ERR Write commands are not allowed from read-only scripts.")
             self._has_written |= "write" in found.flags
             # These read outside the transaction. A scan that has begun need not see later writes.
-            if self._has_written and "no_multi" in found.flags and (found.name != "scan" or request[1] == b"0"):
+            if self._has_written and "all_keys" in found.flags and (found.name != "scan" or request[1] == b"0"):
                 raise CommandError(f"ERR the zkv gateway lets a script begin '{found.name}' only before its writes")
             if type(plan := found.plan(self._session, request)) is not Action:
                 return plan

@@ -12,8 +12,10 @@ from math import inf
 from typing import Final
 
 from zkv import __version__
+from zkv.client import for_gateway
 from zkv.gateway import limits
 from zkv.gateway.execution.plans import Action, Plan, TransactionCommand
+from zkv.gateway.formats.data import integer
 from zkv.gateway.formats.patterns import Pattern
 from zkv.gateway.monitoring.traffic import Traffic
 from zkv.gateway.monitoring.usage import UsageReader
@@ -170,6 +172,20 @@ def info(session: Session, *sections: bytes) -> Plan:
 @command("time", keys=NO_KEYS)
 def clock(session: Session) -> Plan:
     return [b"%d" % part for part in divmod(time.time_ns() // 1000, 1_000_000)]
+
+
+@command("role", "noscript", keys=NO_KEYS)
+def role(session: Session) -> Plan:
+    return [b"master", 0, []]  # no Redis server replicates a gateway
+
+
+@command("wait", "noscript", keys=NO_KEYS)
+def wait(session: Session, replicas: bytes, timeout_ms: bytes) -> Plan:
+    integer(replicas)
+    if integer(timeout_ms, "ERR timeout is not an integer or out of range") < 0:
+        raise CommandError("ERR timeout is negative")
+    # The reply counts only replicas that had each write before it was acknowledged, so there is nothing to wait for.
+    return Action(lambda: for_gateway.fewest_backups(session.database.client))
 
 
 @command("config|get", "noscript", keys=NO_KEYS)

@@ -10,6 +10,7 @@ from typing import Any
 
 from zkv import AsyncClient, AsyncTransaction
 from zkv.client import for_gateway
+from zkv.core import features
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import stored_in
 from zkv.gateway.commands.members import Choice, at_least, pop_count, text_of
@@ -84,6 +85,15 @@ def srandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
 def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
     name, count = stored(key), pop_count(arguments)
 
+    def pops_at_random() -> bool:
+        return for_gateway.knows_feature(session.database.client, features.GATEWAY_CALLS_2)
+
+    def take(kv: Any, most: int) -> Any:
+        return for_gateway.pop_random(kv.set(name), most) if pops_at_random() else kv.set(name).pop_many(most)
+
+    def convert(popped: list[Any]) -> Reply:
+        return next(map(text_of, popped), None) if count is None else Members(bulks(popped))
+
     async def body(tx: AsyncTransaction) -> Reply:
         members, popped = tx.set(name), []
         length = await members.length()
@@ -91,22 +101,23 @@ def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
         if wanted == length:
             popped = list(await members.copy())
             await members.clear()
-        elif length <= limits.RANDOM_POP_MEMBERS:
+        elif length <= limits.RANDOM_POP_MEMBERS and not pops_at_random():
             popped = Choice(wanted).among(list(await members.copy()))
             await members.discard(*popped)
         # A page is empty only if another client has changed the set, and then this run does not commit.
-        while len(popped) < wanted and (page := await members.pop_many(wanted - len(popped))):
+        while len(popped) < wanted and (page := await take(tx, wanted - len(popped))):
             popped += page
-        return next(map(text_of, popped), None) if count is None else Members(bulks(popped))
+        return convert(popped)
 
     async def entries(client: AsyncClient) -> int:
         return min(count or 1, await client.set(name).length())
 
     async def in_steps(database: Database) -> Reply:
-        members = database.client.set(name)
-        put_back = partial(for_gateway.put_back_members, members)
-        return Members(bulks(await pop_in_steps(count or 1, members.pop_many, put_back)))
+        put_back = partial(for_gateway.put_back_members, database.client.set(name))
+        return convert(await pop_in_steps(count or 1, partial(take, database.client), put_back))
 
+    if count in (None, 1) and pops_at_random():  # only a single member is certain to fit into one request
+        return KeyCommand(name, partial(take, most=1), convert, is_direct=True)
     plan = TransactionCommand([name], body)
     return splittable(plan, in_steps, entries if count > limits.ATOMIC_ENTRIES else None) if count else plan
 

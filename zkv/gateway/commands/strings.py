@@ -10,7 +10,9 @@ from typing import Any, Final
 
 from zkv import AsyncTransaction
 from zkv.client import for_gateway
+from zkv.core import features
 from zkv.core.limits import MIB, SHARE_BYTES
+from zkv.core.operations import decimal_sum
 from zkv.gateway.commands.string_plans import bounds_of, examine, padded, read, rewrite
 from zkv.gateway.execution.expiry import EX, PX, UNITS, expiry_of, plan_with
 from zkv.gateway.execution.pacing import in_portions
@@ -216,14 +218,16 @@ def incrbyfloat(session: Session, key: bytes, increment: bytes) -> Plan:
     name = stored(key)
 
     async def run(tx: AsyncTransaction) -> Reply:
-        if not isfinite(total := real(bulk(await tx.get(name, 0)) or b"") + real(increment)):
+        if not isfinite(total := decimal_sum(real(bulk(await tx.get(name, 0)) or b""), real(increment))):
             raise CommandError("ERR increment would produce NaN or Infinity")
         await tx.put(name, total, keep_ttl=True)
         return decimal_text(total)
 
     with suppress(CommandError):  # Redis reports a wrong type before a wrong increment
-        if isfinite(by := real(increment)):
-            return KeyCommand(name, lambda kv: kv.incr(name, by), decimal_text, is_direct=True, body=run)
+        by = real(increment)
+        if isfinite(by) and for_gateway.knows_feature(session.database.client, features.GATEWAY_CALLS_2):
+            send = partial(for_gateway.incr_decimal, key=name, by=by)
+            return KeyCommand(name, send, decimal_text, is_direct=True, body=run)
     return TransactionCommand([name], run)
 
 

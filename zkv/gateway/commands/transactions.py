@@ -1,11 +1,24 @@
-"""MULTI, EXEC and WATCH."""
+"""MULTI, EXEC and WATCH.
+
+An EXEC is one transaction, unless it has commands on all keys, such as DBSIZE or FLUSHDB. It then takes several *steps*
+in order: each of those commands is one, and the other commands between them are a transaction.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from contextlib import suppress
+from itertools import groupby
 
-from zkv.client.for_gateway import WatchedKeyChanged, checked_key, observe, run_procedure, stored_key
+from zkv.client.for_gateway import (
+    UNWATCHED,
+    WatchedKeyChanged,
+    WatchedKeys,
+    checked_key,
+    observe,
+    run_procedure,
+    stored_key,
+)
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, ZkvError
 from zkv.gateway import limits
@@ -15,7 +28,7 @@ from zkv.gateway.execution.database import keys_of, valid_keys
 from zkv.gateway.execution.pacing import collect
 from zkv.gateway.execution.plans import Action, KeyCommand, Plan
 from zkv.gateway.execution.watch_retries import MAX_WAIT_S
-from zkv.gateway.failures import reply_to, reply_to_exec
+from zkv.gateway.failures import outage_of, reply_to, reply_to_exec
 from zkv.gateway.formats.data import Name, all_stored
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Queued, Session, is_small
@@ -91,12 +104,69 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     watched, session.watched, session.queued = session.watched, {}, None
     if queued.refusal is not None:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-    if messages := sum(_publishes(kind) for kind, _ in queued.requests):
-        with suppress(ZkvError):  # PUBLISH then checks again, which turns a batch into a slower transaction
-            await check_right_to_publish(session, limits.PUBLISH_CHECK_S)
     observed = {key: read for key, read in watched.items() if read is not None}
     if len(observed) < len(watched):  # a client that has pipelined its WATCH has not seen the error
         return NULL_ARRAY
+    return await (_execute_steps if queued.has_steps else _commit)(session, queued, observed)
+
+
+def _steps_of(queued: Queued) -> list[Queued]:
+    steps = []
+    for is_on_all_keys, requests in groupby(queued.requests, lambda pair: "all_keys" in pair[0].flags):
+        if is_on_all_keys:
+            steps += [Queued([request], has_steps=True) for request in requests]
+        else:
+            steps.append(Queued(list(requests), queued.size))
+    return steps
+
+
+async def _execute_steps(session: Session, queued: Queued, observed: WatchedKeys) -> Reply:
+    """Execute the steps of an EXEC until one fails. WATCH guards all up to the first that may write."""
+    budget = ReplyBudget()
+    replies: list[Reply] = []
+    has_written = False
+    try:
+        for step in _steps_of(queued):
+            execute = _execute_on_all_keys if step.has_steps else _commit
+            outcome = await execute(session, step, UNWATCHED if has_written else observed)
+            if outcome is NULL_ARRAY or type(outcome) is CommandError:
+                return _partly_executed(outcome, len(replies)) if has_written else outcome
+            assert isinstance(outcome, list)
+            has_written |= any("write" in kind.flags for kind, _ in step.requests)
+            replies += map(budget.charge, outcome)
+    except ZkvError as error:
+        error.outcome_unknown |= has_written
+        raise
+    return replies
+
+
+def _partly_executed(failure: Reply, commands: int) -> CommandError:
+    """Return the reply to an EXEC that has failed after a write. Neither a hold nor a client may repeat it."""
+    reply = CommandError(f"UNKNOWN the EXEC has executed its first {commands:,} commands, and then failed: {failure}")
+    if (outage := outage_of(failure)) is not None:
+        outage.outcome_unknown = True
+        reply.__cause__ = outage
+    return reply
+
+
+async def _execute_on_all_keys(session: Session, step: Queued, observed: WatchedKeys) -> Reply:
+    """Execute the only command of a step, and reply as `_commit` does."""
+    if observed and (verdict := await _commit(session, Queued(), observed)) != []:
+        return verdict
+    ((kind, request),) = step.requests
+    plan = kind.plan(session, request)
+    reply = await session.execute(plan)
+    if type(plan) is Action and type(reply) is CommandError:  # later commands must not act on what a flush has left
+        return reply
+    session.traffic.count(step.requests, [reply])
+    return [reply]
+
+
+async def _commit(session: Session, queued: Queued, observed: WatchedKeys) -> Reply:
+    """Execute commands as one transaction. Return their replies, nil if a watched key has changed, or an error."""
+    if messages := sum(_publishes(kind) for kind, _ in queued.requests):
+        with suppress(ZkvError):  # PUBLISH then checks again, which turns a batch into a slower transaction
+            await check_right_to_publish(session, limits.PUBLISH_CHECK_S)
     budget, plans = ReplyBudget(), list[Plan]()
 
     async def plan_and_execute() -> list[Reply]:

@@ -39,8 +39,8 @@ def expiry_of(text: bytes, unit: Unit, command: str, *, least_ms: int = 1) -> Ex
     if not least_ms <= given_ms <= INT_MAX - (0 if unit.is_absolute else PXAT.start_ms()):
         raise CommandError(invalid)
     if (ttl_s := (given_ms - unit.start_ms()) / 1000) > limits.TTL_S:
-        raise CommandError(f"{invalid}: the zkv gateway allows at most 100 years")
-    return Expiry(ttl_s, is_fixed=unit.is_absolute)
+        return Expiry(limits.TTL_S)  # such a time stands for "never"
+    return Expiry(ttl_s, given_ms if unit.is_absolute else None)
 
 
 def plan_with(database: Database, key: Name, expiry: Expiry, plan_for: Callable[[float], DataPlan]) -> DataPlan:

@@ -79,6 +79,13 @@ def incr_integer(hash_: Collection, field: bytes, by: int) -> float:
     return total
 
 
+def incr_decimal(hash_: Collection, field: bytes, by: float) -> float:
+    """Add to the number in a field as INCR_DECIMAL does, and return the sum."""
+    total = sum_of(hash_.get(field), by, operations.INCR_DECIMAL)
+    update(hash_, [(field, total)])
+    return total
+
+
 def sum_of(number: Any, by: float, op: int = operations.INCR) -> float:
     """Return the sum as `op` computes it, with None counting as 0. Raises `CallFailed`."""
     outcome = operations.EVALUATIONS[op](0, number, 0, new_tuple(operations.Arguments, (by, 0, 0, 0, 0)))

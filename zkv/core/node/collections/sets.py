@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from zkv.core.keys import END
-from zkv.core.node.collections.collection import FIRST, Collection
+from zkv.core.node.collections.collection import FIRST, Collection, leading_page
 from zkv.core.protocol.collections import BRIEF_ITEMS
 
 
@@ -43,3 +43,21 @@ def pop(set_: Collection, most: int) -> list[bytes]:
     members = set_.page(FIRST, END, min(most, BRIEF_ITEMS), reverse=True)
     discard(set_, members)  # this also records whether there were none
     return members
+
+
+def pop_at(set_: Collection, draws: Sequence[int]) -> list[bytes]:
+    """Remove and return a page with a member for each of `draws`. Random draws choose uniformly among the members."""
+    members = leading_page(set_.each_nth(FIRST, _distinct_ranks(draws, set_.length)))
+    discard(set_, members)
+    return members
+
+
+def _distinct_ranks(draws: Sequence[int], length: int) -> list[int]:
+    """Return the beginning of a Fisher-Yates shuffle of `range(length)`, without building the rest."""
+    ranks = []
+    moved: dict[int, int] = {}
+    for first, draw in enumerate(draws[:length]):
+        chosen = first + draw % (length - first)
+        ranks.append(moved.get(chosen, chosen))
+        moved[chosen] = moved.get(first, first)
+    return ranks
