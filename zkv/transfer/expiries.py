@@ -24,10 +24,12 @@ _DAY_S: Final = 86_400
 _UNITS_S: Final = {"milliseconds": 0.001, "seconds": 1, "minutes": 60, "hours": 3600, "days": _DAY_S}
 _UNIT_WORDS: Final = {
     **dict.fromkeys(("pttl", "pexpire", "ttlms", "ms", "msec", "millis", "milliseconds"), "milliseconds"),
-    **dict.fromkeys(("mins", "minutes"), "minutes"),
-    **dict.fromkeys(("hrs", "hours"), "hours"),
-    "days": "days",
+    **dict.fromkeys(("mins", "minute", "minutes"), "minutes"),
+    **dict.fromkeys(("hr", "hrs", "hour", "hours"), "hours"),
+    **dict.fromkeys(("day", "days"), "days"),
 }
+_OTHER_UNIT: Final = re.compile(r"\b(m|min|h|d|us|ns|(micro|nano)(second)?s?|(week|month|year)s?)\b")
+"""Units that are ambiguous, or that --ttl-format does not offer."""
 _DURATION_NAME: Final = re.compile(
     r"\b((?<!absolute )p?ttl|ttlms|time to live|lifetime$|max age|expires? (in|after))\b"
 )
@@ -60,6 +62,8 @@ _REMARKS: Final = {
     "missing": "the TTL -2, which Redis reports for a missing key, was read as expired {}",
     "long": "Warning: a number that could be a Unix time was read as a duration {}; if it is a date, pass "
     "--ttl-format date",
+    "unit": "Warning: a number was read as seconds {}, although its name suggests another unit; --ttl-format selects "
+    "the unit",
     "short": "a number was read as a duration from the time of the import {}; --ttl-format selects its unit",
 }
 
@@ -81,6 +85,7 @@ class _Name(NamedTuple):
     is_expiry: bool
     suggests_date: bool
     unit: str
+    has_other_unit: bool
 
 
 @lru_cache(maxsize=256)
@@ -89,7 +94,9 @@ def _meaning(name: str) -> _Name:
     is_duration = bool(_DURATION_NAME.search(words))
     is_date = bool(_DATE_NAME.search(words))
     units = [_UNIT_WORDS[word] for word in words.split() if word in _UNIT_WORDS]
-    return _Name(is_duration or is_date, is_date and not is_duration, units[0] if units else "seconds")
+    unit = units[0] if units else "seconds"
+    has_other_unit = not units and bool(_OTHER_UNIT.search(words))
+    return _Name(is_duration or is_date, is_date and not is_duration, unit, has_other_unit)
 
 
 def is_expiry_name(name: str) -> bool:
@@ -185,6 +192,8 @@ class ExpiryReader:
             raise UsageError(f"the TTL {short(number)} looks like the Unix time of {date:%Y-%m-%d}: {advice}")
         if could_be_unix:
             self._remark("long", line)
+        elif name.has_other_unit:
+            self._remark("unit", line)
         elif name.suggests_date:
             self._remark("short", line)
         return _duration(number, name.unit)

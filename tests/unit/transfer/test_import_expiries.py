@@ -57,6 +57,8 @@ NO_EXPIRY = [-1, "-1", -1.0, 0, "0.0", "", None, float("nan"), float("inf"), "NA
         ("ttl", 1.5, "", {"ttl": 1.5}),
         ("pttl", 1500, "", {"ttl": 1.5}),
         ("ttl_ms", SOON_S, "", {"ttl": SOON_S / 1000}),
+        ("ttl (hour)", 2, "", {"ttl": 7200}),
+        ("ttl_day", 2, "", {"ttl": 172_800}),
         ("ttlDays", 2, "", {"ttl": 172_800}),
         ("life", 2, "--ttl-format minutes", {"ttl": 120}),
         ("expires", 60, "", {"ttl": 60}),
@@ -223,3 +225,12 @@ def test_data_frame_in_another_orientation_is_refused_with_the_right_one(frame):
     result = dry_run(json.dumps(frame))
     assert result.exit_code == 2
     assert "orient='records'" in result.stderr
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("name", ["ttl_min", "ttl_h", "TTL (weeks)", "expiresInMonths", "ttl_years", "ttl_us"])
+def test_name_with_an_unknown_unit_gets_a_warning(form, name):
+    data, options = file_of(form, name, 30)
+    options += ["--ttl-column", name]
+    assert "Warning: a number was read as seconds" in dry_run(data, *options).stderr
+    assert "Warning" not in dry_run(data, *options, "--ttl-format", "seconds").stderr
