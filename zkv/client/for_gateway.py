@@ -46,6 +46,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.collections import ALONE, PUT_BACK, READS, VERBS, verb_of
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE
 from zkv.core.protocol.steps import Op
+from zkv.core.shardmap import shard_of
 from zkv.errors import ZkvError
 
 T = TypeVar("T")
@@ -87,6 +88,12 @@ def is_silent(client: AsyncClient) -> bool:
 def has_silent_primary(client: AsyncClient) -> bool:
     """Return whether a client knows a primary from which it gets no answer."""
     return bool(client._shared_state().silent_primaries())
+
+
+def is_key_silent(client: AsyncClient, key: StoredKey) -> bool:
+    """Return whether a client that knows its cluster gets no answer from the primary of a checked key."""
+    shards = len(client._get_connection().map.shards)
+    return client._shared_state().is_silent(shard_of(stored_key(client.namespace, key), shards))
 
 
 def longest_wait_s(client: AsyncClient) -> float:

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.support.hosts import on_host
+from tests.support.hosts import ONE_NODE, on_host
+from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
 from zkv.gateway.execution import database
 from zkv.gateway.execution.admission import Admission, timeout_without_progress
@@ -22,9 +23,9 @@ FORMS = {
 }
 
 
-def with_gateway(hold="never"):
+def with_gateway(hold="never", settings=ONE_NODE):
     times = {"timeout_s": limits.DEADLINE_S, "held_call_s": limits.HELD_CALL_S}
-    return on_host(GatewayPart, hold=hold, orders_by_key=False, **times)
+    return on_host(GatewayPart, settings, hold=hold, orders_by_key=False, **times)
 
 
 @pytest.fixture(autouse=True)
@@ -145,9 +146,46 @@ async def test_waiting_command_does_not_begin_after_its_client_has_left(part, ti
     assert await clients[0]("get hot") == "x"
 
 
+@pytest.mark.parametrize("commands", [["lpop hot 2"], ["multi", "lpop hot", "lpop hot", "dbsize", "exec"]])
+@with_gateway("always")
+async def test_held_command_of_several_steps_does_not_begin_long_after_its_client_has_left(part, commands):
+    leaver, *clients = await connect(part, CALLERS)
+    await leaver("rpush hot a b c")
+    results = asyncio.gather(*(client("multi", "setrange own 0 x", "llen hot", "exec") for client in clients))
+    await asyncio.sleep(0.1)
+    for command in commands:
+        leaver.send(command)
+    leaver.leave_after(0.5)
+    await results
+    await asyncio.sleep(1)
+    assert await clients[0]("llen hot") == 3
+
+
+@pytest.mark.parametrize("hold", ["never", "always"])
+def test_commands_for_a_silent_primary_keep_no_others_in_line(hold):
+    @with_gateway(hold, ClusterSettings(nodes=2, replicas=1, shards=4))
+    async def check(part):
+        bystander, *clients = await connect(part, CALLERS)
+        part.sim.nodes["server1"].pause()
+        probes = [asyncio.create_task(client(f"get own{at}")) for at, client in enumerate(clients[:20])]
+        await asyncio.sleep(0.1)
+        live = [f"own{at}" for at, probe in enumerate(probes) if probe.done()]
+        dead = [f"own{at}" for at, probe in enumerate(probes) if not probe.done()]
+        calls = (client(f"setrange {dead[at % len(dead)]} 0 x") for at, client in enumerate(clients[20:]))
+        stuck = asyncio.gather(*calls, *probes)
+        await asyncio.sleep(0.1)
+        reply, taken_s = await call(bystander, ["multi", f"incr {live[0]}", f"incr {live[0]}", "exec"])
+        assert reply == [1, 2]
+        assert taken_s < limits.DEADLINE_S / 2
+        part.sim.nodes["server1"].resume()
+        await stuck
+
+    check()
+
+
 @with_gateway()
 async def test_stuck_commands_let_others_pass_and_get_no_time_from_them(part):
-    admission = Admission()
+    admission = Admission(lambda keys: False)
 
     async def get_stuck():
         async with admission.admit(()), timeout_without_progress(limits.DEADLINE_S):
@@ -166,7 +204,7 @@ async def test_stuck_commands_let_others_pass_and_get_no_time_from_them(part):
 
 @with_gateway()
 async def test_progress_in_a_later_lane_counts_for_those_that_wait_in_an_earlier_one(part):
-    admission = Admission()
+    admission = Admission(lambda keys: False)
 
     async def work(*keys):
         async with admission.admit(keys):

@@ -3,6 +3,7 @@
 If thousands began together, they would share the processor until nearly all had run out of time. A command therefore
 first waits for room in its *lanes*, first come, first served: that of each of its first keys, that of each of its
 scripts, and the one for all commands. The narrow lanes keep a burst on one key or script from filling the last one.
+The commands for a silent primary have lanes of their own for scripts and for all, so that they keep no others in line.
 
 A command's time begins again whenever a command ahead of it finishes, for up to `limits.BURST_WAIT_S`. During an outage
 none finishes, so it fails after the usual time.
@@ -10,13 +11,13 @@ none finishes, so it fails after the usual time.
 Invariants:
 
 - All commands enter their lanes in the same order, so there is no deadlock.
-- A command whose connection has ended has only the time that it would have had without a burst (SAFETY 69).
+- A command whose connection has ended waits for room only for the usual time, even if it is held (SAFETY 69).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from itertools import islice
@@ -84,7 +85,9 @@ class Place:
         held_s = HELD_TIMEOUT_S.get()
 
         def end_s() -> float:
-            return self.arrived_s + (held_s or min(self.delay_s() + limits.DEADLINE_S, limits.BURST_WAIT_S))
+            if held_s and not self.has_left():
+                return self.arrived_s + held_s
+            return self.arrived_s + min(self.delay_s() + limits.DEADLINE_S, limits.BURST_WAIT_S)
 
         try:
             with suppress(TimeoutError):
@@ -110,9 +113,9 @@ class Place:
         else:
             self.give_up_room()
 
-    def give_up_room(self) -> None:
-        """Let the next command into each lane of which it is a holder."""
-        for lane in self.lanes:
+    def give_up_room(self, first: int = 0) -> None:
+        """Let the next command into each lane of which it is a holder, from the one with the index `first`."""
+        for lane in self.lanes[first:]:
             if self in lane.holders:
                 del lane.holders[self]
                 lane.room.release()
@@ -166,9 +169,10 @@ def timeout_without_progress(seconds: float) -> AbstractAsyncContextManager[obje
 
 
 class Admission:
-    """The lanes of one database."""
+    """The lanes of one database. `any_silent` returns whether the primary of any of some keys is silent."""
 
-    def __init__(self) -> None:
+    def __init__(self, any_silent: Callable[[Sequence[Name]], bool]) -> None:
+        self._any_silent = any_silent
         self._lanes: dict[Hashable, _Lane] = {}
         self._running: dict[Place, None] = {}
         """In the order of their admission."""
@@ -202,11 +206,21 @@ class Admission:
             self._leave_lanes(place)
 
     async def _enter_lanes(self, place: Place, keys: Iterable[Name], scripts: Iterable[bytes]) -> None:
-        for key in sorted(set(islice(keys, limits.LANE_KEYS)), key=repr):
+        names = sorted(set(islice(keys, limits.LANE_KEYS)), key=repr)
+        digests = sorted(set(islice(scripts, limits.LANE_KEYS)))
+        for key in names:
             await self._enter(place, key, limits.RUNNING_FOR_KEY)
-        for digest in sorted(set(islice(scripts, limits.LANE_KEYS))):
-            await self._enter(place, ("script", digest), limits.RUNNING_FOR_SCRIPT)
-        await self._enter(place, None, limits.RUNNING_TRANSACTIONS)
+        if not self._any_silent(names):
+            await self._enter_wide_lanes(place, digests, "answering")
+            if not self._any_silent(names):  # the primary may have fallen silent during the wait
+                return
+            place.give_up_room(len(names))
+        await self._enter_wide_lanes(place, digests, "silent")
+
+    async def _enter_wide_lanes(self, place: Place, digests: Sequence[bytes], primaries: str) -> None:
+        for digest in digests:
+            await self._enter(place, (primaries, digest), limits.RUNNING_FOR_SCRIPT)
+        await self._enter(place, (primaries,), limits.RUNNING_TRANSACTIONS)
 
     async def _enter(self, place: Place, name: Hashable, width: int) -> None:
         if (lane := self._lanes.get(name)) is None:

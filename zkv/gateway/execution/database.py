@@ -188,7 +188,7 @@ class Database:
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
-        self._admission = Admission()
+        self._admission = Admission(self._any_silent)
         self.watch_retries = WatchRetries()
         self.stalled_s = -inf
         """When `check_stall` has last found a stall."""
@@ -199,6 +199,12 @@ class Database:
             self.stalled_s = now_s()
             return True
         return False
+
+    def _any_silent(self, keys: Sequence[Name]) -> bool:
+        """Return whether the primary of any of these keys is silent."""
+        if not for_gateway.has_silent_primary(self.client):
+            return False
+        return any(for_gateway.is_key_silent(self.client, key) for key in valid_keys(keys))
 
     async def wait_for_writes(self, plans: Iterable[Plan]) -> None:
         """Wait until the earlier writes to the first keys of these plans are committed, or until that fails."""
