@@ -21,6 +21,8 @@ from zkv.values import TYPED
 from zkv.values.codes import short
 
 _ESCAPE: Final = re.compile(r"\\[\\ntrN]")
+_INDEX_NAMES: Final = ("index", "level_0")
+"""The names that pandas' `reset_index` gives to the row numbers."""
 _REMARKS: Final = {
     "joined": "cells span several lines in {}",
     "escaped": "backslashes were kept as text in {}; --quoting backslash reads the escapes of databases",
@@ -99,10 +101,11 @@ def _find_header(rows: list[CsvRow], delimiter: str, options: ReadOptions, notes
 
 def _check_row_numbers(header: CsvRow, rows: list[CsvRow], options: ReadOptions, notes: list[str]) -> None:
     """Raise BadInput if the default key is the row number that a data frame writes. Warn if it may be."""
-    if options.key_column or not is_unnamed(header.cells[0]):
+    has_no_name = is_unnamed(header.cells[0])
+    if options.key_column or not (has_no_name or header.cells[0] in _INDEX_NAMES):
         return
     ttl_name = normalized(options.ttl_column or "")
-    names = [cell.strip() for cell in header.cells if not is_unnamed(cell) and normalized(cell) != ttl_name]
+    names = [cell.strip() for cell in header.cells[1:] if not is_unnamed(cell) and normalized(cell) != ttl_name]
     needed = 1 if options.as_dict else 2
     if len(names) < needed:  # no other column could be the key
         return
@@ -112,6 +115,9 @@ def _check_row_numbers(header: CsvRow, rows: list[CsvRow], options: ReadOptions,
     others = [name for name in names if normalized(name) != normalized(options.value_column or "")]
     example = next((name for name in others if normalized(name) == "key"), (others or names)[0])
     advice = f"name the key's column, as in --key-column {as_argument(example)}"
+    if not has_no_name:
+        notes.append(f"Warning: the keys come from the column {header.cells[0]!r}; if they are row numbers, {advice}")
+        return
     if cells[0] in ("0", "1") and cells == [str(int(cells[0]) + offset) for offset in range(len(cells))]:
         cause = "column 1 has no name and holds row numbers"
         raise BadInput(f"{cause}: {advice}, or pass --key-column 1 if the numbers are the keys", header.line)
@@ -213,6 +219,8 @@ class _Columns:
                 "quotes around cells that contain the delimiter, and complete or remove short rows"
             )
         key = cells[self._key]
+        if not key.strip() and row.line == self._line:  # pandas writes such a header for a Series
+            raise UsageError(f"the row {short(cells)} has no key: pass --header if it is a header, or fill in the key")
         if not key.strip():
             raise UsageError(f"the row {short(cells)} has no key: fill it in, or pass --key-column")
         if normalized(key) in self._normalized and sorted(map(normalized, cells[:width])) == sorted(self._normalized):

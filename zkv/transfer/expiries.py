@@ -40,6 +40,13 @@ _NEVER_WORDS: Final = frozenset(
 )
 _NEVER_DATE: Final = re.compile(r"0000-00-00|0001-01-01|9999-12-31")
 """The dates that MySQL, Go and many databases write for "no date"."""
+_EPOCH_DATE: Final = re.compile(r"1970-01-01|1969-12-31")
+"""The dates that result from converting 0 and -1, in any time zone."""
+_TIMEDELTA: Final = re.compile(r"([0-9]{1,9}) days?,?(?: ([0-9]{1,2}):([0-9]{2}):([0-9]{2}(?:\.[0-9]{1,9})?))?")
+_ISO_DURATION: Final = re.compile(
+    r"P(?=T?[0-9])(?:([0-9]{1,9})D)?(?:T(?:([0-9]{1,9})H)?(?:([0-9]{1,9})M)?(?:([0-9]{1,10}(?:\.[0-9]{1,9})?)S)?)?"
+)
+"""Like `_TIMEDELTA`, it has groups for the days, the hours, the minutes and the seconds."""
 _NUMBER: Final = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?(e[-+]?[0-9]{1,2})?")
 """R writes 1e+05. A spreadsheet's 1.8E+12 is not accepted, because it has been rounded."""
 _GROUPED_NUMBER: Final = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
@@ -47,7 +54,9 @@ _GROUPED_NUMBER: Final = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
 _COMPACT_DATE: Final = re.compile(r"20[0-9]{2}(0[1-9]|1[0-2])(0[1-9]|[12][0-9]|3[01])")
 _FIRST_UNIX_S: Final = 10**9
 """A smaller number would be a date before September 2001, so it is not a Unix time."""
-_FIRST_UNIX_MS: Final = 1000 * _FIRST_UNIX_S
+_FIRST_UNIX_MS: Final = 260 * 10**9
+"""In seconds, this would be a date after the year 9999. In milliseconds, it is one in 1978."""
+_NUMBER_LIMIT: Final = 10**15
 _NEAR_S: Final = 10 * 365 * _DAY_S
 """A duration is refused if, as a Unix time, it is this close to the present."""
 _VERY_LONG_S: Final = frozenset(
@@ -64,6 +73,9 @@ _REMARKS: Final = {
     "--ttl-format date",
     "unit": "Warning: a number was read as seconds {}, although its name suggests another unit; --ttl-format selects "
     "the unit",
+    "distant": "Warning: a date that is over 100 years away was read as no expiry {}",
+    "epoch": "Warning: a date at the start of 1970 was read as expired {}; if it was converted from a 0 or -1 that "
+    "means no expiry, replace it with -1",
     "short": "a number was read as a duration from the time of the import {}; --ttl-format selects its unit",
 }
 
@@ -123,6 +135,8 @@ class ExpiryReader:
         self._now_s = time.time()
         self._counts: Counter[str] = Counter()
         self._first_lines: dict[str, int] = {}
+        self._shortest_ms = math.inf
+        self._longest_ms = 0
 
     def read(self, value: object, name: str, line: int, *, is_date: bool = False) -> Expiry:
         """Return the expiry that `value` stands for in the column or field `name`. Raises UsageError.
@@ -145,6 +159,10 @@ class ExpiryReader:
             line = self._first_lines[kind]
             where = f"in line {line}" if count == 1 else f"in {count:,} entries, the first in line {line}"
             yield _REMARKS[kind].format(where)
+        if self._longest_ms == self._shortest_ms:
+            yield f"every TTL in the file is {_describe(self._longest_ms)}"
+        elif self._longest_ms:
+            yield f"the TTLs in the file range from {_describe(self._shortest_ms)} to {_describe(self._longest_ms)}"
 
     def _remark(self, kind: str, line: int) -> None:
         self._counts[kind] += 1
@@ -157,7 +175,12 @@ class ExpiryReader:
             raise UsageError(f"the TTL {short(text)} could have decimals or thousands: write a whole number")
         if _NUMBER.fullmatch(text):
             return self._read_number(int(text) if text.isdecimal() else float(text), name, line, is_date)
-        return self._read_date(text)
+        duration = _TIMEDELTA.fullmatch(text) or _ISO_DURATION.fullmatch(text)
+        if duration and not is_date:
+            days, hours, minutes, seconds = map(float, duration.groups("0"))
+            total_s = days * _DAY_S + hours * 3600 + minutes * 60 + seconds
+            return self._duration(total_s, "seconds") if total_s else self._read_number(0, name, line, is_date)
+        return self._read_date(text, line)
 
     def _read_number(self, number: float, name: str, line: int, is_date: bool) -> Expiry:
         if number in (-1, math.inf, _LAST_UNIX_S) or (isinstance(number, float) and math.isnan(number)):
@@ -168,12 +191,12 @@ class ExpiryReader:
         if number == -2:
             self._remark("missing", line)
             return _EXPIRED
-        if not 0 < number < 1000 * _FIRST_UNIX_MS:
+        if not 0 < number < _NUMBER_LIMIT:
             raise UsageError(f"the expiry {short(number)} is out of range: write -1 for no expiry, {_IGNORE}")
         if is_date or self._format == "date":
-            return self._read_numeric_date(number)
+            return self._read_numeric_date(number, line)
         if self._format:
-            return _duration(number, self._format)
+            return self._duration(number, self._format)
         return self._read_by_name(number, _meaning(name), line)
 
     def _read_by_name(self, number: float, name: _Name, line: int) -> Expiry:
@@ -183,7 +206,7 @@ class ExpiryReader:
         is_unix = could_be_unix and seconds not in _VERY_LONG_S
         is_compact = name.unit == "seconds" and _is_compact_date(number)
         if name.suggests_date and (is_unix or is_compact):
-            return self._read_numeric_date(number)
+            return self._read_numeric_date(number, line)
         if is_unix and self._is_near_date(number):
             date = EPOCH + _unix_ms(number) * MILLISECOND
             advice = "pass --ttl-format date if it is a date"
@@ -196,22 +219,22 @@ class ExpiryReader:
             self._remark("unit", line)
         elif name.suggests_date:
             self._remark("short", line)
-        return _duration(number, name.unit)
+        return self._duration(number, name.unit)
 
     def _is_near_date(self, number: float) -> bool:
         return abs(_unix_ms(number) / 1000 - self._now_s) < _NEAR_S
 
-    def _read_numeric_date(self, number: float) -> Expiry:
+    def _read_numeric_date(self, number: float, line: int) -> Expiry:
         if _is_compact_date(number):
-            return self._read_date(str(int(number)))
+            return self._read_date(str(int(number)), line)
         if number < _FIRST_UNIX_S:
             raise UsageError(
                 f"the date {short(number)} is too small for a Unix time: if it is a duration, select it with "
                 "--ttl-column and pass --ttl-format seconds"
             )
-        return Expiry(expires_ms=_unix_ms(number))
+        return self._date(_unix_ms(number), line)
 
-    def _read_date(self, text: str) -> Expiry:
+    def _read_date(self, text: str, line: int) -> Expiry:
         try:
             date = datetime.fromisoformat(re.sub(r" ?(UTC|GMT)$", "Z", text))
         except ValueError:
@@ -219,20 +242,42 @@ class ExpiryReader:
                 f"the expiry {short(text)} is not a plain number or a date such as 2030-01-31T12:00:00Z: correct it, "
                 f"{_IGNORE}"
             ) from None
-        if date.tzinfo is None and self._zone is None:
+        expires_ms = (date.replace(tzinfo=date.tzinfo or self._zone or UTC) - EPOCH) // MILLISECOND
+        has_zone = date.tzinfo is not None or self._zone is not None
+        if not has_zone and not self._is_distant(expires_ms):
             raise UsageError(f"the date {short(text)} has no time zone: pass --time-zone with UTC or a zone's name")
-        date = date.replace(tzinfo=date.tzinfo or self._zone)
-        return Expiry(expires_ms=max(1, (date - EPOCH) // MILLISECOND))  # 0 would mean no expiry
+        if _EPOCH_DATE.match(text):
+            self._remark("epoch", line)
+        return self._date(expires_ms, line)
+
+    def _is_distant(self, expires_ms: int) -> bool:
+        return expires_ms / 1000 > self._now_s + TTL_LIMIT_S
+
+    def _date(self, expires_ms: int, line: int) -> Expiry:
+        if self._is_distant(expires_ms):
+            self._remark("distant", line)
+            return NEVER
+        return Expiry(expires_ms=max(1, expires_ms))  # 0 would mean no expiry
+
+    def _duration(self, number: float, unit: str) -> Expiry:
+        seconds = number * _UNITS_S[unit]
+        if not 0.001 <= seconds <= TTL_LIMIT_S:
+            raise UsageError(
+                f"a TTL of {short(number)} {unit} is not between a millisecond and 100 years: write -1 for no expiry, "
+                "or pass --ttl-format with another unit or with date"
+            )
+        ttl_ms = ttl_to_ms(seconds)
+        self._shortest_ms = min(self._shortest_ms, ttl_ms)
+        self._longest_ms = max(self._longest_ms, ttl_ms)
+        return Expiry(ttl_ms=ttl_ms)
 
 
-def _duration(number: float, unit: str) -> Expiry:
-    seconds = number * _UNITS_S[unit]
-    if not 0.001 <= seconds <= TTL_LIMIT_S:
-        raise UsageError(
-            f"a TTL of {short(number)} {unit} is not between a millisecond and 100 years: write -1 for no expiry, or "
-            "pass --ttl-format with another unit or with date"
-        )
-    return Expiry(ttl_ms=ttl_to_ms(seconds))
+def _describe(ttl_ms: float) -> str:
+    """Return a duration in the largest unit of which it has at least two, such as "41.7 days"."""
+    seconds = ttl_ms / 1000
+    unit = next((unit for unit in reversed(_UNITS_S) if seconds >= 2 * _UNITS_S[unit]), "milliseconds")
+    number = f"{seconds / _UNITS_S[unit]:,.1f}".removesuffix(".0")
+    return f"{number} {unit}"
 
 
 def _unix_ms(number: float) -> int:

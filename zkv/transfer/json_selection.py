@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from zkv.core.locations import checked_namespace
 from zkv.errors import UsageError
 from zkv.transfer.expiries import NEVER, Expiry, ExpiryReader, as_argument, is_expiry_name, unused_expiry_warning
-from zkv.transfer.json_types import from_json
 from zkv.transfer.records import BadInput, ReadOptions
 from zkv.values.codes import short
 
 _NAMES_SHOWN: Final = 10
 _REDIS_COLLECTIONS: Final = ("hash", "list", "set", "zset", "stream")
 REDIS_TYPES: Final = ("string", "none", *_REDIS_COLLECTIONS)
+_EXPORT_FIELDS: Final = ("key_type", "type", "namespace")
 _SELECT: Final = "select fields with --key-column, and --value-column or --as-dict"
 _AS_RECORDS: Final = "if it is a data frame, write it with to_json(orient='records')"
 
@@ -57,15 +56,14 @@ def _whole_file_advice(fields: dict[str, Any]) -> str:
 class FieldSelection:
     """Converts arbitrary objects to objects with standard fields.
 
-    If the key and the value come from the standard fields, the other standard fields keep their meaning. Otherwise the
-    object is not in zkv's format, and a field such as `ttl` may describe something other than the key.
-    `has_namespace` says that the user has named a namespace, which then replaces those of the objects.
+    If the key and the value come from the standard fields, `ttl` and `expires_at` keep their meaning. Otherwise such a
+    field may describe something other than the key. The types and the namespace are never selected, because
+    applications have fields of their own with these names.
     """
 
-    def __init__(self, options: ReadOptions, expiries: ExpiryReader, *, has_namespace: bool) -> None:
+    def __init__(self, options: ReadOptions, expiries: ExpiryReader) -> None:
         self._options = options
         self._expiries = expiries
-        self._has_namespace = has_namespace
         self._is_map = options.format == "json-map"
         self._key = options.key_column or "key"
         self._value = None if options.as_dict else options.value_column or "value"
@@ -75,7 +73,9 @@ class FieldSelection:
         self._left_out: dict[str, None] = {}
         """The first names of fields that were not imported, in their order."""
         self._unused_expiries: dict[str, None] = {}
+        self._unused_export_fields: dict[str, None] = {}
         self._has_objects = False
+        self._has_unknown_fields = False
         self._has_ttl_column = False
         self._has_redis_collections = False
 
@@ -101,9 +101,7 @@ class FieldSelection:
         if self._value is not None:
             selected["value"] = required(fields, self._value)
         if self._is_standard:
-            standard = self._standard_fields(fields, key)
-            selected |= standard
-            used.update(standard)
+            self._note_export_fields(fields)
         expiry = NEVER
         if source := self._expiry_field(fields):
             is_date = source == "expires_at" and not self._options.ttl_column
@@ -115,17 +113,20 @@ class FieldSelection:
                 self._note_unused(name, value, has_expiry=has_expiry)
         return selected, expiry
 
-    def _standard_fields(self, fields: dict[str, Any], key: Any) -> dict[str, Any]:
-        """Return the types and the namespace. Other tools use these names too, so invalid ones are left out."""
-        standard = {}
-        for name, value in (("key_type", key), ("type", fields["value"])):
-            if name in fields and _is_valid_type(fields[name], value):
-                standard[name] = fields[name]
-        if "namespace" in fields and not self._has_namespace and _is_valid_namespace(fields["namespace"]):
-            standard["namespace"] = fields["namespace"]
+    def note_unknown(self, fields: dict[str, Any], *, has_expiry: bool) -> None:
+        """Note the fields that were left out of an object in zkv's own format."""
+        for name, value in fields.items():
+            self._has_unknown_fields = True
+            self._note_unused(name, value, has_expiry=has_expiry)
+
+    def _note_export_fields(self, fields: dict[str, Any]) -> None:
         if fields.get("type") in _REDIS_COLLECTIONS:
             self._has_redis_collections = True
-        return standard
+        if self._is_map or fields.get("type") in REDIS_TYPES:  # zkv cannot have exported this object
+            return
+        for name in _EXPORT_FIELDS:
+            if fields.get(name) is not None:
+                self._unused_export_fields[name] = None
 
     def _expiry_field(self, fields: dict[str, Any]) -> str | None:
         if self._options.ttl_column in fields:
@@ -153,7 +154,13 @@ class FieldSelection:
             names = [short(name) for name in self._left_out]
             if len(names) > _NAMES_SHOWN:
                 names[-1] = "…"
-            yield f"fields that were not imported: {', '.join(names)}"
+            subject = "Warning: unknown fields" if self._has_unknown_fields else "fields"
+            yield f"{subject} that were not imported: {', '.join(names)}"
+        if self._unused_export_fields:
+            yield (
+                f"Warning: options that select fields leave out {', '.join(map(repr, self._unused_export_fields))}; "
+                "to keep the types and namespaces of an export, import it without these options"
+            )
         if options.ttl_format != "ignore":
             for name in self._unused_expiries:
                 yield unused_expiry_warning(f"the field {short(name)}", as_argument(name))
@@ -162,19 +169,3 @@ class FieldSelection:
                 "Warning: collections of Redis were stored as plain dicts and lists; to get collections, import from "
                 "the server's redis:// URL"
             )
-
-
-def _is_valid_type(type_name: Any, value: Any) -> bool:
-    try:
-        from_json(type_name, value)
-    except UsageError:
-        return False
-    return True
-
-
-def _is_valid_namespace(name: Any) -> bool:
-    try:
-        checked_namespace(name)
-    except UsageError:
-        return False
-    return True

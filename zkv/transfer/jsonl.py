@@ -99,20 +99,15 @@ def _part_from_json(fields: dict[str, Any]) -> CollectionPart:
     return CollectionPart(_KINDS[name], stored, number, has_more)
 
 
-def read_json(
-    text: TextInput, options: ReadOptions, notes: list[str], *, has_namespace: bool = False
-) -> Iterator[Record]:
-    """Yield the records of a file, and append to `notes` what was assumed and left out. Raises BadInput.
-
-    `has_namespace` is as for `FieldSelection`.
-    """
+def read_json(text: TextInput, options: ReadOptions, notes: list[str]) -> Iterator[Record]:
+    """Yield the records of a file, and append to `notes` what was assumed and left out. Raises BadInput."""
     if options.delimiter or options.quoting or options.header is not None:
         raise BadInput("--delimiter, --quoting and --header apply only to CSV: remove them, or pass --format csv")
     value = None if options.as_dict else options.value_column or "value"
     roles = {"key": options.key_column or "key", "value": value, "ttl": options.ttl_column}
     check_roles(roles, "the field {!r}".format, options)
     expiries = ExpiryReader(options)
-    selection = FieldSelection(options, expiries, has_namespace=has_namespace)
+    selection = FieldSelection(options, expiries)
     if text.format == "json-map":
         yield from _records_of_map(text, options, selection)
     else:
@@ -152,6 +147,9 @@ def _records_of_objects(
             else:
                 record = _record(fields, NEVER, line, options)
                 record = _with_standard_expiry(record, fields, expiries)
+                if "value" in fields:  # a collection has other fields, and refuses unknown ones
+                    unknown = {name: value for name, value in fields.items() if name not in FIELDS}
+                    selection.note_unknown(unknown, has_expiry=bool(record.expires_ms or record.ttl_ms))
         except UsageError as error:
             key_field = options.key_column or "key"
             may_be_map = number == 0 and not item and bool(fields) and key_field not in fields
@@ -181,11 +179,8 @@ def _record(fields: dict[str, Any], expiry: Expiry, line: int, options: ReadOpti
     is_collection = ("collection" in fields or "items" in fields) and "value" not in fields
     key = required(fields, "key")
     value = _part_from_json(fields) if is_collection else required(fields, "value")
-    if not is_collection and (unknown := [name for name in fields if name not in FIELDS]):
-        raise UsageError(
-            f"the field {short(unknown[0])} is not one of {', '.join(FIELDS)}: remove it, or pass --value-column "
-            "value to leave out the unknown fields, or --as-dict to store whole objects"
-        )
+    if "value" in fields and {"collection", "items"} <= fields.keys():
+        raise UsageError("the line has both a value and a collection: remove one of them")
     if fields.get("type") in REDIS_TYPES:
         raise UsageError(f"the type {fields['type']!r} is one of Redis: pass --value-column value to leave it out")
     if isinstance(key, str):

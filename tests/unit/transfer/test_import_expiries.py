@@ -74,6 +74,15 @@ NO_EXPIRY = [-1, "-1", -1.0, 0, "0.0", "", None, float("nan"), float("inf"), "NA
         ("expiry", int(f"{SOON:%Y%m%d}"), "--time-zone UTC", AT_DATE),
         ("expires_at", "0001-01-01T00:00:00Z", "", {}),
         ("ttl", "1h", "--ttl-format ignore", {}),
+        ("ttl", "0 days 01:00:00", "", {"ttl": 3600}),
+        ("ttl", "1 day, 0:01:01.500000", "", {"ttl": 86_461.5}),
+        ("ttl", "2 days", "", {"ttl": 172_800}),
+        ("ttl", "0 days 00:00:00", "", {}),
+        ("ttl", "P0DT1H0M0S", "", {"ttl": 3600}),
+        ("ttl_ms", "PT2M", "", {"ttl": 120}),
+        ("expires_at", "2262-04-11 23:47:16.854775807", "", {}),
+        ("expires_at", 9_223_372_036_854, "", {}),
+        ("expires_at", 253_402_214_400, "", {}),
     ],
 )
 def test_expiry_is_read_alike_in_every_form(form, name, expiry, options, expected):
@@ -82,7 +91,9 @@ def test_expiry_is_read_alike_in_every_form(form, name, expiry, options, expecte
 
 
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize("expiry", [-3, "1h", "1.500", "1,5", "1.8E+12", "01/02/2030", "2030-01-31", True, 10**30])
+@pytest.mark.parametrize(
+    "expiry", [-3, "P", "P1M", "1h", "1.500", "1,5", "1.8E+12", "01/02/2030", "2030-01-31", True, 10**30]
+)
 def test_unclear_expiry_is_refused(form, expiry):
     data, needed = file_of(form, "ttl", expiry)
     assert dry_run(data, *needed, "--ttl-column=ttl").exit_code == 2
@@ -130,11 +141,47 @@ def test_dump_of_redis_keeps_its_ttls_after_following_the_advice():
     assert all(text in summary for text in ("'db', 'type', 'size'", "1 expired", "redis://"))
 
 
-def test_selected_value_keeps_the_standard_fields():
+@pytest.mark.parametrize("option", ["--value-column=value", "--key-column=key", "--ttl-column=expires_at"])
+def test_selection_keeps_the_expiry_but_not_the_types_or_the_namespace(option):
+    entry = {"key": "k", "value": "1"} | AT_DATE
+    data = json.dumps(entry | {"key_type": "bytes", "type": "int", "namespace": "prod", "ttl": 5})
+    assert lines(data, option) == [entry]
+    assert re.search("Warning: .*'key_type', 'type', 'namespace'", dry_run(data, option).stderr)
+
+
+@pytest.mark.parametrize("form", ["lines", "array", "indented"])
+def test_export_with_an_extra_field_keeps_its_standard_fields(form):
     entry = {"key": "k", "value": "x", "key_type": "bytes", "type": "bytes", "namespace": "shop"} | AT_DATE
-    data = json.dumps(entry | {"ttl": 5, "owner": "ada"})
-    assert lines(data, "--value-column=value") == [entry]
-    assert lines(data, "--value-column=value", "--namespace=other") == [entry | {"namespace": "other"}]
+    fields = {"owner": "ada"} | entry
+    data = json.dumps([fields] if form == "array" else fields, indent=2 if form == "indented" else None)
+    assert lines(data) == [entry]
+    assert re.search("Warning: .*'owner'", dry_run(data).stderr)
+
+
+def test_summary_shows_the_range_of_the_ttls():
+    data = '[{"key": "a", "value": 1, "ttl": 3600000}, {"key": "b", "value": 1, "ttl": 90}]'
+    assert "90 seconds to 41.7 days" in dry_run(data).stderr
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("date", [915_148_800_000, "1970-01-01 00:00:00", "1969-12-31 23:59:59"])
+def test_old_date_is_expired_with_a_warning_if_it_may_mean_never(form, date):
+    data, options = file_of(form, "expires_at", date)
+    options += ["--ttl-column=expires_at", "--time-zone=UTC"]
+    assert lines(data, *options) == []
+    assert ("Warning" in dry_run(data, *options).stderr) == isinstance(date, str)
+
+
+def test_series_is_refused_with_the_option_that_reads_it():
+    data = ",0\na,1\n"
+    assert "--header" in dry_run(data).stderr
+    assert entries(data, "--header") == {"a": "1"}
+
+
+def test_index_column_is_the_key_with_a_warning():
+    data = "index,sku,name\n0,A-1,Bolt\n1,B-2,Nut\n"
+    assert entries(data, "--header") == {"0": "A-1", "1": "B-2"}
+    assert advice(data, "--header", flag="--key-column") == ["--key-column", "sku"]
 
 
 @pytest.mark.parametrize("options", ["--key-column host --value-column ip", "--key-column host --as-dict"])

@@ -114,7 +114,7 @@ REFUSED = {
     "truncated": (GOOD + '{"key": "b", "val', 2),
     "array in a line": (GOOD + '[{"key": "a", "value": 1}]', 2),
     "no value": (GOOD + '{"key": "b"}', 2),
-    "unknown field": ('{"key": "b", "value": 1, "tll": 5}', 1),
+    "value and collection": ('{"key": "b", "value": 1, "collection": "set", "items": []}', 1),
     "field twice": ('{"key": "b", "value": 1, "value": 2}', 1),
     "numeric key": ('{"key": 1, "value": 1}', 1),
     "unknown type": ('{"key": "b", "value": "", "type": "pickle"}', 1),

@@ -208,7 +208,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
         if is_url:
             records = redis.records(now_ms, notes)
         else:
-            records = _read_file(stack, source, reading, notes, has_namespace=bool(namespace))
+            records = _read_file(stack, source, reading, notes)
         duplicates = "last" if is_url else options["duplicates"]  # SCAN may return a key twice
         database = stack.enter_context(temporary_database())
         staging = ImportStaging(database, settings, now_ms, duplicates, None if dry_run else context.open)
@@ -300,9 +300,7 @@ def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int]:
     return settings, now.to_date(now.cluster_ms)
 
 
-def _read_file(
-    stack: ExitStack, name: str, options: ReadOptions, notes: list[str], *, has_namespace: bool
-) -> Iterator[Record]:
+def _read_file(stack: ExitStack, name: str, options: ReadOptions, notes: list[str]) -> Iterator[Record]:
     from zkv.transfer.csv_rows import read_csv
     from zkv.transfer.jsonl import read_json
     from zkv.transfer.text_input import TextInput
@@ -316,7 +314,7 @@ def _read_file(
     text = TextInput(file, name, options, notes)
     if text.format == "csv":
         return read_csv(text, options, notes)
-    return read_json(text, options, notes, has_namespace=has_namespace)
+    return read_json(text, options, notes)
 
 
 def _adjuster(namespace: str | None, options: dict[str, Any]) -> Callable[[Record], Record]:
