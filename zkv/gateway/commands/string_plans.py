@@ -42,7 +42,10 @@ def padded(text: bytes | None, length: int) -> bytes:
     if length > _REDIS_STRING_BYTES:
         raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
     if max(length, len(text or b"")) >= SHARE_BYTES:
-        raise CommandError(f"ERR the zkv gateway changes parts only of strings below {SHARE_BYTES // MIB} MiB")
+        raise CommandError(
+            "ERR the zkv gateway changes parts only of strings within the cluster's --value-limit-bytes, "
+            f"and below {SHARE_BYTES // MIB} MiB"
+        )
     return (text or b"").ljust(length, b"\0")
 
 
