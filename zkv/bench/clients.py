@@ -248,7 +248,8 @@ class _Blocking(_Load):
             time.sleep(min(left_ns / SECOND_NS, SLEEP_S))
 
     def _single(self, kv: Client, due: Due) -> None:
-        choices, tally = self.choices, self.tally
+        choices = self.choices
+        tally = self.tally
         kind = GET if next(choices.reads) else PUT
         try:
             if kind is GET:
@@ -307,7 +308,8 @@ class _Async(_Load):
             await asyncio.sleep(min(left_ns / SECOND_NS, SLEEP_S))
 
     async def _coroutine(self, kv: AsyncClient, pace: Pace) -> None:
-        choices, tally = self.choices, self.tally
+        choices = self.choices
+        tally = self.tally
         for due in pace:
             await self._wait(due)
             kind = GET if next(choices.reads) else PUT

@@ -51,7 +51,9 @@ class Pace(Iterator[Due]):
         that fraction of the interval between calls, so that several clients do not call at the same instant.
         """
         assert (seconds is None) is not (operations is None), "pass exactly one of seconds and operations"
-        self._began_ns, self._size, self._clock = began_ns, size, clock
+        self._began_ns = began_ns
+        self._size = size
+        self._clock = clock
         self._interval_ns = None if per_s is None else size * SECOND_NS / per_s
         self._shift = shift
         self._calls = 0
@@ -71,7 +73,8 @@ class Pace(Iterator[Due]):
         if now_ns >= self._end_ns:
             if self._interval_ns is not None:
                 assert self._left is not None
-                self.skipped, self._left = self.skipped + self._left, 0
+                self.skipped = self.skipped + self._left
+                self._left = 0
             raise StopIteration
         size = self._size if self._left is None else min(self._size, self._left)
         if self._left is not None:

@@ -54,7 +54,9 @@ class Choices:
         """Whether the next operation, or the next batch, is a read."""
 
     def _keys(self) -> Iterator[str]:
-        names, zipf, choices = self._workload.names(), self._workload.zipf, self._rng.choices
+        names = self._workload.names()
+        zipf = self._workload.zipf
+        choices = self._rng.choices
         sums = list(accumulate((number + 1) ** -zipf for number in range(len(names)))) if zipf else None
         while True:
             yield from choices(names, cum_weights=sums, k=AHEAD)
@@ -65,6 +67,7 @@ class Choices:
             yield from pool
 
     def _reads(self) -> Iterator[bool]:
-        part, chance = self._workload.reads_percent / 100, self._rng.random
+        part = self._workload.reads_percent / 100
+        chance = self._rng.random
         while True:
             yield from [chance() < part for _ in range(AHEAD)]

@@ -89,7 +89,8 @@ class KeyCheck:
         }
         for operation in self.operations:
             if operation.early_ack is not None and operation.early_ack[1] in read:
-                (operation.end_ms, operation.version), operation.outcome = operation.early_ack, OK
+                (operation.end_ms, operation.version) = operation.early_ack
+                operation.outcome = OK
 
     def _infer_versions(self) -> None:
         """Give each put that was acknowledged without a version that of a read of its value."""
@@ -155,7 +156,8 @@ class KeyCheck:
         events = [operation for operation in done if operation.from_watch]
         ends = sorted(done, key=lambda operation: operation.end_ms)
         shown: Position = 0
-        last, position = None, 0
+        last = None
+        position = 0
         effective: dict[int, Position] = {id(event): event.version or 0 for event in events}
         for operation in sorted(done, key=lambda operation: operation.start_ms):
             if operation.from_watch:
@@ -163,7 +165,8 @@ class KeyCheck:
             while position < len(ends) and ends[position].end_ms < operation.start_ms:
                 version = effective[id(ends[position])]
                 if version > shown:
-                    shown, last = version, ends[position]
+                    shown = version
+                    last = ends[position]
                 position += 1
             version = self._effective_version(operation, shown)
             effective[id(operation)] = version

@@ -35,7 +35,10 @@ from zkv.checkers.violations import Violation
 
 OK, NOT_DONE, UNKNOWN = "ok", "not done", "unknown"
 """The outcomes of a transaction. They equal those of `zkv.checkers.linearizability`."""
-WW, WR, RW, REAL_TIME = "ww", "wr", "rw", "real time"
+WW = "ww"
+WR = "wr"
+RW = "rw"
+REAL_TIME = "real time"
 MAX_SHOWN = 8
 """How many transactions of a cycle, and how many elements of a list, a message shows."""
 
@@ -146,7 +149,8 @@ class _HistoryCheck:
             if isinstance(step, Append):
                 appended[step.key] = (*own, step.element)
                 continue
-            found, elements = self.lists[step.key], tuple(step.elements)
+            found = self.lists[step.key]
+            elements = tuple(step.elements)
             writers += self._extend_order(step.key, elements, reader)
             length = len(elements) - len(own)
             if length < 0 or elements[length:] != own:
@@ -178,7 +182,8 @@ class _HistoryCheck:
             problem = f"two reads of {key!r} have {expected!r} and {other!r} at the same position"
             raise _fail("incompatible-order", problem, found.longest_reader, reader)
         if writers:
-            found.longest, found.longest_reader = elements, reader
+            found.longest = elements
+            found.longest_reader = reader
         return writers
 
     def check_list(self, key: Hashable, found: _List, graph: _Graph) -> None:
@@ -338,7 +343,8 @@ class _Graph:
         before = {edge.target: node for node, count in enumerate(incoming) if count for edge in self.edges[node]}
         if not before:
             return None
-        node, visited = min(before), set()
+        node = min(before)
+        visited = set()
         while node not in visited or node >= len(self.transactions):
             visited.add(node)
             node = before[node]

@@ -313,7 +313,8 @@ def _format_result(plan: Plan, tally: Tally) -> str:
     """Format the result as text: the load's parameters, the table and notes."""
     from zkv.bench.tally import table_of
 
-    figures, work = tally.figures(), plan.workload
+    figures = tally.figures()
+    work = plan.workload
     loop = f"open loop at {plan.per_s:,g} operations per second" if plan.per_s else "closed loop"
     lines = [
         f"{counted(plan.clients, 'client')}, {_MODE_TEXT[plan.mode].format(plan.batch)}, {loop}, {tally.seconds:.1f} s",

@@ -198,7 +198,8 @@ async def _serve(gateway: Gateway, announce: Callable[[], None]) -> None:
     """Run the gateway until a signal arrives, or until its cluster turns out to be unsuitable."""
     import asyncio
 
-    stop, loop = asyncio.Event(), asyncio.get_running_loop()
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
     previous = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
     for number in previous:
         loop.add_signal_handler(number, stop.set if number != signal.SIGHUP or hangup_means_exit() else lambda: None)

@@ -346,7 +346,8 @@ def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, ru
     Each NAME is a node, such as server1, or manager. All are signalled at the same time. With KILL, the command returns
     when they have exited. On a terminal, it asks for confirmation if killing that many nodes could lose keys.
     """
-    signal_name, directory = signal_name.upper(), resolve_run_dir(run_dir)
+    signal_name = signal_name.upper()
+    directory = resolve_run_dir(run_dir)
     copies = directory.read().get("replicas")
     nodes = {name for name in names if not name.startswith(MANAGER)}
     if signal_name == "KILL" and copies and len(nodes) >= copies:

@@ -93,7 +93,8 @@ class _AllCommands(CommandGroup):
         end = start + 1
         command = self.get_command(ctx, args[start]) if start < len(args) else None
         while isinstance(command, click.Group) and end < len(args) and args[end] in command.commands:
-            command, end = command.commands[args[end]], end + 1
+            command = command.commands[args[end]]
+            end = end + 1
         return super().parse_args(ctx, [*args[start:end], *args[:start], *args[end:]])
 
     def resolve_command(

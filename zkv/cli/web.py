@@ -73,8 +73,10 @@ def main(
     from zkv.launcher.files.rundir import RunDir
 
     host = host.removeprefix("[").removesuffix("]")
-    location, run_dir = resolve_location(manager), RunDir(Path(default_run_dir()))
-    manager, timeout_s = location.managers, 5.0 if location.timeout_s is None else location.timeout_s
+    location = resolve_location(manager)
+    run_dir = RunDir(Path(default_run_dir()))
+    manager = location.managers
+    timeout_s = 5.0 if location.timeout_s is None else location.timeout_s
     secret = find_secret(manager)
     token = derive_token(secret)
     if not (token or insecure or is_loopback(join_endpoint(host, port))):

@@ -130,9 +130,11 @@ def warn_if_pattern(prefix: StoredKey) -> None:
     before, star, _ = text.partition("*")
     if not star or is_tuple(prefix):
         return
-    frame, level = sys._getframe(1), 2
+    frame = sys._getframe(1)
+    level = 2
     while frame.f_back is not None and frame.f_globals["__name__"].startswith("zkv."):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     start = before if isinstance(prefix, str) else before.encode("latin-1")
     warnings.warn(
         (

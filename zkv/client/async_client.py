@@ -448,7 +448,8 @@ class AsyncClient(
     def _connect(self) -> AsyncConnection:
         """Return the connection that this client shares with clients that have the same options and event loop."""
         loop = asyncio.get_running_loop()
-        others, self._map_sources = [client._connection for client in self._map_sources], ()
+        others = [client._connection for client in self._map_sources]
+        self._map_sources = ()
         cores = [other.core for other in others if other and other.manager == self.manager and not other.is_unusable]
         seed = max(cores, key=lambda core: core.map.version, default=None)
         options = self._connection_options()
@@ -490,7 +491,8 @@ class AsyncClient(
         return connection
 
     async def _wait_shared(self, plan: Many[Any]) -> Any:
-        connection, (sent, call) = self._get_wait_connection(), self._waiting_call(plan)
+        connection = self._get_wait_connection()
+        (sent, call) = self._waiting_call(plan)
         try:
             await connection.perform(call, self._handle)
         except ConnectionRetired:
@@ -522,7 +524,8 @@ class AsyncClient(
                             return sent.finish(done, connection.core.state.map)
                         call = done if isinstance(done, Call) else call_of(sent, start_ms, timeout_ms)
                         if isinstance(done, OpResult):
-                            call.results[0], call.pending = done, 0
+                            call.results[0] = done
+                            call.pending = 0
                     else:
                         call = call_of(sent, start_ms, timeout_ms)
                         await connection.perform(call, self._handle)
@@ -571,7 +574,8 @@ class AsyncClient(
             stand_ins.remove(other._handle)
             other._disconnect()
 
-        stand_ins, other = self._shared_state().stand_ins, self._stand_in()
+        stand_ins = self._shared_state().stand_ins
+        other = self._stand_in()
         stand_ins.append(other._handle)
         self._cleanups.start(other._run(steps)).add_done_callback(forget)
 

@@ -70,7 +70,8 @@ def _run_read(client: CachingClient, plan: Any) -> Any:
 def _read_through_cache(client: CachingClient, plan: Any) -> Procedure[Any]:
     """Run the plan of a cached read. This is a procedure so that a coroutine looks into the cache only when awaited."""
     client._timeout_ms(plan.timeout_s)  # a hit rejects an invalid timeout too
-    started_ms, keys = now_ms(), (plan.key,) if type(plan) is One else plan.keys
+    started_ms = now_ms()
+    keys = (plan.key,) if type(plan) is One else plan.keys
     if isinstance(client, Awaiting) and client._connection is not None and client._connection.must_yield():
         yield Invoke(_yield_to_loop)
     if not any(found := _find_all(client, keys)):

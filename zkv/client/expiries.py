@@ -141,7 +141,8 @@ async def _measure_time(client: AsyncClient, key: Key) -> None:
         await client.exists(key)  # a new client knows no feature yet
         if not client._knows_feature(features.FIXED_EXPIRIES):
             return
-    lowest_ms, highest_ms = -inf, inf
+    lowest_ms = -inf
+    highest_ms = inf
     for _ in range(MAX_READS):
         sent_s = now_s()
         read = One(operations.TTL, checked_key(key), lambda reply, _: reply.value, operand=ttls.FIXED)

@@ -287,7 +287,8 @@ async def move_back(source: Key, target: Key, from_left: bool, to_left: bool, it
     tx._commit_alone()  # only the commit finds the item's place, so no other transaction may read the pending write
     declare_move(tx, source)
     if await tx.deque(target).discard(item, 1, reverse=not to_left):
-        key, call = checked_key(source), wire.pack(("deque.push", [tx._codec.encode(item)], from_left, None))
+        key = checked_key(source)
+        call = wire.pack(("deque.push", [tx._codec.encode(item)], from_left, None))
         tx._write(Op(operations.COLLECTION, tx._stored(key), call, PUT_BACK), tx._writes_to(key))
 
 

@@ -117,7 +117,9 @@ def _prefix_many(prefix: str, plan: Many[Any]) -> Many[Any]:
         return plan.finish(call, shard_map)
 
     stored = copy(plan)
-    stored.keys, stored.finish, stored.stored = _prefixed(prefix, plan.keys), finish, True
+    stored.keys = _prefixed(prefix, plan.keys)
+    stored.finish = finish
+    stored.stored = True
     return stored
 
 

@@ -64,7 +64,9 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
             check_atomic_options(ack=ack)
         self._is_atomic = atomic
         self._client = client
-        self._codec, self._numbers, self._read = client._codec, client._numbers, operations.GET
+        self._codec = client._codec
+        self._numbers = client._numbers
+        self._read = operations.GET
         self._ack = wire.ACK_DEFAULT
         self._timeout_s = timeout_s
         self._pipeline_ack = client._ack if ack is None else ack_level(ack)
@@ -136,7 +138,9 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
 
     def _take_plan(self) -> Plan[list[Any]]:
         """Empty the queue and return one plan for all its operations."""
-        queued, self._queued, self._undos = self._queued, [], {}
+        queued = self._queued
+        self._queued = []
+        self._undos = {}
         if self._is_atomic:
             return self._run_atomically(queued)
         plans = [plan for plan, _ in queued]
@@ -182,7 +186,8 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
         return self._results_of(queued)
 
     def _run_in_series(self, queued: _Queued) -> Generator[Step, Any, list[Any]]:
-        plans, limit_ms = [plan for plan, _ in queued], self._client._timeout_ms(self._timeout_s)
+        plans = [plan for plan, _ in queued]
+        limit_ms = self._client._timeout_ms(self._timeout_s)
 
         def execute() -> Procedure[list[Procedure[Any]]]:
             return self._deliver(*(yield from execute_series(self._client, plans, limit_ms)), queued)

@@ -417,7 +417,9 @@ def _copy_with_name(plan: Callable[..., Any], name: str) -> FunctionType:
     """Return a copy of the function called `name`, which is the name that a TypeError for wrong arguments shows."""
     assert isinstance(plan, FunctionType)
     copy = FunctionType(plan.__code__, plan.__globals__, name, plan.__defaults__, plan.__closure__)
-    copy.__kwdefaults__, copy.__annotations__, copy.__qualname__ = plan.__kwdefaults__, plan.__annotations__, name
+    copy.__kwdefaults__ = plan.__kwdefaults__
+    copy.__annotations__ = plan.__annotations__
+    copy.__qualname__ = name
     return copy
 
 

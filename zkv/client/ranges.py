@@ -87,7 +87,8 @@ def read_range(
     """Read up to `limit` entries of an interval, page by page."""
 
     def finish(reply: OpResult, shard_map: ShardMap) -> tuple[list[RangeRow], bytes | None]:
-        page, server = messages.Page(*reply.value), shard_map.name_of(reply.source)
+        page = messages.Page(*reply.value)
+        server = shard_map.name_of(reply.source)
         rows: Any = zip(page.keys or (), page.values or (), wire.unpack_u64(page.versions), strict=True)
         return [RangeRow(key, value, version, server) for key, value, version in rows], page.next
 
@@ -138,7 +139,8 @@ class RangeOperations:
         >>> [entry.value for entry in kv.range(("events:ada",), start=1, stop=3)]
         ['event 1', 'event 2']
         """
-        interval, count = checked_interval(prefix, start, stop), checked_limit(limit)
+        interval = checked_interval(prefix, start, stop)
+        count = checked_limit(limit)
 
         def steps() -> Generator[Step, Any, list[Entry[tuple[Any, ...]]]]:
             rows, _, _ = yield from read_range(interval, count, timeout_s, reverse=reverse)

@@ -148,10 +148,12 @@ class ScanOperations:
         """
         if not isinstance(prefix, str | bytes) or checked_count(cursor, "cursor") >> CURSOR_BITS:
             raise UsageError("keys_page needs a str or bytes prefix, and 0 or a cursor that it has returned")
-        checked, limit = checked_prefix(prefix), checked_count(limit, "limit", 1)
+        checked = checked_prefix(prefix)
+        limit = checked_count(limit, "limit", 1)
 
         def steps(shard_map: ShardMap) -> Generator[Step, Any, tuple[list[Any], int]]:
-            listing, shards = hash((self.manager, self.namespace, checked)), len(shard_map.shards)
+            listing = hash((self.manager, self.namespace, checked))
+            shards = len(shard_map.shards)
             start = 0 if cursors.is_outdated(listing, cursor, shards) else cursor
             keys, following = yield from _keys_page_steps(self, shard_map, checked, start, limit, timeout_s)
             if start != cursor:
@@ -258,7 +260,9 @@ class Scan:
         if self._cluster not in (0, shard_map.cluster):
             raise Unavailable("the cluster was replaced by another one during the scan: discard the results and retry")
         if self.position == {} and self._later:
-            self.prefix, self.position, self.unscanned = self._later.pop(), None, None
+            self.prefix = self._later.pop()
+            self.position = None
+            self.unscanned = None
             self.scan_id = SYSTEM_RANDOM.getrandbits(SCAN_ID_BITS)
         if self.position is None:
             shard = only_shard(None if self.stored else namespace, self.prefix, len(shard_map.shards))
@@ -309,7 +313,8 @@ def _keys_page_steps(
     width = 2**CURSOR_BITS // (stop - lowest)
     first, offset = divmod(cursor + lowest * width, width)
     found: list[StoredKey] = []
-    shard, run = first, 1 + limit // 8
+    shard = first
+    run = 1 + limit // 8
     while not offset and shard < stop and len(found) < limit:
         groups = by_primary(shard_map, range(shard, end := min(shard + run, stop)))
         pages, left = yield multi_shard_plan(client.manager, wire.SCAN_KEYS, prefix, groups, timeout_s)
@@ -348,7 +353,8 @@ def _large_shard_steps(
     scan_id = offset % ids if offset else SYSTEM_RANDOM.getrandbits(SCAN_ID_BITS) % ids or 1
     ignored = scan_id if is_one_shard(client.namespace) else 0
     found: list[StoredKey] = []
-    place, requests = offset and (offset - ignored) * hashes, 0
+    place = offset and (offset - ignored) * hashes
+    requests = 0
     while place is not None and place < 2**64:
         reached = place // hashes + ignored
         following = reached - (reached - scan_id) % ids

@@ -480,7 +480,8 @@ class Client(
 
     def _get_wait_connection(self) -> Connection:
         """Return a usable connection for waits."""
-        main, options = self._get_connection(), self._connection_options
+        main = self._get_connection()
+        options = self._connection_options
 
         def connect(aside: int) -> Connection:
             seed = self._seed_for_waits(main)
@@ -498,7 +499,8 @@ class Client(
         return connection
 
     def _wait_shared(self, plan: Many[Any]) -> Any:
-        connection, (sent, call) = self._get_wait_connection(), self._waiting_call(plan)
+        connection = self._get_wait_connection()
+        (sent, call) = self._waiting_call(plan)
         try:
             connection.perform(call, self._handle)
         except ConnectionRetired:
@@ -532,7 +534,8 @@ class Client(
                     if done is None:
                         connection.perform(call, self._handle)
                     elif isinstance(done, OpResult):
-                        call.results[0], call.pending = done, 0
+                        call.results[0] = done
+                        call.pending = 0
                     if self._on_call is not None:
                         with self._reporting(call):
                             return outcome_of(sent, call, connection.map, self.manager)

@@ -204,10 +204,12 @@ def _too_large(details: Any, name: KeyName, op: int) -> TooLarge:
     key = name.key
     key_limit, value_limit, prefix_bytes = [*(details if isinstance(details, list) else ()), 0, 0, 0][:3]
     if isinstance(key, tuple):
-        length, encoded = len(pack_tuple(key)), " when encoded"
+        length = len(pack_tuple(key))
+        encoded = " when encoded"
         prefix_bytes += bool(prefix_bytes)  # the NUL in the prefix of a namespace is escaped
     else:
-        length, encoded = len(key.encode() if isinstance(key, str) else key), ""
+        length = len(key.encode() if isinstance(key, str) else key)
+        encoded = ""
     if length + prefix_bytes > key_limit:
         return TooLarge(
             f"the key {short(key)} has {length:,} bytes{encoded}, "

@@ -35,7 +35,8 @@ def read_rooms(client: ClientIdentity, namespace: str) -> Procedure[list[Room]]:
 
     def steps(shard_map: ShardMap) -> Procedure[list[Room]]:
         shards = [owned[0] for owned in shard_map.by_primary.values() if owned]
-        keys, zeros = [stored_key(namespace, "")] * len(shards), [0] * len(shards)
+        keys = [stored_key(namespace, "")] * len(shards)
+        zeros = [0] * len(shards)
         replies = raise_errors(
             (yield raw_plan(client, operations.ROOM, keys, operands=zeros, shards=shards, stored=True))
         )

@@ -125,7 +125,8 @@ class WatchOperations(PinnedPolls, Generic[K_co]):
         return self._next_steps(float("inf"))
 
     def _poll_steps(self, timeout_s: float | None) -> Generator[Step, Any, Event[K_co] | None]:
-        now_s, wait_s = now_ms() / 1000, float("inf") if timeout_s is None else timeout_s
+        now_s = now_ms() / 1000
+        wait_s = float("inf") if timeout_s is None else timeout_s
         asks = wait_s == 0 or (wait_s < ANSWER_S and now_s > self._fetched_s + AWAY_S)
         event = yield from self._next_steps(now_s + wait_s, asks=asks)
         if event is None and self._closed:
@@ -142,7 +143,8 @@ class WatchOperations(PinnedPolls, Generic[K_co]):
         try:
             waiter = _Waiter()
             self._waiter = weakref.ref(waiter)
-            event, fetched = self._pop_event(), False
+            event = self._pop_event()
+            fetched = False
             while event is None and not self._closed:
                 left_s = until_s - now_ms() / 1000
                 if left_s <= 0 and fetched:

@@ -35,7 +35,8 @@ class BackupSchedule:
     """None to remove no backup."""
 
     def __post_init__(self) -> None:
-        every_s, keep = self.every_s, self.keep
+        every_s = self.every_s
+        keep = self.keep
         if not self.directory or "\0" in self.directory:
             raise SettingError(f"backup_dir must name a directory, not {self.directory!r}")
         if every_s is not None and not (type(every_s) in (int, float) and MIN_EVERY_S <= every_s <= MAX_EVERY_S):
@@ -80,7 +81,8 @@ class BackupReport(NamedTuple):
     @classmethod
     def from_wire(cls, fields: Mapping[str, Any]) -> BackupReport:
         """Parse the output of `to_wire`, and ignore unknown fields. Raises one of `wire.UNPARSABLE`."""
-        good, every_s = fields["good"], fields["every_s"]
+        good = fields["good"]
+        every_s = fields["every_s"]
         if good is not None:
             numbers = (wire.number(good[name], 2**62) for name in ("started_ms", "keys", "bytes"))
             good = GoodBackup._make((_text(good["file"]), *numbers, wire.real(good["duration_s"], MAX_EVERY_S)))

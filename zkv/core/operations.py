@@ -372,7 +372,8 @@ def add(
     assert number not in TABLE and 0 < number < 256, f"operation number {number} is taken or not in 1..255"
     assert (kind == "key") == (evaluate is not None), "operations on single keys, and only they, have an evaluation"
     operation = TABLE[number] = Operation(number, name, kind, effect, result, reads, compares, value, ttl)
-    shard_read, writes_entry = kind in _SHARD_READ_KINDS, kind == "key" and operation.writes
+    shard_read = kind in _SHARD_READ_KINDS
+    writes_entry = kind == "key" and operation.writes
     if evaluate is not None:
         EVALUATIONS[number] = _within_limit(evaluate) if operation.writes and not fast else evaluate
     if feature:

@@ -73,7 +73,8 @@ class PrefixTree(Generic[Value]):
 
     def matches(self, key: Any) -> list[Value]:
         """Return the values of the prefixes of a key, shortest first."""
-        node, values = self._root, []
+        node = self._root
+        values = []
         while (child := node.children.get(key[node.branch])) is not None and key.startswith(child.prefix):
             node = child
             if node.value is not None:
@@ -100,7 +101,8 @@ class PrefixTree(Generic[Value]):
         if len(keys) >= MANY_KEYS and not self.may_match(keys):
             return
         for top in self._root.children.values():
-            stem, length = top.prefix, len(top.prefix)
+            stem = top.prefix
+            length = len(top.prefix)
             if rows := [row for row, key in enumerate(keys) if key[:length] == stem]:
                 if not top.children:
                     assert top.value is not None

@@ -486,7 +486,8 @@ def _decode_shards(
     shards = [Shard(epoch, version, sets[position]) for epoch, version, position in zip(*columns, strict=True)]
     for position, learners, wait, created_epoch, withheld in extras:
         epoch, version, replicas = shards[wire.number(position)][:3]
-        learner_boots, wait_list = tuple(map(wire.number, learners)), tuple(map(wire.number, wait))
+        learner_boots = tuple(map(wire.number, learners))
+        wait_list = tuple(map(wire.number, wait))
         wire.number(created_epoch, wire.MAX_EPOCH)
         shards[position] = Shard(epoch, version, replicas, learner_boots, wait_list, created_epoch, bool(withheld))
     return shards, timers

@@ -111,8 +111,10 @@ class ProgressTimers:
 
     def observe(self, waits: Iterable[Wait], now_ms: float, most_ms: float) -> list[Stall]:
         """Record all present waits, and return those that have not advanced for `most_ms`."""
-        elapsed_ms, self._observed_ms = min(now_ms - self._observed_ms, MAX_GAP_MS), now_ms
-        before, self._waited_ms = self._waited_ms, {}
+        elapsed_ms = min(now_ms - self._observed_ms, MAX_GAP_MS)
+        self._observed_ms = now_ms
+        before = self._waited_ms
+        self._waited_ms = {}
         stalls = []
         for cause, peer, shards, position in waits:
             key = cause, peer, position

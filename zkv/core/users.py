@@ -132,10 +132,8 @@ class UserTable:
         """Return the table with the changes of both. The result does not depend on the order of any merges."""
         if other.digest == self.digest:
             return self
-        users, removals = (
-            [*self.users.values(), *other.users.values()],
-            [*self.removed.values(), *other.removed.values()],
-        )
+        users = [*self.users.values(), *other.users.values()]
+        removals = [*self.removed.values(), *other.removed.values()]
         shared_version, is_off = max((table.shared_version, not table.shared_secrets) for table in (self, other))
         return UserTable(*_resolved(users, removals), not is_off, shared_version)
 

@@ -107,8 +107,10 @@ class AtomicFile:
             os.close(fd)  # the previous writer removed the file between our open and our lock: retry
 
     def _close(self) -> None:
-        stream, self._stream = self._stream, None
-        fd, self._fd = self._fd, -1
+        stream = self._stream
+        self._stream = None
+        fd = self._fd
+        self._fd = -1
         if stream is not None:
             stream.raw.close()  # discards buffered data; closefd=False leaves the descriptor open
         os.close(fd)

@@ -132,7 +132,8 @@ class Barrier:
     def _attempt(self, attempt: int) -> Generator[Step, Any, Cut | None]:
         """Return a cut, or None if transactions stay open or a pause has ended too early."""
         cut = yield from self._wait_for_turn()
-        round_ms, factor = self._fastest_ms if attempt else 0.0, 2 ** max(0, attempt + 1 - SHORT_ATTEMPTS)
+        round_ms = self._fastest_ms if attempt else 0.0
+        factor = 2 ** max(0, attempt + 1 - SHORT_ATTEMPTS)
         pause_ms = int(factor * max(PAUSE_MS, PAUSE_ROUNDS * round_ms))
         deadline_ms = self._clock() + factor * max(PAUSE_MS, DRAIN_ROUNDS * round_ms)
         kind = DRAIN if any(cut.marks) else HOLD  # without marks, there has been no transaction
@@ -160,7 +161,9 @@ class Barrier:
     def _round(self, kind: int, pause_ms: int) -> Generator[Step, Any, tuple[Cut, bool]]:
         """Send BARRIER to all shards. Return what they report, and whether any has a prepared transaction."""
         self._round_number += 1
-        count, sent_ms, value = len(self._map.shards), self._clock(), Round(self._round_number, kind).packed()
+        count = len(self._map.shards)
+        sent_ms = self._clock()
+        value = Round(self._round_number, kind).packed()
         marks, states = yield self.plan(operations.BARRIER, range(count), [value] * count, [pause_ms] * count)
         self._fastest_ms = min(self._fastest_ms, self._clock() - sent_ms)
         if not all(type(state) is list and len(state) >= 2 for state in states):

@@ -37,7 +37,10 @@ class DumpedStream:
     """One stream of a dump, which has `length` entries. `now_ms` returns the origin time. Raises BadDump."""
 
     def __init__(self, key: str | bytes, length: int, members: MembersOf, now_ms: Callable[[], int]) -> None:
-        self._key, self._length, self._members, self._now_ms = key, length, members, now_ms
+        self._key = key
+        self._length = length
+        self._members = members
+        self._now_ms = now_ms
 
     def around(self, entries: Iterator[Item]) -> Iterator[Item]:
         """Yield all items of the stream, given its entries."""
@@ -54,7 +57,8 @@ class DumpedStream:
         yield from entries
         for name, record in groups.items():
             scope = SCOPE + record.number.to_bytes(NUMBER_BYTES)
-            consumers, runs = self._members(scope + CONSUMER), self._runs(scope, record.pending)
+            consumers = self._members(scope + CONSUMER)
+            runs = self._runs(scope, record.pending)
             while names := [consumer for consumer, _ in islice(consumers, CLAIMS_AT_ONCE)]:
                 yield GroupPart(name, consumers=names).item()
             while pending := list(islice(runs, CLAIMS_AT_ONCE)):

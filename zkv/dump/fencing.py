@@ -35,7 +35,8 @@ def raise_epochs(
 
     `moves_keys` says that the keys go to another namespace, and so to other shards even in the same cluster.
     """
-    shard_map, deadline_s = link.map(), now_s() + timeout_s
+    shard_map = link.map()
+    deadline_s = now_s() + timeout_s
     if needs_new_epochs(contents, shard_map):
         epoch = epoch_after_backup(max(contents.epochs, default=0), cluster_ms)
     elif moves_keys:

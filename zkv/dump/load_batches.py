@@ -89,7 +89,10 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
     ends: dict[int, End] = {}
     counts: dict[int, _AttemptCounts] = {}
     attempt_bytes: Counter[tuple[int, int]] = Counter()
-    keys, has_tuples, has_collections, has_streams = 0, False, False, False
+    keys = 0
+    has_tuples = False
+    has_collections = False
+    has_streams = False
     reader = Reader(source)
     for offset, content in reader:
         if isinstance(content, Entries | Members):
@@ -148,7 +151,8 @@ class _AttemptCounts:
 
 def missing_keys(source: ByteSource, contents: DumpSummary, selection: Selection) -> set[Key]:
     """Return those of `selection.keys` that a verified dump does not have."""
-    missing, target_of = set(selection.keys), selection.mapper()
+    missing = set(selection.keys)
+    target_of = selection.mapper()
     for _, block in Reader(source):
         if isinstance(block, Entries) and contents.attempts.get(block.shard) == block.attempt:
             found = [split(key)[1] for key in block.keys if target_of(key) is not None]
@@ -208,14 +212,19 @@ class Batches:
         return self.left_out + self.coordination
 
     def __iter__(self) -> Iterator[LoadBatch]:
-        data, locks, size = LoadBatch([], [], []), LoadBatch([], [], [], if_absent=True), 0
+        data = LoadBatch([], [], [])
+        locks = LoadBatch([], [], [], if_absent=True)
+        size = 0
         last = 0
         for offset, content in Reader(self._source):
             # The size of a block is known only when the next one begins.
-            size, last = size + offset - last, offset
+            size = size + offset - last
+            last = offset
             if len(data.keys) + len(locks.keys) >= self._max_keys or size >= self._max_bytes:
                 yield from (batch for batch in (data, locks) if batch.keys)
-                data, locks, size = LoadBatch([], [], []), LoadBatch([], [], [], if_absent=True), 0
+                data = LoadBatch([], [], [])
+                locks = LoadBatch([], [], [], if_absent=True)
+                size = 0
             if isinstance(content, Entries) and self._is_final_attempt(content):
                 self._add(content, data, locks)
             elif isinstance(content, Members) and self._collections and self._is_final_attempt(content):
@@ -228,7 +237,8 @@ class Batches:
 
     def _add(self, entries: Entries, data: LoadBatch, locks: LoadBatch) -> None:
         """Add each selected entry to `locks` if it is a coordination key, and else to `data` or the collections."""
-        selection, ephemeral = self._selection, self._contents.ephemeral
+        selection = self._selection
+        ephemeral = self._contents.ephemeral
         targets = entries.keys if self._target_of is None else map(self._target_of, entries.keys)
         collections = self._collections if has_headers(entries.values) else None
         rows = zip(entries.keys, targets, entries.values, wire.unpack_u64(entries.expiries), strict=True)

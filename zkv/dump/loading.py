@@ -129,7 +129,8 @@ def check_limits(
 
     Raises TooLarge or Unsupported if the cluster would refuse one.
     """
-    selected, item_limits = 0, ItemLimits(settings.key_limit_bytes, open_client)
+    selected = 0
+    item_limits = ItemLimits(settings.key_limit_bytes, open_client)
     with temporary_database() as db:
         collections = SortedCollections(db, lambda: now_ms)
         batches = Batches(source, contents, selection, collections=collections)

@@ -44,7 +44,10 @@ class OldClusterWriter:
     """Writes collections one at a time. The arguments are those of `loading.load`."""
 
     def __init__(self, kv: Client, now_ms: Callable[[], int], *, if_absent: bool, timeout_s: Duration | None) -> None:
-        self._kv, self._now_ms, self._if_absent, self._timeout_s = kv, now_ms, if_absent, timeout_s
+        self._kv = kv
+        self._now_ms = now_ms
+        self._if_absent = if_absent
+        self._timeout_s = timeout_s
 
     def write(self, copy: Copy) -> bool:
         """Write a copy. Return False if its key is kept. Raises ZkvError."""

@@ -94,7 +94,8 @@ def preview(
         kinds = _kinds_of(kv, put.keys)
         if if_absent and STREAM in kinds:
             kinds = _without_unused_streams(kv, put.keys, put.values, kinds)
-        existing, keeps_existing = len(kinds) - kinds.count(None), if_absent or batch.if_absent
+        existing = len(kinds) - kinds.count(None)
+        keeps_existing = if_absent or batch.if_absent
         expired += put.expired
         kept += existing * keeps_existing
         written += len(kinds) - existing * keeps_existing

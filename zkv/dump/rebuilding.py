@@ -123,9 +123,11 @@ class ItemLimits:
                 raise Unsupported(f"{what}, which need zkv 0.4: {_UPGRADE}")
             return
         if (name_bytes := len(item[0])) > NAME_BYTES:
-            limit, advice = NAME_BYTES, "shorten it"
+            limit = NAME_BYTES
+            advice = "shorten it"
         elif name_bytes > self._key_limit_bytes and not self._supports(key, _SETS):
-            limit, advice = self._key_limit_bytes, _UPGRADE
+            limit = self._key_limit_bytes
+            advice = _UPGRADE
         else:
             return
         raise TooLarge(
@@ -147,7 +149,8 @@ def _parts(items: Iterable[Item]) -> Iterator[list[Item]]:
         length = len(item[0]) + stored_size(item[1]) + sum(map(len, item[JOB_LENGTH:]))
         if part and (len(part) == CALL_ITEMS or size + length > PAGE_BYTES):
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(item)
         size += length
     yield part

@@ -43,9 +43,13 @@ def instalments_of(copy: Copy, *, if_absent: bool = False) -> Iterator[tuple[Ins
         is_full = len(calls) == INSTALMENT_CALLS or items + count > rebuilding.CALL_ITEMS
         if calls and (is_full or size + len(call) > PAGE_BYTES):
             yield Instalment(0, number, calls, False, if_absent), items
-            calls, number, items, size = [], number + 1, 0, 0
+            calls = []
+            number = number + 1
+            items = 0
+            size = 0
         calls.append(call)
-        items, size = items + count, size + len(call)
+        items = items + count
+        size = size + len(call)
     yield Instalment(0, number, calls, True, if_absent), items
 
 
@@ -62,8 +66,12 @@ class Replacer:
         if_absent: bool,
         timeout_s: Duration | None,
     ) -> None:
-        self._manager, self._now_ms, self._tally, self._report = manager, now_ms, tally, report
-        self._if_absent, self._timeout_s = if_absent, timeout_s
+        self._manager = manager
+        self._now_ms = now_ms
+        self._tally = tally
+        self._report = report
+        self._if_absent = if_absent
+        self._timeout_s = timeout_s
 
     def write(self, copies: Iterable[Copy]) -> Procedure[None]:
         """Write the collections. Raises ZkvError."""
@@ -74,10 +82,13 @@ class Replacer:
             first, count = next(instalments)
             if first.is_last:
                 small.append((copy, first))
-                items, size = items + count, size + sum(map(len, first.calls))
+                items = items + count
+                size = size + sum(map(len, first.calls))
             if not first.is_last or items >= rebuilding.CALL_ITEMS or size >= PAGE_BYTES:
                 yield from self._send(small)
-                small, items, size = [], 0, 0
+                small = []
+                items = 0
+                size = 0
             if not first.is_last:
                 yield from self._write_large(copy, chain([(first, count)], instalments))
         yield from self._send(small)
@@ -145,7 +156,8 @@ class Replacer:
         swaps = sum(instalment.is_last for _, instalment in batch)
         with self._tally.sending(swaps):
             results: list[Any] = yield plan
-        done, kept = sum(type(result) is int for result in results[:swaps]), results.count(KEPT)
+        done = sum(type(result) is int for result in results[:swaps])
+        kept = results.count(KEPT)
         unknown = sum(isinstance(result, ZkvError) and result.outcome_unknown for result in results[:swaps])
         self._tally.end(swaps, WriteCounts(done, unknown, kept))
         self._report(Loaded(done, 0, kept, 0))

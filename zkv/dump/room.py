@@ -74,7 +74,10 @@ class RoomCheck:
     """The room for one load, which writes to `namespaces`. `now_ms` returns the origin time. Raises ZkvError."""
 
     def __init__(self, kv: Client, source: Source, namespaces: Iterable[str], now_ms: Callable[[], int]) -> None:
-        self._kv, self._source, self._namespaces, self._now_ms = kv, source, sorted(namespaces), now_ms
+        self._kv = kv
+        self._source = source
+        self._namespaces = sorted(namespaces)
+        self._now_ms = now_ms
         self._map, self._rooms = self._ask_primaries()
         self.in_place: list[Key] = []
         """The stored keys that `require` has chosen to replace in place."""
@@ -90,7 +93,8 @@ class RoomCheck:
             return {nodes[at]: Room(*values[at]) for at in range(call.count) if at not in call.failures}
 
         for name in self._namespaces:
-            keys, zeros = [stored_key(name or None, "")] * len(shards), [0] * len(shards)
+            keys = [stored_key(name or None, "")] * len(shards)
+            zeros = [0] * len(shards)
             plan = Many(operations.ROOM, keys, finish, operands=zeros, shards=list(shards.values()), stored=True)
             try:
                 found = self._kv._run(plan)
@@ -149,7 +153,8 @@ class RoomCheck:
 
         Raises OutOfMemory if the copy is not known to fit.
         """
-        write, name = _write_of(copy), split(copy.key)[0] or ""
+        write = _write_of(copy)
+        name = split(copy.key)[0] or ""
         has_quota = any(room.quota_bytes for (each, _), room in self._rooms.items() if each == name)
         growth = most_size_of(copy, in_quota=True) - self._least_present_size(write) if has_quota else 0
         shard_map, rooms = self._ask_primaries()
@@ -222,7 +227,8 @@ class RoomCheck:
 
     def _count_missing(self) -> int:
         """Count the keys that do not exist. A queue is never evicted, and its workers may have emptied it."""
-        writes, missing = (write for write in self._writes() if write.kind != QUEUE), 0
+        writes = (write for write in self._writes() if write.kind != QUEUE)
+        missing = 0
         while page := list(islice(writes, BATCH_KEYS)):
             missing += self._read(operations.EXISTS, page).count(False)
         return missing
@@ -243,12 +249,15 @@ def _forecast(
     at_node = Counter({node: each.used_bytes for (_, node), each in rooms.items()})
     most_at_node = at_node.copy()
     worst: tuple[float, str] = 0, ""
-    is_tight, in_place = False, []
+    is_tight = False
+    in_place = []
     for write, freed in writes:
-        name, shard = split(write.key)[0] or "", shard_map.shards[shard_of(write.key, len(shard_map.shards))]
+        name = split(write.key)[0] or ""
+        shard = shard_map.shards[shard_of(write.key, len(shard_map.shards))]
         if not shard.replicas or (room := rooms.get((name, shard.primary))) is None:
             continue
-        size, max_bytes = write.size, room.max_bytes or inf
+        size = write.size
+        max_bytes = room.max_bytes or inf
         in_namespace[name] += size - freed
         for replica in shard.replicas:
             at_node[replica] += size - freed

@@ -77,7 +77,10 @@ class Selection(NamedTuple):
 
     def mapper(self) -> Callable[[Key], Key | None]:
         """Return a function from a key of the dump to its key in the cluster, or to None if it is not selected."""
-        prefix, namespace, into, keys = self.prefix, self.namespace, self.into, self.keys
+        prefix = self.prefix
+        namespace = self.namespace
+        into = self.into
+        keys = self.keys
         encoded = prefix.encode() if isinstance(prefix, str) else prefix
         starts = (encoded,) if is_tuple(prefix) else (encoded, *map(partitions_starting_with, (prefix, encoded)))
 

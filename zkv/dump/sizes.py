@@ -79,7 +79,8 @@ def _least_members(kind: int, item: Item) -> list[_Member]:
 
 
 def _most_members(kind: int, item: Item) -> list[_Member]:
-    name, members = item[0], _least_members(kind, item)
+    name = item[0]
+    members = _least_members(kind, item)
     if kind == QUEUE:  # the longest place has a line, a priority, a due time and a sequence number
         return [*members[:-1], (_TAG + 3 * _POSITION, name), *((_TAG + name, cause) for cause in item[JOB_LENGTH:])]
     if members:

@@ -119,7 +119,8 @@ class SnapshotWriter:
         self._in_progress: list[_Shard] = []
         self._requested: list[_Shard] = []
         self._restarts = self._keys = 0
-        self._cut, self._cuts = cut, 1
+        self._cut = cut
+        self._cuts = 1
         self._is_one_moment = None not in cut.positions
         self.has_lost_cut = False
         """Whether a snapshot has not fitted the cut. `restart_all` must then precede the next request."""
@@ -147,9 +148,13 @@ class SnapshotWriter:
     def restart_all(self, cut: Cut) -> None:
         """Void all snapshots, and continue from a new cut."""
         self._restarts += len(self._shards) - len(self._waiting)
-        self._remaining, self._keys = len(self._shards), 0
-        self._waiting, self._in_progress = deque(self._shards), []
-        self._cut, self._cuts, self.has_lost_cut = cut, self._cuts + 1, False
+        self._remaining = len(self._shards)
+        self._keys = 0
+        self._waiting = deque(self._shards)
+        self._in_progress = []
+        self._cut = cut
+        self._cuts = self._cuts + 1
+        self.has_lost_cut = False
         self._is_one_moment = None not in cut.positions
 
     def next_request(self) -> PageRequest:

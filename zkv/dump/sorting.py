@@ -46,7 +46,8 @@ class SortedCollections:
 
     def __init__(self, db: sqlite3.Connection, now_ms: Callable[[], int], *, keeps_claims: bool = False) -> None:
         """`zkv.dump.kept_claims` says when a load `keeps_claims`."""
-        self._db, self._keeps_claims = db, keeps_claims
+        self._db = db
+        self._keeps_claims = keeps_claims
         self._now_ms = now_ms
         db.execute("CREATE TABLE headers (owner, key, kind, length, expires_ms)")
         db.execute("CREATE TABLE members (owner, suffix, value, UNIQUE (owner, suffix))")

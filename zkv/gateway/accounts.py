@@ -64,7 +64,9 @@ class Account:
     """What the connections with one credential share."""
 
     def __init__(self, manager: str | None, namespace: str, secret: SecretText | None, user: Hashable = None) -> None:
-        self._manager, self._namespace, self.secret = manager, namespace, secret
+        self._manager = manager
+        self._namespace = namespace
+        self.secret = secret
         self.user = user
         """Identifies the share that it uses (`zkv.core.shares`). None for the member secret, and without a secret."""
         self.keys = _client_keys(secret) if secret else set()
@@ -140,7 +142,9 @@ class Accounts:
     def __init__(
         self, manager: str | None, namespace: str, on_withdrawn: Callable[[Account], None], *, need_password: bool
     ) -> None:
-        self._manager, self._namespace, self._on_withdrawn = manager, namespace, on_withdrawn
+        self._manager = manager
+        self._namespace = namespace
+        self._on_withdrawn = on_withdrawn
         self._users: dict[SecretText, Account] = {}
         self._withdrawn: list[Account] = []
         """Accounts that stay open until the last command that uses them has ended."""
@@ -266,7 +270,8 @@ class Accounts:
 
     def total_traffic(self) -> Traffic:
         """Return the sums over all connections since the start."""
-        accounts, total = (self.anonymous, *self._users.values(), *self._withdrawn), Traffic()
+        accounts = (self.anonymous, *self._users.values(), *self._withdrawn)
+        total = Traffic()
         total.add([self.other_traffic, *(account.traffic for account in accounts if account is not None)])
         return total
 

@@ -61,14 +61,17 @@ class Gateway:
         hold: HoldMode = "auto",
     ) -> None:
         """`orders_by_key` keeps the order of a pipeline only for each key. Port 0 is replaced by a free one."""
-        self.host, self.port, self.orders_by_key = host, port, orders_by_key
+        self.host = host
+        self.port = port
+        self.orders_by_key = orders_by_key
         self._tls = tls
         self._listener = listener
         """A socket that is already bound to `host` and `port`."""
         self._needs_secret = not insecure and not self._is_loopback()
         self.accounts = Accounts(manager, namespace, self._log_out, need_password=self._needs_secret)
         self.connections = Connections[Connection](self.has_several_users)
-        self.scripts, self.interpreters = ScriptStore(), Pool()
+        self.scripts = ScriptStore()
+        self.interpreters = Pool()
         self.failed_scripts = FailedScripts()
         self.subscriptions = Subscriptions(self.accounts.open_accounts, self.has_several_users)
         self.cursors = Cursors()

@@ -101,7 +101,9 @@ class Session:
     """One client. The functions of commands read its attributes, and only their actions change them."""
 
     def __init__(self, host: Host, peer: Peer, number: int) -> None:
-        self.host, self.peer, self.id = host, peer, number
+        self.host = host
+        self.peer = peer
+        self.id = number
         host.statistics.connections += 1
         self.account = host.accounts.anonymous
         self.failed_logins = 0
@@ -150,7 +152,8 @@ class Session:
 
     def discard_transaction(self) -> None:
         """Forget the queued commands and the watched keys."""
-        self.queued, self.watched = None, {}
+        self.queued = None
+        self.watched = {}
         self.end_retry_turn()
 
     def end_retry_turn(self) -> None:
@@ -212,7 +215,9 @@ class Session:
 
     def _answer(self, *replies: Reply) -> None:
         """Send and count the replies to the oldest unanswered requests, which share the time since the last reply."""
-        began_s, self._answered_s, count = self._answered_s, now_s(), len(replies)
+        began_s = self._answered_s
+        self._answered_s = now_s()
+        count = len(replies)
         self.traffic.count(self._unanswered, replies, (self._answered_s - began_s) / count)
         del self._unanswered[:count]
         self.peer.send(replies[0] if count == 1 else Several(replies))
@@ -275,7 +280,8 @@ class Session:
         if write:
             self.holder.writes.planned.append((plan, write))
         if type(plan) is Action and "blocking" in command.flags:
-            self._blocking, self._is_next_held = plan, self.host.holds.mode != "never"
+            self._blocking = plan
+            self._is_next_held = self.host.holds.mode != "never"
         if type(plan) is KeyCommand and not is_small(request, self.peer.request_bytes):
             plan.is_direct = False
         return plan
@@ -308,7 +314,8 @@ class Session:
 
     def _gather_run(self, first: KeyCommand) -> tuple[list[KeyCommand], Plan]:
         """Return the calls that can be executed together with `first`, and the plan after them or `_NOTHING`."""
-        run, by_key = [first], self.host.orders_by_key
+        run = [first]
+        by_key = self.host.orders_by_key
         closed: set[Name] = set()
         while len(run) < limits.RUN_COMMANDS:
             if by_key and not is_final(run[-1]):
@@ -354,7 +361,8 @@ class Session:
 
     async def _serve_held(self, plans: Sequence[Plan], run: list[KeyCommand]) -> None:
         """Do what `_serve_once` does, but wait for the end of an outage."""
-        holder, token = self.holder, HELD_TIMEOUT_S.set(limits.HELD_CALL_S)
+        holder = self.holder
+        token = HELD_TIMEOUT_S.set(limits.HELD_CALL_S)
         try:
             if holder.writes.running:
                 await holder.wait_for_finishing()
@@ -375,7 +383,8 @@ class Session:
             HELD_TIMEOUT_S.reset(token)
 
     async def _execute_held(self, plan: Plan) -> Reply:
-        queued, watched = self.queued, self.watched
+        queued = self.queued
+        watched = self.watched
 
         def execute() -> Awaitable[Reply]:
             self.watched = watched  # each run of EXEC takes them

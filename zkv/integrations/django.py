@@ -195,7 +195,8 @@ class SessionStore(SessionBase):
         cache = caches[settings.SESSION_CACHE_ALIAS]
         if not isinstance(cache, ZkvCache):
             raise ImproperlyConfigured(f"SESSION_CACHE_ALIAS must name a cache whose BACKEND is {__name__}.ZkvCache")
-        self._cache, self._kv = cache, cache.kv
+        self._cache = cache
+        self._kv = cache.kv
 
     def _key(self, session_key: str) -> str:
         made = self._cache.make_key(self.cache_key_prefix + session_key)

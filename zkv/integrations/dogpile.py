@@ -90,7 +90,9 @@ class Mutex:
     """
 
     def __init__(self, kv: Client, key: Key, ttl_s: Duration | None) -> None:
-        self._kv, self._key, self._ttl_s = kv, key, seconds(ttl_s)
+        self._kv = kv
+        self._key = key
+        self._ttl_s = seconds(ttl_s)
         self._versions: deque[int] = deque()
         """The versions of unreleased acquisitions, oldest first.
 
@@ -104,7 +106,8 @@ class Mutex:
                 return False
             time.sleep(POLL_S)
         if self._pid != os.getpid():  # the inherited versions are outdated, or this put would have failed
-            self._pid, self._versions = os.getpid(), deque()
+            self._pid = os.getpid()
+            self._versions = deque()
         self._versions.append(taken.version)
         return True
 

@@ -34,7 +34,9 @@ class JournalBackend(BaseJournalBackend, BaseJournalSnapshot):
     """
 
     def __init__(self, kv: Client, prefix: str = "optuna:", *, snapshots: bool = False) -> None:
-        self._kv, self._prefix, self._snapshots = kv, prefix, snapshots
+        self._kv = kv
+        self._prefix = prefix
+        self._snapshots = snapshots
         self._taken = 0
         """All record numbers below this one are known to be in use.
 

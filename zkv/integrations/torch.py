@@ -47,7 +47,8 @@ class Store(dist.Store):
 
     def __init__(self, kv: Client, prefix: str, timeout: timedelta = timedelta(minutes=5)) -> None:
         super().__init__()
-        self._kv, self._prefix = kv, prefix
+        self._kv = kv
+        self._prefix = prefix
         self.set_timeout(timeout)
         _STORES.append(self)
 
@@ -96,7 +97,8 @@ class Store(dist.Store):
 
     @_raising(dist.DistStoreError)
     def append(self, key: str, value: bytes | str) -> None:
-        name, piece = self._prefix + key, _bytes(value)
+        name = self._prefix + key
+        piece = _bytes(value)
         while True:
             try:
                 self._kv.append(name, piece, ack="all")
@@ -108,7 +110,9 @@ class Store(dist.Store):
 
     @_raising(dist.DistStoreError)
     def compare_set(self, key: str, expected_value: bytes | str, desired_value: bytes | str) -> bytes:
-        name, expected, desired = self._prefix + key, _bytes(expected_value), _bytes(desired_value)
+        name = self._prefix + key
+        expected = _bytes(expected_value)
+        desired = _bytes(desired_value)
         while True:
             old = self._kv.entry(name, read="primary")
             if old is None and expected:
@@ -142,7 +146,8 @@ class RendezvousBackend(dynamic_rendezvous.RendezvousBackend):
     name = "zkv"
 
     def __init__(self, kv: Client, key: str) -> None:
-        self._kv, self._key = kv, key
+        self._kv = kv
+        self._key = key
 
     @_raising(RendezvousConnectionError)
     def get_state(self) -> tuple[bytes, int] | None:

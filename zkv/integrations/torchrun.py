@@ -62,5 +62,6 @@ def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
     kv = Client(managers, **options)
     atexit.register(kv.close)
     prefix = f"torchrun:{parameters.run_id}:"
-    store, backend = Store(kv, f"{prefix}store:"), RendezvousBackend(kv, f"{prefix}state")
+    store = Store(kv, f"{prefix}store:")
+    backend = RendezvousBackend(kv, f"{prefix}state")
     return dynamic_rendezvous.create_handler(store, backend, parameters)

@@ -48,17 +48,21 @@ class Autoscaler:
 
     def decide(self, reply: Mapping[str, Any], now_s: float) -> ScalingDecision | None:
         """Process the manager's reply to "advise", and return the change to make now, if any."""
-        bounds, nodes = self._bounds, int(reply["figures"].get("nodes", 0))
-        advice, why = str(reply["advice"]), str(reply["reason"])
+        bounds = self._bounds
+        nodes = int(reply["figures"].get("nodes", 0))
+        advice = str(reply["advice"])
+        why = str(reply["reason"])
         if 0 < nodes < bounds.low:
-            advice, why = "add", f"there are fewer than {bounds.low} nodes"
+            advice = "add"
+            why = f"there are fewer than {bounds.low} nodes"
         elif (advice == "add" and nodes >= bounds.high) or (advice == "drain" and nodes <= bounds.low):
             advice = "none"
         # A gap in the replies restarts the hold time, because the advice may have changed during the gap.
         is_continuous = now_s - self._last_reply_s <= 3 * self.interval_s
         self._last_reply_s = now_s
         if advice != self._advice or not is_continuous:
-            self._advice, self._since_s = advice, now_s
+            self._advice = advice
+            self._since_s = now_s
         if advice == "none" or now_s < self._cooldown_until_s or now_s - self._since_s < bounds.hold_s:
             return None
         self._cooldown_until_s = now_s + bounds.cooldown_s

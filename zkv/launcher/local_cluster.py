@@ -525,7 +525,8 @@ class LocalCluster:
             for status in poll_until_settled(link, self._processes, healthy=healthy):
                 show(status["short_shards"] + int(status["balance"]["copies"]))
                 if now_ms() / 1000 > deadline:
-                    moving, draining = status["moving"]["shards"], ", ".join(status["draining"]) or "none"
+                    moving = status["moving"]["shards"]
+                    draining = ", ".join(status["draining"]) or "none"
                     what = f"shards moving: {moving}; nodes draining: {draining}"
                     text = f"the cluster is {status['health']} and has not settled after {timeout_s:g} s ({what})"
                     raise TimedOut(text, outcome_unknown=False)

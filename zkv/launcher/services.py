@@ -97,7 +97,10 @@ class Service(ABC):
     """A process that runs beside a cluster, and is restarted when it exits."""
 
     def __init__(self, name: str, *, loop: Loop, run_dir: RunDir, logs: LogOptions, announce: Announce) -> None:
-        self._name, self._loop, self._run_dir, self._announce = name, loop, run_dir, announce
+        self._name = name
+        self._loop = loop
+        self._run_dir = run_dir
+        self._announce = announce
         self._environment = {"ZKV_RUN_DIR": str(run_dir.path), **logs.environment()}
         self._backoff = Backoff(0.5, 30.0, 30.0)
         self._child: Child | None = None
@@ -164,7 +167,9 @@ class ListeningService(Service):
         **context: Any,
     ) -> None:
         """`describe(host, port)` returns the URL and the flags. It is called at each start, since they may change."""
-        self._listener, self._describe, self._address = listener, describe, ""
+        self._listener = listener
+        self._describe = describe
+        self._address = ""
         super().__init__(name, **context)
 
     def _command(self) -> tuple[Sequence[str], Sequence[int]]:
@@ -195,7 +200,8 @@ class BackupService(Service):
     """The process `zkv-admin backup` of a cluster, which finds the managers through the run directory."""
 
     def __init__(self, schedule: BackupSchedule, secret_file: str, **context: Any) -> None:
-        self._schedule, self._secret_file = schedule, secret_file
+        self._schedule = schedule
+        self._secret_file = secret_file
         super().__init__(BACKUP, **context)
 
     def _command(self) -> tuple[Sequence[str], Sequence[int]]:

@@ -346,7 +346,8 @@ def nodes_of_shard_map(path: str, nodes: int | None, replicas: int | None) -> tu
         raise SettingError(f"the placement {path} cannot be read: {error.strerror}") from None
     except LayoutError as error:
         raise SettingError(f"the placement {path} is invalid: {error}") from None
-    found, copies = len(layout.nodes), max(map(len, layout.shards))
+    found = len(layout.nodes)
+    copies = max(map(len, layout.shards))
     unexpected = sorted(set(layout.nodes).difference(node_names(found)))
     if unexpected:
         raise SettingError(

@@ -51,7 +51,8 @@ class StartWait:
         for node in status["nodes"]:
             self._record((node["state"], node["name"]), now_s)
         if status["health"] != "forming" and status["inactive_shards"] < self._inactive_shards:
-            self._inactive_shards, self._progress_s = status["inactive_shards"], now_s
+            self._inactive_shards = status["inactive_shards"]
+            self._progress_s = now_s
 
     def _record(self, step: Hashable, now_s: float) -> None:
         if step not in self._steps:

@@ -529,7 +529,8 @@ class Supervisor(ABC):
         if self.phase != "starting":
             return
         self._read_start_logs()
-        now_s, loading = time.monotonic(), self._loading()
+        now_s = time.monotonic()
+        loading = self._loading()
         if self._replaying() or not self.children():  # without children, the job is in Slurm's queue
             self.call_later(_POLL_MAX_S, self._watch_start)
         elif (left_s := self._wait.left_s(now_s, is_loading=bool(loading))) > 0:
@@ -600,7 +601,8 @@ class Supervisor(ABC):
 
     def _report_death(self, child: Process) -> None:
         """Report a reaped node to the manager, as proof of its death (SAFETY 32)."""
-        boot_id, reaped_s = child.boot_id, time.monotonic()
+        boot_id = child.boot_id
+        reaped_s = time.monotonic()
         if boot_id is None or not child.was_reaped:
             return
 
@@ -826,7 +828,8 @@ class Supervisor(ABC):
     def _write_cluster_file(self) -> None:
         if not self._changed:
             return
-        self._changed, self._unrecorded = False, True
+        self._changed = False
+        self._unrecorded = True
         self._save_durable_files()
         if not self.run_dir.lock.is_held:
             return

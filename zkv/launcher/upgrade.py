@@ -147,7 +147,8 @@ class RollingUpgrade:
 
     def _drain_if_needed(self, name: str, boot: int) -> bool:
         """Begin to drain a node whose restart would block calls or lose writes. Return whether it is being drained."""
-        shard_map, settings = self._link.map(), self._link.settings()
+        shard_map = self._link.map()
+        settings = self._link.settings()
         up = {member.boot for member in shard_map.members.values() if member.state == UP}
         others = [len(up.intersection(shard.replicas)) - 1 for shard in shard_map.shards if boot in shard.replicas]
         if not others or (min(others) >= settings.min_in_sync and settings.ack == "all"):

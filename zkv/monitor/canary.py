@@ -38,7 +38,8 @@ class Canary:
         """Number of keys that were flushed, evicted, or lost with all replicas."""
         self.longest_ms = 0.0
         """The longest time that a write has waited. The caller may reset it."""
-        self._kv, self._until_s = kv, now_ms() / 1000 + max_s
+        self._kv = kv
+        self._until_s = now_ms() / 1000 + max_s
         by_node: dict[str, list[str]] = {}
         own = f"{PREFIX}{secrets.token_hex(3)}:"
         for key in (f"{own}{number}" for number in range(CANDIDATE_KEYS)):
@@ -68,7 +69,8 @@ class Canary:
         waits_since_s = None
         with suppress(ZkvError):
             while not self._stopped.wait(PAUSE_S) and now_ms() / 1000 < self._until_s:
-                waits_since_s, errors = waits_since_s or now_ms() / 1000, self.errors
+                waits_since_s = waits_since_s or now_ms() / 1000
+                errors = self.errors
                 self._increment_all()
                 self.longest_ms = max(self.longest_ms, 1000 * (now_ms() / 1000 - waits_since_s))
                 if self.errors == errors:
@@ -88,7 +90,8 @@ class Canary:
                 self.errors += 1
                 self._unknown_writes[key] += result.outcome_unknown
                 continue
-            excess, self._last_values[key] = result - self._last_values[key] - 1, result
+            excess = result - self._last_values[key] - 1
+            self._last_values[key] = result
             self.written += 1
             if excess < 0 and result <= 1 + self._unknown_writes[key]:
                 self.vanished += 1

@@ -133,7 +133,9 @@ class Observer:
     def _poll_manager(self, view: View, now_ms: int) -> View:
         status = self._source.status()
         if status["cluster"] != view.status.get("cluster"):
-            view, self._summarizer, self._last_event = View(), Summarizer(), 0
+            view = View()
+            self._summarizer = Summarizer()
+            self._last_event = 0
         while True:
             events, newest = self._source.events(self._last_event)
             for event in events:

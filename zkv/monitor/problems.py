@@ -13,7 +13,8 @@ from zkv.monitor.observer import View
 
 def problems(status: Mapping[str, Any]) -> dict[str, bool]:
     """Return whether a STATUS shows each kind of problem. A mere consequence of another condition does not count."""
-    layout, diverged = status["layout"], bool(status.get("diverged"))
+    layout = status["layout"]
+    diverged = bool(status.get("diverged"))
     has_other_cause = diverged or status["lost_shards"] or starting_shards(status) or status["health"] == "forming"
     is_replicated = status["replicas"] > 1 and not status["short_shards"] and not status["withheld_shards"]
     has_vital_domain = any(len(stakes) > 1 and stakes[0]["lost_shards"] for stakes in status["stakes"].values())

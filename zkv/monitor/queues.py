@@ -59,7 +59,8 @@ class QueueMonitor:
     """Polls the cluster of `kv`, and publishes the result as `view`, which any thread may read."""
 
     def __init__(self, kv: Client, clock_s: Callable[[], float] = now_s) -> None:
-        self._kv, self._clock_s = kv, clock_s
+        self._kv = kv
+        self._clock_s = clock_s
         self.view = QueuesView()
         self._scanned = ScanResult()
         self._scanned_entries: int | None = None
@@ -103,7 +104,8 @@ class QueueMonitor:
 
     def _emptied(self, queues: Collection[QueueId]) -> list[QueueId]:
         """Return the queues that have had jobs recently, but are not among `queues`."""
-        time_s, seen_s = self._clock_s(), self._seen_s
+        time_s = self._clock_s()
+        seen_s = self._seen_s
         recent = (queue for queue in seen_s if queue not in queues and time_s < seen_s[queue] + EMPTY_S)
         emptied = nlargest(MAX_EMPTY, recent, key=seen_s.__getitem__)
         self._seen_s = {queue: seen_s[queue] for queue in emptied} | dict.fromkeys(queues, time_s)

@@ -27,7 +27,8 @@ class Rate(NamedTuple):
 
 def rates_between(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Rate]:
     """Return the rate of each kind of operation that occurred between two reports."""
-    rates, seconds = {}, max(1.0, after["clock_ms"] - before["clock_ms"]) / 1000
+    rates = {}
+    seconds = max(1.0, after["clock_ms"] - before["clock_ms"]) / 1000
     for op in after["operations"] | after["requests"]:
         count = after["operations"].get(op, 0) - before["operations"].get(op, 0)
         old, new = (report["requests"].get(op) or histogram() for report in (before, after))

@@ -16,7 +16,8 @@ def with_namespace(request: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a slow request with the fields `key`, `namespace` and `label` as current nodes report them."""
     if "label" in request:
         return request
-    key, namespace = request["key"], None
+    key = request["key"]
+    namespace = None
     if found := _NAMESPACED.fullmatch(key):
         namespace = found[2] or None
         key = found[1] + found[3] if namespace else ""  # the empty name holds the keys of transactions

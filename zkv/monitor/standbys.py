@@ -22,7 +22,8 @@ class StandbyMonitor:
     """Publishes `lacks_standby`, which any thread may read. It sends nothing unless the manager was elected."""
 
     def __init__(self, observer: Observer, connect: Callable[[], AdminLink]) -> None:
-        self._observer, self._connect = observer, connect
+        self._observer = observer
+        self._connect = connect
         self.lacks_standby = False
 
     def run(self) -> None:

@@ -90,7 +90,9 @@ class Summarizer:
 
     def add_event(self, event: Mapping[str, Any]) -> None:
         """Add an event of the manager to the timeline."""
-        kind, time_ms, node = event["kind"], event["time_ms"], event.get("node", "")
+        kind = event["kind"]
+        time_ms = event["time_ms"]
+        node = event.get("node", "")
         text = re.sub(r"\b(\d+(?:\.\d)?) ms\b", lambda took: format_duration(float(took[1])), event["text"])
         entry = TimelineEntry(time_ms, kind, re.sub(r" \([0-9a-f]{16}\)", "", text), node=node)
         self.counts[kind] += 1
@@ -164,7 +166,9 @@ class Summarizer:
 
     def summarize(self, status: Mapping[str, Any], now_ms: float) -> str:
         """Return a one-line summary of the cluster's state. Call this with every status, because it tracks progress."""
-        health, replicas, lost = status["health"], status["replicas"], status["lost_shards"]
+        health = status["health"]
+        replicas = status["replicas"]
+        lost = status["lost_shards"]
         progress = self._healing_progress(status, now_ms)
         if health == "forming":
             return f"forming: {len(status['nodes'])} of {status['expected_nodes']} nodes have joined"
@@ -217,7 +221,8 @@ class Summarizer:
         return "; ".join(parts)
 
     def _healing_progress(self, status: Mapping[str, Any], now_ms: float) -> str:
-        short, moving = status["short_shards"] - status["lost_shards"] - starting_shards(status), status["moving"]
+        short = status["short_shards"] - status["lost_shards"] - starting_shards(status)
+        moving = status["moving"]
         if short <= 0 or short > self._healing[0] or status["health"] == "degraded":
             self._healing = short, now_ms, moving["fill_keys"]
         most, began_ms, sent = self._healing

@@ -102,7 +102,8 @@ def _namespaces(reports: Iterable[Report], limit: int, policies: Mapping[str, Ro
     found: defaultdict[str, list[float]] = defaultdict(lambda: [0.0] * len(_FIGURES))
     total = [0.0] * len(_FIGURES)
     for report in reports:
-        seconds, census = report["duration_ms"] / 1000, report["census"]
+        seconds = report["duration_ms"] / 1000
+        census = report["census"]
         total[-1] += report["operations"] / seconds
         for name, count in report["busy"]:
             found[name][-1] += count / seconds

@@ -52,8 +52,10 @@ class _EventletPoll:
         return self._system.poll(0)
 
     def _wait_in_hub(self, timeout_s: float) -> None:
-        hub, current = sys.modules["eventlet.hubs"].get_hub(), sys.modules["eventlet"].getcurrent()
-        is_waiting, listeners = True, []
+        hub = sys.modules["eventlet.hubs"].get_hub()
+        current = sys.modules["eventlet"].getcurrent()
+        is_waiting = True
+        listeners = []
 
         def resume(*_: object) -> None:
             if is_waiting:

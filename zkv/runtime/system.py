@@ -136,7 +136,8 @@ def private_file(content: bytes) -> Iterator[str]:
             os.stat(path := path_of_descriptor(descriptor))
         except (AttributeError, OSError):
             file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="zkv-key-"))
-            descriptor, path = file.fileno(), file.name
+            descriptor = file.fileno()
+            path = file.name
         os.write(descriptor, content)
         yield path
 
@@ -208,7 +209,8 @@ def interface_addresses() -> list[str]:
 
 def is_listened_on(port: int) -> bool:
     """Return whether a process in this network namespace listens on a TCP port; True if that is unknown."""
-    tcp4, tcp6 = _read_proc("thread-self/net/tcp"), _read_proc("thread-self/net/tcp6")
+    tcp4 = _read_proc("thread-self/net/tcp")
+    tcp6 = _read_proc("thread-self/net/tcp6")
     if tcp4 is None or (tcp6 is None and os.path.exists("/proc/thread-self/net/tcp6")):
         return True
     rows = map(str.split, (tcp4 + (tcp6 or "")).splitlines())

@@ -54,7 +54,8 @@ async def wait_first(futures: set[asyncio.Future[Any]], timeout_s: float) -> Non
 
 class _ThreadTimer:
     def __init__(self, loop: asyncio.AbstractEventLoop, delay_s: float, callback: Callable[[], object]) -> None:
-        self._loop, self._callback = loop, callback
+        self._loop = loop
+        self._callback = callback
         self._cancelled = False
         self._thread = threading.Timer(min(delay_s, threading.TIMEOUT_MAX), self._expire)
         self._thread.daemon = True

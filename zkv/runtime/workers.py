@@ -84,7 +84,9 @@ class Workers:
         This compares process ids, because a fork made by C code bypasses the hooks of `os.register_at_fork`.
         """
         if self._pid != os.getpid():
-            self._queue, self._running, self._slots = {}, {}, {}
+            self._queue = {}
+            self._running = {}
+            self._slots = {}
             self._pid = os.getpid()
 
 

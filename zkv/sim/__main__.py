@@ -64,7 +64,8 @@ MANY_SEEDS: Final = 100
 
 def _part_option(name: str, what: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return an option that selects a part for every seed, or for one seed in N."""
-    number, text = click.IntRange(min=0), f"{what}. With N, only in one seed out of N."
+    number = click.IntRange(min=0)
+    text = f"{what}. With N, only in one seed out of N."
     return click.option(name, is_flag=False, flag_value=1, default=0, type=number, metavar="[N]", help=text)
 
 
@@ -144,7 +145,8 @@ def main(
             chosen, first_seed, seeds or MANY_SEEDS, partial(run_with_time_limit, mix=mix, parts=parts), as_json=as_json
         )
     if seed is not None:
-        first_seed, seeds = seed, 1
+        first_seed = seed
+        seeds = 1
     met: dict[int, list[str]] = {}
     until_s = time.monotonic() + (float("inf") if minutes is None else 60 * minutes)
     with stop_on_signal() as stopped, _progress(seeds or MANY_SEEDS, minutes, quiet=as_json) as show:

@@ -51,7 +51,8 @@ class ThrottledNetwork(Network):
         self._sending: set[str] = set()
 
     def _transmit(self, link: tuple[str, str], message: Any, delay_ms: float, *, in_order: bool) -> None:
-        frame, sender = message[1], link[0]
+        frame = message[1]
+        sender = link[0]
         self.sent[wire.KIND_NAMES.get(frame[wire.KIND_OFFSET], "?")] += len(frame)
         name = (*link, frame[wire.KIND_OFFSET] in REPLY_KINDS)
         if name not in self._waiting:

@@ -178,7 +178,8 @@ class SimCluster:
         """
         self.manager = ManagerProcess(self)
         self.processes[MANAGER_PID] = self.manager
-        waiting, self._outboxes = self._outboxes, {}
+        waiting = self._outboxes
+        self._outboxes = {}
         for sender, messages in waiting.items():
             for message in messages:
                 self.network.send(sender, MANAGER_PID, message)
@@ -195,7 +196,8 @@ class SimCluster:
         """Stop the second manager, if there is one."""
         if self.rival is not None:
             self.rival.kill()
-        self.rival, self.misled = None, ""
+        self.rival = None
+        self.misled = ""
 
     def set_reconfig_rates(self, change_rate: float, drop_rate: float, cancel_rate: float) -> None:
         """Make this and every later manager reconfigure shards at random. See `RandomManager` for the rates."""
@@ -488,7 +490,8 @@ class SimCluster:
         """Record and return the writes that a node applied in this step. Add expiries and evictions to the history."""
         assert isinstance(process.core, CheckedNode)
         recording = process.core.recording_history
-        parts, recording.added = recording.added, []
+        parts = recording.added
+        recording.added = []
         for part in parts:
             self.commit_checker.record_applied(part, self.clock.now_ms)
             if self.ledger is not None:
@@ -506,7 +509,8 @@ class SimCluster:
         before = self.manager_state
         self.manager_state = apply_persist(before, effect)
         self.state_history.append(self.manager_state)
-        new, old = self.manager_state.map, self.map
+        new = self.manager_state.map
+        old = self.map
         is_abandoned = new.cluster == old.cluster and not new.follows(old)
         if old.version and effect.delta is None and (new.version <= old.version or is_abandoned):
             return  # the manager lost its state, and has no map yet or one that it recovered from a member
@@ -602,11 +606,14 @@ class SimCluster:
                     operation.early_ack = now_ms, versions[place]
                     self._record_result(operation, op, operand, wire.OK, values[place])
                 continue
-            operation.end_ms, operation.outcome, operation.version = now_ms, OK, versions[place]
+            operation.end_ms = now_ms
+            operation.outcome = OK
+            operation.version = versions[place]
             self._record_result(operation, op, operand, statuses[place], values[place])
             if isinstance(call.op, bytes) and versions[place]:
                 # The operations of one call on one key take effect in order.
-                before, newest[operation.key] = newest.get(operation.key, 0), versions[place]
+                before = newest.get(operation.key, 0)
+                newest[operation.key] = versions[place]
                 writes = operation.kind != "get" and operation.existed
                 if versions[place] < before or (versions[place] == before and writes):
                     raise Violation("out-of-order", f"the operations of one call took effect out of order: {operation}")

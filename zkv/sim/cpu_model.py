@@ -107,12 +107,14 @@ class CpuScheduler:
         took_ms = STEP_MS + FRAME_MS * len(process.inbox)
         core = process.core if isinstance(process, NodeProcess) else None
         if isinstance(process, NodeProcess) and isinstance(core, TimedNode):
-            core.cpu_ms, core.slowness = 0.0, self._slowness
+            core.cpu_ms = 0.0
+            core.slowness = self._slowness
             began_ms = process.now_ms()
             process.clock = lambda: began_ms + core.cpu_ms
         network.buffered = []
         self._step(process)
-        sent, network.buffered = network.buffered, None
+        sent = network.buffered
+        network.buffered = None
         took_ms += FRAME_MS * len(sent)
         if isinstance(core, TimedNode):
             took_ms += core.cpu_ms

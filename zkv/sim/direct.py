@@ -59,7 +59,8 @@ class SimulatedConnection:
     """One direct connection, from the client or node that opened it to a node."""
 
     def __init__(self, opener: SimulatedProcess, node: NodeProcess, number: int) -> None:
-        self.opener, self.node = opener, node
+        self.opener = opener
+        self.node = node
         self.route = DirectRoute(f"{opener.pid}|{number}".encode())
         self.is_ready = False
         """Whether the opener's runtime considers the connection usable."""
@@ -75,7 +76,8 @@ class DirectNetwork:
 
     def __init__(self, sim: Surroundings, deliver: Callable[[Pid, Pid, Any], bool]) -> None:
         """`deliver(sender, receiver, message)` is called when a frame arrives, and returns False if it drops it."""
-        self._sim, self._deliver = sim, deliver
+        self._sim = sim
+        self._deliver = deliver
         self._rng = random.Random(sim.seed ^ 0xD12EC7)
         self._numbers = count()
         self._by_route: dict[bytes, SimulatedConnection] = {}
@@ -188,7 +190,8 @@ class DirectNetwork:
     def _transmit(self, connection: SimulatedConnection, receiver: SimulatedProcess, frame: bytes) -> None:
         if len(frame) > DIRECT_BYTES:
             raise Violation("malformed-frame", f"a direct frame for {receiver.pid} has {len(frame)} bytes")
-        rng, now_ms = self._rng, self._sim.clock.now_ms
+        rng = self._rng
+        now_ms = self._sim.clock.now_ms
         if rng.random() < self.fault_rate:
             if rng.random() < 0.3:
                 self._break(connection)
@@ -204,7 +207,8 @@ class DirectNetwork:
 
     def _advance(self, connection: SimulatedConnection, sender: SimulatedProcess, receiver: SimulatedProcess) -> None:
         """Deliver the frames of one direction that are due, and schedule the next attempt if any are left."""
-        clock, frames = self._sim.clock, connection.in_flight[receiver]
+        clock = self._sim.clock
+        frames = connection.in_flight[receiver]
         is_reply = receiver is connection.opener
         while frames and receiver.alive and not connection.is_broken and (connection.is_ready or not is_reply):
             due_ms = max(frames[0][0], connection.stalled_until_ms)

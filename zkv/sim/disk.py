@@ -96,7 +96,9 @@ class Volume:
     """A file system of a fixed size, which holds the WALs of some nodes and the files of another program."""
 
     def __init__(self, size: int, drives: Mapping[str, SimDisk], names: Iterable[str], reserve_bytes: int = 0) -> None:
-        self._size, self._drives, self._reserve_bytes = size, drives, reserve_bytes
+        self._size = size
+        self._drives = drives
+        self._reserve_bytes = reserve_bytes
         self._reserves = dict.fromkeys(names, reserve_bytes)
         """Node name -> what is left of its reserve."""
         self._foreign_bytes = 0

@@ -157,7 +157,8 @@ class SimulatedProcess:
     def resume(self) -> None:
         """Take steps again, as after SIGCONT."""
         if self._stopped_ms is not None:
-            stopped_ms, self._stopped_ms = self._stopped_ms, None
+            stopped_ms = self._stopped_ms
+            self._stopped_ms = None
             self.offset_ms -= self.now_ms() - stopped_ms
         if self.alive and self.paused:
             self.paused = False
@@ -453,7 +454,8 @@ class ManagerProcess(SimulatedProcess):
         core.change_rate, core.drop_rate, core.cancel_rate = self.sim.reconfig_rates
 
     def step(self) -> None:
-        probes, self.probes = self.probes, []
+        probes = self.probes
+        self.probes = []
         frames = [(source if isinstance(source, bytes) else b"", frame) for source, frame in self.drain()]
         wall_ms = self.wall_ms + int(self.sim.clock.now_ms - self.born_ms)
         if self._wakeups % forged_frames.STEP_INTERVAL == 0:
@@ -559,14 +561,16 @@ class ClientProcess(SimulatedProcess):
         `context` is passed to `SimCluster.call_finished`. With `early`, the primary acknowledges writes before they are
         replicated.
         """
-        now_ms, ack = self.now_ms(), wire.ACK_PRIMARY if early else wire.ACK_DEFAULT
+        now_ms = self.now_ms()
+        ack = wire.ACK_PRIMARY if early else wire.ACK_DEFAULT
         call = Call(op, keys, values, now_ms, now_ms + timeout_ms, ack, operands, ttls, shards)
         self.start_call(call, context)
         return call
 
     def start_call(self, call: Call, context: Any) -> None:
         """Pass a new call to the core."""
-        op, now_ms = call.op, call.started_ms
+        op = call.op
+        now_ms = call.started_ms
         self.sim.counters.update(op_counter(number) for number in (op if isinstance(op, bytes) else (op,)))
         self.calls[call] = context
         if self.fast_path_rng.random() < 0.8 and (fast := self.core.send_fast(call, now_ms)) is not None:
@@ -579,10 +583,13 @@ class ClientProcess(SimulatedProcess):
 
     def step(self) -> None:
         core = self.stepped_core = self.core
-        broken, self.broken = self.broken, []
-        probe_results, self.probe_results = self.probe_results, []
+        broken = self.broken
+        self.broken = []
+        probe_results = self.probe_results
+        self.probe_results = []
         frames = self.drain()
-        changes, self.direct_changes = self.direct_changes, []
+        changes = self.direct_changes
+        self.direct_changes = []
         for change in changes:
             core.on_direct_changed(*change)
         for peer in broken:

@@ -248,7 +248,8 @@ class SimRun:
 
     def _configure_network(self) -> None:
         """Choose the network's loss rate, duplication rate, latency and bandwidth."""
-        rng, sim = self.rng, self.sim
+        rng = self.rng
+        sim = self.sim
         if rng.random() < 0.15:
             sim.network = ThrottledNetwork(sim.clock, sim.rng, sim._deliver)
             sim.network.bytes_per_ms = rng.choice((100.0, 500.0))
@@ -369,7 +370,8 @@ class SimRun:
         ]
 
     def _call(self, client: ClientProcess) -> None:
-        rng, all_keys = self.rng, self.workload.keys
+        rng = self.rng
+        all_keys = self.workload.keys
         keys = rng.sample(all_keys, min(len(all_keys), rng.choice((1, 1, 1, 2, len(all_keys)))))
         if self._calls_singly(client):
             del keys[1:]
@@ -431,7 +433,8 @@ class SimRun:
 
     def submit(self, client: ClientProcess, op: int | list[int], keys: list[str]) -> None:
         """Start one call, and add its operations to the history."""
-        rng, sim = self.rng, self.sim
+        rng = self.rng
+        sim = self.sim
         ops = op if isinstance(op, list) else [op] * len(keys)
         values: list[Any] | None = None
         operands: list[int] | None = None
@@ -547,7 +550,8 @@ class SimRun:
 
     def _declare_dead(self) -> None:
         """Act as the operator: declare crashed members dead if a restarted manager is stuck without proof of that."""
-        sim, manager = self.sim, self.sim.manager
+        sim = self.sim
+        manager = self.sim.manager
         if manager.alive and manager.core.recovery.is_stuck:
             members = manager.core.roster.members.values()
             gone = [member.boot for member in members if member.state != DEAD and self._may_declare_dead(member.boot)]

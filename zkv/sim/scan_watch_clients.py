@@ -184,7 +184,8 @@ class _Watch(WatchOperations, RowWatch):
 
     def __init__(self, sim: SimCluster, owner: Any, prefix: str, shards: list[int], rng: random.Random) -> None:
         super().__init__(owner, prefix, None)
-        self._sim, self.shards = sim, shards
+        self._sim = sim
+        self.shards = shards
         self._random_bits = rng.randrange(1, 2**62) % 2**RANDOM_BITS
         self.created_ms = sim.clock.now_ms
         self.lacks_answer = False
@@ -232,8 +233,12 @@ class Watcher:
     def __init__(
         self, sim: SimCluster, owner: WaitingOwner, prefix: str, rng: random.Random, has_faults: Callable[[], bool]
     ) -> None:
-        self.sim, self.client, self.prefix = sim, owner.process, prefix
-        self._owner, self._rng, self._has_faults = owner, rng, has_faults
+        self.sim = sim
+        self.client = owner.process
+        self.prefix = prefix
+        self._owner = owner
+        self._rng = rng
+        self._has_faults = has_faults
         self.open: dict[int, WatchSpan] = {}
         """Shard -> the span in the history to which its events are added."""
         self.stopped = False
@@ -281,7 +286,8 @@ class Watcher:
             yield from watch._close_steps()
 
     def _read(self, watch: _Watch) -> Procedure[None]:
-        rng, began_ms = self._rng, self.sim.clock.now_ms
+        rng = self._rng
+        began_ms = self.sim.clock.now_ms
         # A catch-up relies on the real size of a reply.
         catches_up = (
             rng.random() < CATCH_UP_SHARE
@@ -346,7 +352,9 @@ class Watcher:
         self._caught_up += [(began_ms, shard, watch._tokens[shard]) for shard in watch.shards]
 
     def _record_event(self, event: Event, began_ms: float) -> None:
-        sim, key, kind = self.sim, str(event.key), _EVENT_KINDS[event.kind]
+        sim = self.sim
+        key = str(event.key)
+        kind = _EVENT_KINDS[event.kind]
         span = self.open[shard_of(key, sim.settings.shards)]
         if not key.startswith(self.prefix):
             raise Violation("wrong-watch", f"a watch of {self.prefix!r} delivered an event of {key!r}")
@@ -363,7 +371,8 @@ class Watcher:
 
     def _record_position(self, watch: _Watch) -> int:
         """Extend the spans of a watch to its position, and return how many have grown."""
-        versions, commits = watch.position["versions"], self.sim.commit_checker
+        versions = watch.position["versions"]
+        commits = self.sim.commit_checker
         advanced = [shard for shard in watch.shards if versions[shard] > self.open[shard].last_token]
         for shard in advanced:
             self.open[shard].last_token = versions[shard]

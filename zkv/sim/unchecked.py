@@ -12,7 +12,8 @@ from zkv.sim.processes import NodeProcess, SimulatedProcess
 class UncheckedCluster(SimCluster):
     """A cluster that may continue from any state of the manager and from any disks."""
 
-    node_class, client_class = Node, ClientCore
+    node_class = Node
+    client_class = ClientCore
 
     def persist(self, effect: Persist) -> None:
         self.manager_state = apply_persist(self.manager_state, effect)

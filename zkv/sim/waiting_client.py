@@ -16,11 +16,13 @@ class WaitingOwner(WaitOperations, CollectionCalls):
     """A client whose plans the simulator runs. Unless it `shares_waits`, it acts as on a cluster that runs zkv 0.2."""
 
     namespace: str | None = None
-    manager, timeout_s = MANAGER_PID, DEFAULT_TIMEOUT_S
+    manager = MANAGER_PID
+    timeout_s = DEFAULT_TIMEOUT_S
     _codec: Any = TYPED
 
     def __init__(self, process: ClientProcess, *, shares_waits: bool) -> None:
-        self.process, self.may_share_waits = process, shares_waits
+        self.process = process
+        self.may_share_waits = shares_waits
 
     def _knows_feature(self, name: str) -> bool:
         return self.process.core.state.gate.has(name)

@@ -38,7 +38,10 @@ class WalDriver:
     """Appends, compacts and repairs the WAL of one node process, which has just replayed it."""
 
     def __init__(self, sim: DiskEnvironment, name: str, port: WalPort, drive: SimDisk) -> None:
-        self._sim, self._name, self._port, self._drive = sim, name, port, drive
+        self._sim = sim
+        self._name = name
+        self._port = port
+        self._drive = drive
         self.trouble = FAILED if drive.is_marked else ""
         self.logged = dict(port.state.storage.store.positions)
         """The position of each shard when the WAL last had all of the node's data."""
@@ -85,7 +88,9 @@ class WalDriver:
 
     def append_step(self, records: bytes | None) -> None:
         """Append the records of a step."""
-        port, drive, rng = self._port, self._drive, self._sim.disk_rng
+        port = self._port
+        drive = self._drive
+        rng = self._sim.disk_rng
         if self._append(records):
             if port.take_sync_request():
                 self._sim.clock.after(rng.uniform(*READ_MS), partial(self._sync, len(drive), port.state.wal.appends))
@@ -115,7 +120,8 @@ class WalDriver:
 
     def _append(self, records: bytes | None) -> bool:
         """Append records, keep them for later, or drop them. Return whether they were appended."""
-        port, drive = self._port, self._drive
+        port = self._port
+        drive = self._drive
         if not records:
             return False
         has_failed = drive.is_failing or self.trouble == FAILED or port.is_excused
@@ -129,7 +135,8 @@ class WalDriver:
         if has_failed or self.trouble == REWRITING:
             self._sim.counters["paused WALs excused"] += port.is_excused
             port.on_appended(None)
-            self.trouble, self._rewriting = FAILED, None
+            self.trouble = FAILED
+            self._rewriting = None
             drive.is_marked |= drive.takes_mark
         else:
             port.put_back()
@@ -147,7 +154,8 @@ class WalDriver:
     def _sync(self, upto: int, appends: int) -> None:
         """Complete a sync of the first `upto` appends."""
         if not self.is_closed and self.trouble not in NOT_DURABLE:
-            self.synced, self._synced_appends = max(self.synced, upto), max(self._synced_appends, appends)
+            self.synced = max(self.synced, upto)
+            self._synced_appends = max(self._synced_appends, appends)
 
     def _retire(self, end: int) -> None:
         """Drop the appends before `end`, but keep the stale copies that a power failure could bring back."""
@@ -179,7 +187,8 @@ class WalDriver:
             self._sim.counters["segments dropped"] += 1
 
     def _advance_rewrite(self) -> None:
-        drive, room = self._drive, self._room()
+        drive = self._drive
+        room = self._room()
         if self._rewriting is None:
             if room.backfill_bytes == 0 or not self._roll():
                 return
@@ -193,7 +202,9 @@ class WalDriver:
 
     def _rewrite(self, *, in_place: bool) -> Iterator[None]:
         """Replace all segments but the newest, and declare the WAL healthy."""
-        port, drive, first = self._port, self._drive, self._drive.segments[-1]
+        port = self._port
+        drive = self._drive
+        first = self._drive.segments[-1]
         while in_place and drive.segments[0] < first:
             begin, end = drive.segments[:2]
             for entries in entries_in(drive[begin:end]):

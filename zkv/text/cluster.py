@@ -85,7 +85,9 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     if status["health"] == "forming":
         expected = "1 node has" if status["expected_nodes"] == 1 else f"{status['expected_nodes']} nodes have"
         return [*lines, f"{len(status['nodes'])} of {expected} joined", *problems]
-    lost, withheld, moving = status["lost_shards"], status["withheld_shards"], status["moving"]
+    lost = status["lost_shards"]
+    withheld = status["withheld_shards"]
+    moving = status["moving"]
     starting = starting_shards(status)
     inactive, short = (status[field] - lost - starting for field in ("inactive_shards", "short_shards"))
     if starting:
@@ -228,7 +230,8 @@ def _versions(status: Mapping[str, Any]) -> list[str]:
         return []
     lines = ["versions: " + "; ".join(f"{as_text(version)} on {join_names(some)}" for version, some in names.items())]
     if (features := status.get("features")) and features["blocked_by"]:
-        pending, blocking = ", ".join(features["pending"]), join_names(features["blocked_by"])
+        pending = ", ".join(features["pending"])
+        blocking = join_names(features["blocked_by"])
         lines.append(f"features not enabled yet: {pending} (waiting for an upgrade of {blocking})")
     return lines
 
@@ -240,7 +243,8 @@ def _failure_impact(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]
     """
     if len(stakes) < 2:
         return []
-    worst, fatal = stakes[0], sum(stake["lost_shards"] > 0 for stake in stakes)
+    worst = stakes[0]
+    fatal = sum(stake["lost_shards"] > 0 for stake in stakes)
     lost, short = (
         f"{counted(worst[f'{how}_shards'], 'shard')} (about {counted(worst[f'{how}_keys'], 'key')})"
         for how in ("lost", "short")
@@ -334,7 +338,8 @@ def _access(status: Mapping[str, Any]) -> list[str]:
     """Describe encryption and users, and what the running processes have rejected."""
     lines = []
     if status["secrets"]:
-        ours, living = status["secrets"], [node for node in status["nodes"] if node["state"] != "dead"]
+        ours = status["secrets"]
+        living = [node for node in status["nodes"] if node["state"] != "dead"]
         others = ", ".join(node["name"] for node in living if node["secrets"] != ours)
         lacking = f"secret {ours:08x} on the manager, NOT confirmed on {others}"
         lines.append(f"encryption: on ({lacking})" if others else f"encryption: on (secret {ours:08x} on all nodes)")
@@ -564,7 +569,8 @@ def _moves(moves: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str, int, 
     """Yield a table row for each pair of source and target node. A replica that is only added has the source "-"."""
     total: dict[tuple[str, str], Counter[str]] = {}
     for move in moves:
-        sources, targets = list(move["from"]), list(move["to"])
+        sources = list(move["from"])
+        targets = list(move["to"])
         width = max(len(sources), len(targets))
         pairs = zip(sources + ["-"] * (width - len(sources)), targets + ["-"] * (width - len(targets)), strict=True)
         for pair in pairs:

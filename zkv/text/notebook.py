@@ -52,7 +52,8 @@ def progress_bar(label: str) -> Iterator[Callable[[int], None]]:
         nonlocal handle, total, drawn_s
         total = max(total, left)
         if hasattr(shell, "kernel") and now_ms() / 1000 - drawn_s >= REDRAW_S:
-            drawn_s, display = now_ms() / 1000, sys.modules["IPython.display"]
+            drawn_s = now_ms() / 1000
+            display = sys.modules["IPython.display"]
             drawn = display.HTML(f'<progress max="{total}" value="{total - left}"></progress> {escape(label)}')
             handle = handle or display.display(drawn, display_id=True)
             handle.update(drawn)

@@ -53,7 +53,9 @@ def nodes_with_slow_syncs(status: Mapping[str, Any]) -> list[str]:
 
 
 def _step(stall: Mapping[str, Any], status: Mapping[str, Any]) -> str:
-    cause, node, peer = stall["cause"], stall["node"], stall["peer"]
+    cause = stall["cause"]
+    node = stall["node"]
+    peer = stall["peer"]
     may_be_drained = any((listed["name"], listed["state"]) == (node, "up") for listed in status["nodes"])
     if cause == stalls.SYNC and not may_be_drained:
         return f"check the disk of {node}; it continues by itself when the disk responds"

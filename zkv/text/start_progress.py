@@ -49,7 +49,8 @@ class StartProgress:
     def update_resize(self, status: Mapping[str, Any], now_s: float) -> None:
         """Consider the `status` of a cluster that serves, but has not reached its new size yet."""
         if not self._is_resizing:
-            self._is_resizing, self._due_s = True, now_s
+            self._is_resizing = True
+            self._due_s = now_s
             self._report("the data is served, and is moving to its new nodes and replicas", now_s)
             self._due_s = now_s + PATIENCE_S
         elif now_s >= self._due_s:
@@ -59,6 +60,7 @@ class StartProgress:
 
     def _report(self, progress: str, now_s: float) -> None:
         if now_s >= self._due_s and (line := f"starting: {progress}") != self._line:
-            self._line, self._due_s = line, now_s + INTERVAL_S
+            self._line = line
+            self._due_s = now_s + INTERVAL_S
             with suppress(OSError):  # the terminal may have been closed
                 self._show(line)

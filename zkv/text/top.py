@@ -54,7 +54,8 @@ def top_tables(top: Row) -> list[TopTable]:
         for row in (*top["namespaces"], *others)
     ]
     users = [(_rate(row["operations_per_s"]), row["user"]) for row in top["users"]]
-    count, names = len(size_head), ("namespace", "key")
+    count = len(size_head)
+    names = ("namespace", "key")
     return [
         TopTable("Hottest keys", ("ops/s", "reads/s", "writes/s", *names), 3, hot),
         TopTable("Largest keys", (*size_head, "node", *names), count, values),

@@ -78,7 +78,8 @@ class Sample(NamedTuple):
     @classmethod
     def take(cls, lines: Iterator[Line]) -> Sample:
         """Consume the next lines, and return them."""
-        taken, size = [], 0
+        taken = []
+        size = 0
         for line in lines:
             taken.append(line)
             size += len(line[1])
@@ -127,7 +128,8 @@ class _RowTexts:
     """Hands lines to a parser, and keeps the row that it is reading within the limits."""
 
     def __init__(self, lines: Iterable[Line], dialect: Dialect) -> None:
-        self._lines, self._dialect = lines, dialect
+        self._lines = lines
+        self._dialect = dialect
         self.first_line = self._last_line = self._length = self._cells = 0
         self._texts: list[str] = []
 
@@ -159,7 +161,10 @@ class _RowTexts:
     def end_row(self, cells: list[str]) -> CsvRow:
         """Return the row that consists of the lines since the last call."""
         row = CsvRow(self.first_line, self._last_line, cells, "".join(self._texts))
-        self.first_line, self._length, self._cells, self._texts = 0, 0, 0, []
+        self.first_line = 0
+        self._length = 0
+        self._cells = 0
+        self._texts = []
         return row
 
 
@@ -174,7 +179,9 @@ def _unescaped_rows(texts: Iterator[str], dialect: Dialect) -> Iterator[list[str
         parts = [text]
         while _continues(parts[-1]) and (text := next(texts, "")):
             parts.append(text)
-        row, cells, at = "".join(parts), [], 0
+        row = "".join(parts)
+        cells = []
+        at = 0
         if row.rstrip("\r\n") == r"\.":  # the end of the data in the output of pg_dump
             yield []
             continue
@@ -207,11 +214,13 @@ def parse_tab_rows(lines: Iterator[Line], dialect: Dialect, notes: list[str]) ->
 
     Both readings agree up to the first cell that starts with a quotation mark, so the lines from there on decide.
     """
-    above, has_bare_marks = "", False
+    above = ""
+    has_bare_marks = False
     for row in parse_rows(lines, dialect._replace(quoting="none")):
         if _OPENING_MARK.search(row.text):
             break
-        above, has_bare_marks = row.text if row.filled else above, has_bare_marks or '"' in row.text
+        above = row.text if row.filled else above
+        has_bare_marks = has_bare_marks or '"' in row.text
         yield row
     else:
         return

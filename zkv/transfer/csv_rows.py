@@ -169,7 +169,8 @@ class _Columns:
     """The columns of a file, as given by its header or its first row, and their roles."""
 
     def __init__(self, first: CsvRow, options: ReadOptions, notes: list[str], *, is_header: bool = True) -> None:
-        self._line, self._of_tuples = first.line, options.tuple_keys
+        self._line = first.line
+        self._of_tuples = options.tuple_keys
         self._names = [cell.strip() for cell in first.cells] if is_header else [""] * len(first.cells)
         while is_header and not self._names[-1]:
             self._names.pop()
@@ -207,7 +208,8 @@ class _Columns:
 
     def record(self, row: CsvRow, expiries: ExpiryReader) -> Record:
         """Return the record of a row. Raises UsageError."""
-        cells, width = row.cells, len(self._names)
+        cells = row.cells
+        width = len(self._names)
         if len(cells) == width + 1 and cells[0] == "1" and cells[-1].strip() and row.line == self._line + 1:
             raise UsageError(
                 f"the row {short(cells)} has one cell more than line {self._line}: if it starts with a row number, add "
@@ -240,7 +242,8 @@ class _Columns:
 
     def _find(self, column: str | None, role: str) -> int:
         """Return the index of the column that an option selects by name or by number."""
-        flag, names = f"--{role}-column", self._normalized
+        flag = f"--{role}-column"
+        names = self._normalized
         if column is None:
             free = [index for index in range(len(names)) if role == "key" or index not in (self._key, self._ttl)]
             if role == "value" and self._key >= self._labels:

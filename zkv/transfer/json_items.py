@@ -82,6 +82,7 @@ def _job_id(name: Any) -> bytes:
 
 def _job_state(fields: dict[str, Any]) -> tuple[Any, ...]:
     priority = number_in(fields, "priority", "a job", -MAX_PRIORITY, MAX_PRIORITY)
-    delay_ms, tries = ms_in(fields, "delay", "a job"), number_in(fields, "tries", "a job", 0, 2**31)
+    delay_ms = ms_in(fields, "delay", "a job")
+    tries = number_in(fields, "tries", "a job", 0, 2**31)
     cause = cause_from_json(fields.get("error"))
     return priority, delay_ms, tries, flag_in(fields, "last_try", "a job"), *[cause] * bool(cause)

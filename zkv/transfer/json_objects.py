@@ -52,13 +52,15 @@ def objects_of_lines(lines: Iterable[Line], names: Container[str] | None) -> Ite
 
 def objects_of_arrays(pieces: Iterator[Line], names: Container[str] | None) -> Iterator[JsonObject]:
     """Yield the items of an array, and of those that follow it in a joined file. See `objects_of_lines`."""
-    text, item = _Text(pieces), 0
+    text = _Text(pieces)
+    item = 0
     while text.peek():
         text.expect("[")
         has_more = text.peek() != "]" or text.expect("]") == ","
         while has_more:
             text.peek()
-            line, item = text.line, item + 1
+            line = text.line
+            item = item + 1
             with _parsing(line, item):
                 fields = text.take_object(names)
             yield line, item, fields
@@ -107,7 +109,8 @@ class _Text:
 
     def __init__(self, pieces: Iterator[Line]) -> None:
         self._pieces = pieces
-        self._buffer, self._at = "", 0
+        self._buffer = ""
+        self._at = 0
         self.line = 0
         """The number of the line at the position."""
 
@@ -167,7 +170,8 @@ class _Text:
             parts.append(piece)
             if (wanted := wanted - len(piece)) <= 0:
                 break
-        self._buffer, self._at = "".join(parts), 0
+        self._buffer = "".join(parts)
+        self._at = 0
         return len(parts) > 1
 
 

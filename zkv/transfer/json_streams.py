@@ -64,7 +64,8 @@ def bounds_from_json(fields: dict[str, Any]) -> Bounds:
         packed_id(fields.get(name, "0-0"), name) for name in ("last_id", "trimmed_id", "max_deleted_id")
     )
     is_bound, keeps = (flag_in(fields, name, "a stream") for name in ("maybe_trimmed", "keep_unhandled"))
-    age, most = fields.get("max_age"), TTL_LIMIT_MS // 1000
+    age = fields.get("max_age")
+    most = TTL_LIMIT_MS // 1000
     if age is not None and (type(age) not in (int, float) or not 0.001 <= age <= most):
         raise UsageError(f"max_age is {short(age)}: give a number of seconds from 0.001 to {most}, or leave it out")
     added = number_in(fields, "entries_added", "a stream")
@@ -110,7 +111,8 @@ def _run_to_json(run: PendingRun) -> dict[str, Any]:
 
 
 def _run_from_json(value: Any) -> PendingRun:
-    fields, owner = _object(value, "pending entry", _PENDING_FIELDS), "a pending entry"
+    fields = _object(value, "pending entry", _PENDING_FIELDS)
+    owner = "a pending entry"
     first = packed_id(fields["id"], "the id of a pending entry")
     last = packed_id(fields["last_id"], "last_id") if "last_id" in fields else first
     if last < first:

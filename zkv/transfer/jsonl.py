@@ -48,7 +48,8 @@ def format_line(record: Record) -> bytes:
     """Return the line of a record in UTF-8. Control characters are escaped, so it is safe to print."""
     key_type, key = (None, key_to_json(record.key)) if isinstance(record.key, tuple) else to_json(record.key)
     if isinstance(record.value, CollectionPart):
-        value_type, content = None, _part_to_json(record.value)
+        value_type = None
+        content = _part_to_json(record.value)
     else:
         value_type, value = to_json(record.value)
         content = {"value": value}
@@ -71,21 +72,24 @@ def _part_to_json(part: CollectionPart) -> dict[str, Any]:
         fields |= {"part": part.number, "more": part.has_more}
     items = part.items
     if part.kind == STREAM and (bounds := Bounds.of(items[0])):
-        fields, items = fields | bounds_to_json(bounds), items[1:]
+        fields = fields | bounds_to_json(bounds)
+        items = items[1:]
     if part.kind == STREAM and (groups := list(filter(None, map(GroupPart.of, items)))):
         fields["groups"], items = list(map(group_to_json, groups)), [item for item in items if item[0]]
     return fields | {"items": [item_to_json(part.kind, item) for item in items]}
 
 
 def _part_from_json(fields: dict[str, Any]) -> CollectionPart:
-    name, items = fields.get("collection"), fields.get("items")
+    name = fields.get("collection")
+    items = fields.get("items")
     if not isinstance(name, str) or name not in _KINDS:
         raise UsageError(f"the collection {short(name)} is unknown: use one of {', '.join(_KINDS)}, or a newer zkv")
     is_stream = _KINDS[name] == STREAM
     known = COLLECTION_FIELDS + STREAM_FIELDS * is_stream
     if unknown := [field for field in fields if field not in known]:
         raise UsageError(f"the field {short(unknown[0])} of a collection is not one of {', '.join(known)}: remove it")
-    number, has_more = fields.get("part", 1), fields.get("more", False)
+    number = fields.get("part", 1)
+    has_more = fields.get("more", False)
     if not isinstance(items, list) or not (items or is_stream):
         raise UsageError(f"items is {short(items)}: give an array with at least one item, or remove the line")
     if type(number) is not int or number < 1 or type(has_more) is not bool:

@@ -46,11 +46,13 @@ class Record(NamedTuple):
 def in_parts(record: Record, kind: int, pages: Iterable[list[Item]]) -> Iterator[Record]:
     """Yield `record` with each page that is not empty as its value."""
     filled = filter(None, pages)
-    page, number = next(filled, None), 1
+    page = next(filled, None)
+    number = 1
     while page:
         following = next(filled, None)
         yield record._replace(value=CollectionPart(kind, page, number, has_more=following is not None))
-        page, number = following, number + 1
+        page = following
+        number = number + 1
 
 
 def starts_key(record: Record) -> bool:

@@ -27,7 +27,9 @@ def group_pages(server: RedisServer, key: bytes, before: Info, last: bytes) -> I
     if _end_of_removed(now) > _end_of_removed(before):
         yield [Bounds(last, min(_end_of_removed(now), last), is_exact=False).item()]
     for group in groups:
-        name, position, read = group["name"], stream_id(group["last-delivered-id"]), group.get("entries-read")
+        name = group["name"]
+        position = stream_id(group["last-delivered-id"])
+        read = group.get("entries-read")
         trimmed = _trimmed(position, read, before, now)
         if position <= stream_id(now["last-generated-id"]):
             position = min(position, last)
@@ -63,5 +65,7 @@ def _trimmed(position: bytes, read: int | None, before: Info, now: Info) -> int:
 
 
 def _run_of(row: dict[str, Any]) -> PendingRun:
-    entry_id, tries, idle_ms = stream_id(row["message_id"]), row["times_delivered"], row["time_since_delivered"]
+    entry_id = stream_id(row["message_id"])
+    tries = row["times_delivered"]
+    idle_ms = row["time_since_delivered"]
     return PendingRun(entry_id, entry_id, row["consumer"], max(0, tries), False, True, None, max(0, idle_ms), b"")

@@ -185,8 +185,10 @@ class RedisSource:
                 yield self._record(key, asked_ms, ttl_ms)._replace(value=self._decode(content))
 
     def _read_pages(self, key: _Key) -> Iterator[Record]:
-        asked_ms, (ttl_ms,) = self._now_ms(), self._server.ask([("pttl", key.name)])
-        copied, has_field_ttls = 0, False
+        asked_ms = self._now_ms()
+        (ttl_ms,) = self._server.ask([("pttl", key.name)])
+        copied = 0
+        has_field_ttls = False
 
         def pages() -> Iterator[list[RawItem]]:
             nonlocal copied, has_field_ttls
@@ -210,7 +212,8 @@ class RedisSource:
 
         The sum of the checksums does not depend on the pages, and only for a list on the order of the items.
         """
-        cursor, count = 0, _page_items(key)
+        cursor = 0
+        count = _page_items(key)
         is_list = key.type.kind == DEQUE
         (length,) = self._server.ask([(key.type.length, key.name)])
         if not isinstance(length, int):
@@ -246,8 +249,11 @@ class RedisSource:
 
     def _stream_pages(self, key: _Key, entries: list[Any], info: dict[str, Any], count: int) -> Iterator[list[Item]]:
         """Yield the items of a stream, given its first entries and the reply to the XINFO that followed them."""
-        last, remarks = stream_id(info["last-generated-id"]), set[str]()
-        items, first_info, after = self._entries(entries, remarks), info, ZERO_ID
+        last = stream_id(info["last-generated-id"])
+        remarks = set[str]()
+        items = self._entries(entries, remarks)
+        first_info = info
+        after = ZERO_ID
         yield [_with_totals(_first_bounds(items, info), info).item(), *items]
         while items and (after := items[-1][0]) < last:
             entries, info = self._server.ask(_stream_commands(key, after, count))
@@ -352,7 +358,8 @@ def _batches(keys: Iterable[_Key]) -> Iterator[list[_Key]]:
     for key in keys:
         if batch and size + key.size > BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(key)
         size += key.size
     yield batch
@@ -374,7 +381,8 @@ def _first_bounds(entries: Sequence[Item], info: dict[str, Any]) -> Bounds:
     Redis does not record how far it has trimmed. Since 7.0, it tells whether it has removed any entry, and the highest
     id that XDEL has removed.
     """
-    last, added = stream_id(info["last-generated-id"]), info.get("entries-added")
+    last = stream_id(info["last-generated-id"])
+    added = info.get("entries-added")
     if not entries:
         return Bounds(last, last)
     if added == info["length"]:
@@ -385,7 +393,8 @@ def _first_bounds(entries: Sequence[Item], info: dict[str, Any]) -> Bounds:
 
 def _with_totals(bounds: Bounds, info: dict[str, Any]) -> Bounds:
     """Add the totals that Redis has reported since 7.0."""
-    added, max_deleted = info.get("entries-added", 0), stream_id(info.get("max-deleted-entry-id", b"0-0"))
+    added = info.get("entries-added", 0)
+    max_deleted = stream_id(info.get("max-deleted-entry-id", b"0-0"))
     return bounds._replace(added=added if added > info["length"] else 0, max_deleted=max_deleted)
 
 

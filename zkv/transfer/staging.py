@@ -69,7 +69,8 @@ class ImportStaging:
 
     def add(self, record: Record) -> None:
         """Check a record and keep it. Raises BadInput, and Unsupported for a kind that the cluster lacks."""
-        key, value = _stored_key(record), record.value
+        key = _stored_key(record)
+        value = record.value
         self._check(record, key)
         self._check_order(record)
         packed = wire.pack(key)
@@ -95,7 +96,8 @@ class ImportStaging:
         try:
             self.add(record)
         except BadInput as error:
-            self._is_skipping, self._unfinished = True, None
+            self._is_skipping = True
+            self._unfinished = None
             if not starts_key(record):
                 packed = (wire.pack(_stored_key(record)),)
                 self.keys -= self._db.execute("DELETE FROM records WHERE key = ?", packed).rowcount
@@ -128,7 +130,8 @@ class ImportStaging:
 
     def _check_order(self, record: Record | None) -> None:
         """Raise BadInput if a part of a collection is missing before `record`, which is None at the end."""
-        before, part = self._unfinished, record.value if record and isinstance(record.value, CollectionPart) else None
+        before = self._unfinished
+        part = record.value if record and isinstance(record.value, CollectionPart) else None
         advice = "keep the lines of a collection complete, together and in order"
         if before and isinstance(before.value, CollectionPart):
             expected = before.key, before.namespace, before.value.kind, before.value.number + 1
@@ -161,7 +164,8 @@ class ImportStaging:
         """Yield (record, packed key, kind of collection or 0). The record of a collection has no meaningful value."""
         rows = self._db.execute(f"SELECT * FROM records WHERE {condition} ORDER BY rowid")
         for key, value, expires_ms, ttl_ms, kind, line in rows:
-            stored, value = msgpack.unpackb(key), b"" if kind else msgpack.unpackb(value)
+            stored = msgpack.unpackb(key)
+            value = b"" if kind else msgpack.unpackb(value)
             yield Record(user_key(stored), value, split(stored)[0], expires_ms, ttl_ms, line), key, kind
 
     def _parts(self, key: bytes, kind: int) -> Iterator[CollectionPart]:
@@ -174,7 +178,8 @@ class ImportStaging:
 
     def batches(self) -> Iterator[LoadBatch]:
         """Yield the values in batches for writing. A TTL starts when its batch is made."""
-        batch, size = LoadBatch([], [], []), 0
+        batch = LoadBatch([], [], [])
+        size = 0
         for record, _, _ in self._select("NOT kind"):
             if is_coordination_entry(record.key, record.value):
                 yield LoadBatch([_stored_key(record)], [record.value], [self._expiry(record)], if_absent=True)
@@ -185,7 +190,8 @@ class ImportStaging:
             size += len(batch.keys[-1]) + stored_size(record.value)
             if len(batch.keys) >= BATCH_KEYS or size >= BATCH_BYTES:
                 yield batch
-                batch, size = LoadBatch([], [], []), 0
+                batch = LoadBatch([], [], [])
+                size = 0
         if batch.keys:
             yield batch
 

@@ -85,7 +85,8 @@ class StreamParts:
             if self._groups:
                 raise UsageError("entries or bounds follow a group: move the groups to the last lines of the stream")
             if bounds := Bounds.of(item):
-                self._bounds, self._passed = self._bounds.merged(bounds), max(self._passed, bounds.trimmed)
+                self._bounds = self._bounds.merged(bounds)
+                self._passed = max(self._passed, bounds.trimmed)
                 continue
             if item[0] <= self._passed:
                 raise UsageError(

@@ -74,7 +74,8 @@ class TextInput:
         self.starts_with_array = bool(re.match(r"[\s\ufeff]*\[", text))
         self.starts_with_open_object = bool(re.match(r"[\s\ufeff]*\{([^\r\n]*[,:{\[])?[ \t]*[\r\n]", text))
         """Whether the first line starts a JSON object that continues in the next line."""
-        self._skip_lines, self._notes = options.skip_lines, notes
+        self._skip_lines = options.skip_lines
+        self._notes = notes
         self._may_be_1252 = self.format == "csv" and self._encoding == "utf-8" and not options.encoding
         self._first_1252_line = 0
         if options.skip_lines:
@@ -86,9 +87,12 @@ class TextInput:
         current = length = 0
         for number, piece in self.pieces():
             if number != current and pieces:
-                line, pieces, length = "".join(pieces), [], 0
+                line = "".join(pieces)
+                pieces = []
+                length = 0
                 yield current, line
-            current, length = number, length + len(piece)
+            current = number
+            length = length + len(piece)
             if length > LINE_LIMIT:
                 raise BadInput(f"the line has more than {LINE_LIMIT:,} characters: split the value", number)
             pieces.append(piece)
@@ -99,7 +103,8 @@ class TextInput:
         """Yield the lines in pieces of limited length."""
         errors = "surrogateescape" if self._may_be_1252 else _UNDECODABLE
         text = io.TextIOWrapper(self._file, self._encoding, errors, newline="")
-        number, end = 0, "\n"
+        number = 0
+        end = "\n"
         try:
             while piece := text.readline(_PIECE_CHARACTERS):
                 number += end == "\n" or (end == "\r" and piece != "\n")

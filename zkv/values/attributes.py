@@ -75,7 +75,8 @@ def validated_columns(kind: type) -> Collection[str]:
 
 def restore_attributes(record: Any, attributes: dict[str, Any]) -> None:
     """Set the attributes without calling the application's code or hiding a method. Warn of those that remain."""
-    kind, lost = type(record), []
+    kind = type(record)
+    lost = []
     for name, value in attributes.items():
         member: Any = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
         has_place = _is_slot(member) or (kind.__dictoffset__ and not hasattr(type(member), "__get__"))

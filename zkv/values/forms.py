@@ -202,12 +202,14 @@ def _form_of(kind: type) -> Form | None:
     atom = _BY_NAME.get((kind.__module__, kind.__qualname__))
     # While freezegun is active, the module has a subclass under the type's name.
     if atom is not None and kind in getattr(getattr(sys.modules.get(atom.module), atom.name, None), "__mro__", ()):
-        code, out = atom.code, atom.encode
+        code = atom.code
+        out = atom.encode
         return Form(lambda value: ExtType(code, out(value)))
     record = classes.record_of(kind)
     if record is None:
         return None
-    marker, values = ExtType(codes.CODE_RECORD, record.head.encode()), record.values
+    marker = ExtType(codes.CODE_RECORD, record.head.encode())
+    values = record.values
     return Form(lambda value: [marker, *values(value)], lambda value: (values(value),), record.attributes)
 
 

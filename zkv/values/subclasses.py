@@ -92,7 +92,8 @@ def loses_hash(kind: type) -> bool:
 
 
 def _form_via_base(base: type, name: str, form: Form) -> Form:
-    copy, columns = _COPIES[name], form.columns
+    copy = _COPIES[name]
+    columns = form.columns
 
     def pack(value: Any) -> Any:
         try:

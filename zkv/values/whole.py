@@ -103,7 +103,10 @@ class _Pass:
     """One run of the encoder: over the value itself at level 0, and over an attribute on trial at the other levels."""
 
     def __init__(self, encode: _Encode, codec: Codec | None, verdicts: dict[int, _Verdict], level: int = 0) -> None:
-        self._encode, self._codec, self._verdicts, self._level = encode, codec, verdicts, level
+        self._encode = encode
+        self._codec = codec
+        self._verdicts = verdicts
+        self._level = level
         self._added_bytes = 0
         self._added_levels = 0
 
@@ -112,7 +115,8 @@ class _Pass:
         kind: type = type(value)
         if not is_record(packed):
             return self._omit(_SUBCLASS, value, attributes, packed)
-        kept, obstacles = {}, {}
+        kept = {}
+        obstacles = {}
         for name, attribute in attributes.items():
             verdict = _Verdict(attribute, _OWN_STATE) if _defines_pickling(kind) else self._verdict(attribute)
             if _is_hash_of(value, attribute):

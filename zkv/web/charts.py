@@ -76,7 +76,8 @@ def shard_strips(map: ShardMap) -> dict[str, str]:
 def nodes(status: Mapping[str, Any], strips: Mapping[str, str]) -> str:
     """Render the list of nodes, grouped by zone. `strips` is the result of `shard_strips`."""
     known = sorted(shown_nodes(status), key=lambda node: (node["zone"], natural_order(node["name"])))
-    is_small, has_hosts = len(known) > MANY_NODES, len({node["host"] for node in known}) > 1
+    is_small = len(known) > MANY_NODES
+    has_hosts = len({node["host"] for node in known}) > 1
     parts = ["<small>primaries + backups · memory</small>"] * is_small
     for zone, members in groupby(known, lambda node: node["zone"]):
         rows = "".join(
@@ -133,14 +134,16 @@ def figures(view: View, node: str, op: str) -> str:
 
 def chart(view: View, node: str, op: str) -> dict[str, Any]:
     """Return the ECharts options: throughput above and latency below, on a shared time axis with event markers."""
-    samples, last_ms = view.samples, view.samples[-1].time_ms if view.samples else 0
+    samples = view.samples
+    last_ms = view.samples[-1].time_ms if view.samples else 0
     first_ms = min(samples[0].time_ms, last_ms - 30_000) if samples else 0
     totals: defaultdict[str, int] = defaultdict(int)
     for sample in samples:
         for (sample_node, kind), speed in sample.speeds.items():
             if sample_node == node and kind != ALL and op in (ALL, kind) and speed.per_s:
                 totals[kind] += speed.per_s
-    idle, grey = Speed(), COLOURS["plain"]
+    idle = Speed()
+    grey = COLOURS["plain"]
 
     def line(name: str, kind: str, field: int, colour: str, dashes: str) -> dict[str, Any]:
         axis = int(field > 0)

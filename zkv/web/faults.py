@@ -39,7 +39,10 @@ class FaultActions:
     """Performs the actions, one at a time, for all visitors. Its methods block, and raise ZkvError."""
 
     def __init__(self, run_dir: RunDir, kv: Client, secret: SecretSource, observer: Observer) -> None:
-        self._run_dir, self._kv, self._secret, self._observer = run_dir, kv, secret, observer
+        self._run_dir = run_dir
+        self._kv = kv
+        self._secret = secret
+        self._observer = observer
         self.canary: Canary | None = None
         self._lock = threading.RLock()
 
@@ -73,7 +76,8 @@ class FaultActions:
     def _inject(self, action: str, name: str) -> None:
         with AdminLink(self._kv.manager, secret=self._secret) as link, fault_lock(self._kv):
             check_spare_memory(link.status())
-            found, shard_map = self._call_launcher(do="status"), link.map()
+            found = self._call_launcher(do="status")
+            shard_map = link.map()
             reachable = [node for node in found["status"]["nodes"] if node["up"] and found["heard"][node["name"]]]
             others = {int(node["boot"], 16) for node in reachable if node["name"] != name}
             if action != DRAIN and any(others.isdisjoint(shard.replicas) for shard in shard_map.shards):

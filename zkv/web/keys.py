@@ -147,7 +147,8 @@ class KeyTable:
             self._rows = {key: self._add_row(key) for key in keys}
 
     def _add_row(self, key: StoredKey) -> tuple[ui.element, list[ui.label]]:
-        name, cells = _display_name(key), []
+        name = _display_name(key)
+        cells = []
         with ui.element("tr") as row:
             with ui.element("td"), ui.element("button").on("click", partial(self._choose, key)) as link:
                 # Passing the name in a string of props would let a key with quotes add other props.
@@ -175,7 +176,8 @@ class KeysSection:
     """The key browser of one visitor's page. `kv` must come from `without_decoding`."""
 
     def __init__(self, kv: Client, observer: Observer, *, allow_changes: bool) -> None:
-        self._kv, self._observer = kv, observer
+        self._kv = kv
+        self._observer = observer
         self._remaining: Iterator[StoredKey] = iter(())
         self._keys: list[StoredKey] = []
         self._page = 0
@@ -192,10 +194,8 @@ class KeysSection:
             with line():
                 hint = " To create a key, list its full name, such as user:1 or ('events', 5)." * allow_changes
                 self._position = html("List keys, then select one to follow its value." + hint, "small").classes("grow")
-                self._previous, self._next = (
-                    button("Previous", partial(self._change_page, -1)),
-                    button("Next", partial(self._change_page, 1)),
-                )
+                self._previous = button("Previous", partial(self._change_page, -1))
+                self._next = button("Next", partial(self._change_page, 1))
             with line():
                 self._metadata = ui.label().classes("grow details")
                 self._edit = button("Edit", self._open_editor) if allow_changes else ui.element()
@@ -224,7 +224,8 @@ class KeysSection:
         Tuple keys come last. They match if their partition starts with the prefix, or if it is a tuple that they start
         with.
         """
-        binary, whole = prefix.encode(), _tuple_prefix(prefix)
+        binary = prefix.encode()
+        whole = _tuple_prefix(prefix)
         tuples: Any = (whole,) if whole else (partitions_starting_with(prefix), partitions_starting_with(binary))
         searches: list[tuple[StoredKey, Any]] = [
             (prefix, prefix),
@@ -242,7 +243,8 @@ class KeysSection:
     @contextmanager
     def _client_for(self, stored: StoredKey) -> Iterator[tuple[Client, Key]]:
         """Yield a client in the namespace of a stored key, and the key's name there."""
-        namespace, key = split(stored)[0], user_key(stored)
+        namespace = split(stored)[0]
+        key = user_key(stored)
         if namespace is None:
             yield self._kv, key
             return
@@ -252,7 +254,9 @@ class KeysSection:
 
     async def _list(self) -> None:
         async with self._paging_lock:
-            self._remaining, self._keys, self._page = self._scan(self._prefix.value or ""), [], 0
+            self._remaining = self._scan(self._prefix.value or "")
+            self._keys = []
+            self._page = 0
         await self._change_page(0)
         text = self._prefix.value or ""
         named = text if text in self._keys else _tuple_prefix(text) or text
@@ -272,7 +276,8 @@ class KeysSection:
             where = f"keys {first + 1} to {first + len(shown)}" if shown else "no keys"
             self._position.content = "the list is incomplete: try again" if more is None else where
             self._previous.visible = self._next.visible = len(self._keys) > PAGE_KEYS
-            self._previous.enabled, self._next.enabled = first > 0, len(self._keys) > last
+            self._previous.enabled = first > 0
+            self._next.enabled = len(self._keys) > last
             for key in shown:  # one at a time, so that only one large value is in memory
                 if (details := await run_blocking(self._read, key)) is None:
                     break
@@ -280,14 +285,19 @@ class KeysSection:
 
     def _read(self, key: StoredKey) -> KeyDetails:
         with self._client_for(key) as (kv, name):
-            entry, ttl_s, shard_map = kv.entry(name), kv.ttl(name), self._observer.view.map
+            entry = kv.entry(name)
+            ttl_s = kv.ttl(name)
+            shard_map = self._observer.view.map
         if entry is None or not shard_map.shards:
             return KeyDetails()
-        size, shard = len(wire.pack(entry.value)), shard_of(key, len(shard_map.shards))
-        header, amount = header_of(entry.value), byte_count(size)
+        size = len(wire.pack(entry.value))
+        shard = shard_of(key, len(shard_map.shards))
+        header = header_of(entry.value)
+        amount = byte_count(size)
         try:
             if header:
-                amount, size = counted(header.length, "item"), PAGE_BYTES
+                amount = counted(header.length, "item")
+                size = PAGE_BYTES
                 with self._client_for(key) as (kv, name):
                     kind, text, is_literal = KIND_NAMES[header.kind], _format_items(kv, name, header), False
             else:
@@ -316,7 +326,9 @@ class KeysSection:
 
     async def _follow(self, key: StoredKey) -> None:
         self._key, self._details, self._edit.visible = key, KeyDetails(), False
-        self._metadata.text, self._value.text, self._history.text = _display_name(key), "", ""
+        self._metadata.text = _display_name(key)
+        self._value.text = ""
+        self._history.text = ""
         earlier: list[str] = []
         while not self._value.is_deleted:
             try:
@@ -325,7 +337,8 @@ class KeysSection:
                 found = self._details._replace(metadata=str(error))
             if self._details.version not in (0, found.version):
                 earlier = [f"before: {' '.join(self._details.text.split())[:70]}", *earlier][:HISTORY_LENGTH]
-            self._details, self._edit.visible = found, not found.is_collection
+            self._details = found
+            self._edit.visible = not found.is_collection
             self._table.update(key, found)
             self._metadata.text = f"{_display_name(key)}: {found.metadata}"
             self._value.text, self._history.text = found.text, "\n".join(earlier)
@@ -333,13 +346,15 @@ class KeysSection:
 
     def _open_editor(self) -> None:
         """Open the edit dialog. Its writes are conditional on the version that it shows."""
-        stored, found = self._key, self._details
+        stored = self._key
+        found = self._details
 
         def delete(kv: Client, key: Key) -> bool:
             return bool(kv.delete(key, if_version=found.version))
 
         def save(kv: Client, key: Key) -> bool:
-            value, ttl_s = _parse_literal(text.value or ""), kv.ttl(key)
+            value = _parse_literal(text.value or "")
+            ttl_s = kv.ttl(key)
             if not found.version:
                 return bool(kv.put(key, value, if_absent=True))
             return bool(kv.cas(key, value, version=found.version, ttl_s=None if ttl_s == float("inf") else ttl_s))

@@ -160,7 +160,8 @@ class Metrics(Collector):
             yield _histograms(name, text, ["node"], [(node, report[f"{name}s"]) for node, report in reports.items()])
 
     def _cluster_metrics(self) -> Iterator[Metric]:
-        status, counts = self._view.status, self._view.counts
+        status = self._view.status
+        counts = self._view.counts
         yield _family(
             "health",
             "1 for the cluster's current health state.",

@@ -60,7 +60,8 @@ class DashboardPage:
         with section("Nodes and shards") as heading:
             with heading:
                 html(_ROLES, "small")
-            self._nodes, self._remarks = html(), html(tag="small")
+            self._nodes = html()
+            self._remarks = html(tag="small")
         with section("Performance") as heading:
             with heading:
                 self._node, self._op = (
@@ -82,10 +83,12 @@ class DashboardPage:
         # This warning is replaced every second, and the style sheet reveals it only after a delay. So it appears
         # exactly when updates stop.
         self._pulse.content = f'<p class="silence" data-s="{time.time():.0f}">Stale data: zkv web is not responding</p>'
-        previous, view = self._view, self._observer.view
+        previous = self._view
+        view = self._observer.view
         if view is previous:
             return
-        self._view, status = view, view.status
+        self._view = view
+        status = view.status
         self._headline.content = charts.headline(view)
         self._top.show(view)
         if self._faults is not None:

@@ -72,7 +72,8 @@ def _title(source: Source) -> str:
 
 
 def _cells(source: Source, row: QueueSummary | GroupSummary) -> tuple[str, ...]:
-    name, namespace = _printable(source.name), _printable(source.namespace)
+    name = _printable(source.name)
+    namespace = _printable(source.namespace)
     if isinstance(row, QueueSummary):
         return name, namespace, *(f"{count:,}" for count in row[:4]), age_text(row)
     assert isinstance(source, GroupId)
@@ -116,7 +117,9 @@ class QueuesSection:
     """The queues on one visitor's page. If `kv` has a namespace, only the queues of that namespace are shown."""
 
     def __init__(self, kv: Client, monitor: QueueMonitor, *, allow_changes: bool) -> None:
-        self._kv, self._monitor, self._allow_changes = kv, monitor, allow_changes
+        self._kv = kv
+        self._monitor = monitor
+        self._allow_changes = allow_changes
         self._view: QueuesView | None = None
         self._page = 0
         self._selected: Source | None = None
@@ -184,7 +187,8 @@ class QueuesSection:
         nothing = "no such queue has jobs" if wanted else "no queue has jobs"
         self._position.text = f"the list is incomplete: {view.problem}" if view.problem else where if rows else nothing
         self._previous.visible = self._next.visible = len(queues) > PAGE_QUEUES
-        self._previous.enabled, self._next.enabled = first > 0, first + PAGE_QUEUES < len(queues)
+        self._previous.enabled = first > 0
+        self._next.enabled = first + PAGE_QUEUES < len(queues)
 
     # --- jobs ---------------------------------------------------------------------------------------------------------
 
@@ -201,7 +205,9 @@ class QueuesSection:
         self._reported, self._report.text = job_id, self._reports.get(job_id or "", "")
 
     def _select(self, queue: Source) -> None:
-        self._selected, self._most, self._controls.visible = queue, PAGE_JOBS, True
+        self._selected = queue
+        self._most = PAGE_JOBS
+        self._controls.visible = True
         self._state.visible = isinstance(queue, QueueId)
         self._jobs.show({})
         self._show_report(None)
@@ -221,7 +227,8 @@ class QueuesSection:
 
     async def _follow(self, queue: Source) -> None:
         state = "dead" if isinstance(queue, GroupId) else self._state.value
-        states, name = STATES if state == ALL_STATES else [state], _title(queue)
+        states = STATES if state == ALL_STATES else [state]
+        name = _title(queue)
         while True:
             try:
                 page = await asyncio.to_thread(self._read, queue, states, self._most)
@@ -232,7 +239,8 @@ class QueuesSection:
             self._jobs.show(page.rows)
             self._reports = page.reports
             self._show_report(self._reported)
-            self._note.text, self._more.visible = f"{name}: {page.note}", page.has_more and self._most < MAX_JOBS
+            self._note.text = f"{name}: {page.note}"
+            self._more.visible = page.has_more and self._most < MAX_JOBS
             has_old_jobs = queue in self._monitor.view.with_old_jobs
             await asyncio.sleep(FOLLOW_S + page.size / BYTES_PER_S + OLD_JOBS_S * has_old_jobs)
 
@@ -249,7 +257,8 @@ class QueuesSection:
 
     def _read(self, queue: Source, states: Sequence[str], most: int) -> JobsPage:
         rows: dict[str, Sequence[str]] = {}
-        size, reports = 0, {}
+        size = 0
+        reports = {}
         with self._inspect(queue) as inspector:
             summary = inspector.summary()
             for state in states:

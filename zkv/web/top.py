@@ -19,7 +19,8 @@ class TopSection:
     def __init__(self) -> None:
         self._shown: Mapping[str, Any] = {}
         with section("Top keys and namespaces"):
-            self._tables, self._notes = html().classes("lists"), html(tag="small")
+            self._tables = html().classes("lists")
+            self._notes = html(tag="small")
 
     def show(self, view: View) -> None:
         """Show the observer's latest lists."""

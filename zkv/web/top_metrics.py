@@ -42,7 +42,8 @@ def top_metrics(top: Mapping[str, Any], *, with_keys: bool) -> Iterator[Metric]:
     if not top:
         return
     for listed, name, field, text in _RANKED:
-        family, rows = GaugeMetricFamily(f"zkv_{name}", text, labels=["rank"]), top[listed]
+        family = GaugeMetricFamily(f"zkv_{name}", text, labels=["rank"])
+        rows = top[listed]
         for rank in range(TOP_KEYS):
             family.add_metric([str(rank + 1)], rows[rank][field] if rank < len(rows) else 0)
         yield family

@@ -27,7 +27,8 @@ class Call:
     """A job in its child. The function runs in a `with` block of this object, where the time limit can interrupt it."""
 
     def __init__(self, request: Run, queue: WorkerOperations, options: WorkerOptions) -> None:
-        self._request, self._options = request, options
+        self._request = request
+        self._options = options
         self.job = request.job.attach(queue)
         self.is_interruptible = False
         self._timeout: TimeLimitExceeded | None = None
@@ -65,7 +66,8 @@ class Call:
         else:  # leave out the frame that has called the function
             error = error.with_traceback(error.__traceback__ and error.__traceback__.tb_next)
         if self._timeout is not None and error is not self._timeout:
-            self._timeout.__context__, error = error, self._timeout
+            self._timeout.__context__ = error
+            error = self._timeout
         if error is not None:
             self._cause = self._cause or cause_of(error)
             details = self.job.id, self._request.job.source, self.job.tries, self._options.tries

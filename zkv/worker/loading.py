@@ -68,7 +68,8 @@ def adopt_as_script(target: str) -> None:
 
     If that module adds jobs when it is run as a script, their values name its classes in this way.
     """
-    script, module = ModuleType("__main__"), importlib.import_module(target.partition(":")[0])
+    script = ModuleType("__main__")
+    module = importlib.import_module(target.partition(":")[0])
     vars(script).update(vars(module))
     vars(script).update({name: value for name, value in vars(sys.modules["__main__"]).items() if name.startswith("__")})
     sys.modules["__main__"] = script

@@ -27,7 +27,8 @@ def default_logging(options: LogOptions) -> Iterator[None]:
     sys.excepthook = lambda *_: None  # the application's hook may call this one, which would print the failure again
     yield
     if not logging.root.handlers:
-        level, hook = logging.root.level, sys.excepthook
+        level = logging.root.level
+        hook = sys.excepthook
         start_logging(options)
         logging.root.setLevel(level)
         sys.excepthook = hook

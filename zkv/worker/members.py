@@ -36,7 +36,8 @@ class Member:
     """A child of the pool."""
 
     def __init__(self, child: Child, options: WorkerOptions) -> None:
-        self.child, self._options = child, options
+        self.child = child
+        self._options = options
         self.running_jobs = self.started_jobs = self.failures = 0
         self.streak = 0
         """The failures since the last success."""
@@ -85,7 +86,8 @@ class Member:
         A neighbour or one earlier failure casts doubt only on a last attempt, because any other is repeated anyway.
         """
         if not self.running_jobs:
-            self.drained_s, self._needed_s = -math.inf, math.inf
+            self.drained_s = -math.inf
+            self._needed_s = math.inf
         is_doubtful = self.streak >= SUSPICIOUS_STREAK
         was_idle = not self.running_jobs
         self.is_exclusive = alone

@@ -40,7 +40,9 @@ class Pool:
     """The children of a worker. `on_error` is called if a child that is needed cannot start."""
 
     def __init__(self, options: WorkerOptions, url: str, on_error: Callable[[BaseException], None]) -> None:
-        self._options, self._url, self._on_error = options, url, on_error
+        self._options = options
+        self._url = url
+        self._on_error = on_error
         self.is_shared = False
         """Whether a child runs several jobs at once."""
         self._size = options.concurrency

@@ -63,7 +63,8 @@ class Child:
     """One process that runs jobs. It starts when the object is created."""
 
     def __init__(self, options: WorkerOptions, url: str) -> None:
-        self._options, self._url = options, url
+        self._options = options
+        self._url = url
         self._running: dict[int, _RunningJob] = {}
         self._numbers = count()
         self._loop = asyncio.get_running_loop()
@@ -187,7 +188,8 @@ class Child:
                     process_group=guard.pid,
                 )
             self._writer.write(encode(self._options))
-            reading, exited = asyncio.create_task(self._read(reader)), asyncio.create_task(self._process.wait())
+            reading = asyncio.create_task(self._read(reader))
+            exited = asyncio.create_task(self._process.wait())
             exited.add_done_callback(lambda _: self.kill())
             await self._must_end.wait()
             self._was_killed = self._process.returncode is None

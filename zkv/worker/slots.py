@@ -12,7 +12,8 @@ class Slots:
     def __init__(self, count: int, queues: int) -> None:
         self.free = count
         self._share = math.ceil(count / queues)
-        self._turn, self._released = asyncio.Lock(), asyncio.Event()
+        self._turn = asyncio.Lock()
+        self._released = asyncio.Event()
 
     async def reserve(self) -> int:
         """Wait for free slots, reserve up to one queue's share of them, and return their number."""

@@ -43,7 +43,8 @@ async def start_child(options: WorkerOptions, url: str, *, is_first: bool = Fals
     An error in the worker's first import is not retried. A module that raises an exception may depend on a server that
     is restarting, so it is tried for at least `patience_s`.
     """
-    failures, patient_until_s = 0, now_s() + patience_s
+    failures = 0
+    patient_until_s = now_s() + patience_s
     while True:
         try:
             return await start_once(options, url)

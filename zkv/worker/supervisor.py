@@ -53,7 +53,8 @@ class Supervisor:
     """One run of a worker. `locate` returns the cluster's URL, or raises Unavailable while that is unknown."""
 
     def __init__(self, options: WorkerOptions, locate: Callable[[], str], schedule: Schedule | None = None) -> None:
-        self._options, self._locate = options, locate
+        self._options = options
+        self._locate = locate
         self._schedule = schedule
         self._slots = Slots(options.concurrency, len(options.sources))
         self._tasks: set[asyncio.Task[None]] = set()
@@ -88,7 +89,8 @@ class Supervisor:
         async def locate() -> str:
             return self._locate()
 
-        options, url = self._options, await _through_outage("cluster", locate)
+        options = self._options
+        url = await _through_outage("cluster", locate)
         kv = await resources.enter_async_context(AsyncClient(url))
         self._queues: dict[JobSource, AsyncWorkQueue | AsyncGroup] = {
             source: options.async_queue(kv, source) for source in options.sources
@@ -189,7 +191,8 @@ class Supervisor:
                 await _through_outage(source, queue.counts)
 
     async def _take_ready(self, source: JobSource) -> bool:
-        reserved, jobs = await self._slots.reserve(), []
+        reserved = await self._slots.reserve()
+        jobs = []
         try:
             jobs = await self._queues[source].take_many(reserved, timeout_s=0)
         finally:

@@ -65,7 +65,8 @@ class RoundChooser(CallChooser):
             number = next_round(now_ms())
             generation = self.worker.generation() // GENERATIONS * GENERATIONS + GENERATIONS - 1
             keys = [f"{kind}-{generation:04d}-cached{place}" for place, kind in enumerate(KINDS)]
-            key, previous = keys[number % len(keys)], keys[(number - 1) % len(keys)]
+            key = keys[number % len(keys)]
+            previous = keys[(number - 1) % len(keys)]
             calls = self._reads(key, keys) if number % 2 == self.parity else self._writes(key, previous)
             for due_ms, call in calls:
                 yield max(0.0, number * ROUND_MS + due_ms - now_ms()) / 1000, call
@@ -97,7 +98,8 @@ class CachingWorker(Worker):
     def _recording(self, call: CallSpec) -> Iterator[list[Any]]:
         """Record the call that the block makes. The block appends the result to the list."""
         returned: list[Any] = []
-        began_ms, error = self.recorder.now_ms(), None
+        began_ms = self.recorder.now_ms()
+        error = None
         with self.recorder.recording_hits(began_ms) as hits:
             try:
                 yield returned
@@ -205,7 +207,8 @@ def _describe_mismatch(call: CallSpec, result: Any, hits: dict[str, OpResult]) -
     (keys,) = call.arguments
     results = dict(zip(keys, result, strict=True)) if call.method == "mget" else {keys: result}
     for key, hit in hits.items():
-        found, value = results[key], TYPED.decode(hit.value)
+        found = results[key]
+        value = TYPED.decode(hit.value)
         if call.method == "entry" and found is not None:
             is_right = (found.value, found.version) == (value, hit.version)
         else:

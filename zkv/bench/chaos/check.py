@@ -146,7 +146,8 @@ def check(site: ClusterRecords, show: Callable[[int, int], object]) -> tuple[lis
     """Check the locks and all groups of a cluster, using two processes. `show(done, total)` reports progress."""
     notes = read_global_records(site)
     notes.violations += check_locks(notes.locks)
-    groups, found = groups_of(site), list[GroupResult]()
+    groups = groups_of(site)
+    found = list[GroupResult]()
     with multiprocessing.get_context("spawn").Pool(2, _init_worker, (site,)) as pool:
         for result in pool.imap_unordered(_check_group, groups):
             found.append(result)
@@ -232,7 +233,8 @@ class GroupChecker:
     def _operations(self, rows: list[OperationRow]) -> list[Operation]:
         operations = []
         for row in rows:
-            value, outcome = row.value, row.outcome
+            value = row.value
+            outcome = row.outcome
             if row.there and outcome == OK:
                 # The read returned only a version. If the put of that version is known, so is the value. Otherwise the
                 # read proves nothing.
@@ -240,7 +242,8 @@ class GroupChecker:
                 value, outcome = (writer.value, OK) if writer is not None and writer.kind == "put" else (None, UNKNOWN)
             end_ms = NEVER if row.end_ms is None else row.end_ms
             operation = Operation(row.client, row.kind, row.key, row.start_ms, value, end_ms, outcome, row.version)
-            operation.existed, operation.stale = row.existed, row.stale
+            operation.existed = row.existed
+            operation.stale = row.stale
             operation.saw = row.saw[0] if row.saw else NOT_REPORTED
             operation.result, operation.ttl_ms = row.result, row.ttl_ms
             operations.append(operation)
@@ -301,7 +304,8 @@ class GroupChecker:
                 writer = self.writers.get((key, row.version))
                 if writer is None or writer.end_ms is None:
                     continue
-                earliest_ms, latest_ms = writer.start_ms + writer.ttl_ms, writer.end_ms + writer.ttl_ms
+                earliest_ms = writer.start_ms + writer.ttl_ms
+                latest_ms = writer.end_ms + writer.ttl_ms
                 if row.left_ms is not None and row.left_ms < 0 and writer.ttl_ms and writer.kind != "incr":
                     self._report(
                         "wrong-ttl", f"{key} has no expiry although it was written with a TTL by {writer}: {row}"

@@ -125,7 +125,8 @@ class Dumper(Worker):
 
         Until then, each failover can make it start again, and each killed client can make it wait for a transaction.
         """
-        command, until_s = self._command("dump", file, self.job.manager), inf
+        command = self._command("dump", file, self.job.manager)
+        until_s = inf
         with subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=with_search_path(os.environ)
         ) as process:
@@ -174,10 +175,12 @@ class Dumper(Worker):
                 # The dump of a shard may have been restarted. Only the entries of its last attempt count.
                 if not isinstance(content, Entries) or contents.attempts[content.shard] != content.attempt:
                     continue
-                versions, expiries = wire.unpack_u64(content.versions), wire.unpack_u64(content.expiries)
+                versions = wire.unpack_u64(content.versions)
+                expiries = wire.unpack_u64(content.expiries)
                 values = listed_values(TYPED, content.values)
                 for stored, version, value, expiry in zip(content.keys, versions, values, expiries, strict=True):
-                    held, key = dumped[split(stored)[0]], user_key(stored)
+                    held = dumped[split(stored)[0]]
+                    key = user_key(stored)
                     if key in held:
                         self.recorder.violation("wrong-dump", f"a dump has {key!r} twice")
                     held[key] = version, value, expiry
@@ -281,7 +284,9 @@ class Dumper(Worker):
         It must then refuse writes with an error that states the limit, still serve reads and deletes, and accept writes
         again after the deletes.
         """
-        began_ms, stuffing, put = self.recorder.now_ms(), b"s" * FILLER_BYTES, []
+        began_ms = self.recorder.now_ms()
+        stuffing = b"s" * FILLER_BYTES
+        put = []
         refusal: OutOfMemory | None = None
         for number in range(4 * OTHER_LIMIT_BYTES // FILLER_BYTES):
             key = f"stuffing-{number}"

@@ -36,7 +36,9 @@ UNMET: Final = "unmet"
 
 def write_history(site: ClusterRecords, write: Callable[[bytes], object], show: Callable[[int, int], object]) -> int:
     """Write all operations on a cluster's keys, and return their number."""
-    notes, groups, count = read_global_records(site), groups_of(site), 0
+    notes = read_global_records(site)
+    groups = groups_of(site)
+    count = 0
     for done, group in enumerate(groups, 1):
         for rows in GroupChecker(group, site, notes).rows.values():
             for line in _lines(rows):

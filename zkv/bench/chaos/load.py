@@ -65,7 +65,8 @@ class CallChooser:
 
     def _multi_key(self) -> CallSpec:
         """Return a call on several keys of one kind."""
-        rng, kind = self.rng, self.rng.choice(self.kinds)
+        rng = self.rng
+        kind = self.rng.choice(self.kinds)
         keys = list({self.worker.pick(kind, rng): None for _ in range(rng.choice((2, 4, 12)))})
         options: dict[str, Any] = {"return_exceptions": rng.random() < 0.5, **self._deadline()}
         choice = rng.random()
@@ -82,7 +83,8 @@ class CallChooser:
         return {"read": "any"} if choice < 0.2 else {"read": "stale"} if choice < 0.3 else {}
 
     def _single(self, *, piped: bool) -> CallSpec:
-        rng, kind = self.rng, self.rng.choice(self.kinds)
+        rng = self.rng
+        kind = self.rng.choice(self.kinds)
         key = self.worker.pick(kind, rng)
         reading = {} if piped else self._read_options()
         if kind == "count" and rng.random() < 0.6:
@@ -231,7 +233,8 @@ class AsyncLoader(Loader):
         pace = RateLimiter(self.job.per_s / COROUTINES)
         while not self.stopped.is_set():
             await asyncio.sleep(pace.delay_s())
-            call, began_ms = chooser.next(), self.recorder.now_ms()
+            call = chooser.next()
+            began_ms = self.recorder.now_ms()
             try:
                 if call.queued:
                     pipeline = kv.pipeline(**call.options)
@@ -251,7 +254,8 @@ class AsyncLoader(Loader):
         while not self.stopped.is_set():
             await asyncio.sleep(0.4)
             kind = self.rng.choice(sorted(self.job.kinds.keys() - {"raw"}))
-            prefix, began_ms = f"{kind}-{self.generation():04d}-", self.recorder.now_ms()
+            prefix = f"{kind}-{self.generation():04d}-"
+            began_ms = self.recorder.now_ms()
             try:
                 seen = [entry.key async for entry in kv.scan(prefix)]
             except ZkvError as error:

@@ -121,7 +121,8 @@ class Worker:
         with self._lock:
             self.report.counts[what] += 1
             if took_ms > self.report.longest_ms:
-                self.report.longest_ms, self.report.longest_what = took_ms, f"{what} at {began_ms / 1000:.1f} s"
+                self.report.longest_ms = took_ms
+                self.report.longest_what = f"{what} at {began_ms / 1000:.1f} s"
 
     def record_latency(self, what: str, began_ms: float, error: ZkvError | None = None) -> None:
         """Record the duration of a small call, whether or not it succeeded."""

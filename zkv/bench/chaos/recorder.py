@@ -248,7 +248,8 @@ class Recorder:
 
         def find_and_record(key: Key, now_ms: float) -> OpResult | None:
             if (hit := find(key, now_ms)) is not None:
-                (start_ms, hits), text = _current_read.get(), text_of(key)
+                (start_ms, hits) = _current_read.get()
+                text = text_of(key)
                 hits[text] = hit
                 if group_of(text):
                     self.counts[HITS] += 1
@@ -310,7 +311,8 @@ class Recorder:
             writes = row.kind != "get" and row.existed
             if isinstance(call.op, bytes) and versions[place]:
                 # The operations of one call on one key take effect in order.
-                before, newest[key] = newest.get(key, 0), versions[place]
+                before = newest.get(key, 0)
+                newest[key] = versions[place]
                 if versions[place] < before or (versions[place] == before and writes):
                     self.violation("out-of-order", f"the operations of one call took effect out of order: {row}")
 
@@ -424,7 +426,8 @@ class RecordingConnection(Connection):
         self, single: SingleOp, handle: ClientHandle, time_ms: float, deadline_ms: float
     ) -> OpResult | Call | None:
         """Run one operation on the fast path, and record it if it qualified."""
-        start_ms, call = self.recorder.now_ms(), single_call(single, time_ms, deadline_ms)
+        start_ms = self.recorder.now_ms()
+        call = single_call(single, time_ms, deadline_ms)
         try:
             done = super().perform_fast(single, handle, time_ms, deadline_ms)
         except ConnectionRetired:
@@ -433,7 +436,8 @@ class RecordingConnection(Connection):
             self.recorder.record_abandoned(call, start_ms)
             raise
         if isinstance(done, OpResult):
-            call.results[0], call.pending = done, 0
+            call.results[0] = done
+            call.pending = 0
         if done is not None:
             self.recorder.record_call(done if isinstance(done, Call) else call, start_ms)
         return done
@@ -471,7 +475,8 @@ class RecordingAsyncConnection(AsyncConnection):
         self, single: SingleOp, handle: ClientHandle, started_ms: float, deadline_ms: float
     ) -> OpResult | Call:
         """Run one operation together with those of other coroutines, and record it."""
-        start_ms, call = self.recorder.now_ms(), single_call(single, started_ms, deadline_ms)
+        start_ms = self.recorder.now_ms()
+        call = single_call(single, started_ms, deadline_ms)
         try:
             done = await super().perform_gathered(single, handle, started_ms, deadline_ms)
         except ConnectionRetired:
@@ -480,7 +485,8 @@ class RecordingAsyncConnection(AsyncConnection):
             self.recorder.record_abandoned(call, start_ms)
             raise
         if isinstance(done, OpResult):
-            call.results[0], call.pending = done, 0
+            call.results[0] = done
+            call.pending = 0
         self.recorder.record_call(done if isinstance(done, Call) else call, start_ms)
         return done
 

@@ -154,7 +154,8 @@ class ChaosTest:
                 Nemesis(cache, self.seed, name="cache", kills_only=True),
             ]
             pauses = cached_reads.ReaderPauses(processes, self.began_ns, self.seed)
-            began_s, step_s = time.monotonic(), max(1, int(self.seconds / STEPS))
+            began_s = time.monotonic()
+            step_s = max(1, int(self.seconds / STEPS))
             while (now_s := time.monotonic()) < began_s + self.seconds and not processes.exited() and not ended():
                 for nemesis in nemeses:
                     nemesis.step()
@@ -218,7 +219,8 @@ class ChaosTest:
         ]
 
     def _member_job(self, name: str, main: LocalCluster, site: ClusterRecords, share: float) -> MemberJob:
-        directory, per_s = site.directory, share * self.per_s
+        directory = site.directory
+        per_s = share * self.per_s
         return MemberJob(
             name, main.manager, directory, self.began_ns, self.seed, self.generation_s, {}, per_s, cluster_id(main)
         )
@@ -406,7 +408,8 @@ class ChaosTest:
 @contextmanager
 def _shared_secret(directory: Path) -> Iterator[str]:
     """Create a secret and yield its path. Meanwhile, the environment names it to all clients, workers and commands."""
-    path, former = str(directory / SECRET_FILE), os.environ.get(SECRET_ENV)
+    path = str(directory / SECRET_FILE)
+    former = os.environ.get(SECRET_ENV)
     write_secrets(path, [Secret.new()], replace=False)
     os.environ[SECRET_ENV] = path
     try:

@@ -54,7 +54,8 @@ class ScanWorker(Worker):
         if self.generation() - KEPT_GENERATIONS > self.cleared - 1:
             self._clear(kv, self.cleared)
             return
-        choice, began_ms = rng.random(), self.recorder.now_ms()
+        choice = rng.random()
+        began_ms = self.recorder.now_ms()
         what = "scan" if choice < 0.45 else "keys" if choice < 0.7 else "count" if choice < 0.96 else "flush"
         prefix = self._prefix(rng, whole=what != "scan" or rng.random() < 0.5)
         try:
@@ -127,7 +128,8 @@ class ScanWorker(Worker):
             self.record_success("call: wait", began_ms)
 
     def _lock_once(self, kv: Client, rng: random.Random) -> None:
-        name, asked_ms = rng.choice(LOCKS), self.recorder.now_ms()
+        name = rng.choice(LOCKS)
+        asked_ms = self.recorder.now_ms()
         lock = kv.lock(name, ttl_s=LOCK_TTL_S)
         try:
             token = lock.acquire(timeout_s=2.0)

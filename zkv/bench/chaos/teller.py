@@ -71,7 +71,8 @@ class Teller(CrewMember):
     def transfer(self, kv: Client) -> None:
         """Move a random amount from one account to one or two others."""
         source, *targets = self.rng.sample(ACCOUNTS, self.rng.choice((2, 2, 3)))
-        amount, increments = self.rng.randint(1, OPENING_BALANCE // 4), self.rng.random() < 0.5
+        amount = self.rng.randint(1, OPENING_BALANCE // 4)
+        increments = self.rng.random() < 0.5
 
         def move(tx: Any) -> None:
             balance = tx.get(source, 0) - amount * len(targets)
@@ -128,7 +129,8 @@ class Teller(CrewMember):
 
     def _use_plain_operation(self, kv: Client) -> None:
         generation = self.generation()
-        key, word = self.rng.choice(lists_of(generation)), self.new_value_name()
+        key = self.rng.choice(lists_of(generation))
+        word = self.new_value_name()
 
         def append() -> None:
             kv.append(key, f" {word}")

@@ -47,7 +47,8 @@ class StretchRecorder:
 
     def record_event(self, event: Event) -> None:
         """Record an event."""
-        recorder, key = self.worker.recorder, text_of(event.key)
+        recorder = self.worker.recorder
+        key = text_of(event.key)
         self.worker.report.counts[f"event: {event.kind}"] += 1
         recorder.event(
             EventRow(

@@ -114,7 +114,8 @@ def _forget(name: str | None, manager: str | None, timeout_s: float, json_: bool
 def _run_once(process: BackupProcess, schedule: BackupSchedule, json_: bool) -> None:
     with exit_on_signal(lambda: "the backup is complete" if process.report.good else "no backup was made or removed"):
         process.run_once()
-    report, good = process.report, process.report.good
+    report = process.report
+    good = process.report.good
     if process.report_trouble and good:
         echo(f"Warning: `zkv status` does not show this backup, because {process.report_trouble}", err=True)
     if report.protected:

@@ -91,7 +91,8 @@ def _call_launcher(**request: Any) -> dict[str, Any]:
 @contextmanager
 def _inject_fault(node: dict[str, Any], fault: str, by: str | None, progress: DrillProgress) -> Iterator[None]:
     """Inject the fault on entry. On exit, restore the node, unless the command `by` injected the fault."""
-    name, progress.struck = node["name"], None
+    name = node["name"]
+    progress.struck = None
     if by is not None:
         command = by.replace("{name}", shlex.quote(name)).replace("{host}", shlex.quote(node["host"]))
         if status := subprocess.call(command, shell=True, stdout=2):

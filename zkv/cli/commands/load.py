@@ -161,7 +161,9 @@ def load(
         selection = selection._replace(namespace=namespace, into=into, with_locks=with_locks)
         _require_keys(dump, selection)
         compare = partial(_preview, dump, selection, timeout_s=timeout, if_absent=if_absent, quiet=json_)
-        preview, obstacle, evictions = None, "", Evictions()
+        preview = None
+        obstacle = ""
+        evictions = Evictions()
         warning = None
         if dry_run:
             try:
@@ -452,7 +454,8 @@ def _read_now(manager: str, timeout_s: float, contents: DumpSummary) -> _Now:
     with manager_link(manager, timeout_s) as link:
         if not (contents.expiring or contents.has_collections):
             return _Now(link.cluster_ms(), contents.head.cluster_ms)
-        cluster, now = link.map().cluster, read_time(link, timeout_s)
+        cluster = link.map().cluster
+        now = read_time(link, timeout_s)
     if not now.cluster_ms:
         why = "check `zkv status`"
         raise Unavailable(f"the manager at {manager} has not learned the cluster time in {timeout_s:g} s: {why}")
@@ -501,7 +504,8 @@ def _format_dry_run(dump: _Dump, selection: Selection, done: Loaded, preview: Pr
     """Format the summary of a dry run. `obstacle` says why there is no preview."""
     from zkv.text.cluster import local_time
 
-    contents, head = dump.contents, dump.contents.head
+    contents = dump.contents
+    head = dump.contents.head
     dumped_ms = head.date_ms or head.cluster_ms
     when = f", dumped at {local_time(dumped_ms)}" if dumped_ms else ""
     effect = f", {describe_effect(preview)}" if preview else ""

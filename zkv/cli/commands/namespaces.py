@@ -140,7 +140,8 @@ def _warning_about(name: str, policy: Policy, listing: Mapping[str, Any]) -> str
     """Return what a policy with a quota would do to the present keys of a namespace, or None if they fit."""
     assert policy.quota_bytes is not None
     size = next((row["bytes"] for row in listing["namespaces"] if row["name"] == name), 0)
-    evicts, quota = (policy.eviction or listing["eviction"]) != "none", describe_quota(policy.quota_bytes)
+    evicts = (policy.eviction or listing["eviction"]) != "none"
+    quota = describe_quota(policy.quota_bytes)
     if size > policy.quota_bytes:
         result = "evict keys" if evicts else "refuse writes"
         return f"the namespace {name} holds {byte_count(size)}, and would {result} under a quota of {quota}"

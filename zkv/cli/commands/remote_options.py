@@ -68,7 +68,8 @@ def build_remote(
     from zkv.launcher.remote.data_locations import HOME
     from zkv.runtime.manager.stores.etcd import Etcd
 
-    on, state = given["on"], given["state"] or (previous.state if previous else "")
+    on = given["on"]
+    state = given["state"] or (previous.state if previous else "")
     if is_ssh := on.startswith("ssh:"):
         on = f"ssh:{Path(os.path.expanduser(on[4:])).absolute()}"
     if state:

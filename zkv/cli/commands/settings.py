@@ -60,7 +60,8 @@ def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **
     changes = {name: value for name, value in options.items() if value is not None}
     with open_admin_link(manager, timeout) as link:
         old = link.settings()
-        new, nodes = old.amended(changes), _nodes_up(link)
+        new = old.amended(changes)
+        nodes = _nodes_up(link)
         if changes:
             _require_support(nodes)
             _confirm_lower_limit(old, new, nodes, yes=yes, json_=json_)

@@ -145,7 +145,8 @@ def reset_shards(
         current = link.map()
         status = link.status()
         starting = status.get("starting_nodes", [])
-        lost, wait = lost_shards(current, starting), f": wait for {join_names(starting)} to start" if starting else ""
+        lost = lost_shards(current, starting)
+        wait = f": wait for {join_names(starting)} to start" if starting else ""
         numbers = lost if all_lost else _parse_shards(shards)
         out_of_range = [number for number in numbers if number >= len(current.shards)]
         if out_of_range:

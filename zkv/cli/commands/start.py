@@ -413,7 +413,9 @@ def start(
         kept = str(directory.path / ("ssh" if on.startswith("ssh:") else "slurm"))
         given_durability = durability if was_given(context, "durability") else None
         remote, size, fresh = _resolve_remote(settings, kept, data_dir, given_durability, fresh=fresh)
-        nodes, secure, respawn = size if nodes is None else nodes, True, True
+        nodes = size if nodes is None else nodes
+        secure = True
+        respawn = True
         default_port = DEFAULT_PORT if on.startswith("ssh:") else 0  # Slurm machines are shared with other users
     times = {"hold_s": hold_s, "cooldown_s": cooldown_s}
     options = Options(

@@ -331,7 +331,8 @@ def _print_events(link: AdminLink, after: int, limit: int, json_: bool, *, follo
             echo(as_json(event) if json_ else event_line(event))
         if not found:
             break
-        after, limit = found[-1]["number"], limit - len(found)
+        after = found[-1]["number"]
+        limit = limit - len(found)
     return after
 
 

@@ -103,7 +103,9 @@ def add(
 def list_(manager: str | None, timeout: float, json_: bool) -> None:
     """Print the users and their namespaces."""
     with _users(manager, timeout) as users:
-        found, unconfirmed, may_be_stale = users.table(), users.unconfirmed(), users.may_be_stale()
+        found = users.table()
+        unconfirmed = users.unconfirmed()
+        may_be_stale = users.may_be_stale()
     listed = [found.users[name] for name in sorted(found.users)]
     if json_:
         fields = {"shared_secrets": found.shared_secrets, "unconfirmed": unconfirmed}
@@ -226,7 +228,8 @@ def _administering(
     manager: str | None, timeout_s: float, json_: bool, noun: str, verb: str
 ) -> Iterator[tuple[UserAdmin, WriteTally]]:
     """Yield the users, and a tally for one change, whose outcome is reported if the block fails or is interrupted."""
-    tally, advice = WriteTally(1), "check the outcome with `zkv admin user list`"
+    tally = WriteTally(1)
+    advice = "check the outcome with `zkv admin user list`"
     with (
         report_on_failure(lambda: describe_tally(tally, noun, verb, advice), json=json_),
         _users(manager, timeout_s) as users,

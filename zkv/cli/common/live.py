@@ -65,7 +65,8 @@ def _plain_progress(label: str, unit: str) -> Callable[[int, int], None]:
         nonlocal last, last_s
         now_s = time.monotonic()
         if (done, total) != last and (done == total or now_s - last_s >= _PLAIN_LINE_S):
-            last, last_s = (done, total), now_s
+            last = (done, total)
+            last_s = now_s
             echo(f"{label}: {done} of {total} {unit}")
 
     return show

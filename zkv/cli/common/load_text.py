@@ -83,7 +83,8 @@ def _nouns(kind: int) -> tuple[str, str]:
 
 
 def _describe_rewound(rewound: Rewound, be: str) -> str:
-    title, nouns = _title(rewound.key, rewound.kind), _nouns(rewound.kind)
+    title = _title(rewound.key, rewound.kind)
+    nouns = _nouns(rewound.kind)
     lengths = f"{title} ({counted(rewound.length, *nouns)} in the cluster, {rewound.dumped_length or 0} in the dump)"
     if rewound.dumped_length is None:
         return f"{lengths}: all its {nouns[1]} {be} deleted, because the dump has another kind of value"

@@ -25,12 +25,14 @@ def counter(text: str, *, of_output: bool = False) -> Iterator[Callable[[int], N
     if not sys.stderr.isatty() or (of_output and sys.stdout.isatty()):
         yield lambda number: None
         return
-    due_s, shown = time.monotonic() + DELAY_S, False
+    due_s = time.monotonic() + DELAY_S
+    shown = False
 
     def show(number: int) -> None:
         nonlocal due_s, shown
         if (now_s := time.monotonic()) >= due_s:
-            due_s, shown = now_s + INTERVAL_S, True
+            due_s = now_s + INTERVAL_S
+            shown = True
             click.echo(f"\r{text.format(number)}\x1b[K", nl=False, err=True)
 
     try:

@@ -55,7 +55,8 @@ def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
         timers[-1].start()
 
     timers: list[threading.Timer] = []
-    hook, sys.unraisablehook = sys.unraisablehook, on_unraisable
+    hook = sys.unraisablehook
+    sys.unraisablehook = on_unraisable
     # Signals that are ignored, for example by nohup, stay ignored.
     previous = {each: found for each in _EXIT_SIGNALS if (found := signal.getsignal(each)) is not signal.SIG_IGN}
     try:

@@ -38,7 +38,8 @@ def _respell_programs(text: str) -> str:
         return text
 
     def respell(found: re.Match[str]) -> str:
-        group, rest = found[1], found[2] or ""
+        group = found[1]
+        rest = found[2] or ""
         is_top_level = group == "client" or SHORTCUTS.get(rest.strip()) == group
         return f"{program}{rest}" if is_top_level else f"{program} {group}{rest}"
 

@@ -35,7 +35,10 @@ class Time(click.ParamType):  # type: ignore[type-arg]  # generic only since cli
         min_open: bool = False,
         finite: bool = False,
     ) -> None:
-        self.min, self.max, self.unit, self.min_open = min, max, unit, min_open
+        self.min = min
+        self.max = max
+        self.unit = unit
+        self.min_open = min_open
         self._finite = finite or unit == "ms"
         self._unit_name, self._unit_s = _UNITS[unit]
         self.name = "ms" if unit == "ms" else self._unit_name  # --help shows it in capitals after the flag

@@ -77,7 +77,8 @@ def describe_unknown_variables() -> Iterator[str]:
     for name in sorted(filter(_is_for_zkv, os.environ.keys() - KNOWN)):
         from difflib import get_close_matches
 
-        stem, stems = name.upper().removeprefix("ZKV_"), sorted(known.removeprefix("ZKV_") for known in KNOWN)
+        stem = name.upper().removeprefix("ZKV_")
+        stems = sorted(known.removeprefix("ZKV_") for known in KNOWN)
         longer = [known for known in stems if known.endswith(f"_{stem}") and stem not in stems]
         similar = " or ".join(f"ZKV_{known}" for known in longer or get_close_matches(stem, stems, 2, 0.75))
         advice = f"did you mean {similar}?" if similar else "the command's help lists its variables"
@@ -94,7 +95,8 @@ def _is_for_zkv(name: str) -> bool:
 def _describe_options(ctx: click.Context, variables: set[str]) -> Iterator[str]:
     options = {option.name: option for option in ctx.command.params if option.expose_value and option.name}
     for name, option in options.items():
-        variable, flag = str(option.envvar), option.opts[0]
+        variable = str(option.envvar)
+        flag = option.opts[0]
         if not was_given(ctx, name):
             if (mistaken := _MISTAKEN_FOR.get(variable)) in variables:
                 yield f"{mistaken} is ignored, because this process does not read it: use {variable} or {flag}"

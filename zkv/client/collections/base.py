@@ -208,7 +208,8 @@ def parts_of(items: Sequence[T], most: int | None = None) -> Iterator[Sequence[T
         length = sum(map(_size, item)) if isinstance(item, tuple) and type(item) is not ExtType else _size(item)
         if end > start and (end - start == most or size + length > PAGE_BYTES):
             yield items[start:end]
-            start, size = end, 0
+            start = end
+            size = 0
         size += length
     if items:
         yield items[start:]

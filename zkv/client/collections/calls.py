@@ -73,7 +73,8 @@ def call_failure(reply: OpResult, key: StoredKey, shard_map: ShardMap, call: Seq
 
     A node does not say which of its checks has failed. Without the `call`, the error therefore lists several causes.
     """
-    name, details = name_of(key).describe(), reply.value[1]
+    name = name_of(key).describe()
+    details = reply.value[1]
     if reply.status == wire.WRONG_TYPE:
         other_cause = ", or `incr` found no number" if not call or ".incr" in call[0] else ""
         return WrongType(f"{name} holds a value or another kind of collection{other_cause}")
@@ -137,9 +138,12 @@ def call_plan(
         result = result_of(reply, key, shard_map, call)
         return result if convert is None else convert(result)
 
-    op, value = operations.COLLECTION, wire.pack(call)
+    op = operations.COLLECTION
+    value = wire.pack(call)
     if VERBS[call[0]].effect == READS:
-        op, value, ttl_ms = operations.EVALUATE, wire.pack(((operations.COLLECTION, value, 0),)), 0
+        op = operations.EVALUATE
+        value = wire.pack(((operations.COLLECTION, value, 0),))
+        ttl_ms = 0
     return One(op, key, finish, value=value, ack=ack, ttl_ms=ttl_ms)
 
 

@@ -333,7 +333,8 @@ class DequeOperations(CollectionOperations, Generic[V]):
         elif left > 0:
             values, rest = yield from self._scan(wanted, rest)
         else:
-            values, rest = (yield from self._all_of(wanted, rest)), None
+            values = yield from self._all_of(wanted, rest)
+            rest = None
         return values, rest, left - len(values)
 
 

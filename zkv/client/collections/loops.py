@@ -42,7 +42,8 @@ class Loop:
     """
 
     def __init__(self, collection: _Collection, *arguments: Any) -> None:
-        self.collection, self._arguments = collection, arguments
+        self.collection = collection
+        self._arguments = arguments
         self._cursor = b""
         """The last item of the last page."""
         self._version: int | None = None
@@ -87,7 +88,8 @@ class Loop:
         if self._rest is None:
             (items, *_, has_more), version = yield from self._read_page()
             if self._rest is None and self._version in (None, version):
-                self._version, self._has_more = version, bool(has_more)
+                self._version = version
+                self._has_more = bool(has_more)
                 (_UNFINISHED.add if has_more else _UNFINISHED.discard)(self)
                 return self._visit(items)
         self._has_more = False
@@ -95,7 +97,8 @@ class Loop:
 
     def _read_page(self) -> Procedure[tuple[Any, int]]:
         """Return the next page and the collection's version. A transaction checks the version by itself."""
-        collection, arguments = self.collection, self._page_arguments()
+        collection = self.collection
+        arguments = self._page_arguments()
         if isinstance(collection._owner, CollectionCalls):
             page: tuple[Any, int] = yield versioned_call_plan(collection._key, collection._call_of("page", *arguments))
             return page
@@ -121,7 +124,8 @@ class Loop:
         return list(map(unpacked_element, items))
 
     def _read_rest(self) -> Procedure[list[Any]]:
-        rest, has_more = [self._cursor], True
+        rest = [self._cursor]
+        has_more = True
         while has_more:
             items, *_, has_more = yield from self.collection._call("page", rest[-1], *self._arguments)
             rest += items

@@ -42,7 +42,8 @@ class _Series:
     """The operations on one key that have no reply yet."""
 
     def __init__(self, plans: Sequence[One[Any]], replies: dict[int, OpResult | ZkvError]) -> None:
-        self._plans, self._replies = plans, replies
+        self._plans = plans
+        self._replies = replies
         self.places: deque[int] = deque()
         """Their indices in `plans`."""
         self._length = SERIES_OPS
@@ -50,7 +51,8 @@ class _Series:
 
     def packed(self) -> bytes:
         """Return the value of the next request."""
-        rows, size = list[Any](), 0
+        rows = list[Any]()
+        size = 0
         for plan in map(self._plans.__getitem__, islice(self.places, self._length)):
             if (size := size + size_on_wire(plan.value)) > PAGE_BYTES and rows:
                 break
@@ -84,7 +86,8 @@ def execute_series(
             unfinished[plan.key] = _Series(plans, replies)
         unfinished[plan.key].places.append(place)
     op = operations.SERIES if any(map(is_write, plans)) else operations.READ_SERIES
-    deadline_ms, shard_map = clock() + limit_ms, ShardMap.empty()
+    deadline_ms = clock() + limit_ms
+    shard_map = ShardMap.empty()
 
     def finish(call: Call, shard_map: ShardMap) -> tuple[Replies, ShardMap]:
         return replies_of(call, client.manager), shard_map

@@ -358,7 +358,8 @@ class SortedSetOperations(CollectionOperations, Generic[E]):
         """
         verb = "remove_members" if selection.is_by_member else "remove_page"
         total, place, remaining = yield from self._call(verb, *selection.arguments)
-        most, is_repeatable = 2 * (total + remaining), selection.is_repeatable
+        most = 2 * (total + remaining)
+        is_repeatable = selection.is_repeatable
         while remaining and not (is_repeatable and total >= most):
             selection = selection if is_repeatable else selection.after(place, remaining)
             removed, place, remaining = yield from self._continuing(self._call(verb, *selection.arguments))

@@ -57,7 +57,10 @@ class ItemPages:
 
     def __init__(self, kv: Client, key: StoredKey, kind: int, *, stored: bool = False) -> None:
         """`stored` means that `key` already includes its namespace."""
-        self._kv, self._key, self._kind, self._stored = kv, key, kind, stored
+        self._kv = kv
+        self._key = key
+        self._kind = kind
+        self._stored = stored
         self._version: int | None = None
         self._is_stable = False
         """Whether a deque is read by position instead of by index, and a sorted set by member instead of by score."""
@@ -98,11 +101,14 @@ class ItemPages:
         page = self._page(None, None)
         if page[1] is None or self._kind not in (DEQUE, SORTED_SET):
             return page
-        version, self._version, self._is_stable = self._version, None, True
+        version = self._version
+        self._version = None
+        self._is_stable = True
         try:
             return self._page(None, None)
         except Unsupported:  # nodes of zkv 0.2
-            self._version, self._is_stable = version, False
+            self._version = version
+            self._is_stable = False
             return page
 
     def _page(self, cursor: Any, stop: int | None) -> _Page:

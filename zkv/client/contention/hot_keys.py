@@ -38,5 +38,6 @@ class HotKeys:
 
     def any_of(self, keys: Iterable[Hashable]) -> bool:
         """Return whether one of `keys` is hot."""
-        now_ms, until_ms = self._clock(), self._until_ms
+        now_ms = self._clock()
+        until_ms = self._until_ms
         return now_ms < self._last_ms and any(until_ms.get(key, now_ms) > now_ms for key in keys)

@@ -44,7 +44,8 @@ class Ticket:
     __slots__ = ("_queues", "granted_ms", "has_turn", "lapses_ms", "number", "queued_for", "reads", "wake", "writes")
 
     def __init__(self, queues: KeyQueues, number: int) -> None:
-        self._queues, self.number = queues, number
+        self._queues = queues
+        self.number = number
         self.reads: set[Hashable] = set()
         """The keys that it shares with other readers. None of them is in `writes`."""
         self.writes: set[Hashable] = set()
@@ -68,9 +69,11 @@ class Ticket:
 
         `until_ms` returns the end of the wait, given how long the last turn on the ticket's keys has taken.
         """
-        queues, turn_ms = self._queues, 0.0
+        queues = self._queues
+        turn_ms = 0.0
         while not self.has_turn:
-            wait_ms, turn_ms = queues.check(self), queues.last_turn_ms(self) or turn_ms
+            wait_ms = queues.check(self)
+            turn_ms = queues.last_turn_ms(self) or turn_ms
             left_ms = until_ms(turn_ms) - queues.clock()
             if self.is_ready or left_ms <= 0:
                 break
@@ -195,7 +198,8 @@ class KeyQueues:
     def check(self, ticket: Ticket) -> float:
         """End the lapsed turns for which a ticket waits, and offer it its own. Return the time until the next check."""
         with self._mutex:
-            now_ms, wait_ms = self.clock(), LAPSE_MS
+            now_ms = self.clock()
+            wait_ms = LAPSE_MS
             for key in list(ticket.queued_for):
                 readers = self._readers.get(key, ()) if key in ticket.writes or key is COMMITTING else ()
                 for holder in filter(None, [self._writers.get(key), *readers]):
@@ -228,7 +232,8 @@ class KeyQueues:
             self._queue(ticket, busy)
             return False
         ticket.granted_ms = self.clock()
-        ticket.lapses_ms, ticket.has_turn = ticket.granted_ms + LAPSE_MS, True
+        ticket.lapses_ms = ticket.granted_ms + LAPSE_MS
+        ticket.has_turn = True
         self._writers.update(dict.fromkeys(ticket.writes, ticket))
         for key in ticket.reads:
             self._readers.setdefault(key, {})[ticket] = None

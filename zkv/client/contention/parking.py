@@ -39,7 +39,8 @@ class Flag:
     """A flag that is set once, and for which procedures can wait. Threads may share it."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self.is_set, self._clock = False, clock
+        self.is_set = False
+        self._clock = clock
         self._sleepers: list[_FlagSleeper] = []
 
     def set(self) -> None:

@@ -114,7 +114,8 @@ class Operations(KeyOperations):
         >>> kv.mget(["a", "b", "no such key"])
         [1, 2, None]
         """
-        codec, checked = self._codec, checked_keys(keys)
+        codec = self._codec
+        checked = checked_keys(keys)
 
         def decoded(values: Sequence[Any]) -> list[Any]:
             return _decode_each(values, default, codec) if return_exceptions else codec.decode_column(values, default)

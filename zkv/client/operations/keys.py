@@ -271,9 +271,11 @@ class KeyOperations(MethodHints):
                 return None
             return DeleteResult(not reply.status, reply.version, shard_map.name_of(reply.source))
 
-        op, operand = operations.DELETE, None
+        op = operations.DELETE
+        operand = None
         if conditional:
-            op, operand = operations.DELETE_IF_VERSION, checked_version(if_version)
+            op = operations.DELETE_IF_VERSION
+            operand = checked_version(if_version)
         return One(op, checked_key(key), finish, operand=operand, timeout_s=timeout_s, ack=self._ack_level(ack))
 
     delete = cast("signatures.Delete", operation)(_delete)
@@ -324,7 +326,8 @@ class KeyOperations(MethodHints):
         if as_integer:
             if op != operations.INCR:
                 raise UsageError("cannot combine as_integer with ttl_s or if_present")
-            op, value = operations.INCR_INTEGER, checked_integer(by)
+            op = operations.INCR_INTEGER
+            value = checked_integer(by)
 
         def finish(reply: OpResult, shard_map: ShardMap) -> Any:
             if reply.status == wire.WRONG_TYPE:  # includes ints beyond 64 bits, which are opaque to nodes
@@ -439,7 +442,8 @@ class KeyOperations(MethodHints):
 
     def _on_undecodable_former(self, error: ZkvError, decode_again: Callable[[], Any]) -> None:
         """Record in `error` that a write has succeeded, although the previous value cannot be decoded."""
-        error.outcome_unknown, error.former = True, decode_again
+        error.outcome_unknown = True
+        error.former = decode_again
         error.add_note("The new value was stored. Call error.former() to try decoding the old value again.")
 
     def _ack_level(self, ack: AckLevel | None) -> int:

@@ -54,7 +54,8 @@ class FirstOperations(CollectionCalls):
         until_s = now_s() + checked_wait_s(timeout_s, inf)
         if not isinstance(collections, Iterable) or hasattr(collections, "_owner"):
             raise UsageError(f"expected a list of collections, not {short(collections)}")
-        handles, calls = [], []
+        handles = []
+        calls = []
         for source in collections:
             handle, *after = source if type(source) is tuple and len(source) == 2 else (source,)
             if getattr(handle, "_owner", None) is not self or not hasattr(handle, "_item_call_steps"):
@@ -95,7 +96,8 @@ class FirstOperations(CollectionCalls):
         >>> kv.wait_for_change("state", put.version, timeout_s=0.01), kv.wait_for_change("state", 0)
         (False, True)
         """
-        checked, until_s = checked_key(key), now_s() + checked_wait_s(timeout_s, inf)
+        checked = checked_key(key)
+        until_s = now_s() + checked_wait_s(timeout_s, inf)
         expected = None if version is None else checked_version(version)
         read = One(operations.EXISTS, checked, lambda reply, _: (bool(reply.value), reply.version))
 

@@ -136,7 +136,8 @@ async def wait_in_task(client: Any, interests: Sequence[Interest], wait_s: float
 
 def as_shared_wait(plan: Many[Any], wait_s: float) -> Many[Any]:
     """Make a WATCH or an AWAIT wait through the shared polls, and return it."""
-    plan.ack, plan.timeout_s = wire.SHARED_WAIT, wait_s + ANSWER_MS / 1000
+    plan.ack = wire.SHARED_WAIT
+    plan.timeout_s = wait_s + ANSWER_MS / 1000
     return plan
 
 
@@ -148,7 +149,8 @@ def _shared_plan(
             raise call_error(call, client.manager)
         return list(map(_wake_up, *call.columns()[:3]))
 
-    keys, details = [interest.key for interest in interests], list(map(_details, interests))
+    keys = [interest.key for interest in interests]
+    details = list(map(_details, interests))
     return as_shared_wait(Many(operations.AWAIT, keys, finish, values=details, shards=shards), wait_s)
 
 

@@ -49,7 +49,8 @@ class KeyWatch(RowWatch):
         self._shard_of = _shards_by_key(self._client, self._shard_of, shard_map)
         for key, shard in self._shard_of.items():
             self._watched.setdefault(shard, set()).add(key)
-        shards, manager = list(self._watched), self._client.manager
+        shards = list(self._watched)
+        manager = self._client.manager
         plan = tokens_plan(manager, [NO_KEYS] * len(shards), shards, timeout_s)
         tokens = yield oldest_tokens_plan(manager, shards) if from_history else plan
         self._start_at(shard_map, Tokens.zeros(layout_of(shard_map)))

@@ -59,7 +59,8 @@ class MissingKeyWatch(KeyWatch):
 
     def _is_silent_steps(self, wait_s: float) -> Procedure[bool]:
         """Fetch the next events. Return True if the primary has confirmed that there were none for `wait_s`."""
-        shard, until_s = self._shard_of[self._key], now_s() + wait_s
+        shard = self._shard_of[self._key]
+        until_s = now_s() + wait_s
         plan = watch_plan([self._key], [self.token], [shard], self._columns, None)
         tokens, events, statuses, _ = yield only_in(self._cluster, as_shared_wait(plan, wait_s))
         self._enqueue_events(shard, tokens[0], events[0])
@@ -70,7 +71,9 @@ class MissingKeyWatch(KeyWatch):
 
     def _may_have_missed_steps(self) -> Procedure[bool]:
         """Start again from now on, and return False only if the lost events had no write to the key (SAFETY 10)."""
-        client, since, cluster = self._client, self.token, self._cluster
+        client = self._client
+        since = self.token
+        cluster = self._cluster
         yield from self.start_steps()
         if self._cluster != cluster:
             return True

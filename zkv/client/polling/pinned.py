@@ -110,7 +110,9 @@ class PinnedPolls(WatchPolls):
         for poll in list(self._polls.values()):
             self._advance_silently(poll)
         asked: list[tuple[Any, Sequence[int]]] = []
-        until_s, silent_waits, is_answered = now_s() + max(ANSWER_S, self._client.timeout_s), 0, True
+        until_s = now_s() + max(ANSWER_S, self._client.timeout_s)
+        silent_waits = 0
+        is_answered = True
         try:
             if self._map is None or not self._map.version:  # a fork or an interrupt has closed the connection
                 self._map = yield FetchMap(ANSWER_S)

@@ -143,7 +143,9 @@ class WatchPolls:
 
     def _begin_under(self, shard_map: ShardMap) -> Generator[Step, Any, None]:
         since = self._since
-        count, layout, watch = len(shard_map.shards), layout_of(shard_map), self._pin_id()
+        count = len(shard_map.shards)
+        layout = layout_of(shard_map)
+        watch = self._pin_id()
         self._only_shard = only_shard(self._client.namespace, self._prefix, count)
         if since is not None:
             self._check_position(since, shard_map)
@@ -151,7 +153,8 @@ class WatchPolls:
         elif self._is_whole(count) and self._client._shares_waits():
             tokens = yield from self._current_tokens(layout, {watch: self._prefix} if watch else {})
         else:
-            shards, tokens = self._watched_shards(count), Tokens.zeros(layout)
+            shards = self._watched_shards(count)
+            tokens = Tokens.zeros(layout)
             plan = tokens_plan(self._client.manager, self._prefixes_of(shards), shards, watch=watch)
             tokens.advance(shards, (yield plan))
         self._pinned_under = shard_map if watch and since is None else None
@@ -179,8 +182,10 @@ class WatchPolls:
             )
 
     def _start_at(self, shard_map: ShardMap, tokens: Tokens) -> None:
-        self._cluster, self._map = shard_map.cluster, shard_map
-        self._tokens, self._since = tokens, None
+        self._cluster = shard_map.cluster
+        self._map = shard_map
+        self._tokens = tokens
+        self._since = None
 
     def _is_whole(self, shards: int) -> bool:
         """Return whether the watch requests the same prefix from all shards."""
@@ -227,7 +232,8 @@ class WatchPolls:
             if self._map is None or not self._map.version:
                 self._map = yield FetchMap(min(self._client.timeout_s, max(left_s, BACKOFF_S)))
             self._raise_if_replaced(self._map)
-            polls, wait_s = [], left_s
+            polls = []
+            wait_s = left_s
             for watch in watches:
                 yield from watch._send_polls_steps(self._map)
                 polls += [poll.pending for poll in watch._polls.values()]
@@ -262,7 +268,8 @@ class WatchPolls:
 
     def _due_shards(self, now_s: float) -> Mapping[tuple[Group, bool], Sequence[int]]:
         """Return the shards that need a poll now, by the key of that poll."""
-        layout, polls = self._tokens.layout, self._polls
+        layout = self._tokens.layout
+        polls = self._polls
         if (
             not self._backoff
             and self._is_whole(len(self._tokens))
@@ -289,7 +296,8 @@ class WatchPolls:
         if (layout := layout_of(shard_map)) is not self._tokens.layout:
             self._tokens = Tokens.from_list(layout, self._tokens.to_list())
         for key, due in self._due_shards(now_s).items():
-            (group, is_in_backoff), shards = key, due
+            (group, is_in_backoff) = key
+            shards = due
             if (previous := self._polls.get(key)) is not None and (previous.is_shared or is_in_backoff):
                 self._advance_silently(previous)
                 shards = [*due, *previous.shards]
@@ -331,7 +339,8 @@ class WatchPolls:
 
     def _reached(self) -> list[int]:
         """Return the version of each shard up to which all events have been delivered."""
-        polls, reached = list(self._polls.values()), self._tokens.to_list()
+        polls = list(self._polls.values())
+        reached = self._tokens.to_list()
         for poll in polls:
             for shard, token in zip(poll.shards, poll.silent_tokens(), strict=False):
                 reached[shard] = max(reached[shard], token)

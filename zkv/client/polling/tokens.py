@@ -63,7 +63,8 @@ class Tokens:
     __slots__ = ("_columns", "layout")
 
     def __init__(self, layout: Layout, columns: dict[Group, Sequence[int]]) -> None:
-        self.layout, self._columns = layout, columns
+        self.layout = layout
+        self._columns = columns
 
     @classmethod
     def from_list(cls, layout: Layout, tokens: Sequence[int]) -> Tokens:
@@ -119,7 +120,8 @@ def columns_plan(
 
     `watches` maps their ids to their prefixes, which begin with `start`.
     """
-    firsts, rests = [shards[0] for shards in groups], [prefix[len(start) :] for prefix in watches.values()]
+    firsts = [shards[0] for shards in groups]
+    rests = [prefix[len(start) :] for prefix in watches.values()]
     plan = watch_plan([start] * len(groups), [wire.NOW] * len(groups), firsts, lambda call, _: call, None)
     if watches:
         parts = [WatchesPart(shards, are_open, list(watches), rests) for shards in groups]

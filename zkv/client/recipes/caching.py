@@ -70,7 +70,10 @@ class _CachedCall:
     """
 
     def __init__(self, client: FullClient, key: str, ttl_ms: int, stale_ms: int) -> None:
-        self._client, self._key, self._ttl_ms, self._stale_ms = client, key, ttl_ms, stale_ms
+        self._client = client
+        self._key = key
+        self._ttl_ms = ttl_ms
+        self._stale_ms = stale_ms
         self._claim = f"{key}:claim"
         self._token = ""
         """The token of this call's claim, or "" if it has none."""
@@ -154,7 +157,8 @@ class _CachedCall:
         self._stop_renewing()
         if not self._token or self.block.process != this_process():
             return
-        encode_error, written = None, 0
+        encode_error = None
+        written = 0
         with suppress(Unavailable, TimedOut, OutOfMemory):
             try:
                 if result is not _MISSING and (yield from self._renew_steps()):
@@ -198,7 +202,8 @@ def cached(
     def decorate(function: Any) -> Cached[P, T]:
         if inspect.iscoroutinefunction(function) != isinstance(client, Awaiting):
             raise UsageError("use a Client to cache a plain function, and an AsyncClient to cache a coroutine function")
-        signature, prefix = inspect.signature(function), f"{PREFIX}{name or cache_name(function, key)}:"
+        signature = inspect.signature(function)
+        prefix = f"{PREFIX}{name or cache_name(function, key)}:"
 
         def call_of(*arguments: Any, **named: Any) -> _CachedCall:
             bound = signature.bind(*arguments, **named)

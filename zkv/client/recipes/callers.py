@@ -44,7 +44,8 @@ class Caller:
     """A thread or task, or one job of a pool of threads, whose jobs have nothing to do with each other."""
 
     def __init__(self, runner: Runner, job: object) -> None:
-        self.runner, self.job = weakref.ref(runner), weakref.ref(job)
+        self.runner = weakref.ref(runner)
+        self.job = weakref.ref(job)
 
     @property
     def has_ended(self) -> bool:

@@ -34,7 +34,9 @@ class _EphemeralOperations:
 
     def __init__(self, client: PlanRunner, key: Key, value: Any, ttl_s: Duration) -> None:
         self.key = key
-        self._client, self._key, self._value = client, checked_key(key), client._codec.encode(value)
+        self._client = client
+        self._key = checked_key(key)
+        self._value = client._codec.encode(value)
         self._ttl_ms = checked_ttl_ms(ttl_s, required=True)
         self._block: WithBlock | None = None
         """The current or last block."""

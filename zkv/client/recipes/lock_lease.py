@@ -90,9 +90,11 @@ class LockLease:
 
     def _take_steps(self, line: LockLine, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
         """Acquire the lock in the cluster. Wait in its line, and then poll until it is free or has expired."""
-        last_version, changed_s = 0, now_s()
+        last_version = 0
+        changed_s = now_s()
         timeout_error: TimedOut | None = None
-        failure, has_read = f"could not acquire the lock {self.name!r}", False
+        failure = f"could not acquire the lock {self.name!r}"
+        has_read = False
         read_first = self._state.in_doubt or changed_s >= deadline  # otherwise write first: most locks are free
         shortest_s = max(MIN_STEP_S, MIN_STEP_TRIPS * self._client._shared_state().round_trip_bound_ms() / 1000)
         if not read_first and line.expects_others():
@@ -101,7 +103,8 @@ class LockLease:
             began_s = now_s()
             step_s = min(max(deadline - began_s, shortest_s), self._client.timeout_s)
             try:
-                version, is_free = 0, True
+                version = 0
+                is_free = True
                 if read_first:
                     entry = yield self._state.key.read(step_s)
                     version = 0 if entry is None else entry.version
@@ -157,7 +160,8 @@ class LockLease:
 
     def _has_expired(self, entry: Entry, step_s: float) -> Generator[Step, Any, bool]:
         """Return whether another holder wrote this version of the lock at least its `ttl_s` ago, by its own clock."""
-        state, seen = self._state, self._state.key.state(entry.version, entry.value)
+        state = self._state
+        seen = self._state.key.state(entry.version, entry.value)
         if seen != state.seen:
             # Use the time of the reply, not of the request: the holder may have renewed the lock in between.
             state.seen, state.seen_s, state.stamp_reading = seen, now_s(), None
@@ -183,8 +187,10 @@ class LockLease:
         state = self._state
         if state.stamp_reading is None or state.stamp_reading.age_s is not None:
             return
-        version, state.stamp_reading = state.stamp_reading.version, None
-        timeout_s, age_s = min(MIN_STEP_S, self._client.timeout_s), now_s() - state.seen_s
+        version = state.stamp_reading.version
+        state.stamp_reading = None
+        timeout_s = min(MIN_STEP_S, self._client.timeout_s)
+        age_s = now_s() - state.seen_s
         written = yield from self._stamp.write(state.seen, timeout_s, age_s=age_s, if_version=version)
         with suppress(ZkvError):
             if written and (yield self._state.key.read(timeout_s)) is None:  # it was released meanwhile
@@ -201,20 +207,23 @@ class LockLease:
             until_s = self._prepare_write(now_s())
             renewed = yield self._state.key.write(self._state.version)
             if renewed is not None:
-                self._state.version, self._state.until_s = renewed, until_s
+                self._state.version = renewed
+                self._state.until_s = until_s
                 yield from self._write_stamp()
                 return
             yield from self._refresh_version(caller, token)
 
     def _release_steps(self, caller: Caller, exclusion: Failure | None) -> Generator[Step, Any, None]:
-        token, owner = self._taken_token(caller, exclusion), self._state.local_owner
+        token = self._taken_token(caller, exclusion)
+        owner = self._state.local_owner
         if self._state.is_second_release(caller):
             raise UsageError(
                 f"this thread or task has already released the lock {self.name!r}, and another one now holds it in a "
                 "`with` block: release it only once"
             )
         self._state.failures.pop(caller, None)
-        in_doubt, stamp_version = False, self._state.stamp_version
+        in_doubt = False
+        stamp_version = self._state.stamp_version
         try:
             while True:
                 try:
@@ -242,7 +251,8 @@ class LockLease:
             if (in_doubt or error.outcome_unknown) and self._state.token == token:
                 self._state.until_s = 0.0  # another client may have the lock by now
             if owner is not None and not isinstance(error, LockLost):
-                owner.knows_expiry, owner.recipient = True, None
+                owner.knows_expiry = True
+                owner.recipient = None
             raise
         except BaseException:
             if self._state.local_owner is owner:
@@ -257,8 +267,10 @@ class LockLease:
         """Release the lock after an interrupt, if it is held or may be held."""
         if self._state.in_doubt or self._state.token is not None:
             # Switch to a new owner id, so that the cleanup cannot delete a lock that is acquired later.
-            left, self._state.key = self._state.key, LockRecord(self.name, self.ttl_s)
-            self._state.token, self._state.in_doubt = None, False
+            left = self._state.key
+            self._state.key = LockRecord(self.name, self.ttl_s)
+            self._state.token = None
+            self._state.in_doubt = False
             self._state.abandoned.append(left)
             self._run_cleanup(_cleanup_steps(left, self._stamp))
 

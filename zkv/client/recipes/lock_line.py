@@ -37,8 +37,11 @@ class LockLine:
 
     def __init__(self, client: Committer, name: str, ticket: Ticket, deadline_s: float) -> None:
         """`ticket` is the caller's turn within its process, which is renewed while it waits."""
-        self._client, self._shared = client, client._shared_state()
-        self._name, self._ticket, self._deadline_s = name, ticket, deadline_s
+        self._client = client
+        self._shared = client._shared_state()
+        self._name = name
+        self._ticket = ticket
+        self._deadline_s = deadline_s
         self.lock_key = stored_key(client.namespace, LOCK_PREFIX + name)
         self.has_waited = False
         """Whether the caller has found the lock taken, or another process in the line."""

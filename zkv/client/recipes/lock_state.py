@@ -97,7 +97,9 @@ class LockState:
         """Return the failure because of which the caller may not renew or release the lock, or None if it may."""
         if self.claim_of(caller):
             return None
-        owner, failure, handled = self.local_owner, self.failures.get(caller), self.failures.being_handled()
+        owner = self.local_owner
+        failure = self.failures.get(caller)
+        handled = self.failures.being_handled()
         if failure is None:  # a later claim may be the handler's own retry
             return handled if handled and owner and owner.number <= handled.last_claim else None
         may_be_handed = failure.last_claim < self._first_busy_claim and owner not in self.acquiring and not self.block
@@ -159,7 +161,8 @@ class LockState:
 
     def _end_turn(self) -> None:
         """Let the next caller of the connection acquire the lock."""
-        turn, self.turn = self.turn, None
+        turn = self.turn
+        self.turn = None
         if turn is not None:
             if turn.line.has_waited or now_s() - turn.acquired_s >= LONG_HOLD_S:
                 turn.line.expect_others()

@@ -160,7 +160,9 @@ class LockOperations(LockLease):
         return self._release_steps(caller, self._state.exclusion(caller))
 
     def _acquire_steps(self, caller: Caller, limit_s: float) -> Generator[Step, Any, int]:
-        deadline, state, claim = now_s() + limit_s, self._state, Claim(caller, self._runner())
+        deadline = now_s() + limit_s
+        state = self._state
+        claim = Claim(caller, self._runner())
         state.end_interrupted_block()
         if (owner := state.local_owner) is not None and claim.repeats(owner) and state.is_valid:
             raise UsageError(f"the lock {self.name!r} is already held by this thread or task: release() it first")
@@ -229,7 +231,8 @@ class Lock(LockOperations, Blocking):
         self._client._run(steps)
 
     def __enter__(self) -> Self:
-        state, block = self._state, WithBlock(self)
+        state = self._state
+        block = WithBlock(self)
         self.acquire()
         state.block = block  # nothing is called from here on, so no signal handler can run
         return self
@@ -287,7 +290,9 @@ class AsyncLock(LockOperations, Awaiting):
         except CancelledError as error:
             if self._caller() in self._state.failures:
                 self._state.note_failure(error)  # `wait_for` makes it the cause of its TimeoutError
-            cancellation, cleanup, self._cleanup_task = error, self._cleanup_task, None
+            cancellation = error
+            cleanup = self._cleanup_task
+            self._cleanup_task = None
             if cleanup is None:
                 raise
         from zkv.runtime.client.cleanups import wait_after_cancellation

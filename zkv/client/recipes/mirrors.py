@@ -39,7 +39,8 @@ class MirrorOperations(Mapping[str, V_co]):
         if not isinstance(prefix, str):
             raise UsageError(f"the prefix of a mirror must be a str, not {type(prefix).__name__}")
         self.prefix = prefix
-        self._client, self._feed = client, ChangeFeed(client, prefix)
+        self._client = client
+        self._feed = ChangeFeed(client, prefix)
         self._values: dict[str, Any] = {}
         self._versions: dict[str, int] = {}
         self._confirmed_s = self._wanted_s = -inf
@@ -113,7 +114,8 @@ class MirrorOperations(Mapping[str, V_co]):
         """
         if type(version) is not int:
             raise UsageError(f"version must be the `version` of a write's result, not {version!r}")
-        limit_s, began_s = checked_wait_s(seconds(timeout_s), self._client.timeout_s), now_s()
+        limit_s = checked_wait_s(seconds(timeout_s), self._client.timeout_s)
+        began_s = now_s()
         self._current_values()
         while self._confirmed_s < began_s and (key is None or self._versions.get(key, -1) < version):
             self._wanted_s = max(self._wanted_s, began_s)
@@ -130,7 +132,8 @@ class MirrorOperations(Mapping[str, V_co]):
 
         >>> kv.mirror("config:").close()
         """
-        self._running_in, self._is_closed = None, True
+        self._running_in = None
+        self._is_closed = True
 
     def _current_values(self) -> dict[str, V_co]:
         if self._is_closed:
@@ -142,7 +145,8 @@ class MirrorOperations(Mapping[str, V_co]):
         return self._values
 
     def _start_steps(self) -> Generator[Step, Any, None]:
-        feed, began_s = ChangeFeed(self._client, self.prefix), now_s()
+        feed = ChangeFeed(self._client, self.prefix)
+        began_s = now_s()
         scanned: list[Changes] = []
         try:
             yield from feed.update_steps(scanned.append)
@@ -171,7 +175,8 @@ class MirrorOperations(Mapping[str, V_co]):
             self._denial = str(error)
             raise
         if confirms and feed is self._feed:
-            self._confirmed_s, self._denial = began_s, ""
+            self._confirmed_s = began_s
+            self._denial = ""
 
     def _apply(self, feed: ChangeFeed, changes: Changes) -> None:
         if feed is not self._feed:
@@ -181,13 +186,15 @@ class MirrorOperations(Mapping[str, V_co]):
             name = key[len(self.prefix) :]
             if stored is not None:
                 try:
-                    values[name], versions[name] = listed_values(self._client._codec, [stored])[0], version
+                    values[name] = listed_values(self._client._codec, [stored])[0]
+                    versions[name] = version
                     continue
                 except ZkvError as error:
                     logging.getLogger("zkv").warning("omitting %r from the mirror: %s", key, error)
             values.pop(name, None)
             versions.pop(name, None)
-        self._values, self._versions = values, versions
+        self._values = values
+        self._versions = versions
 
 
 def _follow(mirror_ref: weakref.ref[MirrorOperations], feed: ChangeFeed) -> Generator[Step, Any, bool]:

@@ -65,7 +65,9 @@ class UpdateOperations:
             raise UsageError(
                 f"function must be a callable that maps the old value to the new one, not {short(function)}"
             )
-        checked, ttl_ms, limit_ms = checked_key(key), checked_ttl_ms(ttl_s), self._timeout_ms(timeout_s)
+        checked = checked_key(key)
+        ttl_ms = checked_ttl_ms(ttl_s)
+        limit_ms = self._timeout_ms(timeout_s)
         level = self._ack if ack is None else ack_level(ack)
 
         def compute(stored: Any) -> tuple[Any, Any]:

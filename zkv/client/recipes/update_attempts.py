@@ -54,10 +54,14 @@ class UpdateAttempts:
     def __init__(
         self, client: Committer, key: StoredKey, compute: _Compute, ttl_ms: int, ack: int, limit_ms: float
     ) -> None:
-        self._shared, self._coordinator = client._shared_state(), Coordinator(client, limit_ms)
+        self._shared = client._shared_state()
+        self._coordinator = Coordinator(client, limit_ms)
         self._coordinator.contender.updated_key = key
-        self._key, self._stored = key, stored_key(client.namespace, key)
-        self._compute, self._ttl_ms, self._ack = compute, ttl_ms, ack
+        self._key = key
+        self._stored = stored_key(client.namespace, key)
+        self._compute = compute
+        self._ttl_ms = ttl_ms
+        self._ack = ack
 
     def run(self) -> Generator[Step, Any, Any]:
         """Wait for the turn, and try until a value is stored. Return that value."""
@@ -121,7 +125,8 @@ class UpdateAttempts:
 
     def _swap(self, current: _Current, value: Any) -> Generator[Step, Any, bool]:
         """Store the encoded value if the entry is still `current`. Return whether it was."""
-        version, ttl_ms = operations.MISSING_VERSION if current.value is None else current.version, self._ttl_ms
+        version = operations.MISSING_VERSION if current.value is None else current.version
+        ttl_ms = self._ttl_ms
         if not ttl_ms and current.expires_ms is not None:
             try:
                 return bool((yield self._write(operations.PUT_KEEPING_TTL, version, value, 0)))

@@ -57,7 +57,9 @@ class WaitOperations:
 
     def _wait_steps(self, wanted: Sequence[StoredKey], limit_s: float) -> Generator[Step, Any, None]:
         """Check the keys, and watch the missing ones. Only a check after the deadline shows that they do not exist."""
-        until_s, missing, has_checked = now_s() + limit_s, dict.fromkeys(wanted), False
+        until_s = now_s() + limit_s
+        missing = dict.fromkeys(wanted)
+        has_checked = False
         while missing and now_s() < until_s:
             with suppress(TimedOut, WatchLost):
                 yield from (self._watch_steps if has_checked else self._check_steps)(missing, until_s)

@@ -103,10 +103,12 @@ def read_stream(*, always_counts_added: bool = True) -> Reading:
         return
     page = first = StreamPage(*result)
     ends = (ZERO_ID, ZERO_ID, True) if first.origin == ZERO_ID else (first.last, first.trimmed, first.is_exact)
-    bounds, has_groups = Bounds(*ends, first.max_age_ms), False
+    bounds = Bounds(*ends, first.max_age_ms)
+    has_groups = False
     if result := (yield ("stream.info",)):
         info = StreamInfo(*result)
-        has_groups, max_deleted = info.groups > 0, min(info.max_deleted, bounds.last)
+        has_groups = info.groups > 0
+        max_deleted = min(info.max_deleted, bounds.last)
         is_counted = always_counts_added or has_groups or info.keeps_unhandled or max_deleted != ZERO_ID
         added = info.added if is_counted and info.added > info.length else 0
         bounds = bounds._replace(added=added, max_deleted=max_deleted, keeps_unhandled=info.keeps_unhandled)
@@ -133,7 +135,8 @@ def _read_groups(bounds: Bounds) -> Reading:
     result = yield "stream.read", MAX_ID, None, 0, False
     if result and (trimmed := min(StreamPage(*result).trimmed, bounds.last)) > bounds.trimmed:
         yield [_gap(bounds, trimmed)]
-    low, has_more = b"", True
+    low = b""
+    has_more = True
     while has_more:
         rows, has_more = (yield "group.page", low) or ((), False)
         for counts in map(GroupCounts._make, rows):
@@ -143,17 +146,21 @@ def _read_groups(bounds: Bounds) -> Reading:
 
 def _read_group(counts: GroupCounts, last: bytes) -> Reading:
     """Read one group of a stream whose copy ends with the id `last`."""
-    name, position = counts.name, counts.position
+    name = counts.name
+    position = counts.position
     if position > last and (info := (yield ("stream.info",))) and position <= StreamInfo(*info).last:
         position = last  # it has passed entries that the copy does not have
-    part, low, has_more = GroupPart(name, position, counts.entries_read), b"", counts.consumers > 0
+    part = GroupPart(name, position, counts.entries_read)
+    low = b""
+    has_more = counts.consumers > 0
     while has_more and (result := (yield "consumer.page", name, low)):
         page = ConsumerPage(*result)
         part = part._replace(consumers=[row[0] for row in page.consumers])
         if has_more := page.has_more:
             yield [part.item()]
             part, low = GroupPart(name), part.consumers[-1] + b"\0"
-    low, has_more = b"", counts.pending > 0
+    low = b""
+    has_more = counts.pending > 0
     while has_more:
         rows, has_more = (yield "group.pending", name, low) or ((), False)
         part = part._replace(pending=[run for run in map(PendingRun._make, rows) if run.first <= last])
@@ -198,12 +205,14 @@ def writing_calls(
     items = iter(items)
     bounds = Bounds.of(next(items))
     assert bounds is not None
-    newest, length = bounds.trimmed, 0
+    newest = bounds.trimmed
+    length = 0
     yield ("stream.restore", newest, bounds.trimmed, bounds.is_exact, 0), 1
     for is_entry, run in groupby(items, lambda item: bool(item[0])):
         if is_entry:
             for part in in_parts(run):
-                newest, length = part[-1][0], length + len(part)
+                newest = part[-1][0]
+                length = length + len(part)
                 yield ("stream.add", part, None, 0), len(part)
         else:
             for group in filter(None, map(GroupPart.of, run)):

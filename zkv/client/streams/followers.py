@@ -69,7 +69,8 @@ class FollowerOperations(Generic[V]):
         self, owner: CollectionOwner, key: StoredKey, after: bytes | None, *, from_start: bool, max_age_ms: int = 0
     ) -> None:
         del max_age_ms  # part of the released signature; losses are now found without it
-        self._owner, self._key = owner, key
+        self._owner = owner
+        self._key = key
         self._position = after
         """None until a follower without `after` has started."""
         self._from_start = from_start
@@ -159,7 +160,8 @@ class FollowerOperations(Generic[V]):
             view = yield from self._read_steps(0, None)
             if self._position is None:  # another task may have been faster
                 page = view.page._replace(has_more=view.page.has_more and self._from_start)
-                self._seen, self._highest = view._replace(page=page), page.last
+                self._seen = view._replace(page=page)
+                self._highest = page.last
                 self._delivered = page.last if view.has_begun and not self._from_start else ZERO_ID
                 self._position = page.trimmed if self._from_start else page.last
 
@@ -214,7 +216,9 @@ class FollowerOperations(Generic[V]):
         if seen is not None and not self._is_in_doubt and left_s > 0:
             call = self._call_for(BRIEF_ITEMS)
             version = seen.version - seen.page.has_more  # the wait for an older version ends at once, but is shared
-            client, wait_s, began_s = cast("WaitingClient", self._owner), min(left_s, WAIT_S), now_s()
+            client = cast("WaitingClient", self._owner)
+            wait_s = min(left_s, WAIT_S)
+            began_s = now_s()
             (change,) = yield from wait_for(
                 client, [Change(self._key, version, call)], wait_s, self._alarm, seen.cluster
             )
@@ -244,7 +248,8 @@ class FollowerOperations(Generic[V]):
             yield FetchMap(timeout_s)  # a new client learns the features with its first map
         call = self._call_for(limit)
         plan = call_plan(self._key, call)
-        plan.timeout_s, plan.finish = timeout_s, lambda *both: both
+        plan.timeout_s = timeout_s
+        plan.finish = lambda *both: both
         reply, shard_map = yield plan
         result = result_of(reply, self._key, shard_map)
         return _view_of(call, result, reply.version, now_s(), shard_map.cluster, len(shard_map.shards))
@@ -252,7 +257,9 @@ class FollowerOperations(Generic[V]):
     def _accept(self, view: View) -> None:
         """Take the entries of a page that was read after the position. Raises EntriesLost, and takes none then."""
         assert self._position is not None
-        position, seen, page = self._position, self._seen, view.page
+        position = self._position
+        seen = self._seen
+        page = view.page
         self._is_in_doubt = True
         if seen is None:
             reason = loss_at_start(page, position)
@@ -263,7 +270,8 @@ class FollowerOperations(Generic[V]):
         if seen is not None and not view.continues(seen) and self._delivered < page.origin <= position:
             self._position = self._delivered  # a new stream has begun with a low explicit id, so read it again
             return
-        self._position, self._highest = max(position, page.trimmed), max(self._highest, page.last)
+        self._position = max(position, page.trimmed)
+        self._highest = max(self._highest, page.last)
         self._ready = deque(zip(page.ids, page.values, strict=True))
         self._seen = view._replace(page=page._replace(ids=(), values=()))
         self._is_in_doubt = False

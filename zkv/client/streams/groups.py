@@ -82,7 +82,8 @@ class GroupOperations(WorkerOperations[V]):
         tries: int | None = 5,
         backoff_s: Duration = 0.0,
     ) -> None:
-        self._key, self._stored_name = key, stored_name(name)
+        self._key = key
+        self._stored_name = stored_name(name)
         stops_key = f"zkv:group:{xxh3_128_hexdigest(wire.pack((key, self._stored_name)))}:stops"
         super().__init__(client, JobSource(name, key), stops_key, hide_s, tries, backoff_s)
         self.name = name
@@ -125,7 +126,8 @@ class GroupOperations(WorkerOperations[V]):
         ['poison']
         """
         letters: list[Job] = []
-        most, after = checked_count(most, "most"), b""
+        most = checked_count(most, "most")
+        after = b""
         while len(letters) < most and after is not None:
             page, after = yield from self._call_existing("dead", after, min(most - len(letters), CLAIMS_AT_ONCE))
             letters += self._jobs_of(page, -math.inf)
@@ -182,7 +184,8 @@ class GroupOperations(WorkerOperations[V]):
                 raise
             text = f"cannot create the {self._source}, because the stream already has {MAX_GROUPS:,} groups"
             raise TooLarge(f"{text}: delete one, or use another stream") from None
-        self._seen, self._has_connected = _Sighting(generation, generation), True
+        self._seen = _Sighting(generation, generation)
+        self._has_connected = True
         return self._seen
 
     def _delete_steps(self) -> Procedure[bool]:
@@ -196,7 +199,8 @@ class GroupOperations(WorkerOperations[V]):
 
     def _call_existing(self, verb: str, *arguments: Any) -> Procedure[Any]:
         """Make a call that needs the group. Create the group again if its stream was replaced."""
-        skips_setting, self._is_woken = self._is_woken or self._seen is None, False
+        skips_setting = self._is_woken or self._seen is None
+        self._is_woken = False
         seen = yield from self._open_steps()
         if not skips_setting and now_s() >= self._setting_read_s + SETTING_READ_S:
             self._setting_read_s = now_s()
@@ -309,7 +313,9 @@ class TransactionGroupOperations(Generic[V]):
     """The implementation that `TransactionGroup` and `AsyncTransactionGroup` share."""
 
     def __init__(self, transaction: Any, key: StoredKey, name: str) -> None:
-        self._owner, self._key, self._stored_name = transaction, key, stored_name(name)
+        self._owner = transaction
+        self._key = key
+        self._stored_name = stored_name(name)
         self.name = name
 
     def __repr__(self) -> str:

@@ -28,7 +28,9 @@ class GroupInspector:
     """One look at a group. Its methods raise ZkvError, and in particular GroupDeleted if the group does not exist."""
 
     def __init__(self, kv: Client, stream: Key, name: str) -> None:
-        self._kv, self._key, self._name = kv, checked_key(stream), stored_name(name)
+        self._kv = kv
+        self._key = checked_key(stream)
+        self._name = stored_name(name)
         self.source = Group(kv, self._key, name)
         """The group, for calls of `revive`, `done` and `delete`, which do not create it."""
 
@@ -58,7 +60,8 @@ class GroupInspector:
 
     def job(self, job_id: str) -> JobInfo | None:
         """Return the job that has an id, or None if its entry is missing or the group has handled it."""
-        wanted, position = packed_id(job_id), GroupCounts(*self._call("counts")).position
+        wanted = packed_id(job_id)
+        position = GroupCounts(*self._call("counts")).position
         if wanted == ZERO_ID:
             return None
         previous = (int.from_bytes(wanted) - 1).to_bytes(STREAM_ID_BYTES)

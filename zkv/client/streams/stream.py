@@ -155,7 +155,8 @@ class StreamOperations(CollectionOperations, Generic[V]):
             page = yield from self._await_page(("stream.read", low, high, most, reverse), now_s() + wait_s)
         else:
             page = StreamPage(*(yield from self._call("read", low, high, most, reverse)))
-        ids, values = list(page.ids), list(page.values)
+        ids = list(page.ids)
+        values = list(page.values)
         while page.has_more and len(ids) < most:
             low, high = (low, ids[-1]) if reverse else (ids[-1], high)
             page = StreamPage(*(yield from self._call("read", low, high, most - len(ids), reverse)))
@@ -170,7 +171,8 @@ class StreamOperations(CollectionOperations, Generic[V]):
             evaluated = call if version else None  # for a missing stream, the call would report vanished entries
             (change,) = yield from self._owner._wait_for([Change(self._key, version, evaluated)], min(left_s, _WAIT_S))
             if change is not None and change.is_known and evaluated:
-                result, version = change.result, change.version
+                result = change.result
+                version = change.version
             elif change is not None:
                 result, version = yield versioned_call_plan(self._key, call)
         return StreamPage(*result)

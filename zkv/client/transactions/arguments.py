@@ -38,7 +38,8 @@ def _input_file(argument: Any) -> _InputFile | None:
         return None
     with suppress(AttributeError, OSError, ValueError):  # a text file cannot tell its position during an iteration
         if argument.readable() and argument.seekable():
-            position, size = argument.tell(), None
+            position = argument.tell()
+            size = None
             if argument.writable():
                 size = argument.seek(0, io.SEEK_END)
                 argument.seek(position)
@@ -61,7 +62,8 @@ class BoundFunction:
         self._function = function
         self.code_id: int | None = id(getattr(function, "__code__", type(function)))
         """The same for all calls of one function, even if it is a closure that is created for each."""
-        self._after, self._kwargs = args, kwargs
+        self._after = args
+        self._kwargs = kwargs
         if not _PLAIN.issuperset(map(type, (*args, *kwargs.values()))):
             self._after = [self._add(value, f"argument {number} after `tx`") for number, value in enumerate(args, 1)]
             self._kwargs = {name: self._add(value, f"the argument {name!r}") for name, value in kwargs.items()}

@@ -71,7 +71,8 @@ class AsyncCalls:
                 idle_turns = 0
             await asyncio.sleep(0)
             idle_turns += 1
-        unstarted, self._unstarted = self._unstarted, {}
+        unstarted = self._unstarted
+        self._unstarted = {}
         for plan, coroutine in unstarted.items():
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:  # neither closed nor cancelled
                 with suppress(Exception):  # nothing receives its result; the transaction has recorded a refused write

@@ -45,7 +45,9 @@ class CollectionWrites:
     ) -> None:
         """`key` is the checked key, without the namespace."""
         self.key = key
-        self._footprint, self._attempt, self._left_s = footprint, attempt, left_s
+        self._footprint = footprint
+        self._attempt = attempt
+        self._left_s = left_s
         self.has_calls = False
         """Whether any write is a call on a collection."""
         self.rows: list[tuple[int, Any, int]] = []
@@ -117,7 +119,8 @@ class CollectionWrites:
 
     def _end_of_part(self) -> int:
         """Return the number of writes that the draft has after the next request."""
-        end, size = self._drafted, 0
+        end = self._drafted
+        size = 0
         while end < len(self.rows) and size < DRAFT_PART_BYTES:
             end, size = end + 1, size + WRITE_BYTES + size_on_wire(self.rows[end][1])
         return end

@@ -151,7 +151,10 @@ class TransactionAttempt:
     def hand_over(self, left_s: Callable[[], float], cleanup_s: Callable[[], float]) -> TransactionAttempt:
         """Return an attempt that continues this one with other timeouts. This one then has nothing to abort."""
         other = copy(self)
-        other._left_s, other._cleanup_s, other._heavy, other.contended = left_s, cleanup_s, None, []
+        other._left_s = left_s
+        other._cleanup_s = cleanup_s
+        other._heavy = None
+        other.contended = []
         self._holding = {}
         return other
 
@@ -168,7 +171,8 @@ class TransactionAttempt:
         for shard, share in shares.items():
             keys_only = _keys_only(share)
             if self._home is None:
-                self._home, self._home_share = shard, keys_only
+                self._home = shard
+                self._home_share = keys_only
             while not (yield from self._try_lock(shard, keys_only, until_ms)):
                 if self._clock() >= until_ms:
                     raise StillLocked
@@ -221,10 +225,13 @@ class TransactionAttempt:
     def restart(self, new_id: Callable[[], bytes]) -> Generator[Step, Any, None]:
         """Abort, and continue as a new attempt without locks. This one must certainly not have committed."""
         yield from self.abort()
-        self.transaction, self._home, self._version = new_id(), None, 0
+        self.transaction = new_id()
+        self._home = None
+        self._version = 0
         self._lost_version = 0
         self._is_locking = self._relies_on_locks = self._home_finishes = self._may_have_committed = False
-        self._holding, self.contended = {}, []
+        self._holding = {}
+        self.contended = []
 
     def _lock_home(self) -> Generator[Step, Any, None]:
         assert self._home is not None
@@ -413,7 +420,8 @@ class TransactionAttempt:
         """Release what this attempt holds, unless it may have committed (SAFETY 48)."""
         if not self.has_locks:
             return
-        holding, self._holding = self._holding, {}
+        holding = self._holding
+        self._holding = {}
         # A prepared participant asks the home, which has an answer once it has aborted.
         asking = [shard for shard, op in holding.items() if op == operations.PREPARE and shard != self._home]
         first = [shard for shard in holding if shard not in asking]
@@ -448,7 +456,8 @@ class TransactionAttempt:
         values = None
         if op != operations.COMMIT:
             values = [packed(self._step(op, *item, participants, staged)) for item in shares.items()]
-        held, self.rejected_in = self._holding, None
+        held = self._holding
+        self.rejected_in = None
         if op in (operations.LOCK, operations.PREPARE):
             self._holding = held | dict.fromkeys(shares, op)
         self._may_have_committed = decides

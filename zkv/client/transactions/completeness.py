@@ -29,15 +29,18 @@ class Completeness:
         outcome: Any = None
         try:
             while True:
-                enclosing, self._current = self._current, call
+                enclosing = self._current
+                self._current = call
                 try:
                     step = resume(outcome)
                 finally:
                     self._current = enclosing  # a call may consume an argument that makes calls of its own
                 try:
-                    outcome, resume = (yield step), call.send
+                    outcome = yield step
+                    resume = call.send
                 except Exception as error:  # noqa: BLE001 - the call may handle it
-                    outcome, resume = error, call.throw
+                    outcome = error
+                    resume = call.throw
         except StopIteration as end:
             self._torn.pop(call, None)
             return end.value

@@ -43,7 +43,9 @@ class Contender:
 
     def __init__(self, shared: SharedState, limit_ms: float, *, waits: bool) -> None:
         """Unless it `waits`, it raises TimedOut wherever it would have to."""
-        self._shared, self._limit_ms, self._waits = shared, limit_ms, waits
+        self._shared = shared
+        self._limit_ms = limit_ms
+        self._waits = waits
         self.updated_key: StoredKey | None = None
         """The key, if the transaction is an `update`."""
         self.deadline_ms = shared.clock() + limit_ms
@@ -177,7 +179,8 @@ class Contender:
             return False  # a single step that is not run again needs no turn, and those of many callers share a request
         if self.is_watching_batch and any(map(self._shared.is_silent, shards)):
             return False
-        keys, writes = footprint.keys, written_keys(footprint.ops)
+        keys = footprint.keys
+        writes = written_keys(footprint.ops)
         if self.expected_keys:
             keys, writes = ([key for key in named if key not in self.expected_keys] for named in (keys, writes))
         # A transaction for a silent node would only wait in its room, and keep out those for other nodes.
@@ -256,7 +259,8 @@ class Contender:
         """Wait for the keys of a run's first read, if the function is expected to write them."""
         if self._first_read is not None:
             return
-        self._first_read, shared = keys, self._shared
+        self._first_read = keys
+        shared = self._shared
         if self.function not in shared.updating_functions or self._reads_in_turn or attempt.has_locks:
             return
         try:

@@ -100,14 +100,19 @@ class Coordinator:
         self, client: Committer, limit_ms: float, rng: random.Random = SYSTEM_RANDOM, *, waits: bool = True
     ) -> None:
         """Unless it `waits`, the transaction raises TimedOut as soon as it meets another one or a silent node."""
-        self._client, self._shared = client, client._shared_state()
+        self._client = client
+        self._shared = client._shared_state()
         self.manager = client.manager
-        self._limit_ms, self._clock, self._rng, self._waits = limit_ms, self._shared.clock, rng, waits
+        self._limit_ms = limit_ms
+        self._clock = self._shared.clock
+        self._rng = rng
+        self._waits = waits
         self.conflicts = 0
         """The runs and commits that another write has made useless."""
         self.contender = Contender(self._shared, limit_ms, waits=waits)
         self._declared = self._footprint = _NOTHING
-        self._extra_time, self._extra_ms = EXTRA_TIME.get() if waits else None, 0.0
+        self._extra_time = EXTRA_TIME.get() if waits else None
+        self._extra_ms = 0.0
         self._work = self._size = 0
         """The largest `Footprint.work` and `Footprint.size` of any run."""
         self._heavy: set[int] | None = None
@@ -135,7 +140,8 @@ class Coordinator:
         """Move the deadline by the `EXTRA_TIME` that the transaction has earned so far, and return that time."""
         if self._extra_time is not None:
             self._work, self._size = max(self._work, self._footprint.work), max(self._size, self._footprint.size)
-            former_ms, self._extra_ms = self._extra_ms, self._extra_time(self._work, self._size)
+            former_ms = self._extra_ms
+            self._extra_ms = self._extra_time(self._work, self._size)
             self.contender.deadline_ms += self._extra_ms - former_ms
         return self._extra_ms
 
@@ -169,8 +175,12 @@ class Coordinator:
             self.contender.extend_deadline = None  # a cycle would keep the footprint until the next collection
 
     def _run_attempts(self, body: Body, shards: int) -> Generator[Step, Any, tuple[Any, dict[int, OpResult]]]:
-        contender, footprint = self.contender, self._declared
-        result, must_run, failures, reruns = None, True, 0, 0
+        contender = self.contender
+        footprint = self._declared
+        result = None
+        must_run = True
+        failures = 0
+        reruns = 0
         has_fixed_reads = bool(self.watched or contender.expected_keys) or contender.updated_key is not None
         contender.may_join = self._waits and self._heavy is not None and not has_fixed_reads
         while True:
@@ -237,7 +247,8 @@ class Coordinator:
         """Return whether an attempt may have been refused because the number of shards has changed, and adopt that."""
         shard_map: ShardMap = yield FetchMap(None)
         if len(shard_map.shards) != self.contender.shards:
-            self.contender.shards, self._later_map = len(shard_map.shards), shard_map
+            self.contender.shards = len(shard_map.shards)
+            self._later_map = shard_map
             self._busy_shard = self._rejected_in = None
             footprint.forget_shares()
         self._misrouted += 1
@@ -303,7 +314,8 @@ class Coordinator:
         If that check ends in a conflict, the next attempt makes it before its commit. Otherwise the check might never
         succeed, because a failed commit gives up its locks on busy keys, and its own intents remain for a moment.
         """
-        is_valid, began_ms = self._was_refused and bool(footprint.ops), self._clock()
+        is_valid = self._was_refused and bool(footprint.ops)
+        began_ms = self._clock()
         if is_valid:
             yield from self._commit(footprint, (), attempt, shards)
             yield from attempt.restart(self._new_id)
@@ -449,7 +461,8 @@ class Coordinator:
     ) -> Generator[Step, Any, dict[int, OpResult]]:
         attempt.is_move = self._may_exceed_limits(footprint) if len(shares) > 1 else footprint.is_move()
         home = self.contender.home_of(shares) if len(shares) > 1 else None
-        needs_versions, began_ms = footprint.needs_versions, self._clock()
+        needs_versions = footprint.needs_versions
+        began_ms = self._clock()
         try:
             replies = yield from attempt.commit(shares, writes=writes, needs_versions=needs_versions, home=home)
         except Conflict:

@@ -104,7 +104,8 @@ class Footprint:
     def updating(cls, keys: Iterable[StoredKey]) -> Footprint:
         """Return a stand-in for an attempt that will read and write `keys`. It can be locked, but not committed."""
         footprint = cls()
-        footprint.ops, footprint.requests = [Op(operations.DELETE, key) for key in keys], 1
+        footprint.ops = [Op(operations.DELETE, key) for key in keys]
+        footprint.requests = 1
         return footprint
 
     def is_move(self) -> bool:

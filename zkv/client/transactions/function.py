@@ -51,7 +51,8 @@ def run_function(
     """Call `function` with a new `front_end` for each attempt, and return the result of the attempt that commits."""
 
     def body(footprint: Footprint, attempt: TransactionAttempt) -> Generator[Step, Any, Any]:
-        tx, enclosing = front_end(client, coordinator, footprint, attempt), _ENCLOSING.get()
+        tx = front_end(client, coordinator, footprint, attempt)
+        enclosing = _ENCLOSING.get()
         function.begin_run()
         try:
             _ENCLOSING.set((*enclosing, tx))

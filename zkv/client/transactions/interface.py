@@ -54,7 +54,9 @@ class TransactionOperations(KeyOperations, TransactionView):
     would return one are replaced here.
     """
 
-    _read, _ack, _numbers = operations.GET, wire.ACK_DEFAULT, TYPED
+    _read = operations.GET
+    _ack = wire.ACK_DEFAULT
+    _numbers = TYPED
 
     @operation
     def mget(self, keys: Sequence[Key], default: Any = None) -> Generator[Step, Any, list[Any]]:
@@ -121,7 +123,8 @@ class TransactionOperations(KeyOperations, TransactionView):
         >>> kv.transact(lambda tx: [entry.value for entry in tx.range(("cart:ada",))])
         [2]
         """
-        interval, count = checked_interval(prefix, start, stop), checked_limit(limit)
+        interval = checked_interval(prefix, start, stop)
+        count = checked_limit(limit)
         partition: Any = self._stored(interval.partition)
         low, high = partition + interval.low, partition + interval.high
         self._commit_alone()

@@ -54,13 +54,16 @@ class Consumption:
 
     def begin_run(self) -> None:
         """Discard the previous run."""
-        self._has_lost, self._must_warn, self.error = self.is_taken, False, None
+        self._has_lost = self.is_taken
+        self._must_warn = False
+        self.error = None
 
     def on_item(self) -> None:
         """Record that the current run has taken an item."""
         if self._has_ended:
             self.reset()  # its source has been rewound
-        self.is_taken, self._must_warn = True, self._has_lost
+        self.is_taken = True
+        self._must_warn = self._has_lost
 
     def on_end(self) -> None:
         """Raise UsageError if the current run has missed items."""
@@ -114,7 +117,8 @@ class _Proxy:
         setattr(self._zkv_iterator, name, value)
 
     def __getattr__(self, name: str) -> Any:
-        found, consumption = getattr(self._zkv_iterator, name), self._zkv_consumption
+        found = getattr(self._zkv_iterator, name)
+        consumption = self._zkv_consumption
         if not callable(found) or name in _NEUTRAL:
             return found
         if name not in _TAKING:
@@ -180,7 +184,8 @@ class _AsyncIteratorProxy(_Proxy):
 
 def watched(argument: Any, name: str) -> tuple[Any, Consumption | None]:
     """Return a proxy and its `Consumption` for an iterator that can be used up. Return anything else as it is."""
-    is_blocking, is_async = isinstance(argument, Iterator), isinstance(argument, AsyncIterator)
+    is_blocking = isinstance(argument, Iterator)
+    is_async = isinstance(argument, AsyncIterator)
     if is_blocking == is_async or isinstance(argument, count | cycle | Blocking | Awaiting):
         return argument, None
     if isinstance(argument, io.IOBase) and (argument.closed or not argument.readable()):

@@ -44,7 +44,8 @@ def fits_one_wave(shares: Mapping[int, Share]) -> bool:
     keys = size = 0
     for share in shares.values():
         own_keys, own_size = _load_of(share)
-        keys, size = keys + own_keys, size + own_size
+        keys = keys + own_keys
+        size = size + own_size
         if keys > WAVE_KEYS or size > WAVE_BYTES:
             return False
     return True
@@ -58,15 +59,20 @@ def waves(shares: Mapping[int, Share]) -> Iterator[dict[int, Share]]:
         own_keys, own_size = _load_of(share)
         if wave and (keys + own_keys > WAVE_KEYS or size + own_size > WAVE_BYTES):
             yield wave
-            wave, keys, size = {}, 0, 0
-        wave[shard], keys, size = share, keys + own_keys, size + own_size
+            wave = {}
+            keys = 0
+            size = 0
+        wave[shard] = share
+        keys = keys + own_keys
+        size = size + own_size
     if wave:
         yield wave
 
 
 def _load_of(share: Share) -> tuple[int, int]:
     """Return what a share counts towards `WAVE_KEYS` and `WAVE_BYTES`."""
-    keys, size = len(share.reads), 0
+    keys = len(share.reads)
+    size = 0
     for step_op in share.ops:
         keys += CALL_KEYS if step_op.op == operations.COLLECTION else 1
         size += size_on_wire(step_op.value)

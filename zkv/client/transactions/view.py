@@ -90,7 +90,9 @@ class TransactionView:
         Fetch only what its row in `zkv.core.operations` reads, evaluate that row as a node would, and buffer the
         outcome. If the plan raises an error, nothing is buffered.
         """
-        op, key, stored = plan.op, plan.key, self._stored(plan.key)
+        op = plan.op
+        key = plan.key
+        stored = self._stored(plan.key)
         if op in (operations.KIND, operations.TTL):  # the primary knows these without the value
             steps = self._read_kind(key) if op == operations.KIND else self._read_ttl_ms(key, plan.operand or 0)
             result = yield from steps
@@ -170,7 +172,8 @@ class TransactionView:
 
     def _keeps_put_before(self, op: Op) -> bool:
         """Decide whether `op` follows the last write to its key instead of replacing it. Once for a key suffices."""
-        kept, footprint = self._kept_puts, self._footprint
+        kept = self._kept_puts
+        footprint = self._footprint
         if kept is None or op.op != operations.DELETE or op.key in kept or footprint.reads.get(op.key):
             return False
         if footprint.ops[self._written[op.key]].op != operations.DELETE:
@@ -292,7 +295,8 @@ class TransactionView:
                 for name, (version, value, source) in zip(portion, found, strict=True):
                     if name not in self._seen and name not in self._calls:  # another task may have been faster
                         self._footprint.add_read(name, 0 if value is None else version)
-                        self._seen[name], self._sources[name] = value, (source, shard_map)
+                        self._seen[name] = value
+                        self._sources[name] = (source, shard_map)
         if self._calls:
             yield from self._evaluate_headers(stored)
         return [self._seen[name] for name in stored]
@@ -303,7 +307,8 @@ class TransactionView:
         No value is fetched. The result holds until the caller next waits, even if other tasks write to the key.
         """
         self._check_open()
-        stored, reads = self._stored(key), self._footprint.reads
+        stored = self._stored(key)
+        reads = self._footprint.reads
         if stored not in reads and stored not in self._written:
             if stored in self._seen and self._coordinator.contender.may_join:  # its value is pending
                 return 0 if self._seen[stored] is None else None

@@ -61,7 +61,8 @@ def observe(
     client: Committer, keys: Iterable[StoredKey], timeout_s: float, rng: random.Random = SYSTEM_RANDOM
 ) -> Generator[Step, Any, list[WatchedKey]]:
     """Return the present state of stored keys, which a later transaction can require."""
-    shared, footprint = client._shared_state(), Footprint()
+    shared = client._shared_state()
+    footprint = Footprint()
     for key in keys:
         footprint.add_op(Op(operations.EXISTS, key))
     if not footprint.ops:

@@ -102,7 +102,8 @@ def split_batches(
         length = _size(values[position])
         if batch and (len(batch) == max_ops or size + length > max_bytes):
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(position)
         size += length
     yield batch

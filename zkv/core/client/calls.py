@@ -512,7 +512,8 @@ class BatchAttempt:
 
     def still_open(self) -> list[int]:
         """Return the indices that are unfinished and have no newer attempt."""
-        remaining, is_latest = self.batch.remaining, self.batch.is_latest
+        remaining = self.batch.remaining
+        is_latest = self.batch.is_latest
         return [
             index
             for index in self.indices

@@ -70,7 +70,8 @@ class ClientCore:
         self._open = OpenCalls(self.router, self.sender, self.liveness, self.unanswered, self._fragments)
         self.calls = self._open.calls
         self.fast_path = FastPath(self.state, self.router, self.sender, self.calls)
-        self.send_fast, self.receive_fast = self.fast_path.send_call, self.fast_path.receive_call
+        self.send_fast = self.fast_path.send_call
+        self.receive_fast = self.fast_path.receive_call
         self.fast_batches = FastBatches(self.sender)
         self.gatherer = Gatherer(self.state, self.router, self.calls, self._admit, self.submit)
         self.waits = Waits(self.state, self.submit, self.abandon)
@@ -132,7 +133,9 @@ class ClientCore:
             self.waits.add(call)
             return call
         self._admit(call)
-        primaries, op, gate = self.router.primaries, call.op, self.state.gate
+        primaries = self.router.primaries
+        op = call.op
+        gate = self.state.gate
         plain = type(op) is int and op not in operations.REPLICA_READS and op not in gate.closed_ops
         if (
             plain
@@ -224,7 +227,8 @@ class ClientCore:
         if self.fast_path.in_flight is not None:
             self._leave_fast_path()
         state = self.state
-        self._open.paused_ms, state.now_ms = now_ms - state.now_ms, now_ms
+        self._open.paused_ms = now_ms - state.now_ms
+        state.now_ms = now_ms
         state.finished = []
         if self.fast_batches.call is not None and self._step_fast_batches(frames):
             return []
@@ -250,7 +254,8 @@ class ClientCore:
                     self.fit_early_call(call, state.value_limit_bytes)
                 self.fit_early_call = None
             if len(self.calls) == 1 and not (should_tick or has_waits) and self._send_fast_batches():
-                out, state.out = state.out, []
+                out = state.out
+                state.out = []
                 return out
             self._open.route()
         if self.releases.due:
@@ -262,7 +267,8 @@ class ClientCore:
             self.gatherer.settle()
         for call in state.finished:
             self.calls.pop(call, None)
-        out, state.out = state.out, []
+        out = state.out
+        state.out = []
         deadline_ms = self._open.deadline_ms if self.calls else float("inf")
         if has_waits:
             self._hide_polls()
@@ -272,7 +278,8 @@ class ClientCore:
 
     def _send_fast_batches(self) -> bool:
         """Send the only call with `fast_batches` if the step has nothing else to do. Return whether it was sent."""
-        state, unrouted = self.state, self._open.unrouted
+        state = self.state
+        unrouted = self._open.unrouted
         if state.finished or state.out or self.releases.due or self.gatherer.running or self._fragments.is_sending:
             return False
         if not self.fast_batches.send(unrouted[0]):
@@ -295,7 +302,9 @@ class ClientCore:
 
     def _tick(self) -> float:
         """Check on peers that owe a reply while calls are pending. Return the time at which the next task is due."""
-        liveness, unanswered, now_ms = self.liveness, self.unanswered, self.state.now_ms
+        liveness = self.liveness
+        unanswered = self.unanswered
+        now_ms = self.state.now_ms
         due_ms = [self._fragments.next_wake_ms()]
         if self.waits.needs_manager or (self.calls and (not self.map.version or self._open.unrouted)):
             liveness.ping_manager()  # calls are waiting for the map or for a feature

@@ -33,7 +33,8 @@ def starts_watch(op: int | bytes, values: Sequence[object] | None) -> bool:
 
 def _overwrites_read(attempt: BatchAttempt) -> bool:
     """Return whether an attempt writes a key after it has read its value, which a node keeps only up to a size."""
-    batch, read = attempt.batch, set()
+    batch = attempt.batch
+    read = set()
     for index in attempt.indices:
         if (op := batch.op_at(index)) == operations.GET:
             read.add(batch.keys[index])

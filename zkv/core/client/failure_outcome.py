@@ -64,16 +64,21 @@ def expired(
     """
     waited = _after(call)
     entry = shard_map.shards[shard]
-    kind, text = TIMED_OUT, f"no reply {waited}"
+    kind = TIMED_OUT
+    text = f"no reply {waited}"
     if entry.withheld:
-        kind, text = UNAVAILABLE, _withheld(shard)
+        kind = UNAVAILABLE
+        text = _withheld(shard)
     elif all(state_of(shard_map, boot) != UP for boot in entry.replicas):
         names = ", ".join(map(shard_map.name_of, entry.replicas))
-        kind, text = UNAVAILABLE, f"no replica of shard {shard} is reachable {waited}; its replicas were {names}"
+        kind = UNAVAILABLE
+        text = f"no replica of shard {shard} is reachable {waited}; its replicas were {names}"
     elif batch is not None and batch.under_replicated:
-        kind, text = UNAVAILABLE, f"too few in-sync replicas to accept a write {waited} (min_in_sync)"
+        kind = UNAVAILABLE
+        text = f"too few in-sync replicas to accept a write {waited} (min_in_sync)"
     elif absence is not None:
-        name, endpoint = shard_map.name_of(entry.primary), shard_map.endpoint_of(entry.primary)
+        name = shard_map.name_of(entry.primary)
+        endpoint = shard_map.endpoint_of(entry.primary)
         problem = "refuses connections" if absence == NOT_LISTENING else "cannot be reached"
         text = f"no reply {waited}: {name} {problem} at {endpoint} ({absence})"
     elif silent:

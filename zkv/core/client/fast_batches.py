@@ -44,7 +44,9 @@ class FastBatches:
     """The fast path of one client for small calls with several operations."""
 
     def __init__(self, sender: Sender) -> None:
-        self.state, self.router, self.sender = sender.state, sender.router, sender
+        self.state = sender.state
+        self.router = sender.router
+        self.sender = sender
         self.call: Call | None = None
         """The call in flight."""
         self.repeat_ms = 0.0
@@ -56,7 +58,9 @@ class FastBatches:
 
     def send(self, call: Call) -> bool:
         """Send the client's only call in this step. Return False if it must take the general path."""
-        state, op, primaries = self.state, call.op, self.router.primaries
+        state = self.state
+        op = call.op
+        primaries = self.router.primaries
         if (
             not 1 < call.count <= FAST_BATCH_OPS
             or not ((op in _OPS or call.shards is not None) if isinstance(op, int) else _OPS.issuperset(op))
@@ -100,15 +104,23 @@ class FastBatches:
             or link.waiting
         ):
             return None
-        pick, op, shard_map = picker(positions), call.op, state.map
+        pick = picker(positions)
+        op = call.op
+        shard_map = state.map
         if isinstance(op, int):
             writes = op in operations.WRITES
         else:
             writes = not operations.WRITES.isdisjoint(op := bytes(pick(op)))
-        request, batch = self.sender.new_number(), self.router.new_number() if writes else 0
-        values, operands, ttls = call.values, call.operands, call.ttls
-        values, operands, ttls = values and pick(values), operands and pick(operands), ttls and pick(ttls)
-        own_shards, keys = pick(shards), pick(call.keys)
+        request = self.sender.new_number()
+        batch = self.router.new_number() if writes else 0
+        values = call.values
+        operands = call.operands
+        ttls = call.ttls
+        values = values and pick(values)
+        operands = operands and pick(operands)
+        ttls = ttls and pick(ttls)
+        own_shards = pick(shards)
+        keys = pick(call.keys)
         header = HEADER.pack(MAGIC, PROTOCOL, wire.REQUEST, shard_map.cluster, state.client, boot, shard_map.version)
         frame = header + self._pack(  # the fields of `messages.Request`
             (
@@ -133,7 +145,8 @@ class FastBatches:
 
     def receive(self, frames: Sequence[tuple[Address, bytes]]) -> bool:
         """Handle the frames of a step, and finish the call if it is complete. Return False if one is not an OK."""
-        call, state = self.call, self.state
+        call = self.call
+        state = self.state
         assert call is not None
         for source, frame in frames:
             if not self._accept(call, source, frame):
@@ -141,12 +154,14 @@ class FastBatches:
         if len(self._replies) == len(self._parts):
             state.counts["requests"] += len(self._parts)
             state.counts["operations"] += call.count
-            self.call, call.pending = None, 0
+            self.call = None
+            call.pending = 0
             state.finished.append(call)
         return True
 
     def _accept(self, call: Call, source: Any, frame: bytes) -> bool:
-        part, shard_map = self._parts.get(source), self.state.map
+        part = self._parts.get(source)
+        shard_map = self.state.map
         if part is None or not frame.startswith(
             HEADER.pack(MAGIC, PROTOCOL, wire.REPLY, shard_map.cluster, source, 0, shard_map.version)
         ):
@@ -169,7 +184,8 @@ class FastBatches:
 
     def hand_over(self) -> dict[int, bytes]:
         """Register the call with the general path. Return the accepted replies by node, for it to handle."""
-        call, self.call = self.call, None
+        call = self.call
+        self.call = None
         assert call is not None
         call.pending = len(self._parts)
         for boot, part in self._parts.items():

@@ -117,7 +117,10 @@ class FastPath:
 
         Return None, without any effect, if the operation must take the general path.
         """
-        state, op, value, primaries = self.state, single.op, single.value, self.router.primaries
+        state = self.state
+        op = single.op
+        value = single.value
+        primaries = self.router.primaries
         if (
             self.calls
             or state.tick_due
@@ -142,8 +145,10 @@ class FastPath:
             or link.queue
         ):
             return None
-        request, batch = self.sender.new_number(), self.router.new_number() if op in operations.WRITES else 0
-        shard_map, operand = state.map, single.operand
+        request = self.sender.new_number()
+        batch = self.router.new_number() if op in operations.WRITES else 0
+        shard_map = state.map
+        operand = single.operand
         if op in operations.CACHED_READS:
             (operand,) = state.cache.positions(request, boot, (single.key,))
         header = HEADER.pack(MAGIC, PROTOCOL, wire.REQUEST, shard_map.cluster, state.client, boot, shard_map.version)
@@ -180,7 +185,8 @@ class FastPath:
 
     def receive(self, frame: bytes) -> OpResult | None:
         """Return the result if `frame` is its reply, with OK or UNMET. If not, return None and leave it to `step`."""
-        sent, shard_map = self.in_flight, self.state.map
+        sent = self.in_flight
+        shard_map = self.state.map
         if sent is None or (sent.batch and len(frame) >= LARGE_RESULTS_BYTES):  # `step` releases a large result
             return None
         try:
@@ -206,7 +212,8 @@ class FastPath:
                 (value,) = self.state.cache.absorb(op, request, sent.sent_ms, sender, keys, (version,), (value,))
             except wire.UNPARSABLE:
                 return None
-        self.in_flight, sent.link.is_answered = None, True
+        self.in_flight = None
+        sent.link.is_answered = True
         self.completed += 1
         return new_tuple(OpResult, (wire.OK if statuses is None else wire.UNMET, version, value, sender))
 
@@ -226,7 +233,8 @@ class FastPath:
         if (result := self.receive(frame)) is None:
             return None
         call, _ = self.calls.popitem()
-        call.results[0], call.pending = result, 0
+        call.results[0] = result
+        call.pending = 0
         return call
 
     def attach_call(self) -> Call | None:
@@ -238,7 +246,9 @@ class FastPath:
 
     def hand_over(self) -> None:
         """Register the call in flight with the general path."""
-        sent, (call,), self.in_flight = self.in_flight, self.calls, None
+        sent = self.in_flight
+        (call,) = self.calls
+        self.in_flight = None
         assert sent is not None and isinstance(call.op, int)
         columns = (0,), (sent.shard,), call.keys, call.values, call.operands, call.ttls
         batch = Batch(call.op, call.ack, *columns, calls=(call,), number=sent.batch)
@@ -248,10 +258,8 @@ class FastPath:
 
 def single_call(single: SingleOp, started_ms: float, deadline_ms: float) -> Call:
     """Return the call for one operation."""
-    values, operands = (
-        None if single.value is None else (single.value,),
-        None if single.operand is None else (single.operand,),
-    )
+    values = None if single.value is None else (single.value,)
+    operands = None if single.operand is None else (single.operand,)
     return Call(
         single.op,
         (single.key,),

@@ -32,7 +32,9 @@ Row = tuple[SingleOp, float, float, Any, Any]
 """An operation with the `started_ms`, `deadline_ms`, `waiter` and `handle` that its own call would have."""
 WAITER: Final = 3
 HANDLE: Final = 4
-_SINGLE, _DEADLINE_MS, _WAITER = itemgetter(0), itemgetter(2), itemgetter(WAITER)
+_SINGLE = itemgetter(0)
+_DEADLINE_MS = itemgetter(2)
+_WAITER = itemgetter(WAITER)
 _KEY, _VALUE, _OPERAND, _TTL_MS = map(attrgetter, ("key", "value", "operand", "ttl_ms"))
 
 
@@ -52,7 +54,8 @@ class GatheredCall(Call):
     def fill_columns(self) -> None:
         """Derive the columns of the call from the rows. The call gets the earliest of their deadlines."""
         singles = list(map(_SINGLE, self.rows))
-        self.keys, self.count = list(map(_KEY, singles)), len(singles)
+        self.keys = list(map(_KEY, singles))
+        self.count = len(singles)
         self.values = None if singles[0].value is None else list(map(_VALUE, singles))
         self.operands = None if singles[0].operand is None else list(map(_OPERAND, singles))
         self.ttls = list(map(_TTL_MS, singles))
@@ -62,21 +65,27 @@ class GatheredCall(Call):
         """Give an operation a call of its own, which takes over its result or failure."""
         single, started_ms, deadline_ms, waiter, handle = self.rows[position]
         call = self.parts[position] = single_call(single, started_ms, deadline_ms)
-        call.waiter, call.handle = waiter, handle
+        call.waiter = waiter
+        call.handle = handle
         if position in self.results:
-            call.results[0], call.pending = self.results[position], 0
+            call.results[0] = self.results[position]
+            call.pending = 0
         elif position in self.failures:
-            call.failures[0], call.pending = self.failures[position], 0
+            call.failures[0] = self.failures[position]
+            call.pending = 0
         return call
 
     def hand_over(self, holder: Batch | OpQueue) -> list[Call]:
         """Put the `parts` in the places that this call has in a batch or a queue, and return those calls."""
-        calls, positions = cast(list[Call], holder.calls), cast(list[int], holder.positions)
-        parts, index = [], -1
+        calls = cast(list[Call], holder.calls)
+        positions = cast(list[int], holder.positions)
+        parts = []
+        index = -1
         for _ in range(calls.count(self)):
             index = calls.index(self, index + 1)
             if (part := self.parts.get(positions[index])) is not None:  # otherwise its result has been delivered
-                calls[index], positions[index] = part, 0
+                calls[index] = part
+                positions[index] = 0
                 parts.append(part)
         return parts
 
@@ -179,7 +188,8 @@ class Gatherer:
             if gathered.failures or any(batch.attempts > 1 for batch in gathered.batches):
                 self.split(gathered)
                 continue
-            results, start = gathered.results, gathered.delivered
+            results = gathered.results
+            start = gathered.delivered
             waiters = map(_WAITER, map(gathered.rows.__getitem__, islice(results, start, None)))
             self.answered += zip(waiters, islice(results.values(), start, None), strict=True)
             gathered.delivered = len(results)

@@ -28,8 +28,12 @@ class Intake:
         self, replies: ReplyHandler, waits: Waits, fragments: Fragments, fail_all: Callable[[str, str], None]
     ) -> None:
         """`fail_all(kind, reason)` fails all calls of the client."""
-        self.state, self.router, self.sender = replies.state, replies.router, replies.sender
-        self.liveness, self.unanswered, self.releases = replies.liveness, replies.unanswered, replies.releases
+        self.state = replies.state
+        self.router = replies.router
+        self.sender = replies.sender
+        self.liveness = replies.liveness
+        self.unanswered = replies.unanswered
+        self.releases = replies.releases
         self.waits = waits
         self.fragments = fragments
         self.fail_all = fail_all

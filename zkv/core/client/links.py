@@ -175,7 +175,8 @@ class Link:
             or offset_ms < self._drifted_ms(self.offset_ms, sent_ms)
             or node_ms - now_ms > self._drifted_ms(self.offset_ms, now_ms)
         ):
-            self.offset_ms, self.clock_ms = offset_ms, sent_ms
+            self.offset_ms = offset_ms
+            self.clock_ms = sent_ms
 
     def had_right_clock(self, attempt: BatchAttempt, now_ms: float) -> bool:
         """Return whether the estimate with which an attempt was sent is as good as the present one, apart from drift.
@@ -193,7 +194,8 @@ class Link:
     def assume_max_drift(self, now_ms: float) -> None:
         """Raise the clock estimate by the maximum drift, after the node has refused a request as late."""
         if self.offset_ms is not None:
-            self.offset_ms, self.clock_ms = self._drifted_ms(self.offset_ms, now_ms), now_ms
+            self.offset_ms = self._drifted_ms(self.offset_ms, now_ms)
+            self.clock_ms = now_ms
 
     def _drifted_ms(self, offset_ms: float, at_ms: float) -> float:
         return offset_ms + self._drift * (at_ms - self.clock_ms)

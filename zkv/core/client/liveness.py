@@ -193,7 +193,8 @@ class Liveness:
         if reason is None:
             return None
         members = self._sample_members()
-        now_ms, replaced = self.state.now_ms, reason == REPLACED
+        now_ms = self.state.now_ms
+        replaced = reason == REPLACED
         if all(self.pending_peers.is_missing(boot, now_ms, replaced=replaced) for boot in members):
             return reason
         if len(self.pending_peers.awaited) > 1 and now_ms - self._searched_ms >= HELLO_MS:

@@ -49,7 +49,8 @@ class OpenCalls:
         """Route new calls, once there is a shard map."""
         if not self.state.map.version:
             return
-        unrouted, self.unrouted = self.unrouted, []
+        unrouted = self.unrouted
+        self.unrouted = []
         self.router.selector.reset_loads()
         gate = self.state.gate
         for call in unrouted:

@@ -32,8 +32,11 @@ class PauseDetector:
         """Record the node's clock in its reply to a request of `sent_ms`, and return whether to use that reply."""
         floor_ms = node_ms - self._rate * now_ms
         if node_ms + MIN_PAUSE_MS < self._floor_ms + self._rate * sent_ms and sent_ms >= self._measured_ms:
-            self._floor_ms, self._measured_ms, self._trusted_ms = floor_ms, now_ms, node_ms + lease_ms
+            self._floor_ms = floor_ms
+            self._measured_ms = now_ms
+            self._trusted_ms = node_ms + lease_ms
         elif floor_ms > self._floor_ms:
-            self._floor_ms, self._measured_ms = floor_ms, now_ms
+            self._floor_ms = floor_ms
+            self._measured_ms = now_ms
         self.is_resuming = node_ms < self._trusted_ms
         return not self.is_resuming

@@ -101,7 +101,8 @@ class ReadCache:
         if self._is_discarded:
             for lease in self._leases.values():
                 lease.until_ms = -inf
-            self._leases, self._first_request = {}, request
+            self._leases = {}
+            self._first_request = request
             self._is_discarded = False
         leases = self._leases
         return [0 if (found := leases.get((boot, owner_of(key)))) is None else found.position for key in keys]
@@ -117,12 +118,14 @@ class ReadCache:
         results: Sequence[Any],
     ) -> list[Any]:
         """Store the leases in a reply, and return its results without them. Raises one of `wire.UNPARSABLE`."""
-        plain, leases = list(results), {}
+        plain = list(results)
+        leases = {}
         is_usable = not self._is_discarded and request >= self._first_request
         for at, result in enumerate(results):
             if type(result) is not list:
                 continue
-            key, (value, key_lease_ms, node_lease) = keys[at], read_leased_result(result)
+            key = keys[at]
+            (value, key_lease_ms, node_lease) = read_leased_result(result)
             plain[at] = value is not None if key_lease_ms and op == operations.CACHED_EXISTS else value
             namespace = owner_of(key)
             if node_lease is not None and is_usable:

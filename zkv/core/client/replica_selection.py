@@ -56,13 +56,15 @@ class ReplicaSelector:
             return usable[0]
         if self.sticky is not None:
             return usable[(self.sticky + shard) % len(usable)]
-        best, best_score = usable[0], float("inf")
+        best = usable[0]
+        best_score = float("inf")
         for boot in self.rng.sample(usable, len(usable)):
             score = self._scores.get(boot)
             if score is None:
                 score = self._score(boot, links)
             if score < best_score:
-                best, best_score = boot, score
+                best = boot
+                best_score = score
         self._loads[best] += 1
         del self._scores[best]
         for boot in usable:

@@ -112,7 +112,11 @@ class Router:
 
     def _route_own_batches(self, call: Call) -> None:
         """Split a call into batches of its own, by node."""
-        op, keys, values, operands, ttls = call.op, call.keys, call.values, call.operands, call.ttls
+        op = call.op
+        keys = call.keys
+        values = call.values
+        operands = call.operands
+        ttls = call.ttls
         shards = shards_of(keys, len(self.primaries)) if call.shards is None else call.shards
         by_target: dict[tuple[int, int | bytes], list[int]] = defaultdict(list)
         if op in operations.REPLICA_READS:
@@ -220,7 +224,8 @@ class Router:
         """Retire a batch that is done, so that the watermark can rise, and queue its successor."""
         self.open_writes.pop(batch.number, None)
         batch.calls = ()  # break a reference cycle, so that the memory is freed immediately
-        successor, batch.next = batch.next, None
+        successor = batch.next
+        batch.next = None
         if successor is not None and not successor.done:
             self.retry(successor, successor.open_indices())
 
@@ -257,7 +262,8 @@ class Router:
 
     def reroute_small_ops(self, link: Link) -> None:
         """Route the queued small operations of `link` again, under the current map."""
-        waiting, link.small_ops = link.small_ops, {}
+        waiting = link.small_ops
+        link.small_ops = {}
         for queued in waiting.values():
             self._requeue(queued)
 

@@ -178,13 +178,15 @@ class Sender:
         """Record an attempt as in flight, and set its timeout."""
         state = self.state
         assert link.offset_ms is not None
-        attempt.sent_ms, attempt.offset_ms = sent_ms, link.offset_ms
+        attempt.sent_ms = sent_ms
+        attempt.offset_ms = link.offset_ms
         timeout_ms = REPLICA_ATTEMPT_MS if attempt.op in operations.REPLICA_READS else ATTEMPT_MS
         timeout_ms = min(timeout_ms * 2 ** min(attempt.number - 1, 8), ATTEMPT_MAX_MS)
         attempt.timeout_ms = timeout_ms + link.round_trip.bound_ms
         state.due_ms = min(state.due_ms, sent_ms + attempt.timeout_ms)
         link.in_flight[request] = attempt
-        link.last_request, link.is_answered = request, False
+        link.last_request = request
+        link.is_answered = False
         state.counts["requests"] += 1
         state.counts["operations"] += len(attempt.indices)
         if attempt.number == 1:
@@ -200,11 +202,13 @@ class Sender:
         self.router.register(attempt.batch)
         self.register(link, request, attempt, sent_ms)
         if direct is not None:
-            attempt.is_direct, link.unconfirmed[request] = True, direct
+            attempt.is_direct = True
+            link.unconfirmed[request] = direct
             self.state.due_ms = min(self.state.due_ms, direct.repeat_ms)
 
     def _send_attempt(self, boot: int, link: Link, attempt: BatchAttempt) -> None:
-        state, batch = self.state, attempt.batch
+        state = self.state
+        batch = attempt.batch
         if batch.done:
             return
         if batch.remaining is not None and not batch.remaining.issuperset(attempt.indices):
@@ -216,11 +220,13 @@ class Sender:
         direct = state.direct.get(boot) if is_suitable and may_send_direct(link, attempt, state.now_ms) else None
         if direct is None and self._holds(link, attempt):
             return
-        request, deadline_ms = self.new_number(), batch.deadline_ms()
+        request = self.new_number()
+        deadline_ms = batch.deadline_ms()
         body = self._pack(boot, link, attempt, request, deadline_ms)
         size_bytes = len(body) + wire.HEADER.size
         if size_bytes > DIRECT_BYTES:
-            is_suitable, direct = False, None
+            is_suitable = False
+            direct = None
             if self._holds(link, attempt):
                 return
         self.register(link, request, attempt, state.now_ms)
@@ -241,15 +247,22 @@ class Sender:
 
     def _pack(self, boot: int, link: Link, attempt: BatchAttempt, request: int, deadline_ms: float) -> bytes:
         """Return the body of the REQUEST for an attempt."""
-        state, batch = self.state, attempt.batch
+        state = self.state
+        batch = attempt.batch
         assert link.offset_ms is not None
         op: int | bytes = attempt.op
         indices: Sequence[int] | None = None
-        shards, keys, values, operands, ttls = batch.shards, batch.keys, batch.wire_values, batch.operands, batch.ttls
+        shards = batch.shards
+        keys = batch.keys
+        values = batch.wire_values
+        operands = batch.operands
+        ttls = batch.ttls
         if type(attempt.indices) is not range:
             pick = picker(attempt.indices)
             op = op if isinstance(op, int) else bytes(pick(op))
-            indices, shards, keys = attempt.indices, pick(shards), pick(keys)
+            indices = attempt.indices
+            shards = pick(shards)
+            keys = pick(keys)
             values, operands, ttls = (None if column is None else pick(column) for column in (values, operands, ttls))
         if op in operations.CACHED_READS:
             operands = state.cache.positions(request, boot, keys)
@@ -352,7 +365,8 @@ class Sender:
 
     def next_ms(self, *, has_calls: bool) -> float:
         """Return the time at which `tick` is next due. Nodes are pinged only while the client `has_calls`."""
-        now_ms, selector = self.state.now_ms, self.router.selector
+        now_ms = self.state.now_ms
+        selector = self.router.selector
         due_ms = [due_ms for due_ms, *_ in self._retries]
         hedge_delay_ms = selector.hedge_delay_ms if self._hedging else float("inf")
         for boot, link in self.state.links.items():
@@ -416,7 +430,8 @@ class Sender:
 
     def _hedge(self) -> None:
         """Send reads that take longer than usual to a second replica."""
-        selector, counts = self.router.selector, self.state.counts
+        selector = self.router.selector
+        counts = self.state.counts
         hedge_delay_ms = selector.hedge_delay_ms
         for boot, link in list(self.state.links.items()):
             for attempt in list(link.in_flight.values()):
@@ -501,7 +516,8 @@ class Sender:
         Scheduled retries, and attempts in flight to a node that is gone, are retried immediately. Queued attempts move
         to the new primaries of their shards. Other attempts in flight wait for their replies.
         """
-        now_ms, primaries = self.state.now_ms, self.router.primaries
+        now_ms = self.state.now_ms
+        primaries = self.router.primaries
         for boot, link in list(self.state.links.items()):
             if state_of(self.state.map, boot) != UP:
                 self.drop_link(boot)

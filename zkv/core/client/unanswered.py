@@ -34,7 +34,8 @@ class Unanswered:
         for link in self.state.links.values():
             for attempt in link.in_flight.values():
                 if attempt.batch.number and attempt.batch in batches:
-                    indices, others = attempt.indices, found.get(attempt.batch, ())
+                    indices = attempt.indices
+                    others = found.get(attempt.batch, ())
                     found[attempt.batch] = indices if type(indices) is range else {*others, *indices}
         return found
 
@@ -63,7 +64,8 @@ class Unanswered:
 
         for batch in list(call.batches):
             indices = batch.open_indices_of(call)
-            in_doubt, batch_shards = failure_outcome.in_doubt(batch, in_flight), batch.shards
+            in_doubt = failure_outcome.in_doubt(batch, in_flight)
+            batch_shards = batch.shards
             self._fail_indices(
                 batch, indices, [failure(batch_shards[index], batch, index in in_doubt) for index in indices]
             )
@@ -116,7 +118,8 @@ class Unanswered:
         in_flight = self._in_flight(batches)
         for batch in batches:
             lost = [index for index in batch.open_indices() if batch.shards[index] in unavailable]
-            in_doubt, batch_shards = failure_outcome.in_doubt(batch, in_flight), batch.shards
+            in_doubt = failure_outcome.in_doubt(batch, in_flight)
+            batch_shards = batch.shards
             lost = [at for at in lost if not (at in in_doubt and self.state.map.shards[batch_shards[at]].withheld)]
             self._fail_indices(
                 batch,

@@ -35,8 +35,11 @@ class Beacons:
 
         `changed` says whether the map, the placement file, the users or the policies have changed in this step.
         """
-        state, is_tick = self._state, self.is_tick_due
-        idle, roster, now_ms = state.idle_mode, state.roster, state.now_ms
+        state = self._state
+        is_tick = self.is_tick_due
+        idle = state.idle_mode
+        roster = state.roster
+        now_ms = state.now_ms
         if changed or roster.is_unstable or (is_tick and state.is_busy()):
             idle.record_activity(now_ms)
         has_switched = idle.update(now_ms)

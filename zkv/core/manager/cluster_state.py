@@ -187,7 +187,8 @@ class ClusterState:
     def finish_relearning(self) -> None:
         """End `is_relearning` if the users, policies and time are known. Call this once the features are restored."""
         if self.users.is_decided and self.policies.is_decided and self.clock.is_known:
-            self.is_relearning, self._health = False, None
+            self.is_relearning = False
+            self._health = None
 
     def update_starting(self) -> None:
         """Determine which shards are starting. Call this in each tick, and when the members have changed."""
@@ -223,7 +224,8 @@ class ClusterState:
         roster = self.roster
         # A node that has not heard of a higher limit yet only seems to be shorter of memory than the others.
         busy |= self.memory.lacks_settings(self.settings, roster.members) or bool(roster.stopping)
-        nodes, is_spreading = roster.eligible_members(), self.outliers.move is not None
+        nodes = roster.eligible_members()
+        is_spreading = self.outliers.move is not None
         changed = self.pressure.update(self.map, nodes, roster.load, busy or is_spreading, roster.awake_ms)
         if self.outliers.is_due(roster.awake_ms):
             busy = busy or changed or self.pressure.relocation is not None or bool(roster.separated_pairs())
@@ -240,7 +242,8 @@ class ClusterState:
 
     def take_changed_settings(self) -> ClusterSettings | None:
         """Return the settings if an operator has changed them since the last call. The caller must store them."""
-        stored, self._stored_settings = self._stored_settings, self.settings
+        stored = self._stored_settings
+        self._stored_settings = self.settings
         return None if stored is self.settings else self.settings
 
     def apply(self, delta: Delta) -> None:
@@ -282,7 +285,8 @@ class ClusterState:
     def health(self) -> HealthReport:
         """Return the health of the cluster."""
         if self._health is None:
-            members, graceful = self.roster.members.values(), self.graceful_moves.since_ms.keys()
+            members = self.roster.members.values()
+            graceful = self.graceful_moves.since_ms.keys()
             can_repair = make_repair_check(self.roster.eligible_members(on_probation=True), self.placement.layout)
             report = assess_health(
                 self.map, members, self.reports.active, graceful, self.starting.shards, self._copies_needed, can_repair
@@ -304,7 +308,8 @@ class ClusterState:
 
     def awaits_users(self) -> bool:
         """Return whether the stored state was stale, and a node that is still starting may have newer users."""
-        members, awake_ms = self.roster.members, self.roster.awake_ms
+        members = self.roster.members
+        awake_ms = self.roster.awake_ms
         if self.users.is_decided or not self.recovery.adopted:
             return False
         return bool(self.disk_rejoin.returning(members, awake_ms) - self.disk_rejoin.offered(members))
@@ -375,7 +380,8 @@ class ClusterState:
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the state is inconsistent, or the map changed illegally since the last call."""
-        map, active = self.map, self.reports.active
+        map = self.map
+        active = self.reports.active
         assert not map.version or len(map.shards) == len(active) == self.settings.shards
         is_writable = map.version and self.recovery.is_done
         assert not is_writable or dict(map.members) == self.roster.members, "members changed without a new map version"
@@ -384,7 +390,8 @@ class ClusterState:
         named = referenced(map, [shard.epoch for shard in map.shards])
         assert named <= set(map.members), "a shard refers to an unknown member"
         for number, shard in enumerate(map.shards):
-            replicas, learners = set(shard.replicas), set(shard.learners)
+            replicas = set(shard.replicas)
+            learners = set(shard.learners)
             assert len(replicas) == len(shard.replicas) > 0, f"shard {number}: {shard}"
             assert not learners & replicas, f"shard {number} has a replica that is also a learner: {shard}"
             assert not set(shard.wait_list) & replicas, f"shard {number} has a replica in its wait list: {shard}"

@@ -96,7 +96,8 @@ class EventLog:
 
     def take(self) -> list[OperatorEvent]:
         """Return the events added since the last call, for the runtime to store."""
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         return pending
 
     def of_kinds(self, kinds: Container[str]) -> list[OperatorEvent]:

@@ -142,7 +142,9 @@ class FrameHandler:
             self._dispatch(state, route, header, frame)
 
     def _dispatch(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
-        boot, roster, outbox = header.sender, state.roster, self._outbox
+        boot = header.sender
+        roster = state.roster
+        outbox = self._outbox
         if header.kind not in PASSIVE_KINDS:
             state.idle_mode.record_activity(state.now_ms)
         roster.record_frame(boot)
@@ -224,7 +226,8 @@ class FrameHandler:
 
     def _on_join(self, state: ClusterState, route: bytes, header: Header, request: Join) -> None:
         """Admit a node, or record its progress if it is still replaying its WAL."""
-        boot, roster = header.sender, state.roster
+        boot = header.sender
+        roster = state.roster
         if request.reading is not None:
             state.disk_rejoin.record_reading(boot, request, roster.awake_ms)
             return
@@ -254,7 +257,8 @@ class FrameHandler:
 
     def _on_hello(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
         """Welcome a client or a node, which need not be a member."""
-        boot, announcement = header.sender, None
+        boot = header.sender
+        announcement = None
         try:
             if type(wire.decode_body(frame)) is list:  # a node of zkv 0.1 sends only a number
                 announcement = read(Announcement, frame)
@@ -270,7 +274,8 @@ class FrameHandler:
         self, state: ClusterState, route: bytes, header: Header, announcement: Announcement | None
     ) -> None:
         """Record the release, disk, stalls, memory, users, policies and time in a member's HELLO."""
-        member, is_recent = state.roster.members[header.sender], header.target == self._boot
+        member = state.roster.members[header.sender]
+        is_recent = header.target == self._boot
         if announcement is None or announcement.sent_ms is None:
             state.clock.waive_bound()
         elif (bound := announcement.time_bound) is not None and bound.manager_boot == self._boot:
@@ -301,7 +306,8 @@ class FrameHandler:
         self, state: ClusterState, route: bytes, header: Header, sent_ms: float | None, known: int = 0
     ) -> None:
         """Queue a WELCOME, and also the map unless the peer has that version or gets its maps from a relay."""
-        target, roster = header.sender, state.roster
+        target = header.sender
+        roster = state.roster
         self._outbox.welcome(route, target, sent_ms)
         if target in roster.members and is_large(len(roster.members), state.settings.shards):
             relay = roster.relay_of(target)

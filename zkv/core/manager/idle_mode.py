@@ -66,5 +66,6 @@ class IdleMode:
 
     def update(self, now_ms: float) -> bool:
         """Enter or leave idle mode as required, and return whether the mode changed."""
-        before, self.is_idle = self.is_idle, now_ms - self._last_activity_ms >= IDLE_AFTER_MS
+        before = self.is_idle
+        self.is_idle = now_ms - self._last_activity_ms >= IDLE_AFTER_MS
         return self.is_idle != before

@@ -200,7 +200,8 @@ class Manager:
         if self.roster.all_replied and layout is None and self._can_wait_for_beacon(frames):
             return []
 
-        state, is_tick = self.state, self._beacons.is_tick_due
+        state = self.state
+        is_tick = self._beacons.is_tick_due
         if state.map.version or self._may_form:  # until then, members may bring back a lost cluster and its time
             state.resolve_time(wall_ms)
         state.evaluate_members(prune=is_tick)
@@ -296,7 +297,9 @@ class Manager:
 
     def _effects(self, persist: Persist) -> list[Effect]:
         """Return the effects of this step, with everything that must be durable first (SAFETY 1)."""
-        state, outbox, delta = self.state, self._outbox, persist.delta
+        state = self.state
+        outbox = self._outbox
+        delta = persist.delta
         effects: list[Effect] = []
         if self._unstored is not None:
             effects.append(Persist(None, self._unstored))
@@ -333,7 +336,8 @@ class Manager:
 
     def _queue_quota_messages(self, persist: Persist) -> None:
         """Queue a changed table of policies for every member, and the allowances that have changed."""
-        state, members = self.state, self.state.roster.members
+        state = self.state
+        members = self.state.roster.members
         if persist.policies is not None and state.policies.is_enabled:
             for boot, route in self._features.routes_to(members).items():
                 self._outbox.reply_deferred(route, boot, Policies)
@@ -362,7 +366,8 @@ class Manager:
     def status(self) -> dict[str, Any]:
         """Return the body of STATUS."""
         state = self.state
-        roster, members = state.roster, state.roster.members
+        roster = state.roster
+        members = state.roster.members
         full = explain_full_nodes(state.map, members, roster.load, state.memory) if state.memory.refusing else {}
         refusing = [why for boot, why in full.items() if boot in state.memory.refusing]
         troubles = self._disks.troubles(members)

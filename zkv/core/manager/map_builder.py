@@ -81,7 +81,8 @@ class MapBuilder:
 
     def _delta(self, version: int, shards: dict[int, Shard]) -> Delta:
         """Return a delta with these shard entries and all pending changes of the roster."""
-        roster, old = self._state.roster, self._state.map
+        roster = self._state.roster
+        old = self._state.map
         if not roster.dirty:
             return Delta(old.cluster, old.version, version, shards)
         roster.dirty = False
@@ -92,7 +93,8 @@ class MapBuilder:
     def _form(self) -> dict[int, Shard]:
         """Return the first entries of all shards, or none until enough nodes have joined."""
         state = self._state
-        candidates, epoch = state.roster.candidates(), first_epoch(state.log.wall_ms)
+        candidates = state.roster.candidates()
+        epoch = first_epoch(state.log.wall_ms)
         if state.placement.layout is not None:
             return state.placement.initial_entries(candidates, epoch)
         return initial_entries(candidates, state.settings, epoch) if len(candidates) >= state.settings.nodes else {}
@@ -100,7 +102,8 @@ class MapBuilder:
     def _finish_recovery(self) -> Delta | None:
         """Return the first version of a restarted manager, or None while it must keep listening to the members."""
         state = self._state
-        roster, recovery = state.roster, state.recovery
+        roster = state.roster
+        recovery = state.recovery
         if not recovery.try_finish(roster.members, roster.awake_ms):
             is_news = recovery.is_stuck and not self._has_logged_stuck and not state.starting.shards
             if is_news and (text := recovery.describe_wait(roster.members)):
@@ -123,7 +126,9 @@ class MapBuilder:
     def _fail_over(self, version: int) -> dict[int, Shard]:
         """Return the entries that must change in map `version` because members have failed or returned."""
         state = self._state
-        roster, reports, liveness = state.roster, state.reports, state.liveness
+        roster = state.roster
+        reports = state.reports
+        liveness = state.liveness
         has_changed = roster.dirty or not state.lost_shards.is_current
         if has_changed:
             lost = state.lost_shards.refresh(state.map, roster.members, reports.backfilled, roster.awake_ms)
@@ -182,7 +187,8 @@ class MapBuilder:
 
     def _describe_staleness(self, restored: dict[int, Shard]) -> str | None:
         """Return a warning if the `restored` shards may lack acknowledged writes."""
-        map, rejoin = self._state.map, self._state.disk_rejoin
+        map = self._state.map
+        rejoin = self._state.disk_rejoin
         if self._state.recovery.adopted and (missing := rejoin.missing_replicas(map.shards[n] for n in restored)):
             names = join_names(sorted(map.name_of(boot) for boot in missing))
             return (
@@ -200,8 +206,10 @@ class MapBuilder:
 
     def _adopt_copies(self, restored: Container[int]) -> dict[int, Shard]:
         """Return the entries for the copies that an operator has adopted in this step (SAFETY 67)."""
-        state, members = self._state, self._state.roster.members
-        requested, state.stale_offers.requested = state.stale_offers.requested, {}
+        state = self._state
+        members = self._state.roster.members
+        requested = state.stale_offers.requested
+        state.stale_offers.requested = {}
         made = {
             number: adopted_entry(state.map, members, state.reports.active, offer, state.log.wall_ms)
             for number, offer in requested.items()
@@ -218,7 +226,9 @@ class MapBuilder:
 
     def _adopt_last_logged(self, restored: Container[int]) -> dict[int, Shard]:
         """Return entries for the lost shards whose last replicas had no working disk (SAFETY 70)."""
-        state, roster, made = self._state, self._state.roster, {}
+        state = self._state
+        roster = self._state.roster
+        made = {}
         for number in () if state.diverged.names(roster.awake_ms) else state.lost_shards.since_ms:
             offer = state.disk_rejoin.last_logged(
                 number, state.map.shards[number], roster.members, state.liveness.fresh, roster.awake_ms, state.settings
@@ -260,8 +270,10 @@ class MapBuilder:
 
     def _raise_epochs(self, version: int) -> dict[int, Shard]:
         """Return entries with the same members, in the epoch that a load has asked for."""
-        state, members = self._state, self._state.roster.members
-        epoch, state.least_epoch = state.least_epoch, 0
+        state = self._state
+        members = self._state.roster.members
+        epoch = state.least_epoch
+        state.least_epoch = 0
         raised = {}
         for number in shards_below(state.map, members, epoch):
             shard = state.map.shards[number]
@@ -273,7 +285,9 @@ class MapBuilder:
 
     def _plan_around_stops(self, view: ClusterView) -> None:
         """Update the target as if the nodes that have stopped as planned still had their shards."""
-        state, stops, scheduler = self._state, self._state.stops, self._state.scheduler
+        state = self._state
+        stops = self._state.stops
+        scheduler = self._state.scheduler
         dismissed = {departure.member.name for departure in state.departures.stored if departure.is_dismissed}
         stops.review(state.map, state.disk_rejoin.reading(state.roster.awake_ms), dismissed, state.settings.min_in_sync)
         eligible = [*view.eligible, *state.pressure.weighted(stops.absent())]

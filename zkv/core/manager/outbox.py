@@ -104,8 +104,12 @@ class Outbox:
 
     def flush(self, map: ShardMap, now_ms: float, build: Callable[[type[Message]], Message]) -> list[Send]:
         """Return the queued replies. `build` is called once for each type of deferred message."""
-        refusals, replies, deferred = self._protocol_refusals, self._replies, self._deferred
-        self._protocol_refusals, self._replies, self._deferred = {}, [], {}
+        refusals = self._protocol_refusals
+        replies = self._replies
+        deferred = self._deferred
+        self._protocol_refusals = {}
+        self._replies = []
+        self._deferred = {}
         built = {kind: build(kind) for kind in dict.fromkeys(kind for _, kind in deferred)}
         replies += [
             (route, target, self._timed(built[kind], route, now_ms)) for (route, kind), target in deferred.items()
@@ -134,12 +138,14 @@ class Outbox:
 
     def _map_frames(self, map: ShardMap, target: int, known: int) -> list[bytes]:
         """Return frames with the changes since version `known`, or else one with the whole map."""
-        kind, bodies = wire.MAP_DELTA, self._deltas.since(known)
+        kind = wire.MAP_DELTA
+        bodies = self._deltas.since(known)
         if 0 < known == map.version:
             kind, bodies = wire.MAP, [wire.pack(None)]  # the version in the header confirms the peer's map
         elif not bodies:
             if self._packed_map[0] != map.version:
                 self._packed_map = (map.version, wire.pack(map.to_wire()))
-            kind, bodies = wire.MAP, [self._packed_map[1]]
+            kind = wire.MAP
+            bodies = [self._packed_map[1]]
         header = wire.encode_header(kind, map.cluster, self._boot, target, map.version)
         return [header + body for body in bodies]

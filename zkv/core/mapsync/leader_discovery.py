@@ -161,7 +161,8 @@ class LeaderDiscovery:
     def _on_current_is_standby(self, now_ms: float) -> None:
         """Search at once instead of after a silence, and reconsider the reply that was waiting for this one."""
         self._leader_heard_ms = min(self._leader_heard_ms, now_ms - 2 * self._search_after_ms)
-        deferred, self._deferred = self._deferred, None
+        deferred = self._deferred
+        self._deferred = None
         if deferred is not None and now_ms - deferred.received_ms < PREFERENCE_MS:
             self.receive(deferred.endpoint, deferred.frame, now_ms)
 

@@ -46,7 +46,8 @@ def is_spare(old: ShardMap, new: ShardMap, recovered: RecoveredShards, shard: in
     That primary would have kept its own map if the copy had a write of an abandoned entry. A learner that has not
     restarted gives up its copy in any case.
     """
-    own, theirs = old.shards[shard], new.shards[shard]
+    own = old.shards[shard]
+    theirs = new.shards[shard]
     is_backfill = recovered.former_boots.isdisjoint(own.replicas) and wire.epoch_of(position) < own.epoch
     joined = (member.name for boot, member in new.members.items() if boot not in old.members)
     is_replaced = new.has_replica_up(theirs) and theirs.created_epoch == own.created_epoch
@@ -78,7 +79,8 @@ def _is_redundant(old: ShardMap, new: ShardMap, number: int, position: int) -> b
 
 def _is_unwritten(old: ShardMap, new: ShardMap, number: int, position: int) -> bool:
     """Return whether all writes of a copy were made before the maps forked, and neither has reset the shard since."""
-    own, theirs = old.shards[number], new.shards[number]
+    own = old.shards[number]
+    theirs = new.shards[number]
     is_first_after_fork = new.descends_from(old.version_before(own.changed))
     return is_first_after_fork and wire.epoch_of(position) < own.epoch and theirs.created_epoch == own.created_epoch
 

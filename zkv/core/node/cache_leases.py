@@ -88,7 +88,8 @@ class CacheLeases:
         """(when its node leases have ended, `held` or `_recalled`) of the generations that have just ended."""
         self._position = 0
         self._bytes = 0
-        self._max_bytes, self._is_shared = MAX_BYTES, False
+        self._max_bytes = MAX_BYTES
+        self._is_shared = False
         self._counters: deque[tuple[float, int]] = deque()
         """Recent samples of (time, the primary's counter)."""
         self.quiet_counter = 0
@@ -99,7 +100,8 @@ class CacheLeases:
 
     def lease_ms(self, namespace: str | None) -> float:
         """Return the duration of a node lease, or 0 if none is granted. It shrinks while many requests recall keys."""
-        context, log = self._context, self.logs.get(namespace)
+        context = self._context
+        log = self.logs.get(namespace)
         full_ms = full_lease_ms(context)
         while log and log.recalled_ms and log.recalled_ms[0] < context.now_ms - 1000:
             log.recalled_ms.popleft()
@@ -117,7 +119,8 @@ class CacheLeases:
         if key in self._recalled or (self._former and self._free_ms(key) > self._context.now_ms):
             return False
         if key not in self.held:
-            self._max_bytes, self._is_shared = min(MAX_BYTES, int(MEMORY_SHARE * limit_bytes) or MAX_BYTES), is_shared
+            self._max_bytes = min(MAX_BYTES, int(MEMORY_SHARE * limit_bytes) or MAX_BYTES)
+            self._is_shared = is_shared
             if not self._has_room(namespace):
                 return False
             self._add(namespace, key)
@@ -224,7 +227,10 @@ class CacheLeases:
             return
         until_ms = max(log.granted_until_ms for log in self.logs.values())
         self._former += (until_ms, self.held), (until_ms, self._recalled)
-        self.held, self._recalled, self.logs, self._bytes = {}, {}, {}, 0
+        self.held = {}
+        self._recalled = {}
+        self.logs = {}
+        self._bytes = 0
         self._context.counters["generations of cache leases ended"] += 1
 
     def _free_ms(self, key: Key) -> float:
@@ -262,7 +268,8 @@ class CacheLeases:
         return inf
 
     def _sample(self, counter: int) -> None:
-        now_ms, counters = self._context.now_ms, self._counters
+        now_ms = self._context.now_ms
+        counters = self._counters
         if not counters or counters[-1][1] != counter:
             counters.append((now_ms, counter))
         while counters and counters[0][0] <= now_ms - QUIET_MS:

@@ -123,7 +123,8 @@ class ClusterClock:
         """Use the reply to the request of `sent_ms`. A `cluster_ms` of 0 means that the manager has no time yet."""
         if not self._echoed_ms <= sent_ms <= now_ms:
             return  # the bounds of a reply that a newer one has overtaken are outdated by the drift since
-        self._echoed_ms, self._requested_ms = sent_ms, None
+        self._echoed_ms = sent_ms
+        self._requested_ms = None
         if not cluster_ms or self._offset_ms is None:
             self._due_ms = min(self._due_ms, now_ms + RETRY_MS)
         if not cluster_ms:
@@ -148,7 +149,8 @@ class ClusterClock:
         """Use a reply without an echo. A `cluster_ms` of 0 means that it has no time."""
         if not cluster_ms and self._echoed_ms > float("-inf"):
             return  # a manager that echoes requests has sent this without one
-        sent_ms, self._requested_ms = self._requested_ms, None
+        sent_ms = self._requested_ms
+        self._requested_ms = None
         if sent_ms is None:
             self._settle(cluster_ms, now_ms)
             return
@@ -169,7 +171,9 @@ class ClusterClock:
         """Set the offset from one exchange, or move it toward the bounds that the exchange gives."""
         lowest, highest = cluster_ms - now_ms, cluster_ms - sent_ms
         if self._offset_ms is None:
-            self._offset_ms, self._uncertainty_ms, self.trouble = lowest, highest - lowest, None
+            self._offset_ms = lowest
+            self._uncertainty_ms = highest - lowest
+            self.trouble = None
         else:
             error_ms = min(max(self._offset_ms, lowest), highest) - self._offset_ms
             max_step_ms = self._drift * (now_ms - self._synced_ms) + self._uncertainty_ms

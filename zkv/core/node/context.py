@@ -41,7 +41,8 @@ class NodeContext:
         if (old.timers or new.timers) and not new.descends_from(old.version):
             longest = self.longest_timers
             self._abandoned = longest, self.now_ms + all_leases_ms(longest, self.settings.drift_margin)
-        self.settings, self.map = self.settings.with_timers(timers_after(old.timers, new.timers)), new
+        self.settings = self.settings.with_timers(timers_after(old.timers, new.timers))
+        self.map = new
 
     @property
     def longest_timers(self) -> Timers:

@@ -62,11 +62,14 @@ class CopyKeeper:
 
     def on_map(self, old: ShardMap, changed: Sequence[int]) -> set[int]:
         """Set aside the copies that the new map is about to clear, and return the shards whose copies it adopts."""
-        state, stale, adopted = self.state, self._stale, set()
+        state = self.state
+        stale = self._stale
+        adopted = set()
         leaving: list[CopyReport] = []
         count = len(stale.copies)
         for shard in changed if old.version else ():
-            before, after = old.shards[shard], state.map.shards[shard]
+            before = old.shards[shard]
+            after = state.map.shards[shard]
             self._settled_ms.pop(shard, None)
             self._logged_ms.pop(shard, None)
             if after.created_epoch > before.epoch or (state.boot in after.learners and not self._sees_backfills_end):
@@ -100,14 +103,18 @@ class CopyKeeper:
 
     def _does_without_node(self, entry: Shard) -> bool:
         """Return whether all replicas of a shard are up, and the manager does not ask this node for another copy."""
-        members, boot = self.state.map.members, self.state.boot
+        members = self.state.map.members
+        boot = self.state.boot
         are_up = boot in members and all(members[member].state == UP for member in (boot, *entry.replicas))
         return are_up and boot not in entry.replicas and boot not in entry.learners
 
     def _describe(self, map: ShardMap, shard: int) -> CopyReport | None:
         """Describe the copy that the store has under `map`. Return None unless that copy is complete."""
-        state, recovered, entry = self.state, self.wal.recovered, map.shards[shard]
-        is_recovered, is_inherited = shard in recovered.shards, shard in recovered.inherited
+        state = self.state
+        recovered = self.wal.recovered
+        entry = map.shards[shard]
+        is_recovered = shard in recovered.shards
+        is_inherited = shard in recovered.inherited
         boots = recovered.writers_of(shard) if is_recovered else {state.boot}
         if own := boots.intersection(entry.replicas):
             holder = min(own)
@@ -149,7 +156,8 @@ class CopyKeeper:
 
     def reports(self) -> list[CopyReport]:
         """Return the copies that an operator could adopt: stale and inherited ones, and backfills of lost shards."""
-        shard_map, stale = self.state.map, self._stale
+        shard_map = self.state.map
+        stale = self._stale
         stored = dict.fromkeys((*filter(self._is_lost, stale.sealed), *sorted(self.wal.recovered.inherited)))
         filled = (self._describe(shard_map, shard) for shard in stored)
         reports = [*(copy.report for copy in stale.copies.values()), *filter(None, filled)]
@@ -170,7 +178,8 @@ class CopyKeeper:
 
     def tick(self) -> float:
         """Load, discard and report copies. Return the time of the next tick."""
-        state, stale = self.state, self._stale
+        state = self.state
+        stale = self._stale
         if state.now_ms >= self._review_ms:
             self._review_ms = state.now_ms + REVIEW_MS
             self._discard_replaced()
@@ -191,7 +200,8 @@ class CopyKeeper:
         return state.now_ms
 
     def _discard_replaced(self) -> None:
-        state, shards = self.state, self.state.map.shards
+        state = self.state
+        shards = self.state.map.shards
         is_current = not self.manager_link.is_cut_off(state.now_ms)
         self._settled_ms = {
             shard: self._settled_ms.get(shard, state.now_ms)
@@ -208,7 +218,8 @@ class CopyKeeper:
 
     def _make_disk_room(self) -> None:
         """Discard the copies that hold segments on a disk that is short of space, unless one of them is needed."""
-        state, stale = self.state, self._stale
+        state = self.state
+        stale = self._stale
         if not state.wal.disk.is_short or self.manager_link.is_cut_off(state.now_ms):
             self._logged_ms.clear()
             return
@@ -223,7 +234,9 @@ class CopyKeeper:
 
     def is_logged_elsewhere(self, shard: int) -> bool:
         """Return whether a replica with a disk is up. It must have been heard, or have outlasted failure detection."""
-        state, members, dead_ms = self.state, self.state.map.members, self.state.settings.dead_ms
+        state = self.state
+        members = self.state.map.members
+        dead_ms = self.state.settings.dead_ms
         logging = [
             boot for boot in state.map.shards[shard].replicas if members[boot].state == UP and members[boot].disk
         ]

@@ -141,7 +141,8 @@ class FastPath:
     def _try_request(self, source: Address, client: int, frame: bytes) -> bool:
         """Execute the first attempt of a single operation, if the general path would do so at once."""
         state = self.state
-        now_ms, storage = state.now_ms, state.storage
+        now_ms = state.now_ms
+        storage = state.storage
         try:
             body = wire.unpack_short(frame[_HEADER_BYTES:])
             request, attempt, _, _, deadline_ms, op, indices, packed_shard, keys, values, _, operands, ttls = body
@@ -206,7 +207,8 @@ class FastPath:
 
     def try_get(self, source: Address, request: int, shard: int, key: Any) -> bool:
         """Reply to an admitted get if its entry is small, in memory and committed."""
-        state, primary = self.state, self.primary
+        state = self.state
+        primary = self.primary
         entry = state.storage.store.tables[shard].get(key, ABSENT)
         group = primary.group_of[shard]
         assert group is not None, "an active shard has a group"
@@ -220,11 +222,15 @@ class FastPath:
 
     def try_gets(self, source: Address, client: int, body: list[Any]) -> bool:
         """Reply to a GET of several keys if each alone would qualify. `wire.unpack_short` limits their number."""
-        state, primary, store = self.state, self.primary, self.state.storage.store
+        state = self.state
+        primary = self.primary
+        store = self.state.storage.store
         request, attempt, _, _, deadline_ms, op, indices, packed_shards, keys, _, _, _, _ = body
         if type(packed_shards) is not bytes or len(packed_shards) != 2 * len(keys):
             return False
-        now_ms, shards, claimed = state.now_ms, wire.unpack_u16(packed_shards), client
+        now_ms = state.now_ms
+        shards = wire.unpack_u16(packed_shards)
+        claimed = client
         if (
             not (type(request) is type(attempt) is type(op) is int)
             or attempt != 1
@@ -238,7 +244,8 @@ class FastPath:
             or store.spilled_bytes
         ):
             return False
-        entries, versions = [], []
+        entries = []
+        versions = []
         for shard, key in zip(shards, keys, strict=True):
             if (
                 type(key) not in (str, bytes)
@@ -253,7 +260,8 @@ class FastPath:
                 or (self._lock_queue.places and self._lock_queue.concerns(client, shard, key))
             ):
                 return False
-            entry, group = store.tables[shard].get(key, ABSENT), primary.group_of[shard]
+            entry = store.tables[shard].get(key, ABSENT)
+            group = primary.group_of[shard]
             assert group is not None, "an active shard has a group"
             if (version := version_of(entry)) > primary.bases[shard] + group.committed:
                 return False
@@ -279,7 +287,8 @@ class FastPath:
 
         If the reply turns out to be long, the leases have been granted already. The general path grants them again.
         """
-        state, grants = self.state, self._cache_grants
+        state = self.state
+        grants = self._cache_grants
         entry = version, value, _ = unpack_entry(state.storage.store.tables[shard].get(key, ABSENT))
         if value is SPILLED or size_of(value) > _MAX_CACHED_BYTES or not grants.is_committed(shard, version):
             return False
@@ -301,18 +310,24 @@ class FastPath:
 
         A value that is on disk is requested, as the general path will do again.
         """
-        state, primary, store = self.state, self.primary, self.state.storage.store
+        state = self.state
+        primary = self.primary
+        store = self.state.storage.store
         try:
             (packed,) = values
             ((op, call, ttl_ms),) = wire.unpack_short(packed)
             name, *arguments = read_call(call)
         except wire.UNPARSABLE:
             return False
-        verb, entry, group = VERBS[name], store.tables[shard].get(key, ABSENT), primary.group_of[shard]
+        verb = VERBS[name]
+        entry = store.tables[shard].get(key, ABSENT)
+        group = primary.group_of[shard]
         assert group is not None, "an active shard has a group"
-        header, version = header_in(entry), entry[:8] if type(entry) is bytes else ONE_U64.pack(entry[0])
+        header = header_in(entry)
+        version = entry[:8] if type(entry) is bytes else ONE_U64.pack(entry[0])
         if header is None and is_tombstone(entry):
-            header, version = Header(verb.kind, 0, 0, 0), bytes(8)
+            header = Header(verb.kind, 0, 0, 0)
+            version = bytes(8)
         if (
             op != COLLECTION
             or ttl_ms != 0
@@ -335,7 +350,8 @@ class FastPath:
             return False
         if is_long:  # the outbox knows how much a connection and a step may send
             reply = PendingReply(source, request, 1, (shard,), deadline_ms, writes=False)
-            reply.versions, reply.values = [store.version(shard, key)], [result]
+            reply.versions = [store.version(shard, key)]
+            reply.values = [result]
             reply.timing = EVALUATE, key, state.now_ms, b""
             state.outbox.send_reply(reply)
         else:
@@ -347,7 +363,9 @@ class FastPath:
 
     def try_write(self, source: Address, client: int, body: list[Any], shards: tuple[int, ...]) -> bool:
         """Execute an admitted write that is not a retry, and reply when it commits. `body` is its unpacked request."""
-        state, primary, storage = self.state, self.primary, self.state.storage
+        state = self.state
+        primary = self.primary
+        storage = self.state.storage
         request, _, batch, watermark, deadline_ms, op, _, _, keys, values, ack, operands, ttls = body
         try:
             (value,) = (None,) if values is None else values
@@ -377,7 +395,8 @@ class FastPath:
             return False
         if op in _EXECUTED:
             return (self.try_call if op == COLLECTION else self.try_step)(source, client, body, shards)
-        results, expires_ms = None, ttl_ms and state.cluster_ms + ttl_ms
+        results = None
+        expires_ms = ttl_ms and state.cluster_ms + ttl_ms
         if op != PUT:
             entry = unpack_entry(storage.store.tables[shards[0]].get(keys[0], ABSENT))
             if entry[1] is SPILLED:

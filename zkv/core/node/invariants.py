@@ -12,7 +12,9 @@ if TYPE_CHECKING:
 
 def check_node(node: Node) -> None:
     """Raise AssertionError if `node` violates an invariant."""
-    state, primary, store = node.state, node.primary, node.state.storage.store
+    state = node.state
+    primary = node.primary
+    store = node.state.storage.store
     shards = state.map.shards
     for shard in primary.active:
         entry = shards[shard]

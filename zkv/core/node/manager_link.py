@@ -186,11 +186,14 @@ class ManagerLink:
 
     def _announce(self, state: NodeState, stalls: Sequence[Stall]) -> None:
         """Send a HELLO that reports this node's release and state, and requests the time, settings and features."""
-        self._announced_trouble, self._announced_stalls = state.wal.disk.trouble, len(stalls)
-        supported, enabled = self.join_template.features or (), sorted(state.used_features)
+        self._announced_trouble = state.wal.disk.trouble
+        self._announced_stalls = len(stalls)
+        supported = self.join_template.features or ()
+        enabled = sorted(state.used_features)
         memory = self._survey.report(state.storage.store)
         settings = SettingsReport(state.settings.live_fingerprint, state.storage.own_limit_bytes)
-        trouble, users = state.wal.disk.trouble, state.users.announce(state.now_ms)
+        trouble = state.wal.disk.trouble
+        users = state.users.announce(state.now_ms)
         announcement = Announcement(__version__, supported, trouble, enabled, memory, settings, users)
         self._announced_policies = state.quotas.table.digest
         if self._announced_policies:
@@ -220,7 +223,8 @@ class ManagerLink:
     def record_unconnected(self, ports: tuple[str, ...]) -> None:
         """Record which of the manager's `SIDE_PORTS` have no connection, and announce a change at the next tick."""
         if ports != self._unconnected:
-            self._unconnected, self._announcement_due = ports, True
+            self._unconnected = ports
+            self._announcement_due = True
 
     def request_rejoin(self) -> None:
         """Schedule another JOIN, to tell the manager what this node holds."""
@@ -297,7 +301,8 @@ class ManagerLink:
             if since_ms > horizon_ms or member is None or member.state != UP:
                 continue
             if self.is_idle:
-                no_replies, no_requests = state.peers.leases.waiting_since_ms(peer) < horizon_ms, False
+                no_replies = state.peers.leases.waiting_since_ms(peer) < horizon_ms
+                no_requests = False
             else:
                 no_replies = peer in self._peers and self._replied_ms.get(peer, 0.0) < horizon_ms
                 no_requests = peer in self._primaries and self._peer_active_ms.get(peer, 0.0) < horizon_ms
@@ -324,7 +329,8 @@ class ManagerLink:
 
         The silence of a new one counts from `ready_ms`.
         """
-        self._peers, self._primaries = set(peers), set(primaries)
+        self._peers = set(peers)
+        self._primaries = set(primaries)
         together = sorted(self._peers | self._primaries)
         self._since_ms = {peer: self._since_ms.get(peer, ready_ms) for peer in together}
         for heard_ms in (self._replied_ms, self._peer_active_ms):

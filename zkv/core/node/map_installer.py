@@ -66,7 +66,8 @@ class MapInstaller:
 
         `delta` is the change that led to `new`. If it is None, any shard may have changed.
         """
-        state, old = self.state, self.state.map
+        state = self.state
+        old = self.state.map
         if new.version <= old.version or new.cluster != old.cluster:
             return
         if len(new.shards) != state.settings.shards:
@@ -103,7 +104,8 @@ class MapInstaller:
 
     def _objection_to(self, new: ShardMap) -> str | None:
         """Return why this node must keep its map instead of installing `new`, or None (SAFETY 30)."""
-        old, recovered = self.state.map, self.recovered
+        old = self.state.map
+        recovered = self.recovered
         if not new.follows(old):
             complete = [shard for shard, entry in self.held.items() if self.boot in entry.replicas]
             store = self.state.storage.store
@@ -128,14 +130,16 @@ class MapInstaller:
 
     def _leave_timeline(self, new: ShardMap) -> None:
         """Prepare for a map that does not descend from this node's (SAFETY 30)."""
-        peers, rewriter = self.state.peers, abandoned_timeline.BatchRewriter(self.state.map, new)
+        peers = self.state.peers
+        rewriter = abandoned_timeline.BatchRewriter(self.state.map, new)
         for stream in peers.outgoing.values():
             stream.rewrite(rewriter.rewrite)
         if self.boot not in new.members and not peers.has_exchanged_batches:
             self.manager_link.forget_membership()  # it was admitted by an abandoned map, and may join again
 
     def _change_roles(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
-        state, boot = self.state, self.boot
+        state = self.state
+        boot = self.boot
         if not old.version and self.recovered.former_boots:
             self.recovered.on_first_map(new.shards)
             self.manager_link.request_rejoin()
@@ -198,7 +202,8 @@ class MapInstaller:
             self.state.storage.clear_shards(cleared)
 
     def _may_keep_entries(self, shard: int, before: Shard) -> bool:
-        state, after = self.state, self.state.map.shards[shard]
+        state = self.state
+        after = self.state.map.shards[shard]
         # A map of another timeline may use an epoch again, and new writes could not be told from kept entries.
         is_later = after.epoch > max(before.epoch, wire.epoch_of(state.storage.store.positions[shard]))
         is_wanted = features.CATCH_UP in state.used_features and self.boot not in after.replicas
@@ -214,7 +219,8 @@ class MapInstaller:
             peers.cache_notices.record_notice()  # no primary has needed its grants, so it may have missed the notices
 
     def _change_peers(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
-        state, boot = self.state, self.boot
+        state = self.state
+        boot = self.boot
         for shard in changed:
             entry = new.shards[shard]
             if boot in entry.replicas or boot in entry.learners:

@@ -63,7 +63,8 @@ class MapSync:
 
     def endpoint_of(self, boot: int) -> str | None:
         """Return the endpoint of a peer, or None if the peer is dead or unknown."""
-        member, relay = self.state.map.members.get(boot), self._follower.relay
+        member = self.state.map.members.get(boot)
+        relay = self._follower.relay
         if member is None:
             return relay.endpoint if boot == relay.boot else None
         return None if member.state == DEAD else member.endpoint
@@ -74,7 +75,8 @@ class MapSync:
         If the frame was sent under a newer map, request that map, and stash the frame if it depends on epochs (SAFETY
         4). If a peer sent it under a map that this node's manager never knew, drop it.
         """
-        kind, version = header.kind, header.map_version
+        kind = header.kind
+        version = header.map_version
         if version > self.state.map.version:
             if kind not in (wire.MAP, wire.MAP_DELTA, wire.RELAY):
                 self._pull_map(header.sender if isinstance(source, bytes) else source)
@@ -144,7 +146,8 @@ class MapSync:
 
     def _stash_frame(self, source: Address, frame: bytes) -> None:
         """Keep a frame until this node has the map that it was sent under."""
-        stash, now_ms = self._stash, self.state.now_ms
+        stash = self._stash
+        now_ms = self.state.now_ms
         while stash and stash[0][0] <= now_ms - STASH_MS:
             self._stash_bytes -= len(stash.popleft()[2])
         # Byte 3 of the header is the message kind. A frame that does not fit is dropped, and its sender retries.
@@ -155,6 +158,8 @@ class MapSync:
 
     def _unstash(self) -> None:
         """Handle the frames that were waiting for a newer map."""
-        stash, self._stash, self._stash_bytes = self._stash, deque(), 0
+        stash = self._stash
+        self._stash = deque()
+        self._stash_bytes = 0
         for _, source, frame in stash:
             self._receive(source, frame)

@@ -56,10 +56,12 @@ class NodeQuotas:
 
     def merge(self, other: PolicyTable) -> None:
         """Add the changes in another table."""
-        old, self.table = self.table, self.table.merged(other)
+        old = self.table
+        self.table = self.table.merged(other)
         if self.table.digest != old.digest:
             self.policies = self.table.policies
-            quotas, same = self.table.quotas, {name for name, _ in old.policies.items() & self.policies.items()}
+            quotas = self.table.quotas
+            same = {name for name, _ in old.policies.items() & self.policies.items()}
             self.provisional = {name for name in quotas if name not in same or name in self.provisional}
             self.allowances = {
                 name: Allowance(quotas[name]) if name in self.provisional else self.allowances[name] for name in quotas

@@ -83,5 +83,7 @@ class Outbox:
 
     def take(self) -> list[tuple[Address, bytes]]:
         """Remove and return the frames of this step."""
-        frames, self.frames, self._reply_bytes = self.frames, [], 0
+        frames = self.frames
+        self.frames = []
+        self._reply_bytes = 0
         return frames

@@ -130,7 +130,8 @@ class Pace:
 
         The interval is at least that after a slice of the expected duration.
         """
-        load, self._writes = self._load, writes
+        load = self._load
+        self._writes = writes
         self.due_ms = self._context.now_ms + max(load.interval_ms(load.slice_ms), BACKLOGGED_MS if is_backlogged else 0)
         if load.is_busy:
             load.running.add(self)

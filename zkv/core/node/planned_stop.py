@@ -61,7 +61,8 @@ class PlannedStop:
     @property
     def may_exit(self) -> bool:
         """Whether the node has been asked to stop, and has nothing more to wait for."""
-        state, link = self.state, self.manager_link
+        state = self.state
+        link = self.manager_link
         if not state.is_stopping:
             return False
         is_possible = features.PLANNED_STOPS in link.features and state.boot in state.map.members

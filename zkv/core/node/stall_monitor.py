@@ -63,7 +63,8 @@ class StallMonitor:
             yield Wait(stalls.READ, position=overflow.fetched)
 
     def _lease_waits(self) -> Iterator[Wait]:
-        now_ms, leases = self.state.now_ms, self.state.peers.leases
+        now_ms = self.state.now_ms
+        leases = self.state.peers.leases
         blocked: Counter[int] = Counter()
         for group in self.primary.groups:
             for peer in group.members if group.until_ms <= now_ms else ():
@@ -104,7 +105,8 @@ class StallMonitor:
 
     def _manager_waits(self) -> Iterator[Wait]:
         """Yield what the shards of this primary need from the manager in order to serve."""
-        state, primary = self.state, self.primary
+        state = self.state
+        primary = self.primary
         if primary.fenced:
             yield Wait(stalls.FENCED, shards=len(primary.fenced), position=state.map.version)
         if not (shards := len(primary.active)):

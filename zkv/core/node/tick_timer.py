@@ -26,7 +26,8 @@ class TickTimer:
 
         A component calls this when it has new work, or when the next frame may give it some.
         """
-        self._is_requested, self.quiet_until_ms = True, 0.0
+        self._is_requested = True
+        self.quiet_until_ms = 0.0
 
     def end_quiet(self) -> None:
         """Have this step end in the general way, although it may need no tick."""
@@ -51,4 +52,5 @@ class TickTimer:
     def advance(self, due_ms: float) -> None:
         """Make the next tick due at `due_ms` at the latest."""
         if due_ms < self.due_ms:
-            self.due_ms, self.quiet_until_ms = due_ms, min(self.quiet_until_ms, due_ms)
+            self.due_ms = due_ms
+            self.quiet_until_ms = min(self.quiet_until_ms, due_ms)

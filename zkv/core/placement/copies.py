@@ -129,7 +129,8 @@ class Copies:
         host.
         """
         self.work += 2
-        members, host = self.members[shard], self.host
+        members = self.members[shard]
+        host = self.host
         if receiver in members:
             return False
         return (

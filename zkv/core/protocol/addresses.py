@@ -35,7 +35,8 @@ class UserRoute(ClientRoute):
     def of(cls, user: int, name: str, route: bytes) -> Self:
         """Return `route` with the identity of a user."""
         own = cls(route)
-        own.user, own.name = user, name
+        own.user = user
+        own.name = name
         return own
 
 

@@ -83,7 +83,8 @@ def as_array(record: type[tuple[Any, ...]], own_length: Collection[str] = ()) ->
     fields = ""
     for name in record._fields:  # type: ignore[attr-defined]
         codec, may_be_nil = _codec_of(hints[name])
-        scope[f"pack_{name}"], scope[f"read_{name}"] = codec.pack, codec.read
+        scope[f"pack_{name}"] = codec.pack
+        scope[f"read_{name}"] = codec.read
         field = f"_{name}"  # the prefix avoids shadowing a name in `scope`
         fields += f"{field}, "
         unless_nil, or_nil = (f"None if {field} is None else ", f"{field} is None or ") if may_be_nil else ("", "")

@@ -115,7 +115,8 @@ def _read_interest(row: Any, shards: int) -> list[Any]:
         if VERBS[read_call(details[1])[0]].effect == READS:
             return [name, KEY, key, *details]
     elif kind == PREFIX and types == [bytes, bytes]:
-        numbers, tokens = wire.unpack_u16(details[0]), wire.unpack_u64(details[1])
+        numbers = wire.unpack_u16(details[0])
+        tokens = wire.unpack_u64(details[1])
         if 0 < len(numbers) == len(tokens) and max(numbers) < shards:
             return [name, PREFIX, key, numbers, tokens]
     raise Malformed(f"invalid interest {name}: its kind is unknown, its call writes, or its fields do not fit")

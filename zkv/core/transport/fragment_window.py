@@ -62,12 +62,14 @@ class FragmentWindow:
         self._round_min_rtt_ms = min(self._round_min_rtt_ms, rtt_ms)
         if sent_ms < self._round_start_ms:
             return
-        queued_ms, allowed_ms = self._round_min_rtt_ms - self.min_rtt_ms, max(QUEUE_MS, self.min_rtt_ms / 4)
+        queued_ms = self._round_min_rtt_ms - self.min_rtt_ms
+        allowed_ms = max(QUEUE_MS, self.min_rtt_ms / 4)
         if queued_ms <= allowed_ms:
             self.size = min(2 * self.size, WINDOW_BYTES // fragment_bytes)
         elif queued_ms > 2 * allowed_ms:
             self.size = max(int(SHRINK_FACTOR * self.size), WINDOW)
-        self._round_start_ms, self._round_min_rtt_ms = now_ms, float("inf")
+        self._round_start_ms = now_ms
+        self._round_min_rtt_ms = float("inf")
 
 
 class LinkSpeeds:

@@ -185,7 +185,8 @@ class Fragments:
                     break
             else:
                 return out
-        to_send, self._acks = self._acks, []
+        to_send = self._acks
+        self._acks = []
         for to, frame in out:
             outbox = self._outboxes.get(to)
             if outbox is not None and outbox.user != user_of(to):  # another peer now has this route (SAFETY 56)
@@ -328,7 +329,8 @@ class Fragments:
             return  # a duplicate, or an acknowledgement of fragments that were never sent
         for sent_ms in transfer.sent_ms[transfer.acked : received]:
             outbox.window.on_ack(sent_ms, transfer.fragment_bytes, now_ms)
-        transfer.acked, transfer.progress_ms = received, now_ms
+        transfer.acked = received
+        transfer.progress_ms = now_ms
         if received == transfer.count:
             outbox.remove(transfer)
             self._speeds.record_rtt(source, outbox.window.min_rtt_ms, now_ms)
@@ -336,7 +338,8 @@ class Fragments:
     def acknowledgements(self, now_ms: float) -> list[tuple[Address, bytes]]:
         """Return the pending fragment acknowledgements. This is for callers that do not use `outgoing`."""
         self._reassembler.drop_stalled(now_ms)
-        acks, self._acks = self._acks, []
+        acks = self._acks
+        self._acks = []
         return acks
 
     # --- the state of the links ---------------------------------------------------------------------------------------

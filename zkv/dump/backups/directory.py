@@ -35,7 +35,8 @@ class _TimedFile:
     """Times each read or write of a file, because a whole backup may take long on a healthy disk too."""
 
     def __init__(self, file: Any, timer: DiskTimer) -> None:
-        self._file, self._timer = file, timer
+        self._file = file
+        self._timer = timer
 
     def read(self, size: int, /) -> bytes:
         with self._timer:
@@ -84,11 +85,13 @@ class BackupDirectory:
         `write` writes a dump and returns the cluster's lineage. `schedule` is "" for a manual backup. Raises the errors
         of `write`, and BadDump.
         """
-        unverified, utc = self.path / UNVERIFIED_FILE, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        unverified = self.path / UNVERIFIED_FILE
+        utc = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         try:
             lineage = self._write(unverified, write)
             summary = self.verify(UNVERIFIED_FILE)
-            backups, cluster = self.backups(), summary.head.cluster
+            backups = self.backups()
+            cluster = summary.head.cluster
             number = 1 + max((backup.number for backup in backups), default=0)
             name = name_of(number, utc, cluster, lineage, summary.keys, summary.data_bytes, schedule)
             new = Backup(number, name, cluster, lineage, summary.keys, summary.data_bytes, not schedule, schedule)

@@ -22,7 +22,8 @@ class DefaultName:
 
     def __init__(self, report: BackupReport, list_files: Callable[[], set[str]]) -> None:
         """`report` has this host's default name. `list_files` returns the schedule's backups in the directory."""
-        self._own, self._list_files = report, list_files
+        self._own = report
+        self._list_files = list_files
         self._name: str | None = None
         self._last_file: str | None = None
         """The backup that the continued schedule had at the last call. This process may have removed it since."""
@@ -49,7 +50,8 @@ class DefaultName:
             files = self._list_files()
             for name, file in similar.items():
                 if file in files or file in (None, self._last_file) or (self._name is None and not files):
-                    self._name, self._last_file = name, file
+                    self._name = name
+                    self._last_file = file
                     return str(name)
         self._name = own.name
         return own.name

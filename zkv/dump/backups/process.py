@@ -156,7 +156,8 @@ class BackupProcess:
         """Record which cluster is at the manager's address. The backups of an earlier one do not count for it."""
         if self._cluster not in (0, cluster):
             self.report = BackupReport(self.report.name, self.report.directory, self.report.every_s)
-            self._checked, self._due_s = None, 0.0
+            self._checked = None
+            self._due_s = 0.0
         self._cluster = cluster
 
     def _postpone(self, cluster_ms: int, then_s: float) -> bool:

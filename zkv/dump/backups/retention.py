@@ -61,7 +61,8 @@ def schedule_id(given_name: str | None, every_s: float | None) -> str:
 
 def name_of(number: int, utc: str, cluster: int, lineage: int, keys: int, data_bytes: int, schedule: str = "") -> str:
     """Return the name of a backup, which is manual if it has no `schedule`. `utc` is like 20261229T095200Z."""
-    start, size = f"zkv-{number:06}-{utc}-{cluster:016x}-{lineage:08x}", f"{keys}keys-{data_bytes}bytes"
+    start = f"zkv-{number:06}-{utc}-{cluster:016x}-{lineage:08x}"
+    size = f"{keys}keys-{data_bytes}bytes"
     return f"{start}-{schedule}-{size}.zkv" if schedule else f"{start}-{size}-manual.zkv"
 
 
@@ -88,7 +89,8 @@ def to_protect(backups: Sequence[Backup], new: Backup) -> list[Backup]:
     """
     if not backups:
         return []
-    start, last = _start_of_decline(backups, new), backups[-1]
+    start = _start_of_decline(backups, new)
+    last = backups[-1]
     found = {backup for backup in (start, last) if _exceeds(backup, new, LOSS_FACTOR)}
     if last.lineage != new.lineage:
         found.add(last)

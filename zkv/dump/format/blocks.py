@@ -165,7 +165,8 @@ class BlockTracker:
         self._shards = head.shards
 
     def entries(self, entries: Entries | Members) -> None:
-        shard, attempt = entries.shard, entries.attempt
+        shard = entries.shard
+        attempt = entries.attempt
         latest, records = self._latest(shard)
         if attempt < latest:
             raise wire.Malformed(f"attempt {attempt} of shard {shard} comes after attempt {latest}")

@@ -116,7 +116,8 @@ class DumpWriter:
             )
 
     def _write_members(self, members: Members) -> None:
-        body, count = wire.pack(list(members)), len(members.values)
+        body = wire.pack(list(members))
+        count = len(members.values)
         if len(body) <= BLOCK_BYTES or count == 1:
             self._write_packed(MEMBERS, body)
             return

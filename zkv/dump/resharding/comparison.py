@@ -55,7 +55,9 @@ def find_difference(old: Path, new: Path, now_ms: int, delay_ms: int, show: Call
 def _summarize(path: Path, db: sqlite3.Connection, table: str, now_ms: int, show: Callable[[int], object]) -> int:
     """Create a table of the collections and expiring keys of a dump. Return the sum of the hashes of its other keys."""
     db.execute(f"CREATE TABLE {table} (key, digest, expires_ms)")
-    insert, total, keys = f"INSERT INTO {table} VALUES (?, ?, ?)", 0, 0
+    insert = f"INSERT INTO {table} VALUES (?, ?, ?)"
+    total = 0
+    keys = 0
     with temporary_database() as members:
         collections = SortedCollections(members, lambda: now_ms)
         for batch in all_entries(path, collections):
@@ -78,7 +80,8 @@ def _digest(copy: Copy, now_ms: int) -> bytes | None:
         items = ((name, value, priority, tries, is_last) for name, value, priority, _, tries, is_last, *_ in items)
     elif copy.kind == STREAM:
         items = _lasting_parts(items, now_ms)
-    digest, is_empty = xxh3_64(seed=copy.kind), True
+    digest = xxh3_64(seed=copy.kind)
+    is_empty = True
     for item in items:
         digest.update(wire.pack(item))
         is_empty = False

@@ -19,7 +19,9 @@ def all_entries(path: Path, collections: CollectionSink) -> Iterator[LoadBatch]:
     with path.open("rb") as file:
         attempts = {block.shard: block.attempt for _, block in Reader(file) if isinstance(block, End)}
         file.seek(0)
-        reader, batch, start = Reader(file), LoadBatch([], [], []), 0
+        reader = Reader(file)
+        batch = LoadBatch([], [], [])
+        start = 0
         for _, block in reader:
             if isinstance(block, Members) and block.attempt == attempts[block.shard]:
                 collections.add_members(block)
@@ -27,7 +29,8 @@ def all_entries(path: Path, collections: CollectionSink) -> Iterator[LoadBatch]:
                 _add(block, batch, collections)
             if len(batch.keys) >= BATCH_KEYS or reader.offset - start >= _BATCH_BYTES:
                 yield batch
-                batch, start = LoadBatch([], [], []), reader.offset
+                batch = LoadBatch([], [], [])
+                start = reader.offset
         yield batch
 
 

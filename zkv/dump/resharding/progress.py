@@ -21,7 +21,9 @@ class Stage:
     """Announces a stage at once, and reports its progress if it takes long."""
 
     def __init__(self, say: Say, title: str) -> None:
-        self._say, self._title, self._said_s = say, title, now_s()
+        self._say = say
+        self._title = title
+        self._said_s = now_s()
         say(title)
 
     def show(self, count: int, unit: str = "keys") -> None:

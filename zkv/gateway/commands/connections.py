@@ -59,12 +59,16 @@ def hello(session: Session, *arguments: bytes) -> Plan:
         protocol = integer(arguments[0], "ERR Protocol version is not an integer or out of range")
     if protocol not in (2, 3):
         raise CommandError("NOPROTO unsupported protocol version")
-    name, credential, options = None, None, arguments[1:]
+    name = None
+    credential = None
+    options = arguments[1:]
     while options:
         if options[0].lower() == b"auth" and len(options) > 2:
-            credential, options = options[1:3], options[3:]
+            credential = options[1:3]
+            options = options[3:]
         elif options[0].lower() == b"setname" and len(options) > 1:
-            name, options = _checked_name(options[1]), options[2:]
+            name = _checked_name(options[1])
+            options = options[2:]
         else:
             raise CommandError(SYNTAX)
 
@@ -89,7 +93,8 @@ def auth(session: Session, first: bytes, *rest: bytes) -> Plan:
 
 
 async def _log_in(session: Session, user: bytes, password: bytes) -> Reply:
-    accounts, account = session.host.accounts, session.account
+    accounts = session.host.accounts
+    account = session.account
     if account is accounts.anonymous:
         session.account = None  # the login may show that a password is needed, which must not close this connection
     session.has_unchecked_login = True
@@ -135,7 +140,9 @@ def reset(session: Session) -> Plan:
     async def run() -> Reply:
         session.host.subscriptions.end(session)
         session.discard_transaction()
-        session.protocol, session.database_number, session.name = 2, 0, b""
+        session.protocol = 2
+        session.database_number = 0
+        session.name = b""
         session.has_unchecked_login = False
         if session.account is not None:
             session.account, session.login_from_s = session.host.accounts.anonymous, now_s()

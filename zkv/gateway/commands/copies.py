@@ -83,10 +83,14 @@ async def _copy_collection(tx: AsyncTransaction, kind: str, source: Name, target
 
 def _stream_items(tx: AsyncTransaction, key: StoredKey) -> Procedure[list[CopiedItem]]:
     """Return the items of a stream with its groups (`zkv.client.streams.copies`)."""
-    reading, items, members, result = read_stream(), list[CopiedItem](), 0, None
+    reading = read_stream()
+    items = list[CopiedItem]()
+    members = 0
+    result = None
     while members <= limits.COPIED_ENTRIES:
         try:
-            step, result = reading.send(result), None
+            step = reading.send(result)
+            result = None
         except StopIteration:
             return items
         if isinstance(step, list):

@@ -23,7 +23,8 @@ _SAFE_INCREMENT: Final = 1e290
 
 
 def _put(name: str, key: bytes, arguments: Sequence[bytes], convert: Callable[[Any], Reply]) -> KeyCommand:
-    hash_key, items = stored(key), pairs(arguments, name)
+    hash_key = stored(key)
+    items = pairs(arguments, name)
     return with_items(hash_key, items, lambda kv, part: kv.hash(hash_key).update(part), convert)
 
 
@@ -117,7 +118,8 @@ def hrandfield(session: Session, key: bytes, *arguments: bytes) -> Plan:
 
 @command("hincrby", "write")
 def hincrby(session: Session, key: bytes, field: bytes, increment: bytes) -> Plan:
-    name, by = stored(key), integer(increment)
+    name = stored(key)
+    by = integer(increment)
 
     async def body(tx: AsyncTransaction) -> Reply:
         total = incremented(await tx.hash(name).get(stored(field), 0), by, "ERR hash value is not an integer")
@@ -132,7 +134,8 @@ def hincrby(session: Session, key: bytes, field: bytes, increment: bytes) -> Pla
 
 @command("hincrbyfloat", "write")
 def hincrbyfloat(session: Session, key: bytes, field: bytes, increment: bytes) -> Plan:
-    name, by = stored(key), real(increment)
+    name = stored(key)
+    by = real(increment)
     if not isfinite(by):
         raise CommandError("ERR value is NaN or Infinity")
 

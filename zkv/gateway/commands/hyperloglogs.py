@@ -36,7 +36,8 @@ async def _union(values: Iterable[Any]) -> Sketch:
 
 @command("pfadd", "write")
 def pfadd(session: Session, key: bytes, *elements: bytes) -> Plan:
-    name, ranks = stored(key), dict[int, int]()
+    name = stored(key)
+    ranks = dict[int, int]()
 
     async def run(tx: AsyncTransaction) -> Reply:
         if not ranks:  # a transaction may be run several times

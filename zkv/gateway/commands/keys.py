@@ -108,15 +108,18 @@ def _touch(key: Name, ttl_s: float) -> KeyCommand:
 
 
 def _expire(session: Session, name: str, unit: Unit, key: Name, when: bytes, options: Sequence[bytes]) -> Plan:
-    conditions, expiry = _conditions(options), expiry_of(when, unit, name, least_ms=INT_MIN)
+    conditions = _conditions(options)
+    expiry = expiry_of(when, unit, name, least_ms=INT_MIN)
     if not conditions:
         return plan_with(session.database, key, expiry, partial(_touch, key))
 
     async def run(tx: AsyncTransaction) -> Reply:
         if expiry.date_ms is None:
-            old, new = await tx.ttl(key), expiry.left_s()
+            old = await tx.ttl(key)
+            new = expiry.left_s()
         else:
-            old, new = await DateReader(PXAT.start_ms()).read(tx, key), expiry.date_ms
+            old = await DateReader(PXAT.start_ms()).read(tx, key)
+            new = expiry.date_ms
         if old is None:
             return 0
         holds = {b"nx": old == inf, b"xx": old < inf, b"gt": new > old, b"lt": new < old}
@@ -231,7 +234,10 @@ def renamenx(session: Session, key: bytes, new_key: bytes) -> Plan:
 
 @command("copy", "write", keys=TWO_KEYS)
 def copy(session: Session, key: bytes, new_key: bytes, *options: bytes) -> Plan:
-    source, target, rest, replaces = stored(key), stored(new_key), iter(options), False
+    source = stored(key)
+    target = stored(new_key)
+    rest = iter(options)
+    replaces = False
     for word in map(bytes.lower, rest):
         if word == b"replace":
             replaces = True

@@ -78,7 +78,8 @@ def rpushx(session: Session, key: bytes, value: bytes, *values: bytes) -> Plan:
 
 @command("linsert", "write")
 def linsert(session: Session, key: bytes, where: bytes, pivot: bytes, value: bytes) -> Plan:
-    name, is_after = stored(key), is_first_of(where, b"after", b"before")
+    name = stored(key)
+    is_after = is_first_of(where, b"after", b"before")
 
     async def run(tx: AsyncTransaction) -> Reply:
         deque = tx.deque(name)
@@ -118,7 +119,8 @@ def llen(session: Session, key: bytes) -> Plan:
 
 @command("lrange")
 def lrange(session: Session, key: bytes, first: bytes, last: bytes) -> Plan:
-    name, wanted = stored(key), _slice(integer(first), integer(last))
+    name = stored(key)
+    wanted = _slice(integer(first), integer(last))
     return KeyCommand(name, lambda kv: kv.deque(name).get(wanted), items, writes=False)
 
 
@@ -138,7 +140,11 @@ def _only(values: Sequence[Any]) -> Reply:
 
 @command("lpos")
 def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
-    name, wanted, rank, count, most = stored(key), stored(value), 1, None, 0
+    name = stored(key)
+    wanted = stored(value)
+    rank = 1
+    count = None
+    most = 0
     for word, argument in zip(map(bytes.lower, options[::2]), options[1::2], strict=False):
         if word == b"rank":
             if not (rank := integer(argument)):
@@ -158,10 +164,12 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
     needed = None if count == 0 else skipped + (count or 1)
 
     async def run(tx: AsyncTransaction) -> Reply:
-        deque, found = tx.deque(name), list[int]()
+        deque = tx.deque(name)
+        found = list[int]()
         indices = range(await deque.length())[:: 1 if rank > 0 else -1][: most or None]
         while indices and (needed is None or len(found) < needed):
-            page, indices = indices[:MAX_ITEMS], indices[MAX_ITEMS:]
+            page = indices[:MAX_ITEMS]
+            indices = indices[MAX_ITEMS:]
             values = await deque.get(slice(page.start, None if page.stop < 0 else page.stop, page.step))
             found += (
                 at for at, item in zip(page, values, strict=True) if type(item) is type(wanted) and item == wanted
@@ -176,7 +184,8 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
 
 @command("lrem", "write")
 def lrem(session: Session, key: bytes, count: bytes, value: bytes) -> Plan:
-    name, most = stored(key), integer(count)
+    name = stored(key)
+    most = integer(count)
     call = KeyCommand(name, lambda kv: kv.deque(name).discard(stored(value), abs(most) or None, reverse=most < 0), int)
     if 0 < abs(most) <= limits.ATOMIC_ENTRIES:
         return removal(call)
@@ -185,7 +194,8 @@ def lrem(session: Session, key: bytes, count: bytes, value: bytes) -> Plan:
 
 @command("ltrim", "write")
 def ltrim(session: Session, key: bytes, first: bytes, last: bytes) -> Plan:
-    name, kept = stored(key), _slice(integer(first), integer(last))
+    name = stored(key)
+    kept = _slice(integer(first), integer(last))
 
     async def entries(client: AsyncClient) -> int:
         indices = range(await client.deque(name).length())

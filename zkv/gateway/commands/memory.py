@@ -59,7 +59,8 @@ async def _estimate(tx: AsyncTransaction, key: Name) -> Reply:
 @command("memory|usage", keys=(2, 2, 1))
 def memory_usage(session: Session, key: bytes, *words: bytes) -> Plan:
     """SAMPLES is checked but has no effect, because the nodes keep the size of each collection."""
-    name, client = stored(key), session.database.client
+    name = stored(key)
+    client = session.database.client
     for at in range(0, len(words), 2):
         if words[at].lower() != b"samples" or at + 1 == len(words) or integer(words[at + 1]) < 0:
             raise CommandError(SYNTAX)

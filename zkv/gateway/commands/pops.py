@@ -44,7 +44,8 @@ async def pop_in_steps(
     count: int, take: Callable[[int], Awaitable[list[Any]]], put_back: Callable[[list[Any]], Awaitable[None]]
 ) -> list[Any]:
     """Pop a page at a time, and return the items. If a later step fails without effect, return those until then."""
-    taken, size = list[Any](), 0
+    taken = list[Any]()
+    size = 0
     try:
         while len(taken) < count and size < limits.POPPED_BYTES and (page := await take(count - len(taken))):
             taken += page
@@ -112,7 +113,8 @@ class Pop(ABC):
 
         async def in_steps(database: Database) -> Reply:
             for key in plan.keys:
-                take, put_back = partial(self._take_page, key), partial(self.put_back, key)
+                take = partial(self._take_page, key)
+                put_back = partial(self.put_back, key)
                 if taken := await pop_in_steps(self.count, take, put_back):
                     return self._convert(key, taken)
             return self.nothing
@@ -139,7 +141,8 @@ class Pop(ABC):
 
     async def _take_all(self, key: Name, tx: AsyncTransaction) -> Reply:
         found = await self.peek(tx, key)
-        reply, left = self._convert(key, found), len(found)
+        reply = self._convert(key, found)
+        left = len(found)
         while left and (taken := await self.take(tx, key, left)):
             left -= len(taken)
         return reply
@@ -148,7 +151,8 @@ class Pop(ABC):
 class ListPop(Pop):
     """A pop from a list, whose first end is the left one."""
 
-    kind, entries_each = "deque", 1
+    kind = "deque"
+    entries_each = 1
 
     def _take_one(self, key: Name) -> Callable[[Any], Any] | None:
         if not for_gateway.knows_feature(self.database.client, features.GATEWAY_CALLS):
@@ -178,7 +182,8 @@ class ListPop(Pop):
 class SortedPop(Pop):
     """A pop from a sorted set, whose first end has the lowest scores."""
 
-    kind, entries_each = "sorted_set", 2
+    kind = "sorted_set"
+    entries_each = 2
 
     def take(self, kv: Any, key: Name, most: int) -> Any:
         return kv.sorted_set(key).pop_min(most) if self.is_first else kv.sorted_set(key).pop_max(most)
@@ -229,7 +234,9 @@ def keys_and_count(
         raise CommandError(SYNTAX)
     if at > TRANSACTION_KEYS:  # the transaction would refuse them only after starting a read for each
         raise CommandError(f"ERR a command may pop from at most {TRANSACTION_KEYS:,} keys")
-    end, options, count = is_first(rest[at]), rest[at + 1 :], 1
+    end = is_first(rest[at])
+    options = rest[at + 1 :]
+    count = 1
     if len(options) > 1 and options[0].lower() == b"count":
         options, count = options[2:], at_least(1, options[1], "ERR count should be greater than 0")
     if options:

@@ -55,7 +55,9 @@ def _cursor(text: bytes) -> int:
 
 
 def _options(words: Sequence[bytes], *, has_type: bool) -> _Options:
-    pattern, count, type_name = b"*", 10, None
+    pattern = b"*"
+    count = 10
+    type_name = None
     for at in range(0, len(words), 2):
         match [words[at].lower(), *words[at + 1 : at + 2]]:
             case [b"match", text]:
@@ -117,7 +119,8 @@ async def _size(kv: AsyncClient) -> int:
 
 async def _count_binary_keys(kv: AsyncClient) -> int:
     """Return the number of bytes keys that are not UTF-8. Nodes before zkv 0.5 do not report it, and must list them."""
-    progress, total = Scan(SCAN_COUNT, b""), 0
+    progress = Scan(SCAN_COUNT, b"")
+    total = 0
     while not progress.done:
         for page in await for_gateway.next_pages(kv, progress):
             if page.total and not page.values:
@@ -151,7 +154,8 @@ def _check_flush_mode(words: Sequence[bytes]) -> None:
 
 @command("scan", "all_keys", keys=NO_KEYS)
 def scan(session: Session, cursor: bytes, *words: bytes) -> Plan:
-    start, (pattern, limit, type_name) = _cursor(cursor), _options(words, has_type=True)
+    start = _cursor(cursor)
+    (pattern, limit, type_name) = _options(words, has_type=True)
 
     async def run() -> Reply:
         kv = session.database.client
@@ -261,7 +265,8 @@ async def _read_sorted_set(kv: _Source, key: Name, after: Any) -> tuple[Rows, bo
 async def _read_rows(read: PageReader, after: Any, least_bytes: int) -> tuple[Rows, bool]:
     """Read pages until the collection ends, or there are two rows and `least_bytes`."""
     rows: Rows = []
-    size, has_more = 0, True
+    size = 0
+    has_more = True
     while has_more and (len(rows) < 2 or size < least_bytes):
         page, has_more = await read(rows[-1][0] if rows else after)
         rows += page
@@ -273,8 +278,10 @@ async def _read_rows(read: PageReader, after: Any, least_bytes: int) -> tuple[Ro
 def _scan_elements(session: Session, read: _Reader, key: Name, cursor: int, words: Sequence[bytes]) -> Plan:
     """Return the plan for one page. It stores nothing, so it does no harm if its transaction is run again."""
     assert session.account is not None
-    home, client = session.account.database().client, session.database.client
-    cursors, collection = session.host.cursors, digest(session.database_number, key)
+    home = session.account.database().client
+    client = session.database.client
+    cursors = session.host.cursors
+    collection = digest(session.database_number, key)
     is_stored = 0 < cursor <= LAST_STORED_CURSOR
 
     async def find() -> Position:
@@ -294,7 +301,8 @@ def _scan_elements(session: Session, read: _Reader, key: Name, cursor: int, word
         rows, has_more = await _read_rows(partial(read, kv, key), after, least_bytes)
         if not rows:
             return [b"0", []]
-        pattern, following = _options(words, has_type=False).pattern, 0
+        pattern = _options(words, has_type=False).pattern
+        following = 0
         if has_more:
             following = cursors.issue(collection, rows[-2][0], rows.pop()[0])
         if read is _read_sorted_set:

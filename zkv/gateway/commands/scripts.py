@@ -161,7 +161,9 @@ class _Run:
     """Answers the requests of one run of a script. A failure of the transaction passes through, and ends the script."""
 
     def __init__(self, session: Session, tx: AsyncTransaction, may_write: bool) -> None:
-        self._session, self._tx, self._may_write = session, tx, may_write
+        self._session = session
+        self._tx = tx
+        self._may_write = may_write
         self._logged = 0
         self._has_written = False
 

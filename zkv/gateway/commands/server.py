@@ -51,7 +51,8 @@ def _size(name: str, size_bytes: int | None) -> _Fields:
 
 
 def _server(session: Session) -> _Fields:
-    statistics, system = session.host.statistics, os.uname()
+    statistics = session.host.statistics
+    system = os.uname()
     uptime_s = int(now_s() - statistics.started_s)
     return {
         "redis_version": "7.0.0",
@@ -69,7 +70,8 @@ def _server(session: Session) -> _Fields:
 
 
 def _clients(session: Session) -> _Fields:
-    sessions, user = session.host.sessions(), session.account and session.account.user
+    sessions = session.host.sessions()
+    user = session.account and session.account.user
     if user and session.host.has_several_users():
         sessions = [other for other in sessions if other.account and other.account.user == user]
     blocked = sum(other.is_blocked for other in sessions)
@@ -99,7 +101,8 @@ def _commands(session: Session) -> _Fields:
 
 
 def _stats(session: Session) -> _Fields:
-    traffic, figures = _traffic(session), _usage(session).figures(session.database_number)
+    traffic = _traffic(session)
+    figures = _usage(session).figures(session.database_number)
     fields: _Fields = {
         "total_connections_received": session.host.statistics.connections,
         "total_commands_processed": sum(totals.calls for totals in traffic.commands.values()),

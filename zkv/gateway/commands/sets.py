@@ -73,7 +73,8 @@ def smembers(session: Session, key: bytes) -> Plan:
 
 @command("srandmember")
 def srandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
-    name, choice = stored(key), Choice.parse(arguments)
+    name = stored(key)
+    choice = Choice.parse(arguments)
 
     def convert(members: set[Any]) -> Reply:
         return choice.reply(choice.among([[text_of(member)] for member in members]))
@@ -83,7 +84,8 @@ def srandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
 
 @command("spop", "write")
 def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
-    name, count = stored(key), pop_count(arguments)
+    name = stored(key)
+    count = pop_count(arguments)
 
     def pops_at_random() -> bool:
         return for_gateway.knows_feature(session.database.client, features.GATEWAY_CALLS_2)
@@ -95,7 +97,8 @@ def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
         return next(map(text_of, popped), None) if count is None else Members(bulks(popped))
 
     async def body(tx: AsyncTransaction) -> Reply:
-        members, popped = tx.set(name), []
+        members = tx.set(name)
+        popped = []
         length = await members.length()
         wanted = min(1 if count is None else count, length)
         if wanted == length:
@@ -151,7 +154,8 @@ async def _intersection(tx: AsyncTransaction, keys: Sequence[Name], enough: floa
     """Read only the smallest set, and look for its members in the others, until `enough` are found."""
     lengths = {key: await tx.set(key).length() for key in dict.fromkeys(keys)}
     smallest, *others = sorted(lengths, key=lengths.__getitem__)
-    found, after = set[Any](), None
+    found = set[Any]()
+    after = None
     while True:
         members, after = await tx.set(smallest).page(after)
         for key in others:
@@ -225,7 +229,9 @@ def sdiffstore(session: Session, destination: bytes, key: bytes, *keys: bytes) -
 
 @command("sintercard", keys=NO_KEYS)
 def sintercard(session: Session, numkeys: bytes, key: bytes, *rest: bytes) -> Plan:
-    count, arguments, limit = at_least(1, numkeys, "ERR numkeys should be greater than 0"), (key, *rest), 0
+    count = at_least(1, numkeys, "ERR numkeys should be greater than 0")
+    arguments = (key, *rest)
+    limit = 0
     if count > len(arguments):
         raise CommandError("ERR Number of keys can't be greater than number of args")
     for at in range(count, len(arguments), 2):

@@ -54,7 +54,8 @@ class _Options:
 
 
 def _parse(words: Sequence[bytes], *, may_store: bool) -> _Options:
-    options, at = _Options(), 0
+    options = _Options()
+    at = 0
     while at < len(words):
         word = words[at].lower()
         length = {b"limit": 2, b"by": 1, b"get": 1, b"store": 1}.get(word, 0)
@@ -69,7 +70,8 @@ def _parse(words: Sequence[bytes], *, may_store: bool) -> _Options:
             case [b"by" | b"get", pattern] if len(pattern) > limits.PATTERN_BYTES:
                 raise CommandError(f"ERR a pattern may have at most {limits.PATTERN_BYTES:,} bytes")
             case [b"by", pattern]:
-                options.by, options.sorts = pattern, options.sorts and b"*" in pattern
+                options.by = pattern
+                options.sorts = options.sorts and b"*" in pattern
             case [b"get", pattern]:
                 options.gets.append(pattern)
             case [b"store", key] if may_store:

@@ -117,6 +117,7 @@ def _largest(items: Sequence[Any]) -> list[Any]:
     for column in zip(*items, strict=True) if type(items[0]) is tuple else [items]:
         if type(column[0]) is not float:
             texts = list(map(text_of, column))
-            lengths, packed_lengths = list(map(len, texts)), [len(text) + text.count(0) for text in texts]
+            lengths = list(map(len, texts))
+            packed_lengths = [len(text) + text.count(0) for text in texts]
             found += (items[sizes.index(max(sizes))] for sizes in (lengths, packed_lengths))
     return list(dict.fromkeys(found))

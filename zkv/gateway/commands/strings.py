@@ -46,11 +46,13 @@ def _put(key: Name, value: Name, ttl_s: float | None = None) -> KeyCommand:
 def _options(arguments: Sequence[bytes], groups: dict[bytes, str]) -> tuple[dict[str, bytes], bytes]:
     """Return the word that was given for each group, and the time that follows a word of `UNITS`."""
     chosen: dict[str, bytes] = {}
-    rest, when = iter(arguments), b""
+    rest = iter(arguments)
+    when = b""
     for word in map(bytes.lower, rest):
         group = groups.get(word)
         if word in UNITS and (following := next(rest, None)) is not None:
-            group, when = "expiry", following
+            group = "expiry"
+            when = following
         if group is None or chosen.setdefault(group, word) != word:
             raise CommandError(SYNTAX)
     return chosen, when
@@ -78,19 +80,22 @@ def mget(session: Session, key: bytes, *keys: bytes) -> Plan:
 
 @command("set", "write")
 def put(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
-    name, new = stored(key), stored(value)
+    name = stored(key)
+    new = stored(value)
     if not options:
         return _put(name, new)
     chosen, when = _options(options, _SET_OPTIONS)
     if (unit := UNITS.get(chosen.get("expiry", b""))) is None:
         return _put_with(name, new, chosen, None)
-    expiry, plan_for = expiry_of(when, unit, "set"), partial(_put_with, name, new, chosen)
+    expiry = expiry_of(when, unit, "set")
+    plan_for = partial(_put_with, name, new, chosen)
     fits_transaction = len(value) < SHARE_BYTES - MIB
     return plan_with(session.database, name, expiry, plan_for) if fits_transaction else plan_for(expiry.left_s())
 
 
 def _put_with(name: Name, new: Name, chosen: dict[str, bytes], ttl_s: float | None) -> DataPlan:
-    condition, has_passed = chosen.get("condition"), ttl_s is not None and ttl_s <= 0
+    condition = chosen.get("condition")
+    has_passed = ttl_s is not None and ttl_s <= 0
     how: dict[str, Any] = {"ttl_s": ttl_s, "keep_ttl": chosen.get("expiry") == b"keepttl"}
     if "get" not in chosen and not has_passed:
         how |= {"if_absent": condition == b"nx", "if_present": condition == b"xx"}
@@ -114,7 +119,8 @@ def getset(session: Session, key: bytes, value: bytes) -> Plan:
 
 @command("setnx", "write")
 def setnx(session: Session, key: bytes, value: bytes) -> Plan:
-    name, new = stored(key), stored(value)
+    name = stored(key)
+    new = stored(value)
     return KeyCommand(name, lambda kv: kv.put(name, new, if_absent=True), lambda done: int(bool(done)), is_direct=True)
 
 
@@ -163,7 +169,8 @@ def getdel(session: Session, key: bytes) -> Plan:
 
 @command("getex", "write")
 def getex(session: Session, key: bytes, *options: bytes) -> Plan:
-    name, (chosen, when) = stored(key), _options(options, _GETEX_OPTIONS)
+    name = stored(key)
+    (chosen, when) = _options(options, _GETEX_OPTIONS)
 
     async def run(tx: AsyncTransaction) -> Reply:
         if (value := bulk(await tx.get(name))) is None:

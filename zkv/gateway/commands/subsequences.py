@@ -52,7 +52,8 @@ def _matches(first: bytes, second: bytes) -> list[_Match]:
         raise CommandError(f"ERR the zkv gateway compares only strings of at most {limits.COMPARED_BYTES:,} bytes")
     rows = _table(first, second)
     matches: list[_Match] = []
-    i, j = len(first) - 1, len(second) - 1
+    i = len(first) - 1
+    j = len(second) - 1
     while i >= 0 and j >= 0:
         if first[i] == second[j]:
             length = 0

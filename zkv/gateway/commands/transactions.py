@@ -101,7 +101,9 @@ async def _plan_all(session: Session, queued: Queued, budget: ReplyBudget) -> li
 
 
 async def _execute(session: Session, queued: Queued) -> Reply:
-    watched, session.watched, session.queued = session.watched, {}, None
+    watched = session.watched
+    session.watched = {}
+    session.queued = None
     if queued.refusal is not None:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     observed = {key: read for key, read in watched.items() if read is not None}

@@ -63,7 +63,8 @@ class Cursors:
         known = self._recall((collection, cursor))
         if known is not None and known.is_found:
             return known
-        until_s, latest = now_s() + limits.CURSOR_SEARCH_S, self._recall((collection, 0))
+        until_s = now_s() + limits.CURSOR_SEARCH_S
+        latest = self._recall((collection, 0))
         if known is None and latest is not None:  # a pool of connections may let several gateways take turns
             for _ in range(_NEARBY_PAGES):
                 if (latest := await _search_page(read, latest.after, cursor)) is None:

@@ -172,10 +172,12 @@ def _rounds(plans: Sequence[Plan], places: Iterable[int]) -> list[list[int]]:
     next_round: dict[Name, int] = {}
     earliest = 0
     for at in places:
-        plan, keys = plans[at], keys_of(plans[at])
+        plan = plans[at]
+        keys = keys_of(plans[at])
         number = max([earliest, *(next_round.get(key, 0) for key in keys)])
         if type(plan) in (KeyCommands, TransactionCommand) and (not keys or getattr(plan, "uses_other_keys", False)):
-            number, earliest = len(rounds), len(rounds) + 1
+            number = len(rounds)
+            earliest = len(rounds) + 1
         if number == len(rounds):
             rounds.append([])
         rounds[number].append(at)

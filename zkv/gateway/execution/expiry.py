@@ -35,7 +35,8 @@ UNITS: Final = {b"ex": EX, b"px": PX, b"exat": EXAT, b"pxat": PXAT}
 
 def expiry_of(text: bytes, unit: Unit, command: str, *, least_ms: int = 1) -> Expiry:
     """Return the expiry at a time, which may have passed. Raises CommandError."""
-    given_ms, invalid = integer(text) * unit.ms, f"ERR invalid expire time in '{command}' command"
+    given_ms = integer(text) * unit.ms
+    invalid = f"ERR invalid expire time in '{command}' command"
     if not least_ms <= given_ms <= INT_MAX - (0 if unit.is_absolute else PXAT.start_ms()):
         raise CommandError(invalid)
     if (ttl_s := (given_ms - unit.start_ms()) / 1000) > limits.TTL_S:

@@ -56,7 +56,8 @@ def allow_extra_time(has_left: Callable[[], bool]) -> None:
     def extra_ms(work: int, size: int) -> float:
         if (work <= limits.USUAL_WORK and size <= limits.USUAL_BYTES) or has_left():
             return 0.0
-        work, size = max(work - limits.USUAL_WORK, 0), max(size - limits.USUAL_BYTES, 0)
+        work = max(work - limits.USUAL_WORK, 0)
+        size = max(size - limits.USUAL_BYTES, 0)
         return 1000 * min(work * limits.EXTRA_WORK_S + size / MIB * limits.EXTRA_MIB_S, limits.EXTRA_S)
 
     EXTRA_TIME.set(extra_ms)

@@ -79,7 +79,8 @@ class WatchRetries:
         """Wait for a turn if a WATCH of these keys counts as a retry. Return the ticket that can end the turn early."""
         if not (keys := self._count_retry(watched)):
             return None
-        ticket, granted = self._queues.new_ticket(), asyncio.Event()
+        ticket = self._queues.new_ticket()
+        granted = asyncio.Event()
         ticket.wake = granted.set
         try:
             if not ticket.try_take((), keys):
@@ -107,7 +108,8 @@ class WatchRetries:
             for read in await observe(unread):
                 reads[read.key] = read
                 if (contention := self._contended.get(read.key)) and began_s >= contention.read_began_s:
-                    contention.read, contention.read_began_s = read, began_s
+                    contention.read = read
+                    contention.read_began_s = began_s
         return reads
 
     async def check_overdue(self, ticket: Ticket | None, watched: WatchedKeys) -> None:

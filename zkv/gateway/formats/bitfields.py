@@ -41,7 +41,8 @@ class Field(NamedTuple):
 
     def write(self, text: bytearray, value: int) -> None:
         """Store a value in a string that is long enough."""
-        old, mask = text[self.span], ((1 << self.width) - 1) << self._shift
+        old = text[self.span]
+        mask = ((1 << self.width) - 1) << self._shift
         text[self.span] = ((int.from_bytes(old) & ~mask) | ((value << self._shift) & mask)).to_bytes(len(old))
 
     def fitted(self, value: int, overflow: bytes) -> int | None:
@@ -117,7 +118,8 @@ def _operations(words: Iterator[bytes]) -> Iterator[Operation]:
 
 
 def _field(kind: bytes, offset: bytes) -> Field:
-    sign, width = kind[:1], integer(kind[1:], _BAD_TYPE)
+    sign = kind[:1]
+    width = integer(kind[1:], _BAD_TYPE)
     if not 1 <= width <= _MAX_WIDTHS.get(sign, 0):
         raise CommandError(_BAD_TYPE)
     return Field(_offset(offset[1:], width) if offset.startswith(b"#") else _offset(offset), width, sign == b"i")

@@ -77,7 +77,8 @@ def incremented(value: Any, by: int, error: str = NOT_INTEGER) -> int:
 def real(text: bytes, error: str = NOT_FLOAT) -> float:
     """Return the number that `text` spells, or raise `error`. It may be infinite, but must not overflow."""
     if match := _FLOAT.fullmatch(text):
-        number, digits = float(text), match["digits"]
+        number = float(text)
+        digits = match["digits"]
         if digits is None or not (isinf(number) or (number == 0 and digits.strip(b"0."))):
             return number
     raise CommandError(error)

@@ -80,7 +80,8 @@ class Sketch:
 
     def merge(self, other: Sketch) -> None:
         """Add the elements of another sketch, by taking the maximum of each pair of registers."""
-        own, others = int.from_bytes(self._registers), int.from_bytes(other._registers)
+        own = int.from_bytes(self._registers)
+        others = int.from_bytes(other._registers)
         # All bytes are compared in one subtraction. A byte keeps its high bit if the own register is not the lower one.
         is_kept = ((own | _HIGH_BITS) - others) & _HIGH_BITS
         mask = is_kept - (is_kept >> 7)
@@ -145,7 +146,8 @@ def ranks_of(elements: Iterable[bytes]) -> dict[int, int]:
 
 def _murmur_hash(data: bytes) -> int:
     """Return the MurmurHash64A of some bytes."""
-    state, whole = _SEED ^ (len(data) * _MULTIPLIER & _WORD_MASK), len(data) & ~7
+    state = _SEED ^ (len(data) * _MULTIPLIER & _WORD_MASK)
+    whole = len(data) & ~7
     for (word,) in _WORD.iter_unpack(data[:whole]):
         mixed = word * _MULTIPLIER & _WORD_MASK
         state = (state ^ (mixed ^ mixed >> 47) * _MULTIPLIER) * _MULTIPLIER & _WORD_MASK
@@ -221,9 +223,12 @@ def _sigma(share: float) -> float:
     """Return x + the sum of x ** (2 ** k) * 2 ** (k - 1) for all k from 1, where x is `share`."""
     if share == 1:
         return inf
-    total, power, weight = share, share * share, 1.0
+    total = share
+    power = share * share
+    weight = 1.0
     while total != (total := total + power * weight):
-        power, weight = power * power, 2 * weight
+        power = power * power
+        weight = 2 * weight
     return total
 
 
@@ -231,7 +236,10 @@ def _tau(share: float) -> float:
     """Return a third of 1 - x - the sum of (1 - x ** (2 ** -k)) ** 2 * 2 ** -k for all k from 1, where x is `share`."""
     if share in (0, 1):
         return 0.0
-    total, root, weight = 1 - share, sqrt(share), 0.5
+    total = 1 - share
+    root = sqrt(share)
+    weight = 0.5
     while total != (total := total - (1 - root) ** 2 * weight):
-        root, weight = sqrt(root), weight / 2
+        root = sqrt(root)
+        weight = weight / 2
     return total / 3

@@ -60,7 +60,8 @@ class Pattern:
 
     async def select(self, names: Iterable[bytes]) -> list[bytes]:
         """Return the names that match, without holding up other connections."""
-        found, steps = [], 0
+        found = []
+        steps = 0
         for name in names:
             if self.matches(name):
                 found.append(name)

@@ -43,7 +43,8 @@ def main(lupa_folder: str, memory_bytes: int) -> None:
         attribute_filter=_refuse_attribute,
         max_memory=memory_bytes,
     )
-    incoming, outgoing = os.fdopen(_SOCKET, "rb"), os.fdopen(_SOCKET, "wb")
+    incoming = os.fdopen(_SOCKET, "rb")
+    outgoing = os.fdopen(_SOCKET, "wb")
 
     def receive() -> bytes:
         if len(header := incoming.read(HEADER.size)) < HEADER.size:

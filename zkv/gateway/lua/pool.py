@@ -68,7 +68,9 @@ class Interpreter:
     def __init__(
         self, process: subprocess.Popen[bytes], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        self.process, self._reader, self._writer = process, reader, writer
+        self.process = process
+        self._reader = reader
+        self._writer = writer
         self._compiled: set[bytes] = set()
         self._compiled_bytes = 0
         self.is_busy = False
@@ -92,7 +94,8 @@ class Interpreter:
             return
         size = len(code) + limits.SCRIPT_OVERHEAD_BYTES
         if is_full := self._compiled_bytes + size > limits.COMPILED_SCRIPTS_BYTES:
-            self._compiled, self._compiled_bytes = set(), 0
+            self._compiled = set()
+            self._compiled_bytes = 0
         _, (_, problem) = await self._exchange(["compile", digest, code, is_full], limits.SCRIPT_S)
         if problem:
             raise from_lua(problem)

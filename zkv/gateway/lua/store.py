@@ -58,7 +58,8 @@ async def _store(kv: AsyncClient, digest: bytes, source: bytes, limit_bytes: int
     size = len(source) + limits.SCRIPT_OVERHEAD_BYTES
     if await kv.get(_TOTAL, 0) + size > limit_bytes:
         return False
-    fits, is_new = await kv.incr(_TOTAL, size) <= limit_bytes, False
+    fits = await kv.incr(_TOTAL, size) <= limit_bytes
+    is_new = False
     try:
         is_new = fits and await kv.put((PARTITION, digest.decode()), source, if_absent=True) is not None
     except OutOfMemory:
@@ -107,7 +108,8 @@ class ScriptStore:
 
     async def add(self, account: Account, digest: bytes, source: bytes, *, is_eval: bool) -> None:
         """Cache a script, and store it if possible. EVAL may use half of the limit, so that SCRIPT LOAD finds room."""
-        kv, is_stored = account.database().client, False
+        kv = account.database().client
+        is_stored = False
         with suppress(AccessDenied, OutOfMemory):
             is_stored = await self._read(kv, digest) is not None
             if not is_stored:

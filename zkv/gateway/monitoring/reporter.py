@@ -46,7 +46,9 @@ class Reporter:
         connections: Callable[[], int],
     ) -> None:
         """`accounts` returns those that are open, and `connections` the number of connections."""
-        self._manager, self._accounts, self._connections = manager, accounts, connections
+        self._manager = manager
+        self._accounts = accounts
+        self._connections = connections
         self._fields = {"id": random_id(), "namespace": namespace, "version": __version__}
         self._link: AdminLink | None = None
         self._secret: SecretText | None = None
@@ -80,7 +82,8 @@ class Reporter:
 
     def _report(self, secrets: list[SecretText | None], connections: int) -> None:
         """Report with the credential that has worked so far, or else with the newest one."""
-        was_listed, self._is_listed = self._is_listed, False
+        was_listed = self._is_listed
+        self._is_listed = False
         try:
             if self._link is None:
                 self._secret = secrets[-1]

@@ -75,15 +75,20 @@ class Traffic:
 
     def _count_lookup(self, name: str, request: Request, reply: Reply) -> None:
         if name in _MISSES:
-            keys, hits = 1, reply != _MISSES[name]
+            keys = 1
+            hits = reply != _MISSES[name]
         elif name in _OF_COLLECTION:
-            keys, hits = 1, bool(reply)
+            keys = 1
+            hits = bool(reply)
         elif name == "hmget":
-            keys, hits = 1, reply.count(None) < len(reply)
+            keys = 1
+            hits = reply.count(None) < len(reply)
         elif name == "mget":
-            keys, hits = len(reply), len(reply) - reply.count(None)
+            keys = len(reply)
+            hits = len(reply) - reply.count(None)
         else:
-            keys, hits = len(request) - 1, reply
+            keys = len(request) - 1
+            hits = reply
         self.lookups += keys
         self.hits += hits
 

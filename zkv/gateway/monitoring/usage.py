@@ -130,7 +130,8 @@ class UsageReader:
         self._asked_s = now_s()
         try:
             nodes, shard_map = await run_procedure(client, read_usage(client, self._namespaces))
-            self._is_counting, self._has_failed = any(node.is_counting for node in nodes), False
+            self._is_counting = any(node.is_counting for node in nodes)
+            self._has_failed = False
             self.memory = _memory_of(nodes) if nodes else self.memory
             self._has_census = sum(node.shards for node in nodes) == len(shard_map.shards)
             if self._has_census:
@@ -139,7 +140,8 @@ class UsageReader:
                 if number is not None:
                     await self._ask_about(client, number)
         except ZkvError as error:
-            self._is_counting, self._has_failed = False, True
+            self._is_counting = False
+            self._has_failed = True
             if isinstance(error, AccessDenied):
                 self.memory = self.keyspaces = None
         finally:

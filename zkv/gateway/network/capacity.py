@@ -68,7 +68,8 @@ class Connections(Generic[C]):
     def admit(self, connection: C) -> bool:
         """Add a connection if there is room, and return whether there was."""
         if has_room := len(self._held) < most_connections() or self._abort_oldest_anonymous():
-            self._held[connection], self._anonymous[connection] = 0, None
+            self._held[connection] = 0
+            self._anonymous[connection] = None
         else:
             self.refusals.add(connection.address, f"the gateway already has {len(self._held):,} connections")
         return has_room

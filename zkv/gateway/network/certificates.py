@@ -48,7 +48,8 @@ class Certificate:
 
     def refresh(self) -> None:
         """Load the files if they have changed, but not since the previous call, since a renewal takes several steps."""
-        before, self._seen = self._seen, self._stamps()
+        before = self._seen
+        self._seen = self._stamps()
         if self._seen != before or self._seen == self._loaded:
             return
         try:
@@ -61,7 +62,8 @@ class Certificate:
                 _LOG.error("%s; continuing with the previous certificate", error)
             return
         if self._stamps() == self._seen:
-            self.context, self._loaded = context, self._seen
+            self.context = context
+            self._loaded = self._seen
             _LOG.info("new connections get the renewed certificate %s", self._paths[0])
 
     def _stamps(self) -> _Stamps:

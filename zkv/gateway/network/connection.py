@@ -40,7 +40,8 @@ class Connection(asyncio.Protocol):
     def __init__(
         self, host: Host, connections: Connections[Connection], number: int, tls: ssl.SSLContext | None
     ) -> None:
-        self._connections, self._tls = connections, None if tls is None else TlsStream(tls)
+        self._connections = connections
+        self._tls = None if tls is None else TlsStream(tls)
         self._loop = asyncio.get_running_loop()
         self._parser = RequestParser()
         self._output: list[bytes] = []
@@ -123,7 +124,8 @@ class Connection(asyncio.Protocol):
                     request = self._parser.next_request(self.session.account is not None)
                     size = self._parser.request_bytes
             except BadRequest as problem:
-                self._problem, self._is_closing = problem, True
+                self._problem = problem
+                self._is_closing = True
                 break
             if not request:
                 self._connections.measure(self)
@@ -214,7 +216,8 @@ class Connection(asyncio.Protocol):
         self.lookahead.discard()
         self.close()
         self._is_aborted = True
-        self._output, self._output_bytes = [], 0
+        self._output = []
+        self._output_bytes = 0
         if not self._is_lost:
             self._transport.abort()
 
@@ -260,7 +263,8 @@ class Connection(asyncio.Protocol):
 
     def _wake(self) -> None:
         self._has_input = True
-        arrival, self._arrival = self._arrival, None
+        arrival = self._arrival
+        self._arrival = None
         if arrival is not None and not arrival.done():
             arrival.set_result(None)
 
@@ -271,7 +275,9 @@ class Connection(asyncio.Protocol):
             self.abort()
             return
         self.session.traffic.output_bytes += self._output_bytes
-        output, self._output, self._output_bytes = self._output, [], 0
+        output = self._output
+        self._output = []
+        self._output_bytes = 0
         if not self._is_lost and not self._transport.is_closing():
             if self._tls is None:
                 self._transport.write(b"".join(output))

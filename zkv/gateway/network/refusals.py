@@ -31,7 +31,8 @@ class RefusalLog:
     def flush(self) -> None:
         """Log the refusals since the last line, if another line is due."""
         if self._counts and now_s() - self._logged_s >= limits.REFUSAL_LOG_S:
-            total, commonest = self._counts.total(), self._counts.most_common(_SHOWN_REASONS)
+            total = self._counts.total()
+            commonest = self._counts.most_common(_SHOWN_REASONS)
             reasons = (f"{reason} ({count:,}, last from {self._last_addresses[reason]})" for reason, count in commonest)
             _LOG.warning("refused %d connection%s: %s", total, "s" * (total > 1), "; ".join(reasons))
             self._counts.clear()

@@ -30,7 +30,8 @@ class TlsStream:
     """The server's side of one TLS connection. After each call, the caller must send what `take_output` returns."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._output: list[bytes] = []
         self._largest_input = self._largest_output = 0
@@ -82,7 +83,8 @@ class TlsStream:
 
     def take_output(self) -> bytes:
         """Return the bytes for the socket."""
-        output, self._output = self._output, []
+        output = self._output
+        self._output = []
         return b"".join(output)
 
     def _decrypt(self, plain: list[bytes]) -> None:

@@ -50,7 +50,9 @@ class Holder:
     """Decides how long the commands of one connection wait. `database` returns the selected one, if there is any."""
 
     def __init__(self, holds: Holds, ended: asyncio.Future[None], database: Callable[[], Database | None]) -> None:
-        self._holds, self._ended, self._database = holds, ended, database
+        self._holds = holds
+        self._ended = ended
+        self._database = database
         self.state = State.CONNECTED
         self.is_worker = False
         """Whether the connection has sent a command that only a worker sends, or the mode is "always"."""
@@ -109,7 +111,8 @@ class Holder:
 
     async def hold(self, execute: Callable[[], Awaitable[Reply]], is_blocking: bool) -> Reply:
         """Execute the current plan, and again for as long as an outage keeps it from any effect. Raises Dropped."""
-        timeouts, until_s = 0, None
+        timeouts = 0
+        until_s = None
         while True:
             run_from_s = now_s()
             reply = await execute()
@@ -179,7 +182,8 @@ class Holder:
         self.writes.abandon(self.is_worker)
 
     def _must_drop(self) -> bool:
-        plan, database = self._plan, self._database()
+        plan = self._plan
+        database = self._database()
         waited_s = now_s() - self._began_s
         is_overdue = waited_s >= limits.DEADLINE_S
         if type(plan) is Action and plan.outlives_client:

@@ -91,4 +91,5 @@ class OpenWrites:
         """Expect a copy of each write that may have an effect."""
         for write in self.running + self.copies:
             self._abandoned.add(write.fingerprint(is_worker), limits.WORKER_RESEND_S if is_worker else limits.RESEND_S)
-        self.running, self.copies = [], []
+        self.running = []
+        self.copies = []

@@ -45,7 +45,8 @@ class PostponedMessages:
 
         `execute` must plan the messages anew, and call `clear` before each run. `messages` is their number, if known.
         """
-        self.is_possible, self.is_active = False, messages > limits.ATOMIC_MESSAGES
+        self.is_possible = False
+        self.is_active = messages > limits.ATOMIC_MESSAGES
         try:
             if not self.is_active:
                 try:
@@ -70,7 +71,8 @@ class PostponedMessages:
 
     def clear(self) -> None:
         """Drop the messages."""
-        self._entries, self._bytes = [], 0
+        self._entries = []
+        self._bytes = 0
 
     async def _publish(self, account: Account) -> Refusals:
         """Send the messages, and return those that were refused within the time of a command.

@@ -85,7 +85,8 @@ class SubscriberCounts:
                 async with asyncio.timeout(limits.SUBSCRIBERS_TTL_S / _RENEWALS_PER_TTL):
                     await self._has_changes.wait()
             self._has_changes.clear()
-            changed, self._changed = self._changed, set()
+            changed = self._changed
+            self._changed = set()
             self._write_in_progress, self._next_write = self._next_write, asyncio.Event()
             try:
                 await self._write_with_any_account(changed)
@@ -153,7 +154,8 @@ class SubscriberCounts:
 
     async def names(self, kv: AsyncClient, letter: bytes) -> list[bytes]:
         """Return the names that have a subscriber on any gateway. `kv` is a client of database 0."""
-        start, fields = _field(letter, b""), dict.fromkeys(self._counts)
+        start = _field(letter, b"")
+        fields = dict.fromkeys(self._counts)
         for other in await self._other_hashes(kv):
             after = letter or None
             while True:

@@ -98,7 +98,9 @@ class _Subscriber:
     """A session that has subscriptions."""
 
     def __init__(self, session: Listener, feed: _Feed, on_end: Callable[[object], None]) -> None:
-        self.session, self.feed, self.on_end = session, feed, on_end
+        self.session = session
+        self.feed = feed
+        self.on_end = on_end
         self.user = session.account and session.account.user
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in KINDS}
         self.held: list[Push] | None = None
@@ -155,7 +157,8 @@ class Subscriptions:
         self._by_prefix: PrefixTree[dict[Pattern, None]] = PrefixTree()
         """The patterns by the text before their first wildcard. A channel is matched only against those that fit."""
         self._count = self._pattern_bytes = 0
-        self._count_shares, self._pattern_shares = Shares(), Shares()
+        self._count_shares = Shares()
+        self._pattern_shares = Shares()
         self._pattern_users: dict[bytes, Hashable] = {}
         """A pattern counts towards the share of the user that has subscribed to it first."""
 
@@ -214,7 +217,8 @@ class Subscriptions:
         try:
             await self.counts.wait_until_stored()
         finally:
-            held, subscriber.held = subscriber.held or (), None
+            held = subscriber.held or ()
+            subscriber.held = None
             for push in held:
                 subscriber.send(push)
 
@@ -292,7 +296,8 @@ class Subscriptions:
         """Yield the feed of a session's account, once it has delivered all that has been published so far."""
         account = session.account
         assert account is not None
-        stream, feed = message_stream(account.database().client), None
+        stream = message_stream(account.database().client)
+        feed = None
         try:
             async with asyncio.timeout(account.database().client.timeout_s):
                 follower = None if account in self._feeds else await stream.follow()

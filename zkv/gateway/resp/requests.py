@@ -96,7 +96,8 @@ class RequestParser:
             request = self._parse_line(is_trusted)
         self.unparsed_bytes -= self._start - start
         if self._start == len(self._data):
-            self._data, self._start = b"", 0
+            self._data = b""
+            self._start = 0
         return request or None
 
     def peek_gets(self) -> GetRun | None:
@@ -121,7 +122,8 @@ class RequestParser:
         self.unparsed_bytes -= run.size
         self._needed = 1
         if self._start == len(self._data):
-            self._data, self._start = b"", 0
+            self._data = b""
+            self._start = 0
 
     def _join_chunks(self) -> None:
         rest = self._data[self._start :]
@@ -135,7 +137,8 @@ class RequestParser:
         if (count := _SHORT_COUNTS.get(window[:4])) is None:
             return None
         lines = window.split(b"\r\n", 2 * count + 1)
-        rest, arguments = lines.pop(), lines[2::2]
+        rest = lines.pop()
+        arguments = lines[2::2]
         lengths = [*map(len, arguments)]
         if len(arguments) < count or lines[1::2] != [*map(_LENGTH_LINES.__getitem__, lengths)]:
             return None
@@ -144,7 +147,8 @@ class RequestParser:
         return arguments
 
     def _parse_array(self, is_trusted: bool) -> Request | None:
-        data, start = self._data, self._start
+        data = self._data
+        start = self._start
         if not self._lacking:
             if (end := data.find(b"\r\n", start, start + _HEADER_BYTES)) < 0:
                 self._await_line(_HEADER_BYTES, "invalid multibulk length")
@@ -154,9 +158,15 @@ class RequestParser:
                 raise BadRequest("invalid multibulk length")
             if count > limits.UNAUTHENTICATED_ARGUMENTS and not is_trusted:
                 raise BadRequest("unauthenticated multibulk length")
-            start, self._lacking, self._arguments, self.request_bytes = end + 2, max(count, 0), [], 0
+            start = end + 2
+            self._lacking = max(count, 0)
+            self._arguments = []
+            self.request_bytes = 0
         most = limits.REQUEST_BYTES if is_trusted else limits.UNAUTHENTICATED_BYTES
-        arguments, lacking, size, self._needed = self._arguments, self._lacking, self.request_bytes, 1
+        arguments = self._arguments
+        lacking = self._lacking
+        size = self.request_bytes
+        self._needed = 1
         later = lacking - _STEP_ARGUMENTS if lacking > _STEP_ARGUMENTS else 0
         while lacking > later and start < len(data):
             if data[start] != _BULK:
@@ -173,8 +183,12 @@ class RequestParser:
             if data[stop - 2 : stop] != b"\r\n":
                 raise BadRequest("expected CRLF after a bulk string")
             arguments.append(data[end + 2 : stop - 2])
-            start, size, lacking = stop, size + length, lacking - 1
-        self._start, self._lacking, self.request_bytes = start, lacking, size
+            start = stop
+            size = size + length
+            lacking = lacking - 1
+        self._start = start
+        self._lacking = lacking
+        self.request_bytes = size
         if lacking:
             return None
         self._arguments = []
@@ -185,7 +199,9 @@ class RequestParser:
         if (end := self._data.find(b"\n", self._start, self._start + most)) < 0:
             self._await_line(most, "too big inline request")
             return None
-        line, self._start, self._needed = self._data[self._start : end].strip(), end + 1, 1
+        line = self._data[self._start : end].strip()
+        self._start = end + 1
+        self._needed = 1
         if _HTTP_REQUEST.fullmatch(line):
             raise BadRequest("this port does not speak HTTP")
         self.request_bytes = len(line)
@@ -199,7 +215,8 @@ class RequestParser:
 
 def _split_words(line: bytes) -> Request:
     """Return the arguments of an inline command, which may be quoted as in redis-cli."""
-    words, start = [], 0
+    words = []
+    start = 0
     while start < len(line):
         if (word := _WORD.match(line, start)) is None:
             raise BadRequest("unbalanced quotes in request")

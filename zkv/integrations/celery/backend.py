@@ -200,7 +200,8 @@ class ZkvBackend(KeyValueStoreBackend):
         """Yield (id, state) for each task as it becomes ready. Raise Celery's TimeoutError after `timeout_s`."""
         ids = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
         interval_s = max(0.5 if interval_s is None else interval_s, MIN_INTERVAL_S)
-        until_s, tick_s = now_s() + (inf if timeout_s is None else timeout_s), now_s() + interval_s
+        until_s = now_s() + (inf if timeout_s is None else timeout_s)
+        tick_s = now_s() + interval_s
         replays = on_message is not None and len(ids) <= MAX_REPLAYED
         reported = {key: self._reported.get(key) if replays else None for key in ids}
         may_exist = len(ids) > 1 or self._last_published not in task_ids
@@ -249,7 +250,8 @@ class ZkvBackend(KeyValueStoreBackend):
         """Count a task of a chord's header, and send the callback or fail it if that was the last."""
         if not request.group or not request.id:
             return
-        chord, outcome = self._chord(request.group), self.encode([request.id, state, self.encode_result(result, state)])
+        chord = self._chord(request.group)
+        outcome = self.encode([request.id, state, self.encode_result(result, state)])
         try:
             name = part_name(request.id, getattr(request, "group_index", None))
             outcomes = self._with_retries(chord.add_part, name, outcome)

@@ -29,8 +29,10 @@ class Chord:
     """The stored progress of one chord. Every method but `add_task` can safely be repeated after an error."""
 
     def __init__(self, kv: Client, key: str, ttl_s: float | None) -> None:
-        self._kv, self._ttl_s = kv, ttl_s
-        self._parts, self._state = kv.hash(f"{key}.parts"), kv.hash(f"{key}.state")
+        self._kv = kv
+        self._ttl_s = ttl_s
+        self._parts = kv.hash(f"{key}.parts")
+        self._state = kv.hash(f"{key}.state")
 
     def set_structure(self, structure: str | bytes | None) -> None:
         """Record the structure of a nested header, or None for a flat one. Raise Unsupported on a cluster of 0.1."""

@@ -43,7 +43,9 @@ class ResultWait:
     def __init__(
         self, backend: Any, reported: dict[str, Any], *, replays: bool = False, may_exist: bool = True
     ) -> None:
-        self._backend, self._kv, self._replays = backend, backend.kv, replays
+        self._backend = backend
+        self._kv = backend.kv
+        self._replays = replays
         self.pending = reported
         """Key -> the value that was reported last, for the tasks without a final state."""
         self._watch: KeyWatch | None = None
@@ -57,7 +59,8 @@ class ResultWait:
         self._stop_watch()
 
     def _stop_watch(self) -> None:
-        watch, self._watch = self._watch, None
+        watch = self._watch
+        self._watch = None
         if watch is not None:
             watch.stop()
 
@@ -67,7 +70,8 @@ class ResultWait:
             for place, value in enumerate(values, 1):
                 if not value or value == self.pending[key]:
                     continue
-                meta, self.pending[key] = self._backend.decode_result(value), value
+                meta = self._backend.decode_result(value)
+                self.pending[key] = value
                 if meta["status"] in states.READY_STATES:
                     if place < len(values):
                         continue  # the task has run again since
@@ -95,7 +99,9 @@ class ResultWait:
 
     def _read(self) -> dict[str, list[Any]]:
         """Start the watch if it is needed by now, and then read the keys."""
-        keys, replays, self._replays = list(self.pending), self._replays, False
+        keys = list(self.pending)
+        replays = self._replays
+        self._replays = False
         if self._needs_watch:
             watch = KeyWatch(self._kv, keys)
             self._kv._run(watch.start_steps(from_history=replays))

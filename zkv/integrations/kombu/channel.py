@@ -158,7 +158,8 @@ class Channel(virtual.Channel):
         """Create a queue unless `passive` is true, and return its name and the number of its ready messages."""
         if passive:
             return super().queue_declare(queue, passive=True)
-        queue, arguments = queue or f"amq.gen-{self._next_delivery_tag()}", kwargs.get("arguments") or {}
+        queue = queue or f"amq.gen-{self._next_delivery_tag()}"
+        arguments = kwargs.get("arguments") or {}
         self._topology.declare(
             queue,
             auto_delete=bool(kwargs.get("auto_delete")),
@@ -178,7 +179,8 @@ class Channel(virtual.Channel):
 
     def _purge(self, queue: str) -> int:
         """Delete the ready messages and return their number. Messages that consumers hold are not affected."""
-        jobs, count = self._jobs(queue), 0
+        jobs = self._jobs(queue)
+        count = 0
         while taken := jobs.take_many(1000, 0):
             count += jobs.done(*taken)
         return count

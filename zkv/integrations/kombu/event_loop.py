@@ -35,7 +35,9 @@ class Poller:
     """A thread that waits for the queues of the given sources, and calls `wake` when it has marked one as ready."""
 
     def __init__(self, kv: Client, topology: Topology, wake: Callable[[], None]) -> None:
-        self._kv, self._topology, self._wake = kv, topology, wake
+        self._kv = kv
+        self._topology = topology
+        self._wake = wake
         self._sources: frozenset[Source] = frozenset()
         self._queues: WeakKeyDictionary[Source, WorkQueue] = WeakKeyDictionary()
         self._awaited: frozenset[Source] = frozenset()
@@ -102,7 +104,9 @@ class LoopAdapter:
     """
 
     def __init__(self, hub: Any, receiver: Receiver, keeper: Keeper, topology: Topology, polling: Client) -> None:
-        self._hub, self._receiver, self._keeper = hub, receiver, keeper
+        self._hub = hub
+        self._receiver = receiver
+        self._keeper = keeper
         self._reader, self._writer = socket.socketpair()
         self._reader.setblocking(False)
         self._writer.setblocking(False)
@@ -134,7 +138,8 @@ class LoopAdapter:
 
     def send_acknowledgements(self) -> None:
         """Send the current batch."""
-        tags, self._acknowledged = self._acknowledged, []
+        tags = self._acknowledged
+        self._acknowledged = []
         if tags:
             self._keeper.complete(tags)
 

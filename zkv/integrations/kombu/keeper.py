@@ -32,7 +32,8 @@ class Keeper:
 
     def __init__(self, owner: object, topology: Topology) -> None:
         self._owner = weakref.ref(owner)
-        self._topology, self._hide_s = topology, topology.hide_s
+        self._topology = topology
+        self._hide_s = topology.hide_s
         self._jobs: dict[str, Job] = {}
         """Delivery tag -> its job."""
         self._retry_until_s = inf
@@ -91,7 +92,8 @@ class Keeper:
                 result = work()
             except (Unavailable, TimedOut) as error:
                 self._retry_until_s = min(self._retry_until_s, now_s() + self._hide_s / 2)
-                may_be_pause, is_first = is_first and isinstance(error, TimedOut), False
+                may_be_pause = is_first and isinstance(error, TimedOut)
+                is_first = False
                 if self.is_closed or not (may_be_pause or (self._jobs and now_s() <= self._retry_until_s)):
                     raise
                 time.sleep(RETRY_S)

@@ -43,7 +43,10 @@ class Source:
 
     def __init__(self, topology: Topology, name: str, channel: Any, *, no_ack: bool, is_worker: bool = False) -> None:
         """`is_worker` says whether the consumer is a Celery worker that takes tasks."""
-        self.name, self.channel, self.no_ack, self.is_worker = name, channel, no_ack, is_worker
+        self.name = name
+        self.channel = channel
+        self.no_ack = no_ack
+        self.is_worker = is_worker
         self.declaration = topology.get(name)
         self.jobs = topology.jobs_to_consume(self.declaration)
         self.is_ready = True
@@ -79,7 +82,8 @@ class Source:
 
     def record_take(self, wanted: int, count: int) -> None:
         """Decide whether to take again without waiting."""
-        is_close, self._taken_s = now_s() - self._taken_s < BACKLOG_GAP_S, now_s()
+        is_close = now_s() - self._taken_s < BACKLOG_GAP_S
+        self._taken_s = now_s()
         self._streak = self._streak * is_close + count if count == wanted else 0
         self.is_ready = self._streak >= BACKLOG_COUNT
 
@@ -88,7 +92,9 @@ class Receiver:
     """The consumers of one connection."""
 
     def __init__(self, keeper: Keeper, deliver: Callable[[RawMessage, str], None], order: str) -> None:
-        self._keeper, self._deliver, self._order = keeper, deliver, order
+        self._keeper = keeper
+        self._deliver = deliver
+        self._order = order
         self.sources: dict[str, Source] = {}
         """By the name of the queue, in the order in which they are served."""
         self._delivered = 0
@@ -148,7 +154,9 @@ class Receiver:
 
     def drain(self, timeout_s: float | None) -> None:
         """Wait for one message and deliver it. Raise TimeoutError if there is none within `timeout_s`."""
-        until_s, before, has_waited = now_s() + (inf if timeout_s is None else timeout_s), self._delivered, False
+        until_s = now_s() + (inf if timeout_s is None else timeout_s)
+        before = self._delivered
+        has_waited = False
         while not self._keeper.is_closed:
             while self.deliver(in_batches=False):
                 if self._delivered > before:
@@ -175,7 +183,8 @@ class Receiver:
         jobs = self._keeper.with_retries(partial(source.jobs.take_many, most, 0))
         source.declaration.used_s = now_s()
         ttl_s = inf if source.declaration.ttl_s else source.declaration.message_ttl_s
-        completed, fresh = [], []
+        completed = []
+        fresh = []
         for job in jobs:
             if (message := self._message_of(job, source)) is None:
                 continue

@@ -36,6 +36,7 @@ class Session:
 
     def leave_loop(self) -> None:
         """Stop delivering in the event loop."""
-        loop, self.loop = self.loop, None
+        loop = self.loop
+        self.loop = None
         if loop is not None:
             loop.close()

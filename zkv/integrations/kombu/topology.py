@@ -66,7 +66,9 @@ class Topology:
     """Reads and writes the queues and bindings of one application, whose keys begin with `prefix`."""
 
     def __init__(self, kv: Client, prefix: str, hide_s: float) -> None:
-        self.kv, self.prefix, self.hide_s = kv, prefix, hide_s
+        self.kv = kv
+        self.prefix = prefix
+        self.hide_s = hide_s
         self._linger_s = LINGER_FACTOR * hide_s
         self.declared: dict[str, Declaration] = {}
         self._ttls: dict[str, dict[str, float]] = {}
@@ -109,12 +111,14 @@ class Topology:
             if auto_delete:
                 queue.has_expires = expires_s < inf
                 queue.ttl_s = max(expires_s, self.hide_s) if queue.has_expires else self._linger_s
-            queue.is_exclusive, queue.message_ttl_s = exclusive, message_ttl_s
+            queue.is_exclusive = exclusive
+            queue.message_ttl_s = message_ttl_s
             self._store(queue)
         self.declared[name] = queue
 
     def _store(self, queue: Declaration) -> None:
-        key, started_s = self._queue_key(queue.stored_name), now_s()
+        key = self._queue_key(queue.stored_name)
+        started_s = now_s()
         if queue.ttl_s is not None:
             self.kv.put(key, True, ttl_s=queue.ttl_s)
         elif not self.kv.exists(key):  # a full cluster refuses even a conditional put

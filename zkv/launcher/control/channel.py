@@ -40,7 +40,8 @@ class ControlReply:
         self._send({"ok": False, "error": message, "exit_status": exit_status, **details})
 
     def _send(self, body: dict[str, Any]) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is None:
             return
         # The client may have disconnected. Its request has been executed anyway.

@@ -73,7 +73,9 @@ def handle(supervisor: Controllable, request: dict[str, Any], reply: ControlRepl
 
 
 def _add(supervisor: Controllable, request: dict[str, Any], reply: ControlReply) -> None:
-    count, zone, weight = request.get("count"), request.get("zone"), request.get("weight")
+    count = request.get("count")
+    zone = request.get("zone")
+    weight = request.get("weight")
     limit = request.get("memory_limit_bytes")
     if type(count) is not int or count < 1 or not isinstance(zone, str):
         reply.error("add needs a count, a zone and a weight", exit_status=2)
@@ -96,7 +98,9 @@ def _add(supervisor: Controllable, request: dict[str, Any], reply: ControlReply)
 
 
 def _kill(supervisor: Controllable, request: dict[str, Any], reply: ControlReply) -> None:
-    names, signal_name, after_s = request.get("names"), request.get("signal"), request.get("after_s", 0)
+    names = request.get("names")
+    signal_name = request.get("signal")
+    after_s = request.get("after_s", 0)
     if not _are_names(names) or not names or not isinstance(after_s, int | float):
         reply.error("kill needs names, a signal and a number of seconds", exit_status=2)
         return
@@ -137,7 +141,8 @@ def _are_names(given: Any) -> TypeGuard[list[str]]:
 
 
 def _partition(supervisor: Controllable, request: dict[str, Any], reply: ControlReply) -> None:
-    names, apart_from = request.get("names"), request.get("apart_from")
+    names = request.get("names")
+    apart_from = request.get("apart_from")
     if not _are_names(names) or not (apart_from is None or _are_names(apart_from)):
         reply.error("partition needs a list of names, and optionally a list for the other side", exit_status=2)
         return

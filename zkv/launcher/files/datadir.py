@@ -278,7 +278,8 @@ def _had_cluster(stored: Mapping[str, Any], data_dir: Path) -> bool:
 
 def _check_not_foreign(data_dir: Path) -> None:
     """Raise LaunchError if `SPEC_FILE` belongs to another program, so that it is not overwritten."""
-    file, was_used = data_dir / SPEC_FILE, any(data_dir.glob("server*/format")) or (data_dir / LOCATIONS_FILE).exists()
+    file = data_dir / SPEC_FILE
+    was_used = any(data_dir.glob("server*/format")) or (data_dir / LOCATIONS_FILE).exists()
     if not file.exists() or was_used or _read_spec_file(data_dir).keys() >= {*STORED_FIELDS}:
         return
     if not all(name.encode() in file.read_bytes() for name in STORED_FIELDS):

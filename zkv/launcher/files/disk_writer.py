@@ -65,7 +65,9 @@ class FileWriter:
                 self._changed.wait_for(lambda: self._wanted is not None or self._is_closed)
                 if self._is_closed:
                     return
-                files, self._wanted, self._is_writing = self._wanted or {}, None, True
+                files = self._wanted or {}
+                self._wanted = None
+                self._is_writing = True
             self._write(files)
 
     def _write(self, files: Mapping[Path, Content]) -> None:

@@ -95,7 +95,8 @@ def data_dir_to_resume(last: LastStart, run_dir: RunDir, *, restore: bool) -> st
         if last.used_default and not restore:  # a restore has its own check for missing data
             _check_default_is_mounted(run_dir)
         return str(run_dir.data)
-    has_data, dangling = False, ""
+    has_data = False
+    dangling = ""
     with suppress(OSError):
         has_data = has_node_data(Path(last.data_dir))
         dangling = dangling_link(Path(last.data_dir))

@@ -38,7 +38,8 @@ class _AppendingHandler(logging.Handler):
 @contextmanager
 def logging_to(log: Path, options: LogOptions) -> Iterator[None]:
     """Append the launcher's records to a file."""
-    handler, text = _AppendingHandler(log), TextFormatter("launcher: ")
+    handler = _AppendingHandler(log)
+    text = TextFormatter("launcher: ")
     text.default_msec_format = "%s.%03d"
     handler.setFormatter(JsonFormatter() if options.is_json else text)
     logger.setLevel(options.level.upper())

@@ -169,7 +169,8 @@ def _shard_map(given: Options, last: str | None, members: int, data_dir: str | N
             f"replicas is {given.replicas}, but the placement {last} of the last start has {replicas}: "
             "omit replicas, or add --no-shard-map"
         )
-    result.nodes, result.replicas = given.nodes or max(nodes, members), replicas
+    result.nodes = given.nodes or max(nodes, members)
+    result.replicas = replicas
     return last
 
 
@@ -208,7 +209,8 @@ def _gateway(given: Options, last: Mapping[str, Any], result: Resumed, *, is_cop
         return {"gateway": True, "gateway_port": given.gateway_port}
     is_implied = any(getattr(given, name) is not None for name in _GATEWAY_SETTINGS)
     wanted = True if given.gateway is None and is_implied else given.gateway
-    is_on, port = last.get("gateway", False) if wanted is None else wanted, last.get("gateway_port")
+    is_on = last.get("gateway", False) if wanted is None else wanted
+    port = last.get("gateway_port")
     if not is_on:
         return {}
     if is_copy and port:
@@ -258,7 +260,8 @@ def _export_placement(data_dir: Path) -> str | None:
 
 def _write_placement(data_dir: Path, layout: str) -> Path:
     """Write a placement, and return its file. A file with other content is kept, because a user may have edited it."""
-    file, number = data_dir / "shard-map.json", 1
+    file = data_dir / "shard-map.json"
+    number = 1
     while file.exists() and file.read_bytes() != layout.encode():
         number += 1
         file = data_dir / f"shard-map-{number}.json"

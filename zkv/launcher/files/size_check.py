@@ -59,8 +59,10 @@ def _find_shortage(spec: ClusterSpec, members: Mapping[str, NodeTraits], data_di
 
     If the WALs are on other machines, or values can overflow to disk, only the running manager can judge a drain.
     """
-    settings, surplus = replace(spec.cluster_settings(), eviction="none"), spec.surplus(members)
-    remaining, loads = [], {}
+    settings = replace(spec.cluster_settings(), eviction="none")
+    surplus = spec.surplus(members)
+    remaining = []
+    loads = {}
     for index, (name, traits) in enumerate(members.items()):
         if name not in surplus:
             boot = -1 - index  # each node starts as a new process, whose id is not in the map

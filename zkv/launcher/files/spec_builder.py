@@ -132,7 +132,8 @@ def _with_current_limit(previous: dict[str, Any], data_dir: str) -> dict[str, An
     """
     from zkv.runtime.wal.verify import stored_state
 
-    state, settings = None, previous["settings"]
+    state = None
+    settings = previous["settings"]
     with suppress(OSError):  # a start does not otherwise need room for temporary files
         state = stored_state(Path(data_dir, MANAGER))
     if state is None or state.settings.memory_limit_bytes == settings.get("memory_limit_bytes", 0):

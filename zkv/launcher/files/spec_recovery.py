@@ -35,7 +35,8 @@ def traits_of(node: Path) -> NodeTraits:
 
 def rebuild_spec_fields(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
     """Return the fields of the spec that can be recovered from the manager's state and the node directories."""
-    defaults, known = ClusterSettings().to_wire(), _settings(data_dir, nodes)
+    defaults = ClusterSettings().to_wire()
+    known = _settings(data_dir, nodes)
     special = {name: value for name, value in known.items() if value != defaults.get(name, value)}
     fields: dict[str, Any] = {"settings": {name: special[name] for name in special.keys() - {"nodes", "replicas"}}}
     if known:

@@ -64,7 +64,9 @@ class _Adopted(Process):
 
     def __init__(self, record: dict[str, Any]) -> None:
         super().__init__(record["name"], int(record.get("boot", "0"), 16))
-        self.pid, self.start_time, self.endpoint = record["pid"], record["start_time"], record.get("endpoint")
+        self.pid = record["pid"]
+        self.start_time = record["start_time"]
+        self.endpoint = record.get("endpoint")
 
     @property
     def is_running(self) -> bool:
@@ -157,7 +159,8 @@ class Agent:
         self._persistent = bool(directory)
         own = Path(directory).expanduser().absolute() / "run" if directory else Path(tempfile.mkdtemp(prefix="zkv-"))
         own.mkdir(mode=0o700, parents=True, exist_ok=True)
-        wanted, address = address, address or _own_address(hosts)
+        wanted = address
+        address = address or _own_address(hosts)
         for process in _running_in(own):
             if _is_usable(process.endpoint, wanted):
                 self._processes[process.name] = process
@@ -238,7 +241,8 @@ class Agent:
 
     def _report_exit(self, process: Process) -> None:
         """Report an exit. Status 0 prevents a respawn, so it is sent only if the node was drained or told to stop."""
-        name, status = process.name, process.exit_status
+        name = process.name
+        status = process.exit_status
         del self._processes[name]
         self._forward_log(name)
         if not status:
@@ -280,7 +284,8 @@ class Agent:
     def _relay(self, manager: socket.socket) -> None:
         if self._store_client is not None:
             self._store_client.close()
-        self._store_client, self._store_request_id = manager, self._store_request_id + 1
+        self._store_client = manager
+        self._store_request_id = self._store_request_id + 1
         manager.settimeout(1.0)
         with suppress(OSError, ValueError), manager.makefile("rb") as stream:
             self._pipes.send("request", number=self._store_request_id, request=msgpack.unpackb(stream.read()))

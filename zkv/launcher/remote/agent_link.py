@@ -78,8 +78,10 @@ class AgentLink:
     """
 
     def __init__(self, launcher: LinkOwner, loop: Loop, name: str, host: Host, command: list[str]) -> None:
-        self._launcher, self._loop = launcher, loop
-        self.name, self.host = name, host
+        self._launcher = launcher
+        self._loop = loop
+        self.name = name
+        self.host = host
         self.is_queued = not host.name
         """Whether the host is chosen by Slurm's queue, after the command has started."""
         self.address = self.job = ""
@@ -112,7 +114,8 @@ class AgentLink:
 
     def hand_over(self, other: AgentLink) -> None:
         """Move the processes that are waiting to start to `other`, and release this machine."""
-        other.processes, self.processes = self.processes, {}
+        other.processes = self.processes
+        self.processes = {}
         for process in other.processes.values():
             process.machine = other
         self.release()
@@ -131,7 +134,11 @@ class AgentLink:
 
     def on_here(self, address: str, host: str, job: str, running: list[str], stack: int) -> None:
         """Handle the agent's report that its machine is ready. `job` is the Slurm job and step, or empty."""
-        self.address, self.job, self.running, self.stack, self.missed_pings = address, job, running, stack, 0
+        self.address = address
+        self.job = job
+        self.running = running
+        self.stack = stack
+        self.missed_pings = 0
         self.host = self.host._replace(name=self.host.name or host)
         self._launcher.on_agent_ready(self)
 
@@ -141,14 +148,17 @@ class AgentLink:
 
     def on_ready(self, name: str, pid: int, endpoint: str, boot: int) -> None:
         if (process := self.processes.get(name)) is not None:
-            process.pid, process.endpoint, process.boot_id = pid, endpoint, boot
+            process.pid = pid
+            process.endpoint = endpoint
+            process.boot_id = boot
             self._launcher.on_child_ready(process)
 
     def on_ended(self, name: str, status: int | None, last: bool) -> None:
         """Handle the exit of a process. `status` is None if unknown. `last` means the agent is stopping or lost."""
         self.is_closing |= last
         if (process := self.processes.pop(name, None)) is not None:
-            process.up, process.exit_status = False, status
+            process.up = False
+            process.exit_status = status
             process.exit_reason = process.exit_reason or "has exited" * (status is None)
             self._launcher.on_child_exit(process)
 

@@ -122,7 +122,8 @@ class Ssh(Backend):
 
 def _ssh_options(dead_s: float) -> list[str]:
     """Return the options with which ssh gives up on a silent host, later than the cluster does."""
-    connect_s, probes = min(max(8, round(5 * dead_s)), 60), max(5, round(dead_s))
+    connect_s = min(max(8, round(5 * dead_s)), 60)
+    probes = max(5, round(dead_s))
     return ["BatchMode=yes", f"ConnectTimeout={connect_s}", "ServerAliveInterval=2", f"ServerAliveCountMax={probes}"]
 
 
@@ -152,7 +153,8 @@ class Allocation(Backend):
     def begin(
         self, loop: Loop, nodes: int, log: Path, on_done: Callable[[], None], on_lost: Callable[[str], None]
     ) -> None:
-        self._loop, self._on_lost = loop, on_lost
+        self._loop = loop
+        self._on_lost = on_lost
         try:
             self.size()
         except SettingError as error:
@@ -171,7 +173,8 @@ class Allocation(Backend):
         self._suspects.discard(host)
 
     def _attribute_failures(self, state: slurm.JobState) -> None:
-        hosts, self._suspects = self._suspects, set()
+        hosts = self._suspects
+        self._suspects = set()
         if state == "ended":
             self._on_lost(f"job {self._job} has ended")
         elif state == "alive":  # otherwise the controller is at fault, and the same machines are retried
@@ -217,7 +220,8 @@ class Slurm(Allocation):
     def begin(
         self, loop: Loop, nodes: int, log: Path, on_done: Callable[[], None], on_lost: Callable[[str], None]
     ) -> None:
-        self._loop, self._on_lost = loop, on_lost
+        self._loop = loop
+        self._on_lost = on_lost
         # The job lasts as long as `cat`, which exits when the launcher does, for whatever reason.
         script = 'echo "$SLURM_JOB_ID:$SLURM_CLUSTER_NAME" $(unset SLURM_CLUSTERS; scontrol show hostnames); exec cat'
         command = ["salloc", f"--nodes={nodes}", "--job-name=zkv", "--no-kill", "--kill-command", *self._remote.options]

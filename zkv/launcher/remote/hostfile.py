@@ -56,7 +56,8 @@ def read_hosts(path: str) -> dict[str, Host]:
 
 
 def _host(login: str, *words: str) -> Host:
-    found, named = _LOGIN.fullmatch(login), dict(word.partition("=")[::2] for word in words)
+    found = _LOGIN.fullmatch(login)
+    named = dict(word.partition("=")[::2] for word in words)
     if found is None or not all(name in Host._fields[3:] and value for name, value in named.items()):
         raise ValueError("expected [USER@]HOST[:PORT], followed by any of python=PATH zone=NAME address=IP")
     if "address" in named:

@@ -28,7 +28,10 @@ class Pipes:
     """
 
     def __init__(self, loop: Loop, reading_fd: int, writing_fd: int, listener: Any) -> None:
-        self._loop, self._reading_fd, self._writing_fd, self._listener = loop, reading_fd, writing_fd, listener
+        self._loop = loop
+        self._reading_fd = reading_fd
+        self._writing_fd = writing_fd
+        self._listener = listener
         self._received = b""
         self.unsent = bytearray()
         self.is_open = True

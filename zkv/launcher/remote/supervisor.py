@@ -65,7 +65,8 @@ class RemoteSupervisor(Supervisor):
         super().__init__(spec, **callbacks)
         assert spec.remote is not None
         assert spec.data_dir is not None
-        self._remote, self._data_dir = spec.remote, Path(spec.data_dir)
+        self._remote = spec.remote
+        self._data_dir = Path(spec.data_dir)
         self._backend = create_backend(spec.remote)
         self._backend.dead_s = self._dead_s
         self._machines: list[AgentLink] = []
@@ -128,7 +129,8 @@ class RemoteSupervisor(Supervisor):
 
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
         self._reattaching = self._backend.persistent and bool(self._previous_record.get("on")) and not self.spec.fresh
-        locations, stored = DataLocations.read(self._data_dir), previous_cluster(str(self._data_dir))
+        locations = DataLocations.read(self._data_dir)
+        stored = previous_cluster(str(self._data_dir))
         if self._reattaching and stored and self.spec.changes(stored):
             raise LaunchError(
                 "the cluster is still running: to change its settings, reattach with the old ones and stop it first",
@@ -449,7 +451,8 @@ class RemoteSupervisor(Supervisor):
     def _reconcile_managers(self, ready: Sequence[AgentLink]) -> None:
         """Keep three managers on different hosts. Prefer those that are already running, then the first machines."""
         for machine in sorted(ready, key=lambda machine: _manager_of(machine) not in machine.running):
-            name, hosts = _manager_of(machine), {manager.machine.host.name for manager in self._managers()}
+            name = _manager_of(machine)
+            hosts = {manager.machine.host.name for manager in self._managers()}
             is_wanted = len(hosts) < MANAGERS and machine.host.name not in hosts and name not in self._manager_processes
             if is_wanted and time.monotonic() - self._failed_s.get(name, -MANAGER_RETRY_S) >= MANAGER_RETRY_S:
                 self._start_manager(machine, name)

@@ -39,7 +39,8 @@ _TIMEOUT_S: Final = 120.0
 def change_shards(spec: ClusterSpec, previous: Mapping[str, Any], say: Callable[[str], None]) -> None:
     """Give the `previous` cluster the spec's number of shards, and leave it stopped. Raises LaunchError."""
     assert spec.data_dir is not None
-    data_dir, run_dir = Path(spec.data_dir), RunDir(Path(spec.run_dir))
+    data_dir = Path(spec.data_dir)
+    run_dir = RunDir(Path(spec.run_dir))
     subject = f"the number of shards from {shards_of(previous)} to {spec.settings['shards']}"
     with ExitStack() as stack:
         with _reporting(f"cannot change {subject}"):
@@ -75,8 +76,10 @@ def _build_successor(
     spec: ClusterSpec, previous: Mapping[str, Any], data_dir: Path, say: Callable[[str], None]
 ) -> None:
     """Leave a verified successor in `switch.NEW_DIR`."""
-    work_dir, new_dir = data_dir / switch.WORK_DIR, data_dir / switch.NEW_DIR
-    dump_dir, old = work_dir / "dump", _private_spec(spec, previous, work_dir)
+    work_dir = data_dir / switch.WORK_DIR
+    new_dir = data_dir / switch.NEW_DIR
+    dump_dir = work_dir / "dump"
+    old = _private_spec(spec, previous, work_dir)
     work_dir.mkdir(mode=0o700)
     write_secrets(old.secret, [Secret.new()], replace=False)
 

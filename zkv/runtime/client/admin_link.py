@@ -197,7 +197,8 @@ class AdminLink:
         self, endpoints: dict[int, str], requests: dict[int, bytes], kinds: Container[int | None], wait_s: float
     ) -> dict[int, bytes]:
         """Send each process its request once, and return the replies of the given kinds that arrive in time."""
-        links, deadline = self._current_links(), now_s() + wait_s
+        links = self._current_links()
+        deadline = now_s() + wait_s
         # Close the unconnected links too: ZeroMQ never retries after a rejected handshake.
         links.keep_only(endpoints.keys() - dict(links.unconnected()))
         for address, endpoint in endpoints.items():
@@ -469,7 +470,9 @@ class AdminLink:
         frame = encode(request, 0, sender, 0, 0)
         absent_at = now_s() + self._absent_s
         deadline = now_s() + self._timeout_s
-        resend_s, resend_at, trouble = _RESEND_S, 0.0, ""
+        resend_s = _RESEND_S
+        resend_at = 0.0
+        trouble = ""
         probe_at = now_s() + _PROBE_S
         try:
             while (now := now_s()) < deadline:

@@ -51,7 +51,8 @@ def _matches_processes(status: Mapping[str, Any], processes: Iterable[Mapping[st
     """Return whether the manager lists exactly those processes as up that can reach it."""
     states = {node["boot"]: node["state"] for node in status["nodes"]}
     for process in processes:
-        state, heard = states.get(process["boot"]), process.get("heard") if process["up"] else False
+        state = states.get(process["boot"])
+        heard = process.get("heard") if process["up"] else False
         # If `heard` is unknown, the manager need only list the node, in any state.
         if state is None if heard is None else (state == "up") is not heard:
             return False
@@ -107,7 +108,8 @@ def poll_until_drained(link: AdminLink, name: str, boot: str | None = None) -> I
             if boot and has_died and left != 0:
                 raise Unavailable(f"{name} died before its drain finished: other nodes will replace its replicas")
             return
-        boot, left = node["boot"], node["primaries"] + node["backups"]
+        boot = node["boot"]
+        left = node["primaries"] + node["backups"]
         yield left
         time.sleep(POLL_S)
 

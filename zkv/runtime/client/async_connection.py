@@ -110,7 +110,8 @@ class AsyncConnection(BaseConnection):
 
         Return its result, or its finished call if it has left the gathered call.
         """
-        loop, core = asyncio.get_running_loop(), self.core
+        loop = asyncio.get_running_loop()
+        core = self.core
         if self._loop is not loop:
             self._check_loop()
         if len(core.calls) - len(core.gatherer.running) + core.gatherer.count >= CALLS_LIMIT:
@@ -148,7 +149,8 @@ class AsyncConnection(BaseConnection):
         call.handle = handle
         call.waiter = loop.create_future()  # before `submit`, so an interrupt leaves no call without a waiter
         if not (self._scheduled or self.is_batching) and (request := core.send_fast(call, now_ms())) is not None:
-            links, connections = self.links, len(self.links.direct.by_fd)
+            links = self.links
+            connections = len(self.links.direct.by_fd)
             if type(request[0]) is not DirectPeer:
                 links.want_direct(*request)
             links.send(*request)
@@ -295,7 +297,9 @@ class AsyncConnection(BaseConnection):
         answered.clear()
 
     def _run_steps(self, frames: list[tuple[Address, bytes]]) -> None:
-        poll, drain, core = self.links.poller.poll, self.links.drain, self.core
+        poll = self.links.poller.poll
+        drain = self.links.drain
+        core = self.core
         if self.gathering:
             core.gatherer.submit_gathered()
         first = True
@@ -357,7 +361,8 @@ class AsyncConnection(BaseConnection):
             self._timer.cancel()
         delay_ms = min(max(0.0, due_ms - now_ms()), TIMER_MAX_MS)
         self._timer_ms = now_ms() + delay_ms
-        self._timer, self._timer_is_thread = timers.call_later(self._loop, delay_ms / 1000, self._on_timer), is_frozen
+        self._timer = timers.call_later(self._loop, delay_ms / 1000, self._on_timer)
+        self._timer_is_thread = is_frozen
 
     def _on_timer(self) -> None:
         self._timer = None

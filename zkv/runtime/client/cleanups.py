@@ -76,7 +76,8 @@ class Cleanups:
 
     async def finish(self) -> None:
         """Wait up to `GRACE_S` until no cleanup is in progress in this event loop. Only then raise a cancellation."""
-        loop, until_s = asyncio.get_running_loop(), now_s() + GRACE_S
+        loop = asyncio.get_running_loop()
+        until_s = now_s() + GRACE_S
         cancellation: asyncio.CancelledError | None = None
         try:
             await asyncio.sleep(0)  # tasks that have just been cancelled start their cleanups

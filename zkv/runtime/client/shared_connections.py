@@ -227,7 +227,8 @@ class BaseConnection:
             if not is_up:
                 debug("the direct connection to %s is closed", core.map.name_of(peer))
         if self.links.manager_changed:
-            self.links.manager_changed, self._listening_to = False, ""
+            self.links.manager_changed = False
+            self._listening_to = ""
             core.liveness.on_manager_changed()
             debug("switching to the manager at %s", self.links.leaders.current)
         diagnoses: list[tuple[int, Diagnosis]] = []
@@ -359,7 +360,8 @@ class BaseConnection:
         A connection whose step was interrupted sends the release too. It withdraws the writes that still wait at nodes,
         which the calls of the next connection would otherwise overtake (SAFETY 24).
         """
-        releases, until_ms = self.core.releases, now_ms() + wait_ms
+        releases = self.core.releases
+        until_ms = now_ms() + wait_ms
         with suppress(zmq.ZMQError):  # the session then expires by itself
             if self.notice_fork() or self.core.gone or not self._send_releases(is_final=True):
                 return

@@ -98,7 +98,11 @@ class _Waiter(PendingCall):
 
     def __init__(self, connection: Connection, handle: ClientHandle, call: Call | None, deadline_ms: float) -> None:
         # `super().__init__` is inlined for speed, because every call creates a waiter.
-        self.connection, self.handle, self.call, self.submitted, self.abandoned = connection, handle, call, False, False
+        self.connection = connection
+        self.handle = handle
+        self.call = call
+        self.submitted = False
+        self.abandoned = False
         self.deadline_ms = deadline_ms
         self.thread = threading.get_ident()
         self.has_left = False
@@ -229,7 +233,9 @@ class Connection(BaseConnection):
             return None
         fast_path = self.core.fast_path
         waiter = object.__new__(_Waiter)  # most operations need no more of it; see `_complete`
-        waiter.thread, waiter.has_left, waiter.is_complete = threading.get_ident(), False, False
+        waiter.thread = threading.get_ident()
+        waiter.has_left = False
+        waiter.is_complete = False
         try:
             try:
                 if self.leader.setdefault(0, waiter) is not waiter or handle.closed or self._closing or self.failed:
@@ -268,7 +274,8 @@ class Connection(BaseConnection):
         if not waiter.is_complete:
             call = self.core.fast_path.attach_call() if self.leader.get(0) is waiter else None
             _Waiter.__init__(waiter, self, handle, call, 0.0 if call is None else call.deadline_ms)
-            waiter.submitted, waiter.abandoned = call is not None, call is None
+            waiter.submitted = call is not None
+            waiter.abandoned = call is None
             if call is not None:
                 self._waiters[call] = waiter
             waiter.is_complete = True

@@ -51,7 +51,9 @@ class DiskWatchdog:
 
     def __init__(self, logger: logging.Logger, subject: str, consequence: str) -> None:
         """`subject` names the files in log lines, and `consequence` says what a slow disk means for the cluster."""
-        self._logger, self._subject, self._consequence = logger, subject, consequence
+        self._logger = logger
+        self._subject = subject
+        self._consequence = consequence
         self.event_loop = DiskTimer()
         """Times the syncs of the event loop."""
         self.writes = DiskTimer()

@@ -59,7 +59,8 @@ class Reserve:
             return
         with self._lock, suppress(OSError):
             self._file = self._file or _open_unnamed(self._directory)
-            fd, is_refused = self._file.fileno(), False
+            fd = self._file.fileno()
+            is_refused = False
             units = min(size - self.bytes, free_bytes(fd) - leave_bytes) // UNIT_BYTES
             end = self.bytes + units * UNIT_BYTES
             while units > 0 and self.bytes + units * UNIT_BYTES <= end:
@@ -88,7 +89,9 @@ class Reserve:
     def close(self) -> None:
         """Give all space back. A later `resize` allocates it again."""
         with self._lock, suppress(OSError):
-            file, self._file, self.bytes = self._file, None, 0
+            file = self._file
+            self._file = None
+            self.bytes = 0
             if file is not None:
                 file.close()
 

@@ -70,7 +70,8 @@ class ProbeSockets:
         """Return (boot id, whether its exit is proven) for each finished probe. `decided` holds the writable
         descriptors.
         """
-        done, self._done = self._done, []
+        done = self._done
+        self._done = []
         for boot, (attempt, port, deadline_ms) in list(self._running.items()):
             if attempt.fileno() in decided:
                 done.append((boot, _proves_exit(attempt.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR), port)))

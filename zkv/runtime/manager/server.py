@@ -61,7 +61,8 @@ def run(config: ManagerConfig) -> None:
     raise_limit()
     occupy_standard_streams()
     with Termination() as termination:
-        pause_s, given = WRITE_RETRY_S, GivenSettings(config)
+        pause_s = WRITE_RETRY_S
+        given = GivenSettings(config)
         is_started_by_hand = config.ready_fd is None  # a launcher passes it to every child
         while not termination.requested and not parent_is_gone():
             server: _ManagerServer | None = None
@@ -125,7 +126,8 @@ class _ManagerServer:
     def _bind_side_port(self, socket: zmq.Socket[bytes], flag: str, given: int, former: int) -> str:
         """Bind the `given` port, or without one the `former` port or any free one. Return the endpoint."""
         bind = partial(self._listeners.bind, socket, for_clients=socket is self._maps)
-        host, config = split_endpoint(self.endpoint)[0], self._config
+        host = split_endpoint(self.endpoint)[0]
+        config = self._config
         if not given and former not in (config.heartbeat_port, config.map_port):
             with suppress(zmq.ZMQError):
                 return bind(join_endpoint(host, former))
@@ -137,7 +139,8 @@ class _ManagerServer:
             raise SettingError(f"cannot listen on {endpoint} ({flag}): {why}") from error
 
     def _create_manager(self, pages: StatePages, now: float) -> Manager:
-        config, settings = self._config, self._config.cluster
+        config = self._config
+        settings = self._config.cluster
         self._placement_file = PlacementFile(config.shard_map) if config.shard_map else None
         if self._placement_file is not None and pages.stored is None:
             settings = self._placement_file.settings(settings)
@@ -165,7 +168,8 @@ class _ManagerServer:
 
     def serve(self, termination: Termination) -> None:
         """Run the event loop until a signal arrives or the launcher exits."""
-        ownership, listeners = self._ownership, self._listeners
+        ownership = self._ownership
+        listeners = self._listeners
         assert ownership is not None
         now = now_ms()
         while not termination.requested and not parent_is_gone():
@@ -184,16 +188,15 @@ class _ManagerServer:
             if self._maps in ready:
                 listeners.receiver.read_subscriptions(self._maps)
             now = now_ms()
-            manager, layout = ownership.manager, None
+            manager = ownership.manager
+            layout = None
             if not (manager and manager.idle_mode.is_idle) or listeners.needs_tick(ownership.core.rejections, now):
                 listeners.tick(ownership.core.rejections, now)
             if manager is not None:
                 manager.secrets = listeners.fingerprint
                 if self._placement_file is not None:
-                    layout, manager.placement.read_error = (
-                        self._placement_file.read_if_changed(now),
-                        self._placement_file.trouble,
-                    )
+                    layout = self._placement_file.read_if_changed(now)
+                    manager.placement.read_error = self._placement_file.trouble
             probes = self._probes.collect(now, ready)
             for effect in ownership.step(StepInput(frames, now, probes, time.time_ns() // 1_000_000, layout), ready):
                 self._apply_effect(effect, now)
@@ -211,7 +214,8 @@ class _ManagerServer:
         for line in lines:
             if line not in self._explained:
                 logger.warning("%s", line)
-        self._checked, self._explained = durable, lines
+        self._checked = durable
+        self._explained = lines
 
     def _admit_users(self, manager: Manager | None) -> None:
         """Have the listeners admit the users that the manager knows. A standby knows none."""

@@ -121,7 +121,9 @@ class ElectedOwnership:
     def __init__(self, url: str, endpoint: str, settings: ClusterSettings) -> None:
         from zkv.runtime.manager.stores.worker_thread import StoreWorker
 
-        self._url, self.endpoint, self._settings = url, endpoint, settings
+        self._url = url
+        self.endpoint = endpoint
+        self._settings = settings
         self._worker = StoreWorker(open_shared_store(url))
         self.fd = self._worker.fd
         self._leader = 0

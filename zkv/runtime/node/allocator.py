@@ -155,7 +155,8 @@ class Pools:
                 if not block:
                     most = 0
                     break
-                pool, blocks = block & -POOL_BYTES, array("Q")
+                pool = block & -POOL_BYTES
+                blocks = array("Q")
                 was_used = _is_resident(pool + POOL_BYTES - mmap.PAGESIZE)
                 while block & -POOL_BYTES == pool:
                     blocks.append(block)
@@ -183,8 +184,10 @@ class Pools:
 
         This lets pymalloc unmap the arenas that have no objects left, so the address space does not grow without bound.
         """
-        pools, headers = self._held, self._headers
-        self._held, self._headers = array("Q"), bytearray()
+        pools = self._held
+        headers = self._headers
+        self._held = array("Q")
+        self._headers = bytearray()
         for count, index in enumerate(sorted(range(len(pools)), key=pools.__getitem__), start=1):
             header = bytes(headers[index * _HEADER_BYTES : (index + 1) * _HEADER_BYTES])
             ctypes.memmove(pools[index], header, _HEADER_BYTES)

@@ -70,7 +70,8 @@ def _levels(process: Path) -> Iterator[tuple[Path, _Files]]:
             continue
         files = _V1 if found[3] == "cgroup" else _V2
         # A container often has only its own part of the hierarchy mounted: `root` says which part.
-        root, mount = _unescaped(found[1]), Path(_unescaped(found[2]))
+        root = _unescaped(found[1])
+        mount = Path(_unescaped(found[2]))
         if files in groups and groups[files].is_relative_to(root) and ".." not in groups[files].parts:
             below = groups[files].relative_to(root)
             yield from ((mount / level, files) for level in (below, *below.parents))

@@ -27,7 +27,8 @@ class LoadMeter:
         """Start measuring. `durability` is reported as in `Load`, and `wal_bytes` returns the size of the node's
         WAL.
         """
-        self._durability, self._wal_bytes = durability, wal_bytes
+        self._durability = durability
+        self._wal_bytes = wal_bytes
         self._since_ms = self._slept_from_ms = now_ms
         self._slept_ms = 0.0
         self._load = Load()
@@ -43,7 +44,8 @@ class LoadMeter:
             if busy < IDLE and elapsed_ms < IDLE_INTERVAL_MS:
                 return self._load
             self._measure_memory(round(1000 * busy))
-            self._since_ms, self._slept_ms = now_ms, 0.0
+            self._since_ms = now_ms
+            self._slept_ms = 0.0
         return self._load
 
     def after_wait(self, now_ms: float) -> None:
@@ -66,7 +68,8 @@ class LoadMeter:
 
 def free_bytes(cgroup: Cgroup) -> int:
     """Return how much more memory the machine and the cgroups allow this process, or 0 if that is unknown."""
-    machine, allowed = available_bytes(), cgroup.free_bytes()
+    machine = available_bytes()
+    allowed = cgroup.free_bytes()
     if allowed is None:
         return machine
     return max(1, min(machine or allowed, allowed))  # a full cgroup must not be reported as unknown

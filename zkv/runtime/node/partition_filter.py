@@ -54,7 +54,8 @@ class PartitionFilter:
         """Return the filter that the launcher has set up for this process, the node `name`, or None if there is
         none.
         """
-        file, fd = os.environ.get(partition_file.CUTS_FILE_ENV), os.environ.get(partition_file.CUTS_FD_ENV)
+        file = os.environ.get(partition_file.CUTS_FILE_ENV)
+        fd = os.environ.get(partition_file.CUTS_FD_ENV)
         if file is None or fd is None:
             return None
         return cls(name, socket.socket(fileno=int(fd)), Path(file))

@@ -37,7 +37,8 @@ def replay_wal(
     `reclaimer` releases the memory that replaced entries leave behind, as it did when they were written. Raises
     Terminated if `termination` receives a signal meanwhile, which leaves the WAL unchanged.
     """
-    core, began_ms = new_core(), now_ms()
+    core = new_core()
+    began_ms = now_ms()
     try:
         core.wal.recover(
             _records_with_progress(wal, core, links, termination, reclaimer),
@@ -61,7 +62,8 @@ def replay_wal(
         )
         core = new_core()
     if core.wal.recovered.shards:
-        keys, shards = core.wal.recovered_entries(), len(core.wal.recovered.shards)
+        keys = core.wal.recovered_entries()
+        shards = len(core.wal.recovered.shards)
         logger.info("recovered %d keys of %d shards from %s in %d ms", keys, shards, wal.path, now_ms() - began_ms)
     wal.is_copy = bool(core.wal.recovered.inherited)
     if wal.is_copy:
@@ -85,7 +87,9 @@ def _records_with_progress(
     wal: WalWriter, core: Node, links: Links, termination: Termination | None, reclaimer: Reclaimer | None
 ) -> Iterator[tuple[int, int, bytes]]:
     """Yield the WAL's records, and periodically report the progress to the manager."""
-    total, done, reported_ms = max(1, wal.size()), 0, now_ms()
+    total = max(1, wal.size())
+    done = 0
+    reported_ms = now_ms()
     for record in wal.records():
         if termination is not None:
             termination.check()

@@ -68,7 +68,8 @@ class Reclaimer:
     """
 
     def __init__(self, resident: Callable[[], int] = rss_bytes, clock: Callable[[], float] = now_ms) -> None:
-        self._resident, self._clock = resident, clock
+        self._resident = resident
+        self._clock = clock
         self._pools = Pools()
         self._base_bytes = resident()
         """The size of the process without data. It is 0 if the system does not report it, which disables passes."""
@@ -102,7 +103,8 @@ class Reclaimer:
                 self._maps_large_blocks = True
                 map_large_blocks()
             if not self._is_needed(heap, time_ms):
-                self._mark_bytes, self._unneeded_ms = max(self._mark_bytes, heap.used_bytes), time_ms
+                self._mark_bytes = max(self._mark_bytes, heap.used_bytes)
+                self._unneeded_ms = time_ms
                 return
             if self._is_shrinking(heap, time_ms) and not self._is_urgent(heap):
                 return
@@ -127,14 +129,16 @@ class Reclaimer:
 
     def _is_shrinking(self, heap: MemoryPort, time_ms: float) -> bool:
         if heap.used_bytes <= self._mark_bytes - SHRINKING_BYTES:
-            self._mark_bytes, self._shrinking_until_ms = heap.used_bytes, time_ms + SHRINKING_MS
+            self._mark_bytes = heap.used_bytes
+            self._shrinking_until_ms = time_ms + SHRINKING_MS
         return time_ms < min(self._shrinking_until_ms, self._unneeded_ms + MAX_WAIT_MS)
 
     def _waste_bytes(self, heap: MemoryPort) -> int:
         return self._resident() - self._base_bytes - heap.history_bytes - heap.used_bytes
 
     def _is_needed(self, heap: MemoryPort, time_ms: float) -> bool:
-        waste, tolerated = self._waste_bytes(heap), _tolerated_bytes(heap)
+        waste = self._waste_bytes(heap)
+        tolerated = _tolerated_bytes(heap)
         self._left_bytes = max(0, min(self._left_bytes, waste))
         if waste <= tolerated:
             return False
@@ -179,7 +183,9 @@ class CgroupWarning:
         if time_ms < self._check_ms or not heap.is_configured:
             return
         self._check_ms = time_ms + WARN_MS
-        limit, allowed, history = heap.limit_bytes, self._cgroup.limit_bytes(), heap.history_bytes
+        limit = heap.limit_bytes
+        allowed = self._cgroup.limit_bytes()
+        history = heap.history_bytes
         if (limit, allowed) == self._checked:
             return
         self._checked = limit, allowed

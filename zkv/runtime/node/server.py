@@ -313,12 +313,18 @@ class NodeServer:
         This does nothing unless the last step has used a direct connection, so an idle node pays nothing for it.
         `zkv.sim.direct_loop` has the same conditions, and must follow any change of them.
         """
-        core, wal, listener, links = self.core, self.wal, self._direct, self.links.direct
+        core = self.core
+        wal = self.wal
+        listener = self._direct
+        links = self.links.direct
         is_partitioned = self._partition is not None and self._partition.active
         if not self._was_direct or is_partitioned or self._has_work() or not self.links.poller.is_settled():
             return
-        wait, incoming, outgoing = self.links.poller.wait, listener.by_fd, links.by_fd
-        time_ms, waited_ms = now_ms(), 0.0
+        wait = self.links.poller.wait
+        incoming = listener.by_fd
+        outgoing = links.by_fd
+        time_ms = now_ms()
+        waited_ms = 0.0
         until_ms = time_ms + DIRECT_LOOP_MS
         while not links.changes and (left_ms := min(core.next_wake_ms, until_ms) - time_ms) > 0:
             frames: list[tuple[Address, bytes]] = []
@@ -387,7 +393,8 @@ class NodeServer:
         """Add a `ProcessStats` event if the measurements or the secrets have changed."""
         secrets = self._listeners.fingerprint
         if load is not self._load or secrets != self._secrets:
-            self._load, self._secrets = load, secrets
+            self._load = load
+            self._secrets = secrets
             events.append(ProcessStats(load._replace(secrets=secrets)))
 
     def _repair_links(self, time_ms: float) -> None:
@@ -443,7 +450,8 @@ class NodeServer:
 
     def _update_sockets(self, time_ms: float) -> None:
         """Open and close sockets to match the core's view of the manager and the shard map."""
-        core, contact = self.core, self.core.manager_link
+        core = self.core
+        contact = self.core.manager_link
         if contact.trouble != self._trouble:
             self._trouble = contact.trouble
             level = logging.WARNING if contact.trouble else logging.INFO
@@ -485,7 +493,8 @@ class NodeServer:
 
     def save(self) -> None:
         """Rewrite the WAL before the node stops, if it has failed or was deleted. Raises ZkvError if that fails."""
-        wal, maintenance = self.wal, self.maintenance
+        wal = self.wal
+        maintenance = self.maintenance
         if wal is None or maintenance is None:
             return
         wal.check()
@@ -550,7 +559,8 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
     address = termination.call(partial(wait_for_address, config))
     context: Context = zmq.Context()
     gc_tuning.configure()
-    reclaimer, warning = Reclaimer(), CgroupWarning(Cgroup())
+    reclaimer = Reclaimer()
+    warning = CgroupWarning(Cgroup())
     try:
         server = NodeServer(config, address, context, termination, reclaimer)
         try:

@@ -43,12 +43,14 @@ class SidePorts:
 
     def update(self) -> None:
         """Connect to the endpoints that the manager has named, if they have changed. Raises zmq.ZMQError."""
-        link, connecting = self._manager_link, self._connecting
+        link = self._manager_link
+        connecting = self._connecting
         if link.heartbeat_endpoint and link.heartbeat_endpoint != connecting.get(HEARTBEAT_PORT):
             publisher = sockets.heartbeat_publisher(self._links.context)
             self._links.connect_to_manager_port(publisher, link.heartbeat_endpoint)
             self.close()
-            self._publisher, connecting[HEARTBEAT_PORT] = publisher, link.heartbeat_endpoint
+            self._publisher = publisher
+            connecting[HEARTBEAT_PORT] = link.heartbeat_endpoint
         if link.map_endpoint and (link.map_endpoint, link.subscription) != connecting.get(MAP_PORT):
             self._links.subscribe(link.map_endpoint)
             connecting[MAP_PORT] = link.map_endpoint, link.subscription
@@ -81,4 +83,5 @@ class SidePorts:
         """Close the socket for heartbeats. The subscription belongs to the `Links`."""
         if self._publisher is not None:
             self._publisher.close()
-        self._publisher, self._has_subscriber = None, False
+        self._publisher = None
+        self._has_subscriber = False

@@ -29,7 +29,8 @@ class StallLog:
         """Log the differences between the node's present stalls and those of the last call."""
         if not found and not self._logged:
             return
-        before, self._logged = self._logged, {stall[:2]: stall for stall in found if stall.cause != stalls.SYNC}
+        before = self._logged
+        self._logged = {stall[:2]: stall for stall in found if stall.cause != stalls.SYNC}
         for cause, _ in sorted(before.keys() - self._logged.keys()):
             logger.info("%s", stalls.describe_end(self._name, cause))
         for key, stall in self._logged.items():

@@ -19,13 +19,15 @@ class UnusedSettings:
 
     def check(self, settings: ClusterSettings) -> None:
         """Log the warnings that did not apply to the previous settings."""
-        logged, self.checked = set(self._describe(self.checked)), settings
+        logged = set(self._describe(self.checked))
+        self.checked = settings
         for line in self._describe(settings):
             if line not in logged:
                 logger.warning("%s", line)
 
     def _describe(self, settings: ClusterSettings) -> Iterator[str]:
-        own_bytes, common_bytes = self._config.memory_limit_bytes, settings.memory_limit_bytes
+        own_bytes = self._config.memory_limit_bytes
+        common_bytes = settings.memory_limit_bytes
         if common_bytes and own_bytes not in (None, common_bytes):
             yield "the cluster's --memory-limit has no effect on this node, which has its own (ZKV_NODE_MEMORY_LIMIT)"
         if settings.overflow == "disk" and self._config.data_dir is None:

@@ -55,7 +55,8 @@ def _parsed(content: bytes) -> tuple[int, UserTable]:
         raise wire.Malformed("it does not start with its format")
     if number > FORMAT:
         raise NewerFormat(f"it has format {number}, but this version reads format {FORMAT}")
-    checksum, body = content[line.end() : line.end() + 8], content[line.end() + 8 :]
+    checksum = content[line.end() : line.end() + 8]
+    body = content[line.end() + 8 :]
     if checksum != _checksum_of(body):
         raise wire.Malformed("its checksum is wrong")
     return int.from_bytes(body[:8], "little"), UserTable.unpacked(body[8:])

@@ -217,7 +217,8 @@ class Listeners:
             logger.warning("rejected: %s%s", ", ".join(f"{kind} {count}" for kind, count in new.most_common()), advice)
 
     def _reload_secret(self, keyring: Keyring) -> None:
-        before, self._trouble = self._trouble, keyring.refresh()
+        before = self._trouble
+        self._trouble = keyring.refresh()
         if self._trouble not in (None, before):
             logger.error("%s; continuing with the previously loaded secret", self._trouble)
         self.fingerprint = keyring.fingerprint()

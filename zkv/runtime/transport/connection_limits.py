@@ -158,7 +158,8 @@ class ConnectionLimits:
         self.is_full = self.check_descriptors() or size > self._caught_up_rss + TOTAL_BACKLOG_BYTES
         self._least_rss = min(self._least_rss, size)
         if self.is_full or self._is_crowded or size > self._least_rss + GROWN_BYTES:
-            self._least_rss, self.due_ms = size, 0.0
+            self._least_rss = size
+            self.due_ms = 0.0
 
     def sweep(self, closed: Counter[str], now_ms: float) -> list[bytes]:
         """Inspect the next batch of connections, close the offenders, and return their routes.

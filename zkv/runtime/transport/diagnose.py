@@ -97,7 +97,8 @@ def diagnose(endpoint: str, keyring: Keyring | None) -> Diagnosis:
 
 def _diagnose_with_refresh(endpoint: str, keyring: Keyring | None) -> Diagnosis:
     """Like `_diagnose_endpoint`, but repeat a failed probe if the name now resolves to other addresses."""
-    name, before = address_selection.name_in(endpoint), set(address_selection.targets(endpoint))
+    name = address_selection.name_in(endpoint)
+    before = set(address_selection.targets(endpoint))
     diagnosis = _diagnose_endpoint(endpoint, keyring)
     if name is None or not before or diagnosis.why is None:
         return diagnosis

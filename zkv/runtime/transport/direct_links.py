@@ -88,7 +88,8 @@ class DirectLinks:
         if attempts.frames < self._worthwhile_frames or peer in self.ready or (time_ms := now_ms()) < attempts.due_ms:
             return None
         self.close(peer)  # a handshake that is still in progress has timed out
-        attempts.frames, attempts.due_ms = 0, time_ms + attempts.backoff_ms
+        attempts.frames = 0
+        attempts.due_ms = time_ms + attempts.backoff_ms
         attempts.backoff_ms = min(2 * attempts.backoff_ms, BACKOFF_MAX_MS)
         self._sender = wire.decode_header(frame).sender
         return encode(Hello(DIRECT_TLS_HELLO if self._encrypted else DIRECT_HELLO), 0, self._sender, peer, 0)
@@ -168,7 +169,8 @@ class DirectLinks:
             header = wire.decode_header(reply)
             if header.kind == wire.HELLO_ACK and header.sender == link.peer:
                 link.ready_ms = now_ms()
-                self.ready[link.peer], self.changes[link.peer] = link, True
+                self.ready[link.peer] = link
+                self.changes[link.peer] = True
                 return
         self.close(link.peer)
 

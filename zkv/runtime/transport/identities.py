@@ -83,7 +83,8 @@ class Identities:
         ZeroMQ closes connections in the background. Until then, one of them could still obtain a token for a direct
         connection.
         """
-        self._secret, self._rotations = secret, self._rotations + 1
+        self._secret = secret
+        self._rotations = self._rotations + 1
         self._role_ids = {role: self._user_id(secret.connector_keys(role).own.public) for role in _ROLE_ROUTES}
         self._factories: dict[object, RouteFactory] = {}
         """For each user id that is accepted, what makes its routes."""
@@ -94,7 +95,8 @@ class Identities:
         """Accept the users of a table, and close the connections of all others. Return whether anything has changed."""
         if table is self._table and is_complete == self._is_complete:
             return False
-        self._table, self._is_complete = table, is_complete
+        self._table = table
+        self._is_complete = is_complete
         self._apply_table()
         return True
 

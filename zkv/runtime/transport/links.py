@@ -173,7 +173,8 @@ class Links:
                 socket.close()
                 raise
             if address == MANAGER and self._manager_host not in (None, split_endpoint(target)[0]):
-                self.manager_changed, self._manager_host = True, None
+                self.manager_changed = True
+                self._manager_host = None
         self.close_link(address)
         self._links[address] = _Link(socket, endpoint, target, keys)
         self._addresses[socket] = address
@@ -197,7 +198,8 @@ class Links:
         link = self._links.get(address)
         if link is None:
             return False
-        was_unreachable, link.was_unreachable = link.was_unreachable, diagnosis.why is not None
+        was_unreachable = link.was_unreachable
+        link.was_unreachable = diagnosis.why is not None
         if self._is_connected(link):
             return False
         if link.was_unreachable:
@@ -298,7 +300,9 @@ class Links:
         """Pass the managers' frames through leader discovery, add those for the core to `frames`, and follow the
         leader.
         """
-        leaders, former, time_ms = self.leaders, self.leaders.current, now_ms()
+        leaders = self.leaders
+        former = self.leaders.current
+        time_ms = now_ms()
         endpoints: dict[Address, str] = {address: endpoint for endpoint, address in self._candidates.items()}
         if PUBLISH in dict(arrived):
             self.broadcast_ms = time_ms
@@ -316,9 +320,11 @@ class Links:
             self.close_link(MANAGER)
             self._links[MANAGER] = link = self._links.pop(self._candidates[leaders.current])
             self._addresses[link.socket] = MANAGER
-            self.manager_changed, self._manager_host = True, None
+            self.manager_changed = True
+            self._manager_host = None
         if not leaders.is_searching(time_ms):
-            self._candidates_until_ms, self._candidate_ms = 0.0, HANDSHAKE_MS
+            self._candidates_until_ms = 0.0
+            self._candidate_ms = HANDSHAKE_MS
             while self._candidates:
                 self.close_link(self._candidates.popitem()[1])
         elif len(leaders.known) > known:
@@ -390,7 +396,8 @@ class Links:
             self.poller.unregister(self._subscriber)
             self._addresses.pop(self._subscriber, None)
             self._subscriber.close()
-            self._subscriber, self.broadcast_ms = None, float("-inf")
+            self._subscriber = None
+            self.broadcast_ms = float("-inf")
 
     def send(self, address: int, frame: bytes) -> None:
         """Send a frame, or queue it until the link is connected.
@@ -507,7 +514,9 @@ class Links:
             if event & WRITABLE:
                 self._flush(self._links[address])
             if event & READABLE:
-                receive, left_bytes, into = socket.recv, STEP_BYTES, frames if address > PUBLISH else from_managers
+                receive = socket.recv
+                left_bytes = STEP_BYTES
+                into = frames if address > PUBLISH else from_managers
                 try:
                     for taken in range(STEP_FRAMES):
                         frame = receive(sockets.NOW)
@@ -530,6 +539,7 @@ class Links:
         self.unsubscribe()
         for address in list(self._links):
             self.close_link(address)
-        wakeup, self.wakeup = self.wakeup, None
+        wakeup = self.wakeup
+        self.wakeup = None
         if wakeup is not None:
             self.poller.unregister(wakeup.fd)

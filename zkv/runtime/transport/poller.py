@@ -188,7 +188,8 @@ class Poller:
 
     def _check_paired(self, checked: list[tuple[Any, int]]) -> list[tuple[Any, int]]:
         """Like `_check`, but also report `BROKEN` for each paired socket that has stopped being writable."""
-        paired, found = self._paired, []
+        paired = self._paired
+        found = []
         events = dict(zmq_poll([(socket, interest | WRITABLE) for socket, interest in checked], 0))
         for socket, interest in checked:
             reported = events.get(socket, 0)

@@ -101,7 +101,8 @@ class Receiver:
 
     def _read(self, socket: zmq.Socket[bytes], frames: Routed, limit: int, peer_limit: int) -> None:
         counts: dict[bytes, int] = {}
-        receive, left_bytes = socket.recv, STEP_BYTES
+        receive = socket.recv
+        left_bytes = STEP_BYTES
         self._connections.has_caught_up = True
         try:
             for taken in range(limit):
@@ -173,7 +174,8 @@ class Receiver:
                 close_connection(int(first.get(_DESCRIPTOR)))
             if route:
                 self.ban((route,), closed=True)
-        frame, parts = first, 0
+        frame = first
+        parts = 0
         try:
             while frame.more:
                 parts += 1

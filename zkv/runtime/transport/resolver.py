@@ -117,7 +117,8 @@ def refresh(host: str) -> None:
     if host not in _entries and len(_entries) >= NAMES_LIMIT:
         for oldest in list(_entries)[: NAMES_LIMIT // 2]:
             _entries.pop(oldest, None)
-    entry, time_ms = _entries.setdefault(host, _Entry()), now_ms()
+    entry = _entries.setdefault(host, _Entry())
+    time_ms = now_ms()
     if time_ms - entry.ended_ms < REFRESH_MS:
         return
     if not _lookups.has_job(host):

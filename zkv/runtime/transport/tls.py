@@ -38,16 +38,20 @@ class TlsChannel:
     """Offers the `send` and `recv` of a non-blocking socket, and encrypts. `recv` also performs the handshake."""
 
     def __init__(self, connection: socket.socket, context: ssl.SSLContext, *, server_side: bool) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_side)
         self._is_established = False
         self._sends_left = SENDS_LIMIT
         self.held_bytes = 0
         """At least the size of the incomplete record. Until the first content, the number of bytes received."""
         # Looking these up for each frame would add a tenth to the cost of the encryption.
-        self._send, self._receive = connection.send, connection.recv
-        self._encrypt, self._decrypt = self._session.write, self._session.read
-        self._take_records, self._add_records = self._outgoing.read, self._incoming.write
+        self._send = connection.send
+        self._receive = connection.recv
+        self._encrypt = self._session.write
+        self._decrypt = self._session.read
+        self._take_records = self._outgoing.read
+        self._add_records = self._incoming.write
 
     def send(self, data: bytes, flags: int, /) -> int:
         """Send data and return its length. Return 0 or raise OSError if the connection is no longer usable."""
@@ -118,7 +122,8 @@ class ConnectingChannel(TlsChannel):
         except ssl.SSLError as error:
             raise ValueError(f"invalid certificate: {error}") from None
         super().__init__(connection, context, server_side=False)
-        self._certificate, self._token = certificate, token
+        self._certificate = certificate
+        self._token = token
         self._banner = b""
 
     def _continue_handshake(self) -> None:

@@ -90,9 +90,12 @@ class Stream:
         if not self.is_greeted and len(data) >= len(_GREETING):
             if data[0] != _GREETING[0] or data[_MECHANISM] != _GREETING[_MECHANISM]:
                 return None
-            at, self.is_greeted = len(_GREETING), True
+            at = len(_GREETING)
+            self.is_greeted = True
         while self.is_greeted and len(data) - at >= 2:
-            flags, size, begin = data[at], data[at + 1], at + 2
+            flags = data[at]
+            size = data[at + 1]
+            begin = at + 2
             if flags & _LONG:
                 begin = at + _LONG_HEAD.size
                 if begin > len(data):

@@ -107,7 +107,9 @@ class Compactor:
 
     def abandon(self) -> None:
         """Drop the work in progress, because the WAL has failed or is paused."""
-        self._work, self._owed_bytes, self._waits_since_s = None, 0, inf
+        self._work = None
+        self._owed_bytes = 0
+        self._waits_since_s = inf
 
     def step(self, written_bytes: int, now_ms: float) -> None:
         """Do a bounded amount of compaction if any is due. Raises WalDamaged.
@@ -129,7 +131,8 @@ class Compactor:
         if not (step_s := STEP_S if self._is_urgent else pace.allowed_ms(1000 * STEP_S) / 1000):
             return
         began_s = now_s = time.monotonic()
-        until_s, is_making_up = began_s + step_s, self._owed_bytes > most_owed_bytes
+        until_s = began_s + step_s
+        is_making_up = self._owed_bytes > most_owed_bytes
         for _ in self._work:
             now_s = time.monotonic()
             if is_making_up:
@@ -138,12 +141,15 @@ class Compactor:
             if self._owed_bytes <= 0 or now_s >= until_s or self.is_waiting or self._work is None:
                 break
         else:
-            self._work, self._owed_bytes = None, 0
+            self._work = None
+            self._owed_bytes = 0
         pace.end(1000 * (now_s - began_s))
 
     def _is_due(self) -> bool:
-        wal, node = self._wal, self._node
-        oldest, size = wal.segments[0][0] if wal.segments else wal.number, wal.size()
+        wal = self._wal
+        node = self._node
+        oldest = wal.segments[0][0] if wal.segments else wal.number
+        size = wal.size()
         if node.lacks_locations:
             self._forced = self._forced or wal.number
             if oldest > self._forced:
@@ -151,7 +157,8 @@ class Compactor:
         if wal.room.is_short and oldest > self._pass_end:
             live_bytes = node.live_bytes()
             if self._logged_bytes - live_bytes >= max(PASS_BYTES, min(size // 20, wal.free_bytes() // 4)):
-                self._pass_end, self._logged_bytes = wal.number, live_bytes
+                self._pass_end = wal.number
+                self._logged_bytes = live_bytes
         if node.lacks_locations or oldest <= self._pass_end:
             return True
         if not wal.segments or oldest > self._written:
@@ -161,7 +168,8 @@ class Compactor:
 
     def _compact_segments(self) -> Iterator[None]:
         """Compact segments for as long as compaction is due, yielding wherever the work can be paused."""
-        wal, node = self._wal, self._node
+        wal = self._wal
+        node = self._node
         while wal.failure is None and self._is_due():
             if not wal.segments or wal.number == self._pass_end:
                 wal.roll(node.segment_header())
@@ -174,7 +182,8 @@ class Compactor:
 
         If an append does not succeed, the caller must not resume this generator.
         """
-        wal, node = self._wal, self._node
+        wal = self._wal
+        node = self._node
         number, size = wal.segments[0]
         fetching = wal.prefetch(number)
         while fetching.is_alive():
@@ -221,7 +230,8 @@ class Compactor:
                 end = begin + len(body)
                 if end - began >= BATCH_BYTES:
                     yield bodies
-                    bodies, began = [], end
+                    bodies = []
+                    began = end
         except StopIteration as stop:
             end = stop.value
         except OSError as error:

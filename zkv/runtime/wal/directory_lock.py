@@ -77,7 +77,8 @@ class DirectoryLock:
 
 def check_format(path: Path) -> int:
     """Return the directory's format, and correct its `format` file. Raises UsageError if it is not zkv's."""
-    version, files = layout.read_format(path), layout.segment_files(path).values()
+    version = layout.read_format(path)
+    files = layout.segment_files(path).values()
     if any(file.suffix == layout.SUFFIXES[FORMAT] for file in files):
         found = FORMAT  # in a copy, the `format` file may predate a migration
     else:

@@ -31,7 +31,8 @@ def rewrite_if_small(wal: WalWriter, node: WalPort) -> None:
     """
     if not _is_worthwhile(wal, node):
         return
-    until_s, first = time.monotonic() + LIMIT_S, wal.number + 1
+    until_s = time.monotonic() + LIMIT_S
+    first = wal.number + 1
     wal.sync()  # an error below would prevent the sync of the last writes
     if wal.failure is None:
         wal.roll(node.segment_header())

@@ -109,7 +109,8 @@ class Maintenance:
 
     def _append(self, send_batches: Callable[[], None] | None = None, *, both_reserves: bool = False) -> int:
         """Append the node's records, and return their size. No frame waits for them if `send_batches` is None."""
-        wal, node = self._wal, self._node
+        wal = self._wal
+        node = self._node
         if self._trouble == PAUSED or not (records := node.take_records()):
             return 0
         try:
@@ -133,7 +134,9 @@ class Maintenance:
 
     def _pause(self, size: int) -> None:
         """Keep the records for which there was no room in the core."""
-        self._trouble, self._backlog_bytes, self._attempt_ms = PAUSED, size, self._now_ms
+        self._trouble = PAUSED
+        self._backlog_bytes = size
+        self._attempt_ms = self._now_ms
         if self._report.trouble != PAUSED:
             self._paused_ms = self._now_ms
             logger.warning("the disk of %s has no space left: the node waits for some", self._wal.path)
@@ -143,7 +146,8 @@ class Maintenance:
 
     def _resume(self) -> None:
         """Append the records that wait if there seems to be room, or drop them if the node is excused."""
-        wal, waited_ms = self._wal, self._now_ms - self._attempt_ms
+        wal = self._wal
+        waited_ms = self._now_ms - self._attempt_ms
         self._uses_both_reserves |= self._now_ms >= self._paused_ms + EXCUSE_MS
         fits = waited_ms >= POLL_MS and wal.has_room(self._backlog_bytes, both_reserves=self._uses_both_reserves)
         if self._node.is_excused:
@@ -172,9 +176,13 @@ class Maintenance:
 
     def report(self, now_ms: float) -> DiskReport:
         """Return the condition of the WAL for the node. Call this before each step."""
-        wal, room, self._now_ms = self._wal, self._wal.room, now_ms
+        wal = self._wal
+        room = self._wal.room
+        self._now_ms = now_ms
         if wal.failure is not None and self._trouble != FAILED:
-            self._trouble, self._work, self._retry_ms = FAILED, None, now_ms + self._pause_ms
+            self._trouble = FAILED
+            self._work = None
+            self._retry_ms = now_ms + self._pause_ms
             self.compactor.abandon()
             wal.mark_incomplete()
             self._warn(f"cannot write the WAL in {wal.path}: {wal.failure}. The node serves from memory")
@@ -199,11 +207,13 @@ class Maintenance:
 
     def step(self, now_ms: float) -> None:
         """Do a bounded amount of work. Called after a step of the core."""
-        wal, self._now_ms = self._wal, now_ms
+        wal = self._wal
+        self._now_ms = now_ms
         self._uses_both_reserves &= wal.room.is_full
         if self._trouble == PAUSED:
             self._resume()
-        written_bytes, self._written_bytes = self._written_bytes, 0
+        written_bytes = self._written_bytes
+        self._written_bytes = 0
         if self._node.reads_values:
             wal.pin()
         if wal.is_copy and not self._node.recovered.inherited:
@@ -226,7 +236,9 @@ class Maintenance:
                 self._work = None
         elif self._trouble == REWRITING:
             if wal.is_rewritten:
-                self._trouble, self._logged, self._is_damaged = "", "", False
+                self._trouble = ""
+                self._logged = ""
+                self._is_damaged = False
                 logger.info("the WAL in %s was rewritten and is up to date", wal.path)
                 self._mark_complete()
         elif self._node.needs_header and not wal.room.is_full:
@@ -265,7 +277,8 @@ class Maintenance:
             self._wal.mark_complete()
 
     def _start(self, now_ms: float) -> None:
-        wal, node = self._wal, self._node
+        wal = self._wal
+        node = self._node
         self._append()  # the records of a pause precede the new header, and must be dropped
         try:
             node.check_held_segments(segment_files(wal.path))
@@ -289,7 +302,8 @@ class Maintenance:
 
     def _rewrite(self, first: int) -> Iterator[None]:
         """Replace the segments before number `first`, yielding between batches."""
-        wal, node = self._wal, self._node
+        wal = self._wal
+        node = self._node
         if self._is_damaged or wal.free_bytes() - node.live_bytes() >= LEAVE_FREE.copies_bytes:
             for _ in node.rewrite():
                 self._append()
@@ -309,7 +323,8 @@ class Maintenance:
             while wal.segments and wal.segments[0][0] < first:
                 yield from self.compactor.compact_oldest()
         except UNREADABLE as error:
-            self._is_damaged, self._pause_ms = True, 0.0
+            self._is_damaged = True
+            self._pause_ms = 0.0
             wal.fail(str(error))
             return
         for _ in self._node.add_unlogged():

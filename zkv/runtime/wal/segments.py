@@ -195,7 +195,8 @@ def read_extent(directory: Path) -> Extent:
 def _bodies(file: Path) -> Generator[tuple[int, bytes], None, int]:
     """Yield (offset, body) up to the first invalid record. Return the offset of that record, or the file's size."""
     with file.open("rb") as stream:
-        size, end = os.fstat(stream.fileno()).st_size, len(stream.read(PREDECESSOR.size))
+        size = os.fstat(stream.fileno()).st_size
+        end = len(stream.read(PREDECESSOR.size))
         while (begin := end + RECORD_HEADER.size) < size and len(
             head := stream.read(RECORD_HEADER.size)
         ) == RECORD_HEADER.size:
@@ -226,7 +227,8 @@ def read_segment(number: int, file: Path) -> Generator[Record, None, int]:
 
 def _readable_records(number: int, file: Path) -> Iterator[Record]:
     """Yield all valid records of a segment, except checkpoints, skipping over invalid ones."""
-    content, at = file.read_bytes(), PREDECESSOR.size
+    content = file.read_bytes()
+    at = PREDECESSOR.size
     while (begin := at + RECORD_HEADER.size) < len(content):
         length, checksum = RECORD_HEADER.unpack_from(content, at)
         if 0 < length <= len(content) - begin and zlib.crc32(body := content[begin : begin + length]) == checksum:
@@ -273,7 +275,9 @@ class _Scan(NamedTuple):
 
 
 def _scan(file: Path) -> _Scan:
-    end, has_header, checkpoint = 0, False, None
+    end = 0
+    has_header = False
+    checkpoint = None
     for begin, body in _bodies(file):
         end = begin + len(body)
         if _is_checkpoint(body):
@@ -375,7 +379,8 @@ class WalReader:
             following = _scan(self.files[last + 1])
             if not following.has_header:
                 break
-            last, tail = last + 1, following
+            last = last + 1
+            tail = following
         return last, tail
 
     def _copied_end(self, sizes: dict[int, int]) -> tuple[int, _Scan]:

@@ -91,7 +91,9 @@ def _is_readable_node(path: Path) -> bool:
 
 def check_node(directory: Path) -> NodeReport:
     """Check and replay one node directory."""
-    files, held, cut_short = inspect(directory), None, ""
+    files = inspect(directory)
+    held = None
+    cut_short = ""
     if not files.problem:
         try:
             held = replay(directory)
@@ -137,7 +139,9 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
     newest = max(
         (shard_map for shard_map in maps if shard_map.cluster == cluster), key=lambda shard_map: shard_map.version
     )
-    keys, incomplete, missing = 0, [], []
+    keys = 0
+    incomplete = []
+    missing = []
     for number, shard in enumerate(newest.shards):
         # One (is complete, position, number of keys) for each directory that holds the data of a listed replica. It is
         # complete unless it may lack writes or the map says that its member had no working WAL. `max` therefore

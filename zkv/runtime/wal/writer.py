@@ -419,7 +419,9 @@ class WalWriter:
             if self._fd >= 0:
                 self.segments.append((self.number, self._size))
                 self._unsynced.append(self._fd)
-            self._fd, self.number, self._size = fd, self.number + 1, len(start)
+            self._fd = fd
+            self.number = self.number + 1
+            self._size = len(start)
             self._pin(self.number)
         self._roll_at = self._size + SEGMENT_BYTES
         self._wake.set()
@@ -484,8 +486,10 @@ class WalWriter:
         with self._sync_lock:
             with self._segments_lock:
                 appended = self._appended
-                finished, self._unsynced = self._unsynced, []
-                fd, upto = self._fd, (self.number, self._size)
+                finished = self._unsynced
+                self._unsynced = []
+                fd = self._fd
+                upto = (self.number, self._size)
             with self._catch_io_errors():
                 try:
                     for former in finished:
@@ -512,7 +516,8 @@ class WalWriter:
         held = self.held
         self._sync()
         self._synced_held = held
-        before, extent = self._extent, Extent(first, *self._synced, is_closed)
+        before = self._extent
+        extent = Extent(first, *self._synced, is_closed)
         is_probe = time.monotonic() >= self._probe_s
         if extent != before or is_probe:
             fd = os.open(self.path / "extent", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -668,10 +673,14 @@ class WalWriter:
                         self.number = number
                 # Record the predecessor's size as 0, which no segment has. A copy that lacks the marker is then not
                 # mistaken for a complete WAL either.
-                self._fd, self._unsynced, self._size = -1, [], 0
+                self._fd = -1
+                self._unsynced = []
+                self._size = 0
             self._roll(header)
-            self._rewritten_from, self._lacks_entries = self.number, True
-            self._extent, self.failure = Extent(), None
+            self._rewritten_from = self.number
+            self._lacks_entries = True
+            self._extent = Extent()
+            self.failure = None
         with self._files_lock, self._catch_io_errors():
             self._sync_and_record()
 
@@ -706,7 +715,9 @@ class WalWriter:
             self.reserves.keep_if_needed()
         self.reserves.close()
         close_all(self._fd, *self._unsynced, *(self._pinned or {}).values())
-        self._fd, self._unsynced, self._pinned = -1, [], None
+        self._fd = -1
+        self._unsynced = []
+        self._pinned = None
         if remove and self._lock.is_held():
             with suppress(OSError):
                 for file in (*layout.segment_files(self.path).values(), self.path / "extent", self.path / INCOMPLETE):

@@ -55,7 +55,9 @@ class StepChecker:
         self, sim: CheckedCluster, leases: LeaseChecker, commits: CommitChecker, replies: ReplyChecker
     ) -> None:
         self._sim = sim
-        self._leases, self._commits, self._replies = leases, commits, replies
+        self._leases = leases
+        self._commits = commits
+        self._replies = replies
 
     def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Check a frame that a node sends, before it is delivered."""
@@ -89,14 +91,17 @@ class StepChecker:
 
     def _check_changes(self, process: NodeProcess, applied: list[WritesPart]) -> None:
         """Check the leases, activations and commits that are new since the node's previous step."""
-        core, now_ms = process.core, self._sim.clock.now_ms
+        core = process.core
+        now_ms = self._sim.clock.now_ms
         assert isinstance(core, CheckedNode)
-        primary, activated = core.primary, core.takeovers.activated
+        primary = core.primary
+        activated = core.takeovers.activated
         if primary.covered_until_ms != process.seen_leases_ms:
             process.seen_leases_ms = primary.covered_until_ms
             self._leases.check_leases(process)
         if core.joined_shards:
-            joined, core.joined_shards = core.joined_shards, []
+            joined = core.joined_shards
+            core.joined_shards = []
             for shard in joined:
                 self._leases.check_new_replica(process, shard)
         if core.takeovers.running or process.seen_takeovers:
@@ -128,8 +133,10 @@ class StepChecker:
 
     def _check_first_time(self, process: NodeProcess) -> None:
         """Check that a node that has just learned cluster time is close to the manager that told it (SAFETY 28)."""
-        cluster_ms, settings = process.core.state.clock.at(process.now_ms()), self._sim.settings
-        knew_time, process.knows_time = process.knows_time, bool(cluster_ms)
+        cluster_ms = process.core.state.clock.at(process.now_ms())
+        settings = self._sim.settings
+        knew_time = process.knows_time
+        process.knows_time = bool(cluster_ms)
         if knew_time or not cluster_ms:
             return
         most_ms = (MAX_BEHIND_MS + settings.round_trip_ms) * (1 + settings.drift_margin)
@@ -142,7 +149,8 @@ class StepChecker:
 
     def _check_time(self, process: NodeProcess) -> None:
         """Check that nodes roughly agree on cluster time, without which keys expire early or late (SAFETY 28)."""
-        cluster_ms, cluster = process.core.state.cluster_ms, process.core.map.cluster
+        cluster_ms = process.core.state.cluster_ms
+        cluster = process.core.map.cluster
         # A new node may be behind a new manager, which may be behind the other nodes.
         most_ms = CLOCK_SKEW_MS + 2 * (MAX_BEHIND_MS + self._sim.settings.round_trip_ms)
         for other in self._sim.nodes.values():
@@ -183,7 +191,8 @@ class StepChecker:
         its clock back after a heartbeat, so the largest offset that it has had in the manager's lifetime counts.
         Nor may the manager be far behind all members, as long as one that knows the time is alive.
         """
-        clock, cluster = process.core.clock, process.core.map.cluster
+        clock = process.core.clock
+        cluster = process.core.map.cluster
         if process.knows_time:
             return
         offsets_ms = process.member_offsets_ms
@@ -203,7 +212,8 @@ class StepChecker:
                 f"a new manager starts at cluster time {clock.at(process.now_ms())}, "
                 f"ahead of its members at {max(known_ms)}",
             )
-        settings, age_ms = self._sim.settings, self._sim.clock.now_ms - process.born_ms
+        settings = self._sim.settings
+        age_ms = self._sim.clock.now_ms - process.born_ms
         nodes = [node for node in offsets_ms if node.died_ms > process.born_ms]
         if any(node.alive for node in nodes):
             behind_ms = min(node.core.state.clock.at(node.now_ms()) for node in nodes) - clock.at(process.now_ms())
@@ -231,7 +241,8 @@ class StepChecker:
             both = primary.active & other.core.primary.active
             if not both:
                 continue
-            former_ms, other.core.state.now_ms = other.core.state.now_ms, other.now_ms()
+            former_ms = other.core.state.now_ms
+            other.core.state.now_ms = other.now_ms()
             for shard in sorted(both):
                 if primary.covers((shard,)) and other.core.primary.covers((shard,)):
                     raise Violation("split-brain", f"{process.pid} and {other.pid} both serve shard {shard}")

@@ -27,7 +27,8 @@ class CacheChecker:
     def __init__(self, nodes: dict[str, NodeProcess], commits: CommitChecker) -> None:
         self._until_ms: dict[ClientProcess, float] = {}
         """Client with cached entries -> the end of their last node lease, on its clock."""
-        self._nodes, self._commits = nodes, commits
+        self._nodes = nodes
+        self._commits = commits
         self._shards: dict[Key, int] = {}
 
     def check_node(self, node: NodeProcess, *_: Any) -> None:
@@ -48,8 +49,10 @@ class CacheChecker:
                     self._check(client, node)
 
     def _check(self, client: ClientProcess, node: NodeProcess) -> None:
-        primary, state = node.core.primary, node.core.state
-        step_ms, state.now_ms = state.now_ms, node.now_ms()
+        primary = node.core.primary
+        state = node.core.state
+        step_ms = state.now_ms
+        state.now_ms = node.now_ms()
         for key, entry in served_entries(client):
             if (shard := self._shards.get(key)) is None:
                 shard = self._shards[key] = shard_of(key, len(self._commits.writes))
@@ -61,7 +64,8 @@ class CacheChecker:
 
     def _check_committed(self, client: ClientProcess, shard: int, key: Key, entry: CachedEntry) -> None:
         """Check that an entry is the newest committed version of its key."""
-        version, newest = entry.result.version, self._commits.newest_version(shard, key)
+        version = entry.result.version
+        newest = self._commits.newest_version(shard, key)
         if version == newest:
             return
         self._commits.check_committed(shard, version)
@@ -71,7 +75,8 @@ class CacheChecker:
 
 def served_entries(client: ClientProcess) -> list[tuple[Key, CachedEntry]]:
     """Return the entries that a client would serve now, without counting hits."""
-    cache, now_ms = client.core.cache, client.now_ms()
+    cache = client.core.cache
+    now_ms = client.now_ms()
     hits = cache.hits
     served = [(key, entry) for key, entry in cache.entries.items() if cache.find(key, now_ms) is not None]
     cache.hits = hits

@@ -126,7 +126,8 @@ class CommitChecker:
                         None  # an older version comes from a deposed primary and is void
                     )
                 self._written.add(value)
-                name, attempts = (part.client, part.batch, place), self.attempts[part.client, part.batch]
+                name = (part.client, part.batch, place)
+                attempts = self.attempts[part.client, part.batch]
                 self.made_by[name] = frozenset(attempts - self.refused.get(name, set()))
                 if attempts and not self.made_by[name]:
                     raise Violation(
@@ -256,7 +257,8 @@ class CommitChecker:
             process = self._processes[boot]
             if not process.alive:
                 continue
-            core, key = process.core, self.writes[shard][version].key
+            core = process.core
+            key = self.writes[shard][version].key
             if core.state.storage.store.positions[shard] < version or self._lacks(core, shard, key, version):
                 raise Violation(
                     "missing-commit",
@@ -313,7 +315,8 @@ class CommitChecker:
             name = core.boot, core.map.shards[shard].epoch << 16 | shard
             if group is None or not group.learners:
                 continue
-            table, writes = core.state.storage.store.tables[shard], self.writes[shard]
+            table = core.state.storage.store.tables[shard]
+            writes = self.writes[shard]
             deleted = [
                 (key, version)
                 for key, version in self._newest[shard].items()
@@ -328,7 +331,8 @@ class CommitChecker:
                 )
             self._tombstones[name] = tombstoned
         for backfill in core.backfills.running.values():
-            group, acked = backfill.group, core.state.peers.stream_to(backfill.learner).acked
+            group = backfill.group
+            acked = core.state.peers.stream_to(backfill.learner).acked
             mark = group.committed_seqs[group.receivers.index(backfill.learner)]
             if backfill.reported and acked < mark:
                 raise Violation(
@@ -346,7 +350,8 @@ class CommitChecker:
         """Check that a node's watch history has every event after the oldest token that it accepts."""
         core = process.core
         history = core.state.storage.history
-        floor, upto = history.floor(shard), core.state.storage.store.committed[shard]
+        floor = history.floor(shard)
+        upto = core.state.storage.store.committed[shard]
         known = {event.version for rows, _ in history.export((shard,)) for _, event in rows}
         lacking = [
             later_version
@@ -371,7 +376,8 @@ class CommitChecker:
     def check_activation(self, process: NodeProcess, shard: int) -> None:
         """Check after a takeover that the new primary and its backups have all committed writes (SAFETY 16, 17)."""
         core = process.core
-        entry, store = core.map.shards[shard], core.state.storage.store
+        entry = core.map.shards[shard]
+        store = core.state.storage.store
         base = entry.epoch << wire.COUNTER_BITS
         if base < self._epoch_base[shard]:
             return  # the node was paused and has a successor already, so it holds no lease (SAFETY 15)
@@ -404,7 +410,8 @@ class CommitChecker:
         tables = [process.core.state.storage.store.tables[shard] for process in (node, other)]
         if tables[0] != tables[1]:
             for key in {**tables[0], **tables[1]}:
-                mine, theirs = node.with_value(tables[0].get(key, ABSENT)), other.with_value(tables[1].get(key, ABSENT))
+                mine = node.with_value(tables[0].get(key, ABSENT))
+                theirs = other.with_value(tables[1].get(key, ABSENT))
                 if mine == theirs or version_of(mine) > base or (is_tombstone(mine) and is_tombstone(theirs)):
                     continue
                 if mine == ABSENT and is_member(key) and self._is_collected(shard, key, base):

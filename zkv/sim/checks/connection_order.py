@@ -52,8 +52,10 @@ class OrderChecker:
 
     def check_request(self, pid: str, node: int, frame: bytes) -> None:
         """Check a request that a client sends."""
-        client, number = wire.decode_header(frame).sender, wire.first_number(frame)
-        requests, is_direct = self._requests[pid, node], type(node) is DirectPeer
+        client = wire.decode_header(frame).sender
+        number = wire.first_number(frame)
+        requests = self._requests[pid, node]
+        is_direct = type(node) is DirectPeer
         if client != requests.client:
             requests = self._requests[pid, node] = Requests(client)
         if not is_direct and requests.direct.get(number) == frame:
@@ -77,7 +79,8 @@ class OrderChecker:
 
     def check_batch(self, process: NodeProcess, peer: int, frame: bytes) -> None:
         """Check a batch that a node sends."""
-        seq, is_direct = wire.STREAM.unpack_from(frame, wire.HEADER.size)[0], type(peer) is DirectPeer
+        seq = wire.STREAM.unpack_from(frame, wire.HEADER.size)[0]
+        is_direct = type(peer) is DirectPeer
         newest, taken = self._batches.get((process.boot, peer), (0, {is_direct}))
         if seq == newest:
             taken.add(is_direct)

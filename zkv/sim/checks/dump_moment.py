@@ -25,7 +25,8 @@ def check_one_moment(snapshots: Sequence[DumpedShard], history: History, ledger:
             if write.version and write.version > reset_version:
                 (held if write.version <= snapshot.position else lacking).append(write)
     if held and lacking:
-        last, first = max(held, key=attrgetter("start_ms")), min(lacking, key=attrgetter("end_ms"))
+        last = max(held, key=attrgetter("start_ms"))
+        first = min(lacking, key=attrgetter("end_ms"))
         if first.end_ms < last.start_ms:
             raise Violation("wrong-dump", f"a dump has the write {last}, but lacks the earlier write {first}")
 

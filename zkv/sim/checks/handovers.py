@@ -38,7 +38,8 @@ def _check_handover(state: ClusterState, old: ShardMap, delta: Delta) -> None:
     """Check that a map which hands over shards leaves each to a replica that stays, and gives away no last WAL."""
     if delta.version != state.stops.handover_version:
         return
-    members, stopping = state.map.members, state.roster.stopping
+    members = state.map.members
+    stopping = state.roster.stopping
     for number, entry in delta.shards.items():
         staying = [members[boot] for boot in entry.replicas if members[boot].state == UP and boot not in stopping]
         needs_wal = any(members[boot].disk for boot in old.shards[number].replicas if boot not in entry.replicas)

@@ -83,7 +83,8 @@ class RandomFastPath(FastPath):
             return False
         self.state.counters[FAST_PATH_COUNTERS[frame[wire.KIND_OFFSET]]] += 1
         if frame[wire.KIND_OFFSET] == wire.REQUEST:
-            header, request = wire.decode_header(frame), read(Request, frame)
+            header = wire.decode_header(frame)
+            request = read(Request, frame)
             self.node.record_request(source, header, frame)
             client = self.guard.client_id(source, header.sender) if isinstance(source, ClientRoute) else header.sender
             for key in request.keys:
@@ -103,7 +104,8 @@ class CheckedInstaller(MapInstaller):
         self.node.record_commits()  # the node may lose shards, so record their commits first
         self.node.record_contents(changed)
         for shard in changed:
-            after, before = new.shards[shard], old.shards[shard] if old.shards else None
+            after = new.shards[shard]
+            before = old.shards[shard] if old.shards else None
             if after.primary != self.boot:
                 self.node.primary_since.pop(shard, None)
             elif before is None or before.primary != self.boot or after.epoch != before.epoch + 1:
@@ -114,7 +116,8 @@ class CheckedInstaller(MapInstaller):
         for shard in changed:
             if self.boot in new.shards[shard].replicas and old.shards and self.boot not in old.shards[shard].replicas:
                 self.node.joined_shards.append(shard)
-            after, before = new.shards[shard], old.shards[shard] if old.shards else None
+            after = new.shards[shard]
+            before = old.shards[shard] if old.shards else None
             if self.boot in after.learners or (before is not None and after.created_epoch > before.epoch):
                 self._check_empty(shard)
 
@@ -209,8 +212,10 @@ class CheckedNode(MeteredNode):
         clock: Callable[[], float] = float,
         events: Sequence[Event] = (),
     ) -> list[tuple[Address, bytes]]:
-        frames, self.step_maps = list(frames), [self.map]
-        self._frame_order, self._last_handled = {}, {}
+        frames = list(frames)
+        self.step_maps = [self.map]
+        self._frame_order = {}
+        self._last_handled = {}
         self.step_start_ms = self.state.clock.at(now_ms)
         self.recording_history.added_ms.clear()
         for place, (_, frame) in enumerate(frames):

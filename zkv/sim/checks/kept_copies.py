@@ -27,7 +27,8 @@ from zkv.sim.processes import NodeProcess
 
 def complete_copies(core: Node) -> dict[int, int]:
     """Return the position of each shard of which a node has a complete copy, in its store or set aside."""
-    storage, recovered = core.state.storage, core.wal.recovered
+    storage = core.state.storage
+    recovered = core.wal.recovered
     stored = [shard for shard, entry in core.installer.held.items() if core.boot in entry.replicas]
     stored += [shard for shard, entry in recovered.shards.items() if recovered.former_boots & {*entry.replicas}]
     positions = {shard: storage.store.positions[shard] for shard in (*stored, *storage.stale.sealed)}
@@ -52,7 +53,8 @@ class CopyChecker:
         """Record the complete copies among `shards`, which a node may be about to set aside."""
         if not self.expects_adoptions:
             return
-        copies, storage = complete_copies(core), core.state.storage
+        copies = complete_copies(core)
+        storage = core.state.storage
         for shard in shards:
             if (
                 shard in copies
@@ -69,7 +71,8 @@ class CopyChecker:
 
     def check_restart(self, process: NodeProcess, previous: NodeProcess) -> None:
         """Check that a node whose disk has lost nothing starts with the copies that it had there."""
-        had, has = self._copies.get(previous.boot, {}), complete_copies(process.core)
+        had = self._copies.get(previous.boot, {})
+        has = complete_copies(process.core)
         # A copy that is set aside while the WAL has failed is kept in memory only.
         in_memory = {shard for shard, copy in previous.core.state.storage.stale.copies.items() if copy.memory}
         # A node that could log no map takes its shards for empty when it gets one (`RecoveredShards.on_first_map`).
@@ -79,7 +82,8 @@ class CopyChecker:
 
     def check_node(self, process: NodeProcess) -> None:
         """Check a node after its start, and after each step."""
-        core, had = process.core, self._copies.get(process.boot, {})
+        core = process.core
+        had = self._copies.get(process.boot, {})
         has = self._copies[process.boot] = complete_copies(core)
         if has != had:
             self._last_held.setdefault(process.boot, {}).update(has)
@@ -117,7 +121,8 @@ class CopyChecker:
         return None
 
     def _check_loaded(self, process: NodeProcess, shard: int, position: int) -> None:
-        store, writes = process.core.state.storage.store, self._commits.writes[shard]
+        store = process.core.state.storage.store
+        writes = self._commits.writes[shard]
         if store.positions[shard] != position:
             return
         if (found := _versions(store.tables[shard])) != (kept := self._contents[shard, position]):

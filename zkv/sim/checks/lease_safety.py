@@ -160,7 +160,8 @@ class LeaseChecker:
         for shard_map in maps:
             if not shard_map.shards:
                 continue
-            entry, until_ms = shard_map.shards[shard], NEVER
+            entry = shard_map.shards[shard]
+            until_ms = NEVER
             if entry.primary == boot:
                 until_ms = self._lease_end_ms(boot, entry.replicas[1:], entry.changed, shard_map.version + 1)
             elif any_replica and boot in entry.replicas:
@@ -195,12 +196,14 @@ class LeaseChecker:
 
         If it took over the shard now, it would have to wait for as long as any former replica could still serve it.
         """
-        former, entry = self._activations.get(shard), process.core.map.shards[shard]
+        former = self._activations.get(shard)
+        entry = process.core.map.shards[shard]
         if former is None or former.primary is process or process.boot not in entry.replicas:
             return
         if former.entry.epoch >= entry.epoch:
             return  # the node's map is out of date, so it will not take over
-        local, given = process.core.state, process.core.state.peers.grants
+        local = process.core.state
+        given = process.core.state.peers.grants
         local.peers.grants = deepcopy(given)
         local.peers.grants.on_primary_changed(shard, former.primary.boot)
         until_ms = process.true_ms(process.core.takeovers.wait_until_ms(shard))
@@ -219,7 +222,8 @@ class LeaseChecker:
         The node must plan to wait for as long as a replica that misses the new map could serve the shard (SAFETY 15),
         whether or not such a replica exists.
         """
-        shard, former = takeover.shard, self._activations.get(takeover.shard)
+        shard = takeover.shard
+        former = self._activations.get(takeover.shard)
         if former is None or former.entry.epoch >= takeover.epoch:
             return
         if former.primary is process:
@@ -274,7 +278,8 @@ class LeaseChecker:
 
     def _former_lease_end_ms(self, activation: Activation, ended: int) -> float:
         """Return the latest possible end of a former primary's lease. Its epoch ended with map version `ended`."""
-        boot, members = activation.primary.boot, activation.group.members
+        boot = activation.primary.boot
+        members = activation.group.members
         until_ms = self._lease_end_ms(boot, members, activation.entry.changed, ended)
         longest_ms = self._lease_ms(activation.entry.changed, ended) / self._slowest
         # A dead primary neither uses grants nor grants read leases.

@@ -92,8 +92,10 @@ class Liveness:
         A backup also pauses briefly, so that it is suspected at the moment when the primary is marked down. Every shard
         that has a copy left must be served again.
         """
-        sim, settings = self.sim, self.sim.settings
-        reader, sets = sim.processes.get("reader"), [shard.replicas for shard in sim.map.shards]
+        sim = self.sim
+        settings = self.sim.settings
+        reader = sim.processes.get("reader")
+        sets = [shard.replicas for shard in sim.map.shards]
         pairs = [members for members in sets if len(members) > 1 and all(sim.by_boot[boot].alive for boot in members)]
         if not pairs or not isinstance(reader, ClientProcess):
             return
@@ -165,7 +167,8 @@ class Liveness:
 
     def _check_watchers(self, keys: list[str]) -> None:
         """Check that every watch catches up with every write, except in lost shards."""
-        history, shards = self.sim.history, self.sim.settings.shards
+        history = self.sim.history
+        shards = self.sim.settings.shards
         newest: dict[int, int] = {}
         for key in keys:
             writes = (
@@ -178,7 +181,8 @@ class Liveness:
             newest[shard] = max(newest.get(shard, 0), *versions, 0)
         late = self._lagging_watch(newest)
         while late is not None and not self.run.wait(lambda: self._lagging_watch(newest) is None, WATCH_PROGRESS_MS):
-            before, late = late, self._lagging_watch(newest)
+            before = late
+            late = self._lagging_watch(newest)
             if late == before:
                 raise Violation("no-convergence", before)
         for watcher in self.run.watchers:
@@ -203,13 +207,15 @@ class Liveness:
         self._wait_until_settled()
         check_tombstones_dropped(sim, self.run.wait)  # before the writes below replace them
         # If too few nodes are left, a shard cannot have the `min_in_sync` replicas that a write needs.
-        shards, needed = sim.map.shards, sim.settings.min_in_sync
+        shards = sim.map.shards
+        needed = sim.settings.min_in_sync
         if writable := [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed]:
             self._write_all(client, writable)
 
     def _wait_until_settled(self) -> None:
         """Wait until the map has not changed for `STABLE_MS`, and nothing is left that would change it."""
-        sim, changes = self.sim, -1
+        sim = self.sim
+        changes = -1
         until_ms = sim.clock.now_ms + HEAL_MS
         while problem := self._unsettled() or ("the map keeps changing" if sim.changes != changes else ""):
             if sim.clock.now_ms > until_ms:

@@ -18,7 +18,10 @@ TOTALS_COMPARED: Final = "totals of a namespace compared"
 def check_namespace_counts(process: NodeProcess, counters: Counter[str]) -> None:
     """Raise `Violation` unless a node's ledger follows from its tables, in its primary and backup shards alike."""
     storage = process.core.state.storage
-    store, ledger, index_bytes, optional_bytes = storage.store, storage.store.ledger, 0, 0
+    store = storage.store
+    ledger = storage.store.ledger
+    index_bytes = 0
+    optional_bytes = 0
 
     def compare(what: str, found: object, implied: object) -> None:
         if found != implied:
@@ -29,7 +32,8 @@ def check_namespace_counts(process: NodeProcess, counters: Counter[str]) -> None
         compare(f"the key counts of shard {shard}", store.key_counts.by_shard[shard], Counter(filter(None, classes)))
         found = recount(store, shard)
         for name in sorted({*found, *ledger.accounts, *ledger._lists.get(shard, ())}):
-            sizes, listed = found.get(name, {}), set(ledger.keys_in(name, shard))
+            sizes = found.get(name, {})
+            listed = set(ledger.keys_in(name, shard))
             expected = set(sizes) if ledger.is_listed(name) else listed.intersection(sizes)
             compare(f"the keys of {name!r} in shard {shard}", listed, expected)
             counters[LISTS_COMPARED] += bool(listed)

@@ -62,7 +62,8 @@ class ReplyChecker:
     """Records the requests of a run, and checks the replies to them."""
 
     def __init__(self, commits: CommitChecker, leases: LeaseChecker) -> None:
-        self._commits, self._leases = commits, leases
+        self._commits = commits
+        self._leases = leases
         self._requests: dict[tuple[Any, int, int], SeenRequest] = {}
         """(route, request number, attempt) -> the request."""
         self._arrivals: dict[tuple[int, int, int, int], Arrival] = {}
@@ -171,10 +172,12 @@ class ReplyChecker:
 
     def check_shown(self) -> None:
         """Check that everything that this step returned to readers is committed and current (SAFETY 8, 14)."""
-        reads, self._read = self._read, []
+        reads = self._read
+        self._read = []
         for returned in reads:
             self._commits.check_fresh(*returned)
-        shown, self._shown = self._shown, []
+        shown = self._shown
+        self._shown = []
         for shard, version in shown:
             self._commits.check_committed(shard, version)
 

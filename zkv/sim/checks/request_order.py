@@ -44,7 +44,9 @@ class ExecutionOrder:
     def _execute(
         self, run: Execute, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]
     ) -> dict[ReplicaGroup, int]:
-        waits, client, arrival = run(request, reply, chosen), request.client, request.arrival.number
+        waits = run(request, reply, chosen)
+        client = request.client
+        arrival = request.arrival.number
         for at in chosen:
             if reply.statuses and reply.statuses[at] not in (wire.OK, wire.UNMET):
                 continue

@@ -50,7 +50,8 @@ class Meter:
         """Add work to the step. Raises `Violation` if that exceeds its bound."""
         self.used += units
         if self.used > self.allowed:
-            allowed, self.allowed = self.allowed, inf
+            allowed = self.allowed
+            self.allowed = inf
             raise Violation("unbounded-step", f"a step of {self.node} exceeded {allowed} units of work in {_callers()}")
 
     def each(self, items: Iterable[Any]) -> Iterator[Any]:
@@ -89,11 +90,13 @@ def _callers() -> str:
 @contextmanager
 def lines_counted(step_units: int) -> Iterator[None]:
     """Also charge the lines that steps execute, and use `step_units` in place of `STEP_UNITS`."""
-    METER.counts_lines, METER.step_units = True, step_units
+    METER.counts_lines = True
+    METER.step_units = step_units
     try:
         yield
     finally:
-        METER.counts_lines, METER.step_units = False, STEP_UNITS
+        METER.counts_lines = False
+        METER.step_units = STEP_UNITS
 
 
 def _charged(method: Callable[..., Any]) -> Any:
@@ -193,7 +196,9 @@ class MeteredNode(Node):
         clock: Callable[[], float] = float,
         events: Sequence[Event] = (),
     ) -> list[tuple[Address, bytes]]:
-        METER.node, METER.used, METER.allowed = self.name, 0, METER.step_units
+        METER.node = self.name
+        METER.used = 0
+        METER.allowed = METER.step_units
         former_trace = sys.gettrace()
         if METER.counts_lines:
             sys.settrace(METER.trace_call)

@@ -85,7 +85,8 @@ def _has_unresolvable_locks(sim: SimCluster) -> bool:
 
 def _is_blocked(sim: SimCluster, primary: NodeProcess, backup: NodeProcess) -> bool:
     """Return whether `primary` waits for `backup` to acknowledge a batch, and a running manager lists both as up."""
-    peers, members = primary.core.state.peers, sim.map.members
+    peers = primary.core.state.peers
+    members = sim.map.members
     stream = peers.outgoing.get(backup.boot)
     are_up = all(_runs(node) and node.boot in members and members[node.boot].state == UP for node in (primary, backup))
     return sim.manager.alive and are_up and backup.boot in peers.backups and bool(stream and stream.unacked)

@@ -33,7 +33,8 @@ def label(edition: int, length: int, place: int) -> bytes:
 
 def edition_at(process: NodeProcess, key: bytes) -> int | None:
     """Return the edition that a node has under a key, if any. Raises `Violation` unless it is whole."""
-    store, shard = process.core.state.storage.store, shard_of(key, process.sim.settings.shards)
+    store = process.core.state.storage.store
+    shard = shard_of(key, process.sim.settings.shards)
     texts: list[Any] = [store.value(shard, key)]
     needed = []
     header = header_of(texts[0])
@@ -62,7 +63,8 @@ def check_step(keys: Collection[bytes], process: NodeProcess, applied: list[Writ
         for key, value in zip(part.keys, part.values, strict=True):
             if value is None and key in keys:
                 raise Violation("wrong-load", f"{process.pid} has deleted {key!r}, which a load was to replace")
-    written, known = {shard for part in applied for shard in part.shards}, process.core.map
+    written = {shard for part in applied for shard in part.shards}
+    known = process.core.map
     for key in keys if written and known.version else ():
         shard = shard_of(key, len(known.shards))
         if shard in written and process.boot in known.shards[shard].replicas:

@@ -96,7 +96,8 @@ class WriteLedger:
             self._check(snapshot, certain[snapshot.shard])
 
     def _check(self, snapshot: DumpedShard, certain: dict[int, float]) -> None:
-        shard, position = snapshot.shard, snapshot.position
+        shard = snapshot.shard
+        position = snapshot.position
         resets = self._resets[shard]
         # A snapshot at position 0 may be of a shard that was reset during the dump and has no writes yet.
         reset_by_ms = snapshot.began_ms if position else snapshot.ended_ms

@@ -53,7 +53,8 @@ class Backups:
 
     def restore_manager(self) -> None:
         """Start the manager without a state or on an older one, if possible one of an abandoned timeline."""
-        sim, rng = self._sim, self._rng
+        sim = self._sim
+        rng = self._rng
         if sim.manager.alive:
             return
         formed = [state for state in sim.state_history if state.map.version]

@@ -21,8 +21,11 @@ class FullDisks:
 
     def __init__(self, sim: SimCluster, rng: random.Random, may_inject: Callable[[], bool]) -> None:
         assert sim.drives is not None
-        self._sim, self._rng, self._may_inject = sim, rng, may_inject
-        names, reserve_bytes = sorted(sim.nodes), rng.choice(RESERVES_BYTES)
+        self._sim = sim
+        self._rng = rng
+        self._may_inject = may_inject
+        names = sorted(sim.nodes)
+        reserve_bytes = rng.choice(RESERVES_BYTES)
         count = rng.choice((1, 2, len(names)))
         for sharing in (names[first::count] for first in range(count)):
             sim.volumes |= dict.fromkeys(sharing, Volume(VOLUME_BYTES, sim.drives, sharing, reserve_bytes))
@@ -33,7 +36,8 @@ class FullDisks:
 
     def _fill(self) -> None:
         if self._may_inject():
-            sim, rng = self._sim, self._rng
+            sim = self._sim
+            rng = self._rng
             volume = sim.volumes[rng.choice(sorted(sim.volumes))]
             volume.fill(leave_bytes=rng.choice((0, 0, 0, THRESHOLDS.writes_bytes // 2, THRESHOLDS.copies_bytes)))
             sim.counters["disks filled"] += 1

@@ -124,7 +124,8 @@ class FaultInjector:
         self.quiet_until_ms = 0.0
         """Clients start no calls until this time."""
         settings = sim.settings
-        lease_ms, dead_ms = settings.lease_ms, settings.dead_ms
+        lease_ms = settings.lease_ms
+        dead_ms = settings.dead_ms
         self.durations_ms: tuple[float, ...] = (
             0.1 * lease_ms,
             0.5 * lease_ms,
@@ -199,7 +200,8 @@ class FaultInjector:
 
     def _arm_trigger(self) -> None:
         """Choose a trigger, and inject a fault when it occurs, unless it times out first."""
-        sim, rng = self.sim, self.rng
+        sim = self.sim
+        rng = self.rng
         trigger = Trigger(rng.choice(self._triggers), skip=rng.choice((0, 0, 1, 3)))
         left = trigger.skip
 
@@ -250,7 +252,8 @@ class FaultInjector:
 
     def _disrupt(self, process: SimulatedProcess) -> None:
         """Crash or pause a process, or partition it from some or all others."""
-        sim, rng = self.sim, self.rng
+        sim = self.sim
+        rng = self.rng
         choice = rng.random()
         if isinstance(process, ManagerProcess):
             if choice < 0.6:
@@ -441,7 +444,8 @@ class FaultInjector:
             others = [other for other in others if not other.startswith("client")]
         elif choice < 0.6 and others:
             others.remove(self.rng.choice(others))
-        outwards, inwards = [(pid, other) for other in others], [(other, pid) for other in others]
+        outwards = [(pid, other) for other in others]
+        inwards = [(other, pid) for other in others]
         choice = self.rng.random()
         if choice < 0.5:
             links = outwards + inwards

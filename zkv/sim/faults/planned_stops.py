@@ -27,7 +27,10 @@ class PlannedStops:
     def __init__(
         self, sim: SimCluster, rng: random.Random, may_inject: Callable[[], bool], revive_manager: Callable[[], None]
     ) -> None:
-        self._sim, self._rng, self._may_inject, self._revive_manager = sim, rng, may_inject, revive_manager
+        self._sim = sim
+        self._rng = rng
+        self._may_inject = may_inject
+        self._revive_manager = revive_manager
         self._names = sorted(sim.nodes)
         self._since_ms: dict[int, float] = {}
         """Boot id -> when that node saw the request to stop, on its own clock."""
@@ -39,7 +42,8 @@ class PlannedStops:
 
     def _stop_some(self) -> None:
         if self._may_inject():
-            rng, names = self._rng, self._names
+            rng = self._rng
+            names = self._names
             for name in rng.sample(names, min(len(names), rng.choice((1, 1, 1, 2, len(names))))):
                 self._sim.clock.after(rng.choice(STAGGER_MS), partial(self._stop, name))
             self.begin()
@@ -50,7 +54,8 @@ class PlannedStops:
             self._sim.nodes[name].terminate()
 
     def _observe(self, process: NodeProcess, applied: list[WritesPart]) -> None:
-        sim, state = self._sim, process.core.state
+        sim = self._sim
+        state = process.core.state
         if not state.is_stopping:
             return
         if process.alive:

@@ -38,7 +38,8 @@ class RandomManager(Manager):
         if delta is not None or not old.version or not self.recovery.is_done:
             return delta
         if self.backup_to_drop is not None:
-            dismissed, self.backup_to_drop = self.backup_to_drop, None
+            dismissed = self.backup_to_drop
+            self.backup_to_drop = None
             return self._drop_backup(dismissed)
         if not hasattr(self, "_rng"):
             self._rng = random.Random(self.boot)
@@ -73,7 +74,8 @@ class RandomManager(Manager):
         return Delta(old.cluster, old.version, version, changed) if changed else None
 
     def _cancel_backfill(self) -> Delta | None:
-        old, version = self.map, self.map.version + 1
+        old = self.map
+        version = self.map.version + 1
         sets = [(shard.replicas, shard.learners) for shard in old.shards]
         many = [number for number, key in enumerate(sets) if key[1] and sets.count(key) > 1]
         if not many:
@@ -87,7 +89,8 @@ class RandomManager(Manager):
         return Delta(old.cluster, old.version, version, {number: entry})
 
     def _drop_backup(self, dismissed: int) -> Delta | None:
-        old, version = self.map, self.map.version + 1
+        old = self.map
+        version = self.map.version + 1
         changed = {}
         for number, shard in enumerate(old.shards):
             whole = all(old.members[boot].state == UP for boot in shard.replicas)

@@ -70,7 +70,8 @@ def _slow_backfills(run: Run) -> None:
 
     Meanwhile the backfill of one shard is cancelled and restarted while it continues for the others.
     """
-    sim, rng = run.sim, run.rng
+    sim = run.sim
+    rng = run.rng
     vars(backfill).update(CHUNK_ENTRIES=1, WINDOW_CHUNKS=4)
     sim.network.latency_ms = 2.0, 5.0
     sim.set_reconfig_rates(0.0, 0.0, 0.03)
@@ -98,7 +99,8 @@ def _scans_on_isolated_nodes(run: Run) -> None:
 
     That node's multi-shard scans wait for commits that never happen, until it learns that it has lost its shards.
     """
-    sim, rng = run.sim, run.rng
+    sim = run.sim
+    rng = run.rng
     lasting_ms = 1.3 * sim.settings.dead_ms
     run.workload.kinds = [SCAN]
     run.workload.scan_modes = (wire.SCAN_ENTRIES,)
@@ -121,7 +123,8 @@ def _callers_time_out(run: Run) -> None:
 
     Writes that the former primary refused then wait until some of their callers time out, while others do not.
     """
-    sim, rng = run.sim, run.rng
+    sim = run.sim
+    rng = run.rng
     run.workload.kinds = [WRITE]
     run.workload.callers = (8,)
     run.workload.pause_ms = 5.0
@@ -144,7 +147,9 @@ def _high_latency(run: Run) -> None:
     vars(streams)["RESEND_BATCHES"] = 64  # resending one batch at a time would take a round trip for each
     run.faults.mean_ms = 5 * run.sim.settings.dead_ms
     run.fault_phase_ms *= 2
-    node, settings, clock = run.sim.nodes["server1"], run.sim.settings, run.sim.clock
+    node = run.sim.nodes["server1"]
+    settings = run.sim.settings
+    clock = run.sim.clock
     clock.after(settings.dead_ms, node.pause)
     clock.after(settings.dead_ms + 1.1 * settings.lease_ms, node.resume)
 
@@ -155,7 +160,8 @@ def _manager_forgets_rejoin(run: Run) -> None:
     A node that was marked down rejoins, and no other process learns of it. The node pauses again, the manager loses the
     change, and then the node resumes.
     """
-    sim, when = run.sim, run.when
+    sim = run.sim
+    when = run.when
     run.faults.mean_ms = 10 * run.fault_phase_ms
     node = sim.nodes["server1"]
     others = [(MANAGER_PID, pid) for pid in sim.processes if pid not in (MANAGER_PID, node.pid)]
@@ -187,7 +193,9 @@ def _only_learner_survives(run: Run) -> None:
     All replicas but one crash, and a learner is backfilled. The manager crashes just after it has persisted that. When
     it restarts, the last replica has crashed too.
     """
-    sim, rng, when = run.sim, run.rng, run.when
+    sim = run.sim
+    rng = run.rng
+    when = run.when
     run.faults.mean_ms *= 4
     lasting_ms = 1.3 * sim.settings.dead_ms
 
@@ -225,7 +233,8 @@ def _only_learner_survives(run: Run) -> None:
 
 def _slow_starts(run: Run) -> None:
     """Restart nodes and the manager while the frames from which they learn cluster time are late (SAFETY 28)."""
-    sim, rng = run.sim, run.rng
+    sim = run.sim
+    rng = run.rng
     run.faults.mean_ms *= 4
     run.fault_phase_ms *= 2
     run.workload.kinds = [*run.workload.kinds, EXPIRE]
@@ -233,7 +242,8 @@ def _slow_starts(run: Run) -> None:
     def restart_next() -> None:
         if not run.in_fault_phase:
             return
-        name, links = rng.choice(sorted(sim.nodes)), []
+        name = rng.choice(sorted(sim.nodes))
+        links = []
         if rng.random() < 0.4 and sim.manager.alive:
             sim.crash_manager()
             run.faults.revive_manager()

@@ -40,13 +40,16 @@ class Appends:
     """The activities on the shared keys."""
 
     def __init__(self, part: Servers) -> None:
-        self._part, self._rng, self._counters = part, part.rng, part.sim.counters
+        self._part = part
+        self._rng = part.rng
+        self._counters = part.sim.counters
         self._lengths: dict[Command, int] = {}
         """The number of words that each append has reported."""
 
     def _commands(self, count: int) -> list[Command]:
         rng = self._rng
-        keys, write_share = rng.sample(KEYS, rng.choice((1, 2, 4))), rng.choice((0.1, 0.6, 1.0))
+        keys = rng.sample(KEYS, rng.choice((1, 2, 4)))
+        write_share = rng.choice((0.1, 0.6, 1.0))
         return [Command(rng.choice(keys), self._part.unique() * (rng.random() < write_share)) for _ in range(count)]
 
     def _begin(self, redis: Redis, commands: list[Command]) -> Transaction:
@@ -94,7 +97,8 @@ class Appends:
 
     async def pipeline(self, commands: list[Command] | None = None) -> None:
         """Send commands together. They must take effect in their order, or with `orders_by_key` in that of each key."""
-        part, commands = self._part, commands or self._commands(self._rng.choice((1, 1, 2, 4, 7)))
+        part = self._part
+        commands = commands or self._commands(self._rng.choice((1, 1, 2, 4, 7)))
         name = part.unique()
         earlier: dict[str, list[str]] = defaultdict(list)
         with part.connect() as redis:
@@ -127,7 +131,8 @@ class Appends:
 
     async def transaction(self, server: Host | None = None, hot_key: str = "") -> None:
         """Run an EXEC, often after reading watched keys. Those reads then count as a part of it."""
-        part, rng = self._part, self._rng
+        part = self._part
+        rng = self._rng
         commands = self._commands(rng.choice((1, 2, 4)))
         watched = [Command(key) for key in rng.sample(KEYS, rng.choice((0, 1, 1, 2)))]
         if hot_key:
@@ -157,7 +162,8 @@ class Appends:
 
     async def resend(self) -> None:
         """Leave during a held write, and send it again if the gateway drops it. It must not take effect twice."""
-        part, command = self._part, Command(self._rng.choice(("rq:text", "rq:list")), self._part.unique())
+        part = self._part
+        command = Command(self._rng.choice(("rq:text", "rq:list")), self._part.unique())
         is_exec = self._rng.random() < 0.4
         texts = ["MULTI", str(command), "EXEC"] if is_exec else [str(command)]
         with part.connect() as redis:

@@ -43,15 +43,19 @@ class Messages:
     """The activities of publishers and subscribers."""
 
     def __init__(self, part: Servers) -> None:
-        self._part, self._rng = part, part.rng
+        self._part = part
+        self._rng = part.rng
         self._messages: dict[str, Message] = {}
         self._subscriptions: list[Subscription] = []
 
     async def publish(self) -> None:
         """Publish a message, alone or in an EXEC that may fail or run several times."""
-        part, rng, word = self._part, self._rng, self._part.unique()
+        part = self._part
+        rng = self._rng
+        word = self._part.unique()
         message = self._messages[word] = Message(rng.choice(CHANNELS), part.now_ms)
-        commands, database = [f"PUBLISH {message.channel} {word}"], rng.randrange(2)
+        commands = [f"PUBLISH {message.channel} {word}"]
+        database = rng.randrange(2)
         with part.connect() as redis:
             await redis(f"SELECT {database}")
             if rng.random() < 0.15:
@@ -103,7 +107,8 @@ class Messages:
                 self._part.require(not is_wrong, "wrong-stream", f"the message {second} came after {first}")
 
     def _check_subscription(self, subscription: Subscription) -> None:
-        require, words = self._part.require, subscription.words
+        require = self._part.require
+        words = subscription.words
         matching = {
             word: sent for word, sent in self._messages.items() if fnmatchcase(sent.channel, subscription.pattern)
         }

@@ -36,7 +36,9 @@ class GatewayPart(Servers):
     def start(self) -> None:
         super().start()
         self._clients = self.new_host()
-        appends, pops, messages = Appends(self), Pops(self), Messages(self)
+        appends = Appends(self)
+        pops = Pops(self)
+        messages = Messages(self)
         self._messages, self._timeouts = messages, Timeouts(self)
         private: list[Activity] = [
             *(partial(dialogues.run_script, self, script) for script in dialogues.SCRIPTS),

@@ -21,7 +21,8 @@ class Pops:
     """The activities of producers and consumers."""
 
     def __init__(self, part: Servers) -> None:
-        self._part, self._rng = part, part.rng
+        self._part = part
+        self._rng = part.rng
         self._pushed: dict[str, str] = {}
         """Item -> the outcome of its push."""
         self._popped: list[str] = []
@@ -37,10 +38,13 @@ class Pops:
 
     async def pop(self) -> None:
         """Wait for an item, and sometimes leave meanwhile."""
-        part, command, wait_s = self._part, self._rng.choice(POPS), self._rng.choice((0.02, 0.2))
+        part = self._part
+        command = self._rng.choice(POPS)
+        wait_s = self._rng.choice((0.02, 0.2))
         with part.connect() as redis:
             await redis("PING")
-            began_ms, warnings = part.now_ms, len(redis.server.warnings)
+            began_ms = part.now_ms
+            warnings = len(redis.server.warnings)
             if leaves := self._rng.random() < 0.4:
                 redis.leave_after(part.moment_s())
             (reply,) = await redis.pipeline(f"{command} {wait_s}")
@@ -66,7 +70,8 @@ class Pops:
 
     async def wait_in_line(self) -> None:
         """Let three clients wait, of which one leaves. The others must be woken in the order of their arrival."""
-        part, key = self._part, self._part.unique()
+        part = self._part
+        key = self._part.unique()
         with part.connect() as producer, ExitStack() as stack:
             server = self._rng.choice(part.targets)
             waiters = [stack.enter_context(Redis(server)) for _ in range(3)]
@@ -83,7 +88,8 @@ class Pops:
 
     async def leave_during_pop(self) -> None:
         """Leave during a pop. Its item must return to its place, and the next command must not be executed."""
-        part, key = self._part, self._part.unique()
+        part = self._part
+        key = self._part.unique()
         with part.connect() as redis, part.connect() as leaving:
             await redis(f"RPUSH {key} a b")
             leaving.leave_after(0.0005)
@@ -96,7 +102,8 @@ class Pops:
         """Compare what was pushed with what was popped or is left."""
         with self._part.connect() as redis:
             contents = await redis("MULTI", *CONTENTS, "EXEC")
-        found, require = self._popped + [item for items in contents for item in items], self._part.require
+        found = self._popped + [item for items in contents for item in items]
+        require = self._part.require
         for item in found:
             require(found.count(item) == 1, "duplicate-write", f"the item {item} exists twice")
             require(self._pushed[item] != NOT_DONE, "failed-write-applied", f"the push of {item} had failed")

@@ -39,7 +39,8 @@ class Redis:
     """One connection to a gateway."""
 
     def __init__(self, server: Host) -> None:
-        self.server, self.tcp = server, TcpConnection(server)
+        self.server = server
+        self.tcp = TcpConnection(server)
 
     def __enter__(self) -> Self:
         return self
@@ -57,7 +58,8 @@ class Redis:
     async def read(self) -> Any:
         """Return the next reply."""
         line = (await self.tcp.reader.readline()).decode()
-        kind, text = line[:1], line[1:-2]
+        kind = line[:1]
+        text = line[1:-2]
         match kind:
             case "":
                 return CLOSED

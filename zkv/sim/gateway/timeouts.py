@@ -22,16 +22,21 @@ class Timeouts:
     """The activities of clients whose commands meet an outage. Each uses a key of its own."""
 
     def __init__(self, part: Servers) -> None:
-        self._part, self._rng, self._counters = part, part.rng, part.sim.counters
+        self._part = part
+        self._rng = part.rng
+        self._counters = part.sim.counters
         self._unsent: list[tuple[Host, str]] = []
         """Each item that a gateway had not sent to any node when its client had been gone for some time."""
 
     async def resend(self, script: str = "") -> str:
         """Push an item until that succeeds or the client gives up. Then delete the list, and return its key."""
-        part, began_ms = self._part, self._part.now_ms
-        key, item = self._rng.choice(("", "rq:", "rq:worker:")) + part.unique(), part.unique()
+        part = self._part
+        began_ms = self._part.now_ms
+        key = self._rng.choice(("", "rq:", "rq:worker:")) + part.unique()
+        item = part.unique()
         commands = (script or self._rng.choice(PUSHES)).format(key=key, push=f"RPUSH {key} {item}").split("; ")
-        timeout_s, is_done = part.timeout_s * self._rng.uniform(0.3, 1.7), False
+        timeout_s = part.timeout_s * self._rng.uniform(0.3, 1.7)
+        is_done = False
         servers: list[Host] = []
         for attempt in range(self._rng.choice((1, 2, 8))):
             with part.connect() as redis, suppress(TimeoutError, Disturbed):
@@ -68,9 +73,11 @@ class Timeouts:
 
         A direct connection would deliver its requests when the partition ends, which SAFETY 69 permits.
         """
-        part, dated = self._part, f"rq:{self._part.unique()}"
+        part = self._part
+        dated = f"rq:{self._part.unique()}"
         await self._insist(f"SET {dated} 1")
-        frames, duration_s = self._rng.choice(("requests", "requests", "replies")), min(6 * part.timeout_s, 2.0)
+        frames = self._rng.choice(("requests", "requests", "replies"))
+        duration_s = min(6 * part.timeout_s, 2.0)
         for host in part.targets[self._rng.randrange(2) :]:
             for pid in host.link_pids if frames == "requests" else ():
                 part.sim.clock.after(1000 * duration_s, partial(part.sim.direct.drop_requests, pid))

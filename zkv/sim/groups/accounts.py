@@ -78,7 +78,8 @@ class Accounts:
                 self._balance(GroupName(stream, name), generation.stored.groups[name], owed, generation.entries)
 
     def _balance(self, name: GroupName, group: StoredGroup, owed: set[bytes], present: Collection[bytes]) -> None:
-        handled, waiting = self._handled[name] & owed, {*group.pending, *group.undelivered}
+        handled = self._handled[name] & owed
+        waiting = {*group.pending, *group.undelivered}
         if both := handled & waiting:
             raise Violation("wrong-group", f"{name} has handled {_texts(both)}, but has not completed them")
         lost = owed - handled - waiting
@@ -106,7 +107,8 @@ class Accounts:
                 raise Violation("uncounted-loss", f"{write.key!r} has expired or was evicted, although it had groups")
 
     def _write_member(self, write: Write) -> None:
-        generation, suffix = self._generations[anchor_of(write.key)], split_member(write.key)[1]
+        generation = self._generations[anchor_of(write.key)]
+        suffix = split_member(write.key)[1]
         members, name = (generation.entries, suffix[1:]) if suffix.startswith(ENTRY) else (generation.members, suffix)
         if write.value is None:
             members.pop(name, None)
@@ -122,10 +124,12 @@ class Accounts:
     def _advance(self, stream: bytes, version: int) -> None:
         """Check the state of a stream whose header has just been written."""
         generation = self._live[stream]
-        before, after = generation.stored, StoredStream(generation.members, sorted(generation.entries))
+        before = generation.stored
+        after = StoredStream(generation.members, sorted(generation.entries))
         after.check(f"at version {version:#x} of {stream!r}")
         generation.stored = after
-        added, removed = generation.entries.keys() - before.ids, set(before.ids).difference(after.ids)
+        added = generation.entries.keys() - before.ids
+        removed = set(before.ids).difference(after.ids)
         self._values.update(((stream, entry_id), generation.entries[entry_id]) for entry_id in added)
         if before.summary.keeps_unhandled and after.summary.keeps_unhandled:
             self._check_kept(stream, before, [key for key in removed if (stream, key) not in self.discarded])

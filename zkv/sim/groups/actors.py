@@ -73,7 +73,8 @@ class SimGroup(GroupOperations):
     _has_connected = property(lambda self: False, lambda self, value: None)
 
     def __init__(self, owner: Any, options: GroupOptions) -> None:
-        (key, name), self.options = options.name, options
+        (key, name) = options.name
+        self.options = options
         super().__init__(owner, key, name.decode(), options.from_start, *options[1:4])
 
     def _report_recreation(self) -> None:
@@ -84,7 +85,9 @@ class Actors:
     """The procedures of one run. Each records in `accounts` what it has done and seen."""
 
     def __init__(self, actions: Actions, rng: random.Random, in_fault_phase: Callable[[], bool]) -> None:
-        self._actions, self._rng, self._in_fault_phase = actions, rng, in_fault_phase
+        self._actions = actions
+        self._rng = rng
+        self._in_fault_phase = in_fault_phase
         self._counters = actions.sim.counters
         self.accounts = Accounts(self._counters)
         self.failure_rate = 0.0
@@ -154,7 +157,8 @@ class Actors:
 
     def _struggle(self, group: SimGroup, jobs: Sequence[Job]) -> Procedure[bool]:
         """Sometimes release jobs, or outlast their claims with or without extending them. Return whether to go on."""
-        rng, hide_s = self._rng, group.options.hide_s
+        rng = self._rng
+        hide_s = group.options.hide_s
         if rng.random() < self.failure_rate:
             if rng.random() < 0.5:
                 yield from self.fail(group, jobs)
@@ -189,7 +193,8 @@ class Actors:
         self._counters["claims of groups lost"] += isinstance(error, LockLost)
 
     def _write_receipt(self, tx: RecordingTransaction, name: GroupName, ids: Sequence[bytes]) -> Procedure[None]:
-        key, value = b"receipt%d" % self._rng.randrange(RECEIPT_KEYS), self._new_value("r")
+        key = b"receipt%d" % self._rng.randrange(RECEIPT_KEYS)
+        value = self._new_value("r")
         if self._rng.random() < 0.3:
             yield from tx.get(key)
         self.accounts.receipts[value] = name, ids
@@ -199,7 +204,8 @@ class Actors:
 
     def consume(self, owner: Owner, options: GroupOptions, consumer: bytes) -> Procedure[None]:
         """Get entries as XREADGROUP does, or else as XAUTOCLAIM does, and acknowledge them."""
-        (key, name), most = options.name, options.batch
+        (key, name) = options.name
+        most = options.batch
         if self._rng.random() < 0.1:
             page = yield call_plan(key, ("consumer.history", name, consumer, ZERO_ID, most))
         else:
@@ -261,7 +267,8 @@ class Actors:
 
     def edit(self, owner: Owner, stream: StreamOptions) -> Procedure[None]:
         """Remove entries in one of the ways that a stream's options allow."""
-        rng, handle = self._rng, stream.handle(owner)
+        rng = self._rng
+        handle = stream.handle(owner)
         if stream.is_cleared and rng.random() < 0.1:
             self.accounts.cleared.add(stream.key)
             yield from steps_of(handle, "clear")
@@ -273,7 +280,9 @@ class Actors:
 
     def use_scratch_group(self, stream: StreamOptions) -> Procedure[None]:
         """Make some of the calls that would void an account, on a group that has none."""
-        rng, name, consumer = self._rng, SCRATCH_GROUP, self._rng.choice((b"first", b"second"))
+        rng = self._rng
+        name = SCRATCH_GROUP
+        consumer = self._rng.choice((b"first", b"second"))
         calls = [
             ("group.take", name, 5, rng.choice((10, 5000)), 2),
             ("consumer.read", name, consumer, 5, rng.random() < 0.2),

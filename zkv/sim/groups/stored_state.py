@@ -50,7 +50,9 @@ class StoredGroup:
 
     def __init__(self, record: GroupRecord, members: Mapping[bytes, Any], ids: Sequence[bytes]) -> None:
         """`members` are those in the scope of the group, and `ids` are the entries of its stream in order."""
-        self.record, self._members, self._ids = record, members, ids
+        self.record = record
+        self._members = members
+        self._ids = ids
         self.runs = [Run.unpacked(value) for _, value in sorted(_under(RUN, members).items())]
 
     def _entries_of(self, run: Run) -> Sequence[bytes]:
@@ -122,7 +124,8 @@ class StoredStream:
 
     def __init__(self, members: Mapping[bytes, Any], ids: Sequence[bytes]) -> None:
         """`members` maps the suffixes before those of the entries to their values. `ids` are in order."""
-        self.ids, self.summary = ids, StreamSummary.unpacked(members.get(SUMMARY))
+        self.ids = ids
+        self.summary = StreamSummary.unpacked(members.get(SUMMARY))
         self._deleted = {int.from_bytes(number) for number in _under(DELETED, members)}
         self._scopes: dict[int, dict[bytes, Any]] = defaultdict(dict)
         for suffix, value in _under(SCOPE, members).items():
@@ -133,7 +136,8 @@ class StoredStream:
     def check(self, where: str) -> None:
         """Raise `Violation` unless all invariants hold. `where` names the stream and the moment."""
         faults = [f"in the group {name!r}, {fault}" for name, group in self.groups.items() for fault in group.faults()]
-        summary, numbers = self.summary, [*(group.record.number for group in self.groups.values()), *self._deleted]
+        summary = self.summary
+        numbers = [*(group.record.number for group in self.groups.values()), *self._deleted]
         if (summary.groups, summary.has_garbage) != (len(self.groups), bool(self._deleted)):
             faults.append(f"{summary} describes the groups {[*self.groups]} and the deleted ones {self._deleted}")
         if len(set(numbers)) < len(numbers) or max(numbers, default=0) > summary.last_number:

@@ -65,7 +65,8 @@ class _ReturnedBatch(_GroupCase):
         self._jobs = yield from self._holder._claim_steps(self.waiters)
 
     def cause(self, owner: Owner) -> Procedure[float]:
-        group, (delay_s, method) = self._holder, self.variant
+        group = self._holder
+        (delay_s, method) = self.variant
         if method == "extend":
             yield from steps_of(group, "extend", *self._jobs, hide_s=delay_s)
         else:

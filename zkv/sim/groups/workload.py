@@ -91,7 +91,8 @@ class GroupWorkload(ClientWorkload):
         self._until_healed(owner, add)
 
     def _operate(self, owner: Owner) -> None:
-        actors, rng = self.actors, self.rng
+        actors = self.actors
+        rng = self.rng
         unset = [stream for stream in self.streams if stream.keeps_unhandled]
 
         def act() -> Procedure[None]:
@@ -99,7 +100,8 @@ class GroupWorkload(ClientWorkload):
                 yield from steps_of(unset[-1].handle(owner), "keep_unhandled")
                 unset.pop()
             yield Pause(rng.expovariate(0.5 / self.pause_s))
-            stream, group = rng.choice(self.streams), rng.choice(self.groups)
+            stream = rng.choice(self.streams)
+            group = rng.choice(self.groups)
             yield from actors.edit(owner, stream)
             counts = yield from actors.read_counts(group.name)
             if counts and counts["dead"] and rng.random() < 0.5:
@@ -122,7 +124,8 @@ class GroupWorkload(ClientWorkload):
     def _copies(self, process: NodeProcess) -> Iterator[tuple[bytes, StoredStream]]:
         """Yield the streams of which a node is an in-sync replica. A learner may lack some members."""
         for stream in self.streams:
-            shard, known = self.actions.shard_of(stream.key), process.core.map
+            shard = self.actions.shard_of(stream.key)
+            known = process.core.map
             is_replica = process.alive and known.version and process.boot in known.shards[shard].replicas
             if is_replica and (stored := stream_at(process, shard, as_stored(stream.key))) is not None:
                 yield stream.key, stored
@@ -184,7 +187,8 @@ class GroupWorkload(ClientWorkload):
 
     def _backlog(self) -> dict[GroupName, int]:
         """Return the number of entries that each group has yet to handle or give up."""
-        streams, backlog = {stream.key: self.at_primary(stream.key) for stream in self.streams}, {}
+        streams = {stream.key: self.at_primary(stream.key) for stream in self.streams}
+        backlog = {}
         now_ms = max(node.core.state.cluster_ms for node in self.sim.nodes.values() if node.alive)
         for name, *_ in self.groups:
             stored = streams[name.stream].groups.get(name.group)
@@ -232,7 +236,8 @@ _MISSING: Final = StoredStream({}, [])
 
 def _random_stream(rng: random.Random, key: bytes, *, expires: bool) -> StreamOptions:
     """No `maxlen` is less than a call adds, because an entry that its own call trims is never written."""
-    maxlen, max_age_s = rng.choice((None, None, 7, 15)), rng.choice((None, None, 0.08, 0.4) if expires else (None,))
+    maxlen = rng.choice((None, None, 7, 15))
+    max_age_s = rng.choice((None, None, 0.08, 0.4) if expires else (None,))
     return StreamOptions(key, maxlen, max_age_s, rng.random() < 0.4, rng.random() < 0.5, rng.random() < 0.1)
 
 

@@ -23,14 +23,16 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     """An event loop on the clock of a host. It has neither descriptors nor threads."""
 
     def __init__(self, host: Host) -> None:
-        self._host, self._numbers = host, count()
+        self._host = host
+        self._numbers = count()
         self.ready: list[asyncio.Handle] = []
         self.timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self.has_ended = False
 
     def iterate(self) -> None:
         """Run the callbacks that are ready, and the timers that are due."""
-        handles, self.ready = self.ready, []
+        handles = self.ready
+        self.ready = []
         while self.timers and self.timers[0][0] <= self.time():
             handles.append(heapq.heappop(self.timers)[2])
         for handle in handles:
@@ -117,7 +119,8 @@ class Host(SimulatedProcess):
 
     def evaluate(self, function: Callable[[], T]) -> T:
         """Call a function on the clock and in the loop of this host, even if the host is paused."""
-        former, Host.current = Host.current, self
+        former = Host.current
+        Host.current = self
         asyncio._set_running_loop(self.loop)
         try:
             return function()

@@ -17,8 +17,11 @@ class Endpoint(ClientProcess):
 
     def __init__(self, host: Host, connection: HostConnection) -> None:
         super().__init__(host.sim, f"{host.pid}.{len(host.link_pids)}", subscribed=False)
-        self._host, self._connection = host, connection
-        self.rate, self.offset_ms, self.born_ms = host.rate, host.offset_ms, host.born_ms
+        self._host = host
+        self._connection = connection
+        self.rate = host.rate
+        self.offset_ms = host.offset_ms
+        self.born_ms = host.born_ms
         self.alive = host.alive
         host.sim.processes[self.pid] = self
         host.link_pids.append(self.pid)
@@ -51,7 +54,8 @@ class SimLinks:
     wakeup = None
 
     def __init__(self, endpoint: Endpoint, managers: str) -> None:
-        self._endpoint, self.managers = endpoint, managers
+        self._endpoint = endpoint
+        self.managers = managers
         self.broken = endpoint.broken
         self.close = endpoint.kill
         self.direct = SimpleNamespace(changes={}, by_fd={}, leave_to_parent=self._ignore)

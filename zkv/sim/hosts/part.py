@@ -65,7 +65,8 @@ class HostPart(Part):
         return replace(settings, memory_limit_bytes=0) if settings.overflow != "disk" else settings
 
     def prepare(self) -> None:
-        sim, run = self.sim, self.run
+        sim = self.sim
+        run = self.run
         self.rng = random.Random(f"{sim.seed} {self.noun}")
         self.hosts: list[Host] = []
         self.targets: list[Host] = []

@@ -49,7 +49,8 @@ async def _report_nothing(reporter: Reporter) -> None:
 @contextmanager
 def simulated(seed: int, hosts: list[Host]) -> Iterator[Patch]:
     """Let hosts run within the block, and afterwards dispose of those that are then in `hosts`."""
-    patch, rng = Patch(), random.Random(f"{seed} entropy")
+    patch = Patch()
+    rng = random.Random(f"{seed} entropy")
     with ExitStack() as stack:
         if gc.isenabled():  # the finalizers of clients and watches send frames, so they must not run at arbitrary times
             stack.callback(gc.enable)

@@ -23,7 +23,9 @@ class TcpConnection(asyncio.Transport):
     """
 
     def __init__(self, server: Host) -> None:
-        self._client, self._server, self._sim = current_host(), server, server.sim
+        self._client = current_host()
+        self._server = server
+        self._sim = server.sim
         address = self._client.pid, len(server.on_kill)
         super().__init__({"socket": SimpleNamespace(setsockopt=lambda *_: None), "peername": address})
         self.reader = asyncio.StreamReader()

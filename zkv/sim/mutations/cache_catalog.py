@@ -29,7 +29,8 @@ def _ignore_caches(patch: Patch, owner: type, name: str) -> None:
 
     def unaware(self: Any, *arguments: Any, **options: Any) -> Any:
         leases = self.state.cache_leases
-        was_active, leases.is_active = leases.is_active, False
+        was_active = leases.is_active
+        leases.is_active = False
         try:
             return original(self, *arguments, **options)
         finally:

@@ -732,7 +732,8 @@ def watch_token_passes_commit_point(patch: Patch) -> None:
     original = patch.set(Watches, "_send_reply", None)
 
     def send_reply(self: Watches, poll: Poll) -> None:
-        positions, reply = self.state.storage.store.positions, poll.reply
+        positions = self.state.storage.store.positions
+        reply = poll.reply
         reply.versions = [
             max(version, positions[shard]) for version, shard in zip(reply.versions, reply.shards, strict=True)
         ]
@@ -817,7 +818,8 @@ def rule_07_streams_restarted(patch: Patch) -> None:
         holds = any(self.boot in entry.replicas for entry in self.installer.held.values())
         if 0 < self.map.version < new.version and not new.follows(self.map) and not holds:
             self._reset(self.state.settings, new.cluster)
-            self.state.peers.outgoing, self.state.peers.incoming = {}, {}
+            self.state.peers.outgoing = {}
+            self.state.peers.incoming = {}
         original(self, new, *args)
 
     patch.set(Node, "_install_map", install_map)
@@ -957,10 +959,12 @@ def rule_07_fast_path_accepts_gaps(patch: Patch) -> None:
     original = patch.set(FastPath, "_try_batch", None)
 
     def try_batch(self: FastPath, source: Any, sender: int, frame: bytes) -> bool:
-        stream, (seq, _) = self.state.peers.incoming.get(sender), wire.STREAM.unpack_from(frame, wire.HEADER.size)
+        stream = self.state.peers.incoming.get(sender)
+        (seq, _) = wire.STREAM.unpack_from(frame, wire.HEADER.size)
         if stream is None or seq <= stream.received:
             return bool(original(self, source, sender, frame))
-        received, stream.received = stream.received, seq - 1
+        received = stream.received
+        stream.received = seq - 1
         accepted = bool(original(self, source, sender, frame))
         if not accepted:
             stream.received = received

@@ -97,7 +97,8 @@ def rule_68_error_shared(patch: Patch) -> None:
 
     def fail(self: GroupCommitter, error: Any) -> None:
         for member in self.group.members:
-            member.error, member.is_bound = error, error is not None
+            member.error = error
+            member.is_bound = error is not None
 
     patch.set(GroupCommitter, "_fail", fail)
 

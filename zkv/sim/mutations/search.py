@@ -31,12 +31,15 @@ def search_mutations(
     """Run each mutation with up to `seeds` seeds, until one fails. `run(seed, mutation)` returns the outcome."""
     for mutation in mutations:
         start_s = time.process_time()
-        failing_seed, what, runs = None, "", 0
+        failing_seed = None
+        what = ""
+        runs = 0
         for seed in range(first_seed, first_seed + seeds):
             runs += 1
             failure = run(seed, mutation).failure
             if failure is not None:
-                failing_seed, what = seed, failure.splitlines()[0]
+                failing_seed = seed
+                what = failure.splitlines()[0]
                 break
         yield SearchResult(mutation, runs, failing_seed, round(time.process_time() - start_s, 1), what)
 

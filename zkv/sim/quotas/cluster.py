@@ -94,8 +94,10 @@ class QuotaCluster(OperatedCluster):
         if not isinstance(process, ManagerProcess):
             super().step_process(process)
             return
-        before, move = process.core.state.policies, process.core.state.outliers.move
-        was_decided, digest = before.is_decided and process.core.map.version, before.table.digest
+        before = process.core.state.policies
+        move = process.core.state.outliers.move
+        was_decided = before.is_decided and process.core.map.version
+        digest = before.table.digest
         super().step_process(process)
         self.counters[SPREAD] += move is None and process.core.state.outliers.move is not None
         after = process.core.state.policies

@@ -40,7 +40,8 @@ class ExcessTrial(QuotaTrial):
         self._client.kill()
 
     def _write_while_allowances_are_lost(self) -> None:
-        sim, interceptor = self._sim, self._sim.interceptor
+        sim = self._sim
+        interceptor = self._sim.interceptor
         informed = sim.by_boot[sim.map.shards[0].primary]
         sim.interceptor = lambda kind, _, receiver, __: kind == wire.ALLOWANCES and receiver is not informed
         self._offer(VALUES_PER_QUOTA * 3 // 4, is_uneven=True)
@@ -48,7 +49,8 @@ class ExcessTrial(QuotaTrial):
         sim.interceptor = interceptor
 
     def _write_beside_transaction(self) -> None:
-        (key,), length = self._new_keys(1), QUOTA_BYTES // 2
+        (key,) = self._new_keys(1)
+        length = QUOTA_BYTES // 2
         shard = shard_of(key, self._sim.settings.shards)
         step = TransactionStep([], [], [Op(operations.PUT, key, "." * length)], shard)
         self._send(operations.PREPARE, internal_key(shard, b"sharing"), packed(step))

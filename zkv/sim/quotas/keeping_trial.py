@@ -46,7 +46,8 @@ class KeepingTrial(QuotaTrial):
             self._fail_job()
 
     def _write_without_manager(self) -> None:
-        sim, interceptor = self._sim, self._sim.interceptor
+        sim = self._sim
+        interceptor = self._sim.interceptor
         sim.interceptor = lambda kind, *_: kind == wire.ALLOWANCES
         for key in self._new_keys(2, in_one_shard=2):
             with self._keeping("a write below the quota"):
@@ -61,7 +62,8 @@ class KeepingTrial(QuotaTrial):
             self._pause()  # the other primaries hear of this value, which is then deleted
 
     def _make_futile_calls(self) -> None:
-        (key,), length = self._new_keys(1), int(0.6 * self._quota_bytes)
+        (key,) = self._new_keys(1)
+        length = int(0.6 * self._quota_bytes)
         with self._keeping("a read or a failed condition"):
             self._call(operations.GET, list(self.sizes()))
             self._call(operations.PUT_IF_PRESENT, [key], length)

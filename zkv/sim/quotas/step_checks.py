@@ -60,7 +60,8 @@ class QuotaChecker:
 
     def __init__(self, sim: SimCluster, possible_policies: Callable[[NodeProcess, str], set[Policy] | None]) -> None:
         """`possible_policies` returns the policies that a node may apply to a namespace, or None if it may have any."""
-        self._sim, self._possible_policies = sim, possible_policies
+        self._sim = sim
+        self._possible_policies = possible_policies
         self._before = _Before(PolicyTable(), 0, False, {})
         self.with_moves: set[str] = set()
         """The namespaces whose clients may move data between keys."""
@@ -74,7 +75,8 @@ class QuotaChecker:
 
     def before_step(self, node: NodeProcess) -> None:
         """Record the state of a node that is about to take a step."""
-        quotas, store = node.core.state.quotas, node.core.state.storage.store
+        quotas = node.core.state.quotas
+        store = node.core.state.storage.store
         counted = filter(store.ledger.is_counted, quotas.table.quotas)
         used_bytes = {name: store.ledger.accounts[name].own_bytes for name in counted}
         self._before = _Before(quotas.table, node.core.map.version, bool(node.core.takeovers.running), used_bytes)
@@ -101,12 +103,14 @@ class QuotaChecker:
 
     def _check_evictions(self, node: NodeProcess, part: WritesPart) -> None:
         """Check that the policies allow these evictions."""
-        settings, is_for_quota = node.core.state.settings, part.watermark == wire.FOR_QUOTA
+        settings = node.core.state.settings
+        is_for_quota = part.watermark == wire.FOR_QUOTA
         for shard, version, key in zip(part.shards, part.versions, part.keys, strict=True):
             if (shard, version) in self._evictions:
                 continue
             self._evictions.add((shard, version))
-            name, tables = owner_of(key) or "", (self._before.table, node.core.state.quotas.table)
+            name = owner_of(key) or ""
+            tables = (self._before.table, node.core.state.quotas.table)
             policies = self._possible_policies(node, name) or {table.policies.get(name, NO_POLICY) for table in tables}
             allowing = {"lru", "ttl"} if key in self._had_ttl else {"lru"}
             may_be_full = settings.memory_limit_bytes and not is_for_quota
@@ -118,8 +122,10 @@ class QuotaChecker:
 
     def _check_growth(self, node: NodeProcess, applied: list[WritesPart]) -> None:
         """Check the writes, except those of an intent. That was admitted earlier, perhaps under another quota."""
-        state, before = node.core.state, self._before
-        store, quotas = state.storage.store, state.quotas
+        state = node.core.state
+        before = self._before
+        store = state.storage.store
+        quotas = state.quotas
         if (quotas.table, state.map.version) != before[:2]:
             return
         if before.is_taking_over or node.core.takeovers.running:  # the former primary has admitted what that fetches
@@ -134,7 +140,8 @@ class QuotaChecker:
 
     def _check_bound(self, node: NodeProcess, applied: list[WritesPart], name: str, former_bytes: int) -> None:
         """Measure a namespace in the tables of a primary, and compare that with its quota if it has grown."""
-        state, table = node.core.state, self._before.table
+        state = node.core.state
+        table = self._before.table
         size = sum(sum(sizes_in(node, shard, name).values()) for shard in node.core.primary.active)
         if size <= former_bytes:
             return

@@ -54,7 +54,9 @@ class QuotaTrial:
 
     def __init__(self, sim: QuotaCluster, wait: Wait, name: str) -> None:
         """`wait` runs the simulation until a condition holds or for so many milliseconds, and says which came first."""
-        self._sim, self._wait, self._name = sim, wait, name
+        self._sim = sim
+        self._wait = wait
+        self._name = name
         self._client = ClientProcess(sim, f"client-q{len(sim.processes)}", subscribed=True)
         sim.processes[self._client.pid] = self._client
         self._numbers = (10**6 + number for number in sim.serials["quota trials"])
@@ -92,7 +94,8 @@ class QuotaTrial:
 
     def fill(self, *, is_uneven: bool) -> None:
         """Write more than twice the quota, one key at a time."""
-        quota_bytes, length = self._quota_bytes, self._quota_bytes // VALUES_PER_QUOTA
+        quota_bytes = self._quota_bytes
+        length = self._quota_bytes // VALUES_PER_QUOTA
         most_bytes = CLEARLY_UNDER * quota_bytes - length - ENTRY_BYTES
         for key in self._new_keys(WRITES, in_one_shard=WRITES // 2 * is_uneven):
             before = self.sizes()
@@ -167,7 +170,8 @@ class QuotaTrial:
         return list(self._completed(self._submit(op, keys, length, CALL_MS)).columns()[2])
 
     def _submit(self, op: int, keys: Sequence[str], length: int, timeout_ms: float) -> Call:
-        sim, kind = self._sim, operations.TABLE[op].effect
+        sim = self._sim
+        kind = operations.TABLE[op].effect
         values = [f"q{next(self._numbers)}".ljust(length, ".") if length else None for _ in keys]
         pairs = zip(keys, values, strict=True)
         recorded = [sim.history.begin(self._client.pid, kind, key, value, sim.clock.now_ms) for key, value in pairs]

@@ -24,12 +24,14 @@ class Calls:
     """The activities on plain keys."""
 
     def __init__(self, part: Programs) -> None:
-        self._part, self._rng = part, part.rng
+        self._part = part
+        self._rng = part.rng
 
     @contextmanager
     def _recorded(self, name: str) -> Iterator[list[Append | Read]]:
         """Add the call in the block to the history. Yield the list of its steps."""
-        part, host = self._part, current_host()
+        part = self._part
+        host = current_host()
         transaction = part.begin(f"{name} of {host.pid}")
         try:
             yield transaction.steps
@@ -42,7 +44,9 @@ class Calls:
 
     async def single(self) -> None:
         """Append or read with one operation."""
-        key, word, kv = self._rng.choice(KEYS), self._part.unique(), self._part.kv
+        key = self._rng.choice(KEYS)
+        word = self._part.unique()
+        kv = self._part.kv
         with self._recorded("one operation") as steps:
             if self._rng.random() < 0.4:
                 steps.append(Append(key, word))
@@ -68,7 +72,8 @@ class Calls:
 
     async def update(self) -> None:
         """Append with `update`."""
-        key, word = self._rng.choice(KEYS[:2]), self._part.unique()
+        key = self._rng.choice(KEYS[:2])
+        word = self._part.unique()
         with self._recorded("update") as steps:
             steps.append(Append(key, word))
             value = await self._part.kv.update(key, lambda words: f"{words} {word}", "")
@@ -76,8 +81,10 @@ class Calls:
 
     async def transact(self) -> None:
         """Read two keys and append to some of them, in a function that sometimes raises an exception."""
-        rng, keys = self._rng, self._rng.sample(KEYS, 2)
-        written, fails = keys[: rng.randrange(3)], rng.random() < 0.1
+        rng = self._rng
+        keys = self._rng.sample(KEYS, 2)
+        written = keys[: rng.randrange(3)]
+        fails = rng.random() < 0.1
 
         async def function(tx: AsyncTransaction) -> list[Append | Read]:
             steps.clear()
@@ -110,7 +117,8 @@ class Calls:
 
     async def cancel_write(self) -> None:
         """Cancel a write. It must take effect before the next call on its key, or never (SAFETY 24)."""
-        part, key = self._part, self._part.unique()
+        part = self._part
+        key = self._part.unique()
         if is_dropped := self._rng.random() < 0.5:
             part.block(current_host(), "requests", 0.0001, drops=True)  # only a retry could then deliver the write
         await part.cancel_soon(part.kv.put(key, 1) if self._rng.random() < 0.6 else part.kv.mput({key: 1}))
@@ -130,7 +138,8 @@ class Calls:
 
     async def stall(self) -> None:
         """Let both hosts increment some counters, and pause one until the nodes have taken its locks away."""
-        part, paused = self._part, self._rng.choice(self._part.targets)
+        part = self._part
+        paused = self._rng.choice(self._part.targets)
         results: list[tuple[str, int]] = []
 
         async def count(key: str) -> None:
@@ -147,7 +156,8 @@ class Calls:
 
     async def update_expiring(self) -> None:
         """Update a new key from two connections at once. No update may be lost, and the key must keep its TTL."""
-        part, key = self._part, self._part.unique()
+        part = self._part
+        key = self._part.unique()
 
         async def add_two() -> None:
             async with part.new_client(subscribe=False) as other:

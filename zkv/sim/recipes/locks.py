@@ -20,7 +20,9 @@ class Locks:
     """The activities on locks."""
 
     def __init__(self, part: Programs) -> None:
-        self._part, self._rng, self._counters = part, part.rng, part.sim.counters
+        self._part = part
+        self._rng = part.rng
+        self._counters = part.sim.counters
         self._tokens: dict[str, list[int]] = defaultdict(lambda: [0])
         self._holders: dict[AsyncLock, Host] = {}
         """The locks that have been acquired, except while they are being released."""
@@ -44,7 +46,8 @@ class Locks:
 
     async def _acquire(self, lock: AsyncLock, timeout_s: float) -> None:
         tokens = self._tokens[lock.name]
-        newest, began_s = max(tokens), now_s()
+        newest = max(tokens)
+        began_s = now_s()
         self._holders.pop(lock, None)
         token = await lock.acquire(timeout_s)
         self._require(token > newest and token not in tokens, f"the token {token} was given out after {newest}")
@@ -60,7 +63,9 @@ class Locks:
         self._check_exclusion()
 
     async def _renew(self, lock: AsyncLock) -> None:
-        token, newest, began_s = lock.token, max(self._tokens[lock.name]), now_s()
+        token = lock.token
+        newest = max(self._tokens[lock.name])
+        began_s = now_s()
         await lock.renew()
         self._require(token == newest, f"the token {token} was renewed after {newest} had been given out")
         self._counters["locks renewed"] += 1
@@ -77,7 +82,9 @@ class Locks:
 
     async def contend(self) -> None:
         """Hold the shared lock for a while, which may be longer than its time to live."""
-        part, rng, idle = self._part, self._rng, self._idle[current_host()]
+        part = self._part
+        rng = self._rng
+        idle = self._idle[current_host()]
         lock = idle.pop() if idle else part.kv.lock("shared", rng.choice((0.05, 0.15, 0.4)))
         valid_until_s = now_s() + lock.ttl_s
         try:
@@ -100,7 +107,8 @@ class Locks:
 
     async def take_over(self) -> None:
         """Take over a lock that is not renewed, by single attempts of new objects. Its holder must learn of that."""
-        part, name = self._part, self._part.unique()
+        part = self._part
+        name = self._part.unique()
         first = part.kv.lock(name, 0.2)
         await self._acquire(first, part.timeout_s)
         for _ in range(10):
@@ -116,7 +124,9 @@ class Locks:
 
     async def lose_reply(self) -> None:
         """Delay the reply to a call on a lock, while a task on the other host waits for that lock."""
-        part, host, name = self._part, current_host(), self._part.unique()
+        part = self._part
+        host = current_host()
+        name = self._part.unique()
         call = self._rng.choice((None, self._renew, self._renew, self._release))
         lock = part.kv.lock(name, 60 if call == self._release else 0.2)
 
@@ -175,7 +185,8 @@ class Locks:
 
     async def cancel(self) -> None:
         """Cancel a `with` block at any point. The lock must then be free."""
-        part, name = self._part, self._part.unique()
+        part = self._part
+        name = self._part.unique()
 
         async def enter() -> None:
             with suppress(LockLost):

@@ -31,12 +31,14 @@ class Mirrors:
     """The activities on mirrored keys."""
 
     def __init__(self, part: Programs) -> None:
-        self._part, self._rng = part, part.rng
+        self._part = part
+        self._rng = part.rng
         self._writes = {name: [Write(None, 0, -inf)] for name in NAMES}
 
     async def write(self) -> tuple[str, int]:
         """Put or delete a key, and return its name and its new version."""
-        part, name = self._part, self._rng.choice(NAMES)
+        part = self._part
+        name = self._rng.choice(NAMES)
         write = Write(part.unique() if self._rng.random() < 0.7 else None)
         self._writes[name].append(write)
         result = await (part.kv.put(PREFIX + name, write.value) if write.value else part.kv.delete(PREFIX + name))
@@ -62,7 +64,8 @@ class Mirrors:
 
     async def follow(self) -> None:
         """Open a mirror, and read it between writes."""
-        part, began_ms = self._part, self._part.now_ms
+        part = self._part
+        began_ms = self._part.now_ms
         shown: dict[str, float] = {}
         async with part.kv.mirror(PREFIX) as mirror:
             self._check(mirror, shown, began_ms)
@@ -84,8 +87,10 @@ class Mirrors:
 
     async def fall_behind(self) -> None:
         """Cut a mirror off during more writes than a small watch history holds. It must then catch up."""
-        part, prefix = self._part, self._part.unique()
-        keys, large = [prefix + name for name in NAMES], "x" * 400
+        part = self._part
+        prefix = self._part.unique()
+        keys = [prefix + name for name in NAMES]
+        large = "x" * 400
         await part.kv.mput(dict.fromkeys(keys[:2], ""))
         async with part.kv.mirror(prefix) as mirror, part.new_client(subscribe=False) as writer:
             await asyncio.sleep(0.02)  # until the mirror has opened its connection for waits
@@ -99,7 +104,8 @@ class Mirrors:
 
     async def follow_unasked(self) -> None:
         """Write a key, which a mirror must soon show without a call of `wait_for`."""
-        part, prefix = self._part, self._part.unique()
+        part = self._part
+        prefix = self._part.unique()
         async with part.kv.mirror(prefix) as mirror:
             await part.kv.put(f"{prefix}key", 1)
             await asyncio.sleep(part.timeout_s / 3)

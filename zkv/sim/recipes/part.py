@@ -28,7 +28,9 @@ class RecipePart(Programs):
     )
 
     def start(self) -> None:
-        calls, locks, mirrors = Calls(self), Locks(self), Mirrors(self)
+        calls = Calls(self)
+        locks = Locks(self)
+        mirrors = Mirrors(self)
         private: list[Activity] = [calls.cancel_write, calls.cancel_pop, calls.update_expiring, mirrors.follow_unasked]
         private += locks.take_over, locks.share, locks.give_up, locks.cancel, partial(wait_after_visit, self)
         members: list[Activity] = [*[calls.transact] * 4, calls.batch, calls.update]

@@ -12,7 +12,9 @@ from zkv.sim.recipes.programs import Programs
 
 async def wait_after_visit(part: Programs) -> None:
     """Put and delete a key or its neighbour between the two halves of `wait_for_change`."""
-    kv, key, is_visited = part.kv, f"visited:{part.unique()}", part.rng.random() < 0.7
+    kv = part.kv
+    key = f"visited:{part.unique()}"
+    is_visited = part.rng.random() < 0.7
     watch = MissingKeyWatch(kv, key)
     await kv._run(watch.start_steps())
     written = key if is_visited else f"{key}:neighbour"

@@ -48,7 +48,8 @@ class ClientWorkload(ABC):
 
     def __init__(self, sim: SimCluster, in_fault_phase: Callable[[], bool], *, expires: bool = True) -> None:
         """`expires` says whether keys may get a TTL."""
-        self.sim, self._in_fault_phase = sim, in_fault_phase
+        self.sim = sim
+        self._in_fault_phase = in_fault_phase
         # Two workloads with the same generator would draw the same transaction ids.
         rng = self.rng = random.Random(f"{sim.seed}{' transactions' * next(sim.serials['workloads'])}")
         self.timeline = Timeline(sim.commit_checker, sim.separate_namespaces)
@@ -143,7 +144,8 @@ class ClientWorkload(ABC):
 
     def _abort_at_random(self, client: ClientProcess, plan: One[Any] | Many[Any]) -> None:
         """Sometimes send ABORT to some shards of a transaction, whatever its state, as a client of 0.2.0 can."""
-        rng, sent = self.rng, [plan.key] if isinstance(plan, One) else plan.keys
+        rng = self.rng
+        sent = [plan.key] if isinstance(plan, One) else plan.keys
         assert isinstance(sent[0], bytes)
         known = self._step_keys[split_internal(sent[0])[1]]
         known.update(dict.fromkeys(sent))
@@ -178,7 +180,8 @@ class ClientWorkload(ABC):
     # --- Checks -------------------------------------------------------------------------------------------------------
 
     def _after_node_step(self, process: NodeProcess, applied: list[WritesPart]) -> None:
-        counters, core = self.sim.counters, process.core
+        counters = self.sim.counters
+        core = process.core
         assert isinstance(core, CheckedNode)
         if not counters["shards reset"]:  # the history is checked up to the first reset
             self.timeline.cluster_times += filter(None, (core.step_start_ms, core.state.cluster_ms))
@@ -189,7 +192,8 @@ class ClientWorkload(ABC):
             return
         check_derived_state(process)
         check_namespace_counts(process, counters)
-        store, waiting = core.state.storage.store, core.admission.lock_queue.waiting
+        store = core.state.storage.store
+        waiting = core.admission.lock_queue.waiting
         counters["reads seen waiting for a lock"] += sum(not run.writes for run in waiting)
         counters["locked keys seen expired"] += sum(
             0 < expires_ms_of(store.tables[shard].get(key, ABSENT)) <= core.state.cluster_ms

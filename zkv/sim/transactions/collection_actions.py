@@ -59,7 +59,9 @@ class CollectionActions:
 
     def __init__(self, actions: Actions, start: Callable[[ClientProcess, Procedure[None]], None]) -> None:
         """`start` runs a procedure beside the caller's."""
-        self._actions, self._start, self._counters = actions, start, actions.sim.counters
+        self._actions = actions
+        self._start = start
+        self._counters = actions.sim.counters
         rng = self._rng = actions.rng
         kinds = [*rng.sample(KINDS, rng.choice((1, 2, 3, len(KINDS), len(KINDS)))), VALUE]
         self.names = [
@@ -94,7 +96,8 @@ class CollectionActions:
         return call
 
     def _any_call(self, name: Name, *, is_plain: bool) -> ModelCall:
-        rng, chance = self._rng, self._rng.random()
+        rng = self._rng
+        chance = self._rng.random()
         if chance < 0.04:
             return self._emptying(name)
         if chance < 0.08 and isinstance(name.key, tuple):
@@ -125,9 +128,11 @@ class CollectionActions:
 
     def _plain(self, client: ClientProcess, calls: Iterable[ModelCall]) -> Procedure[ZkvError | None]:
         """Make calls one after the other, up to the first that a fault hits. Return its error, if any."""
-        actions, times = self._actions, self._actions.timeline.cluster_times
+        actions = self._actions
+        times = self._actions.timeline.cluster_times
         for call in calls:
-            seen, first = actions.begin(client), len(times)
+            seen = actions.begin(client)
+            first = len(times)
             seen.calls.append(call)
             try:
                 result = yield from actions.supervisor.run(perform(call, None), [seen])
@@ -170,7 +175,8 @@ class CollectionActions:
     def _wait(self, client: ClientProcess) -> Procedure[None]:
         """Wait for an item of a deque, a sorted set or a queue, and take it."""
         if names := [name for name in self.names if name.kind in TAKING]:
-            name, owner = self._rng.choice(names), self._rng.choice((CLIENT, SHARING_CLIENT))
+            name = self._rng.choice(names)
+            owner = self._rng.choice((CLIENT, SHARING_CLIENT))
             try:
                 yield from wait_for(owner, [Item(checked_key(name.key))], WAIT_S)
             except (*EXPECTED_ERRORS, WrongType):
@@ -260,7 +266,8 @@ class CollectionActions:
 
     def _short(self, client: ClientProcess) -> Procedure[None]:
         """Make a few calls on each of a few keys, and perhaps give up."""
-        rng, names = self._rng, self._rng.choices(self.names, k=self._rng.choice((1, 2, 3)))
+        rng = self._rng
+        names = self._rng.choices(self.names, k=self._rng.choice((1, 2, 3)))
 
         def function(tx: RecordingTransaction) -> Procedure[None]:
             if rng.random() < 0.2:
@@ -322,7 +329,8 @@ class CollectionActions:
 
     def _revisit(self, client: ClientProcess) -> Procedure[None]:
         """Use one key several times, while plain calls fill it and empty it again (SAFETY 43)."""
-        rng, (name, other) = self._rng, self._rng.sample(self.names, 2)
+        rng = self._rng
+        (name, other) = self._rng.sample(self.names, 2)
 
         def function(tx: RecordingTransaction) -> Procedure[None]:
             changes = [self._emptying(name), self._draw(name, BLIND[name.kind]), self._emptying(name)]
@@ -342,7 +350,8 @@ class CollectionActions:
 
         The run that has read the announcement is stale, so the WrongType of its commit must not reach the caller.
         """
-        rng, layout = self._rng, next(name for name in self.names if name.kind == VALUE)
+        rng = self._rng
+        layout = next(name for name in self.names if name.kind == VALUE)
         name = rng.choice([name for name in self.names if name.kind != VALUE])
         is_announced = rng.random() < 0.6  # otherwise, it is the absence of the key that announces it
         announce, withdraw = ("put", "delete") if is_announced else ("delete", "put")

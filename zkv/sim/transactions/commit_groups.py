@@ -28,7 +28,8 @@ class GroupRecorder:
 
     def __init__(self, members: dict[bytes, list[GroupMember]], counters: Counter[str]) -> None:
         """It fills `members`, whose keys are transaction ids."""
-        self._members, self._counters = members, counters
+        self._members = members
+        self._counters = counters
         self.runs: dict[Footprint, Observation] = {}
         self.last_step: object = None
         """The last step of any group. Unlike other transactions, a group sends PREPARE even in one shard."""
@@ -54,7 +55,8 @@ class GroupRecorder:
         self._count(group)
 
     def _count(self, group: CommitGroup) -> None:
-        counters, members = self._counters, group.members
+        counters = self._counters
+        members = group.members
         counters["commit groups merged"] += not members
         counters[REFUSED_MEMBERS] += sum(member.error is not None for member in members)
         counters["commit groups that a member has left"] += any(member.has_left for member in members)

@@ -32,7 +32,9 @@ class Crowds:
     """The large crowds of one run. Their transactions are part of its history."""
 
     def __init__(self, actions: Actions, run: Callable[[ClientProcess, Procedure[None]], None]) -> None:
-        self._actions, self._run, self._sim = actions, run, actions.sim
+        self._actions = actions
+        self._run = run
+        self._sim = actions.sim
         self._rng = random.Random(f"{actions.sim.seed} crowds")
         self.is_enabled = self._rng.random() < SHARE_OF_RUNS
 
@@ -41,7 +43,8 @@ class Crowds:
 
         def arrive() -> None:
             if in_fault_phase():
-                client, action = new_client(), self._rng.choice(self._actions.transactions)
+                client = new_client()
+                action = self._rng.choice(self._actions.transactions)
                 self._sim.counters["crowds"] += 1
                 for _ in range(CALLERS):
                     self._run(client, action(client))
@@ -88,16 +91,21 @@ class SmallCrowds:
         others: Sequence[Action] = (),
     ) -> None:
         """`others` are further actions that may be part of a crowd."""
-        self._actions, self._collections, self._run, self._rng = actions, collections, run, actions.rng
+        self._actions = actions
+        self._collections = collections
+        self._run = run
+        self._rng = actions.rng
         self._others = [*actions.transactions, *[actions._pipeline, collections._atomic_pipeline] * 3]
         self._others += collections._blind, collections._short, *others
 
     def gather(self, client: ClientProcess) -> Procedure[None]:
         """Start the callers of one crowd."""
-        actions, rng = self._actions, self._rng
+        actions = self._actions
+        rng = self._rng
         calls = partial(self._call_model, client, rng.choice(self._collections.names))
         functions: list[Function] = [actions._append, actions._transfer, actions.count, actions._swap, *[calls] * 5]
-        rests, other = rng.sample(functions, rng.choice((0, 1, 1, 2))), rng.choice(self._others)
+        rests = rng.sample(functions, rng.choice((0, 1, 1, 2)))
+        other = rng.choice(self._others)
         other_share = rng.choice((0.0, 0.0, 0.2, 0.2, 0.8))
         hot = actions.cells[: rng.choice((1, 2))]
         for _ in range(rng.randint(5, 10)):
@@ -107,7 +115,8 @@ class SmallCrowds:
             yield Pause(rng.choice((0.0, 0.0, 0.0, 0.001)))
 
     def _updating(self, cells: Sequence[bytes], rests: Sequence[Function]) -> Action:
-        actions, rng = self._actions, self._rng
+        actions = self._actions
+        rng = self._rng
 
         def function(tx: RecordingTransaction) -> Procedure[None]:
             yield from tx.get(*cells)

@@ -92,7 +92,9 @@ def check_derived_state(process: NodeProcess) -> None:
 def _check_lists(process: NodeProcess) -> None:
     """Compare the indexes of the queues and of the streams that have groups, and their size, with the tables."""
     store = process.core.state.storage.store
-    registry, queues, streams = store.collections, [], []
+    registry = store.collections
+    queues = []
+    streams = []
     for shard, names in registry.anchors.items():
         for name in names:
             if header := header_of(unpack_entry(store.tables[shard].get(name, ABSENT))[1]):
@@ -124,7 +126,8 @@ def _latest_retry_ms(process: NodeProcess) -> int:
 def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> int:
     """Compare the registry of a shard with its members, and return the memory that it should use."""
     store = process.core.state.storage.store
-    table, registry = store.tables[shard], store.collections
+    table = store.tables[shard]
+    registry = store.collections
     indexed = registry.members.select(shard, MEMBER_PREFIX, MEMBER_PREFIX + END, len(table) + 1)
     _compare(process, f"members of shard {shard}", indexed, members)
     anchors = {key: unpack_entry(table[key])[1] for key in members if is_anchor(key)}
@@ -132,7 +135,8 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
     sizes = Counter(dict.fromkeys(anchors, ANCHOR_BYTES))
     for key in members:
         sizes[anchor_of(key)] += KEY_BYTES + store.size_of_entry(key, table[key])
-    garbage, trims = set(), {}
+    garbage = set()
+    trims = {}
     for anchor, name in anchors.items():
         header = header_of(unpack_entry(table.get(name, ABSENT))[1])
         if header is None or header.generation != split_member(anchor)[0]:
@@ -142,7 +146,8 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
             trims[anchor] = header.cursor if header.kind == STREAM else 0
     latest_ms = _latest_retry_ms(process)
     for anchor in anchors:
-        due_ms, implied_ms = registry.trims.due_ms.get(anchor, 0), trims.get(anchor, 0)
+        due_ms = registry.trims.due_ms.get(anchor, 0)
+        implied_ms = trims.get(anchor, 0)
         is_postponed = 0 < implied_ms < due_ms <= latest_ms
         # A publisher that finds no room makes its stream due at once (`hasten_trimmer`).
         is_hastened = is_messages(anchors[anchor]) and 0 < due_ms <= latest_ms

@@ -63,7 +63,9 @@ class _Stream:
     """A stream, and what the nodes have done to it."""
 
     def __init__(self, key: bytes, maxlen: int, max_age_s: float | None) -> None:
-        self.key, self.maxlen, self.max_age_s = key, maxlen, max_age_s
+        self.key = key
+        self.maxlen = maxlen
+        self.max_age_s = max_age_s
         self.applied: list[_Entry] = []
         """In the order of their versions."""
         self.may_be_forgotten = False
@@ -76,7 +78,8 @@ class _Reader:
     """A caller that follows one stream, with one follower after the other."""
 
     def __init__(self, client: ClientProcess, stream: _Stream) -> None:
-        self.client, self.stream = client, stream
+        self.client = client
+        self.stream = stream
         self.position: bytes | None = None
         """The id up to which every entry has been delivered or reported as lost. None until it has started."""
 
@@ -101,7 +104,9 @@ class StreamFollowers:
 
     def __init__(self, actions: Actions, start: Callable[[ClientProcess, Procedure[None]], None]) -> None:
         """`start` runs a procedure on a client."""
-        self._actions, self._start, self._sim = actions, start, actions.sim
+        self._actions = actions
+        self._start = start
+        self._sim = actions.sim
         rng = self._rng = random.Random(f"{self._sim.seed} streams")
         ages_s = (None, None, 0.08, 0.4) if any(actions.ttls_ms) else (None,)
         self._streams = [
@@ -167,7 +172,8 @@ class StreamFollowers:
 
     def produce(self, client: ClientProcess) -> Procedure[None]:
         """Add some entries, alone or in a transaction, or rarely delete a stream."""
-        chance, stream = self._rng.random(), self._rng.choice(self._streams)
+        chance = self._rng.random()
+        stream = self._rng.choice(self._streams)
         if chance < 0.3:
             yield from self._add_in_transaction(client)
         elif chance < (0.85 if self._crowds_left else 0.97):
@@ -230,9 +236,11 @@ class StreamFollowers:
         return any(reader.client is client for reader in self._readers)
 
     def _read(self, reader: _Reader) -> Procedure[None]:
-        rng, follower = self._rng, (yield from self._new_follower(reader, None))
+        rng = self._rng
+        follower = yield from self._new_follower(reader, None)
         reader.position = packed_id(follower.position)
-        poll_s, slowness = rng.choice(POLLS_S), rng.choice((0.0, 0.0, 0.3))
+        poll_s = rng.choice(POLLS_S)
+        slowness = rng.choice((0.0, 0.0, 0.3))
         while not self._is_void:
             try:
                 entry = yield from self._poll(reader, follower, poll_s)
@@ -343,7 +351,8 @@ class StreamFollowers:
                     raise Violation("duplicate-write", f"{entry} was added before as {ids[entry.value]}")
                 if entry.value in self._not_added:
                     raise Violation("failed-write-applied", f"{entry} was reported as not added")
-                last, ids[entry.value] = entry.id, id_text(entry.id)
+                last = entry.id
+                ids[entry.value] = id_text(entry.id)
         for value, entry_id in self._acknowledged.items() if is_complete else ():
             if value not in ids or entry_id not in (None, ids[value]):
                 raise Violation("lost-write", f"{value!r} was acknowledged as {entry_id}, but is {ids.get(value)}")

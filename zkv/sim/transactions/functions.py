@@ -137,7 +137,9 @@ class Actions:
 
     def __init__(self, sim: SimCluster, rng: random.Random, timeline: Timeline, *, expires: bool) -> None:
         """`expires` says whether keys may get a TTL."""
-        self.sim, self.rng, self.timeline = sim, rng, timeline
+        self.sim = sim
+        self.rng = rng
+        self.timeline = timeline
         self.observations: list[Observation] = []
         self.groups = GroupRecorder(timeline.members, sim.counters)
         self.supervisor = ProcedureSupervisor(rng, sim.counters, self.groups.follow)
@@ -332,7 +334,8 @@ class Actions:
                 tx.put(key, (value or "") + self._new_element(tx.seen, key))
 
     def _transfer(self, tx: RecordingTransaction) -> Procedure[None]:
-        keys, amount = self.rng.sample(self.accounts, 2), self.rng.randint(1, 9)
+        keys = self.rng.sample(self.accounts, 2)
+        amount = self.rng.randint(1, 9)
         for key, value, change in zip(keys, (yield from tx.get(*keys)), (-amount, amount), strict=True):
             tx.put(key, f"{balance_of(value) + change}{self._new_value()}")
 
@@ -361,7 +364,8 @@ class Actions:
 
     def _drain(self, tx: RecordingTransaction) -> Procedure[None]:
         """Delete a range page by page, so that each read must skip the deleted keys. Fill it when it is empty."""
-        rng, bounds = self.rng, self._bounds()
+        rng = self.rng
+        bounds = self._bounds()
         for _ in range(rng.choice((2, 3))):
             for key in (page := (yield from tx.range(*bounds[:4], rng.choice((1, 2))))):
                 tx.delete(key)
@@ -376,7 +380,8 @@ class Actions:
 
     def _swap_by_version(self, tx: RecordingTransaction) -> Procedure[None]:
         """Put or delete cells on condition of their versions, which may be wrong, or those before an own write."""
-        rng, first_versions = self.rng, dict[bytes, int]()
+        rng = self.rng
+        first_versions = dict[bytes, int]()
         for key in rng.choices(self.cells, k=rng.randint(1, 4)):
             version = yield from tx.version(key)
             wanted = rng.choice((first_versions.setdefault(key, version or 0),) * 3 + (0, 1))
@@ -433,7 +438,8 @@ class Actions:
             yield from ()
 
         def on_commit(seen: Observation, committed: Committed) -> None:
-            appends, seen.lists.steps = seen.lists.steps, []
+            appends = seen.lists.steps
+            seen.lists.steps = []
             for step_op, reply in zip(ops, committed.replies, strict=True):
                 if step_op.op == operations.GET:
                     seen.record_read(cast(bytes, step_op.key), reply.value)
@@ -445,7 +451,8 @@ class Actions:
 
     def _expecting_pipeline(self, client: ClientProcess) -> Procedure[None]:
         """Read cells one by one, and write others in an atomic pipeline that expects their versions."""
-        seen, plans = self.begin(client), list[One[Any]]()
+        seen = self.begin(client)
+        plans = list[One[Any]]()
         try:
             for key in self._some(self.cells):
                 reply = yield One(operations.GET, key, _checked_reply, timeout_s=self._timeout_s())
@@ -479,11 +486,13 @@ class Actions:
         return self._get(client, operations.GET_ANY)
 
     def _write(self, client: ClientProcess) -> Procedure[None]:
-        rng, seen = self.rng, self.begin(client)
+        rng = self.rng
+        seen = self.begin(client)
         key = rng.choice(rng.choice((self._lists(), self.cells, self.items, self.items, [COUNTER])))
         plan = One(operations.DELETE, key, _checked_reply, timeout_s=self._timeout_s())
         if key == COUNTER:
-            plan.ttl_ms, plan.value = self._ttl_ms(), 1
+            plan.ttl_ms = self._ttl_ms()
+            plan.value = 1
             plan.op = operations.INCR_WITH_TTL if plan.ttl_ms else operations.INCR
         elif key.startswith(LIST):
             plan.op, plan.value = operations.APPEND, self._new_element(seen, key)
@@ -508,7 +517,8 @@ class Actions:
 
     def read_range(self, client: ClientProcess) -> Procedure[None]:
         """Read a random range."""
-        seen, (partition, start, stop, reverse, limit) = self.begin(client), self._bounds()
+        seen = self.begin(client)
+        (partition, start, stop, reverse, limit) = self._bounds()
         interval = checked_interval((partition,), start, stop)
         try:
             found = yield from read_range(interval, checked_limit(limit), self._timeout_s(), reverse=reverse)
@@ -519,12 +529,14 @@ class Actions:
         whole = SeenRange(*bounds, reverse, limit, {}, [(as_named(row.key), row.value) for row in found.rows])
         for part in [whole] if found.requests == 1 else whole.parts():  # several pages need not show one moment
             observation = self.begin(client)
-            observation.first_moment, observation.ranges = seen.first_moment, [part]
+            observation.first_moment = seen.first_moment
+            observation.ranges = [part]
             self.end(observation, OK)
 
     def _scan(self, client: ClientProcess) -> Procedure[None]:
         """Scan one shard for all bytes keys, and then ask a watch for the events since the scan began."""
-        shard, start_ms = self.rng.randrange(self.sim.settings.shards), self.sim.clock.now_ms
+        shard = self.rng.randrange(self.sim.settings.shards)
+        start_ms = self.sim.clock.now_ms
         mode = next(self._numbers) << wire.SCAN_MODE_BITS | self.rng.choice((wire.SCAN_ENTRIES, wire.SCAN_FROZEN))
         lists = [key for key in self._lists() if self.shard_of(key) == shard]
         found: dict[Any, Any] = {}

@@ -39,7 +39,9 @@ class PendingCall:
     """The result of the step `Begin`. It also stands for its own connection."""
 
     def __init__(self, client: ClientProcess, call: Call) -> None:
-        self.call, self.core, self._client = call, client.core, client
+        self.call = call
+        self.core = client.core
+        self._client = client
         self.connection = self
         self.wake: Callable[[], None] = lambda: None
         client.start_call(call, ([], lambda: self.wake()))
@@ -95,9 +97,11 @@ class Interpreter:
         patch.set(real_clock, "time", self._time)
         try:
             try:
-                result, resume = outcome(), self._procedures[-1].send
+                result = outcome()
+                resume = self._procedures[-1].send
             except ZkvError as error:
-                result, resume = error, self._procedures[-1].throw
+                result = error
+                resume = self._procedures[-1].throw
             return resume(result)
         finally:
             patch.undo()
@@ -161,7 +165,8 @@ class Interpreter:
             self._advance(lambda: None)
 
     def _wait_any(self, calls: Sequence[PendingCall], wait_ms: float) -> None:
-        client, is_waiting = self.client, True
+        client = self.client
+        is_waiting = True
 
         def wake() -> None:
             nonlocal is_waiting
@@ -175,7 +180,8 @@ class Interpreter:
         client.sim.clock.after(0.0 if is_over else max(wait_ms / client.rate, MIN_PARK_MS), wake)
 
     def _park(self, step: Park) -> None:
-        clock, is_parked = self.client.sim.clock, True
+        clock = self.client.sim.clock
+        is_parked = True
 
         def wake() -> None:
             nonlocal is_parked
@@ -197,7 +203,9 @@ class Interpreter:
 
     def _call(self, plan: One[Any] | Many[Any] | FetchMap, watched: Watched | None = None) -> None:
         plan = self._as_sent(plan)
-        client, call, is_waiting = self.client, self._call_of(plan), True
+        client = self.client
+        call = self._call_of(plan)
+        is_waiting = True
 
         def end_wait(outcome: Callable[[], Any]) -> None:
             nonlocal is_waiting

@@ -56,7 +56,8 @@ def raising_at(point: int, error: BaseException, procedure: Procedure[Any]) -> I
     Only the generators that `procedure` is suspended in count as resumed. Others may be entered because they are being
     finalised, and Python would ignore the exception.
     """
-    suspended, inner = set(), procedure
+    suspended = set()
+    inner = procedure
     while frame := getattr(inner, "gi_frame", None):
         suspended.add(frame)
         inner = getattr(inner, "gi_yieldfrom", None)  # type: ignore[assignment]
@@ -70,7 +71,8 @@ def raising_at(point: int, error: BaseException, procedure: Procedure[Any]) -> I
             if not point:
                 raise error
 
-    former, collects = sys.getprofile(), gc.isenabled()
+    former = sys.getprofile()
+    collects = gc.isenabled()
     gc.disable()  # a collection would run the cleanup of procedures whose clients have died
     sys.setprofile(profile)
     try:
@@ -88,7 +90,9 @@ class ProcedureSupervisor:
         self, rng: random.Random, counters: Counter[str], follow: Callable[[Procedure[None]], Procedure[None]]
     ) -> None:
         """`follow` runs the steps of a commit group, which no exception reaches."""
-        self._rng, self._counters, self._follow = rng, counters, follow
+        self._rng = rng
+        self._counters = counters
+        self._follow = follow
         self.rate: Callable[[], float] = float
         """Returns the probability of an exception at a step."""
         self._calls: dict[Call, Observation] = {}
@@ -98,7 +102,8 @@ class ProcedureSupervisor:
 
     def run(self, procedure: Procedure[T], attempts: Sequence[Observation]) -> Procedure[T]:
         """Run `procedure`, whose steps belong to the last of `attempts`. May raise one of `INTERRUPTIONS`."""
-        rng, point = self._rng, 0
+        rng = self._rng
+        point = 0
         resume: Callable[[], Any] = partial(next, procedure)
         try:
             while True:
@@ -157,7 +162,8 @@ class ProcedureSupervisor:
 
     def _record(self, seen: Observation, core: ClientCore, call: Call) -> None:
         assert isinstance(core, CheckedClient)
-        self._calls[call], self._cores[core] = seen, None
+        self._calls[call] = seen
+        self._cores[core] = None
         if (sent := core.fast_path.in_flight) is not None and sent.batch and call in core.calls:
             self._fast[core.client, sent.batch, 0] = seen
 

@@ -179,7 +179,8 @@ class ModelQueue(ModelCollection):
         taken = dict(ready[: max(1, alone[0])] if alone else ready)
         for name, job in taken.items():
             state = "taken" if max_tries is None or job.tries + 1 < max_tries else "last"
-            due_ms, claim = self.context.now_ms + hide_ms, self.context.new_claim(name)
+            due_ms = self.context.now_ms + hide_ms
+            claim = self.context.new_claim(name)
             self._change(name, state=state, due_ms=due_ms, tries=job.tries + 1, claim=claim)
         return self._deliveries(taken)
 

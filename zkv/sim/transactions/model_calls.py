@@ -44,8 +44,12 @@ _LINES: Final = dict(
 class _Client(InNamespace, KeyOperations, CollectionCalls):
     """All that a collection or a pipeline needs of a client."""
 
-    manager, timeout_s, _codec = MANAGER_PID, DEFAULT_TIMEOUT_S, TYPED
-    _numbers, _ack, _read = TYPED, wire.ACK_DEFAULT, operations.GET
+    manager = MANAGER_PID
+    timeout_s = DEFAULT_TIMEOUT_S
+    _codec = TYPED
+    _numbers = TYPED
+    _ack = wire.ACK_DEFAULT
+    _read = operations.GET
 
 
 class _SharingClient(_Client):
@@ -69,7 +73,8 @@ def perform(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]
         return (yield from _on_queue(call, tx))
     if call.method == "add_next":
         return (yield from _add_next(call, tx))
-    kind, (of_handle, options) = _CLASSES[call.kind], _split_options(call)
+    kind = _CLASSES[call.kind]
+    (of_handle, options) = _split_options(call)
     may_buffer = tx is not None and (call.kind == STREAM or not tx._evaluates_writes)
     call.is_buffered = may_buffer and call.method in BLIND[call.kind] and call.kind != SET and not options
     plan = getattr(kind, call.method).plan(kind(tx or CLIENT, call.key, **of_handle), *call.arguments, **options)
@@ -97,7 +102,8 @@ def modelled(result: Any) -> Any:
 
 def _split_options(call: ModelCall) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the options of a call's handle, and those of its method."""
-    options, of_handle = call.options.copy(), {"ttl_s": call.ttl_ms / 1000} if call.ttl_ms else {}
+    options = call.options.copy()
+    of_handle = {"ttl_s": call.ttl_ms / 1000} if call.ttl_ms else {}
     if "maxlen" in options:
         of_handle["maxlen"] = options.pop("maxlen")
     return of_handle, options
@@ -175,11 +181,13 @@ def _key_result(call: ModelCall, result: Any) -> Any:
 
 
 def _range(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]:
-    (prefix,), options = call.arguments, call.options
+    (prefix,) = call.arguments
+    options = call.options
     if tx is not None:
         entries = yield from tx._steps(TransactionOperations.range.plan(tx, prefix, **options))
     else:
-        interval, limit = checked_interval(prefix, options["start"], options["stop"]), checked_limit(options["limit"])
+        interval = checked_interval(prefix, options["start"], options["stop"])
+        limit = checked_limit(options["limit"])
         found = yield from read_range(interval, limit, None, reverse=options["reverse"])
         if found.requests > 1:
             return NO_RESULT  # several pages need not show one moment

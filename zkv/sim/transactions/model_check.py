@@ -59,7 +59,9 @@ class ModelCheck:
 
     def __init__(self, keys: Mapping[bytes, Key], shard_of: Callable[[Key], int], *, is_complete: bool) -> None:
         """`keys` maps stored keys to those of the model. `is_complete` means that every transaction has finished."""
-        self._keys, self._shard_of, self._is_complete = keys, shard_of, is_complete
+        self._keys = keys
+        self._shard_of = shard_of
+        self._is_complete = is_complete
         self._moments = [0]
         self._states = [dict.fromkeys(keys.values(), ModelEntry())]
         """The entries from each of `_moments` on."""
@@ -127,7 +129,9 @@ class ModelCheck:
         self._writers.add(seen)
         if effect.moment > seen.last_moment:
             raise Violation("lost-write", f"an attempt was acknowledged before moment {effect.moment}: {seen}")
-        jobs, used, claims = _jobs_in(effect), set(), set()
+        jobs = _jobs_in(effect)
+        used = set()
+        claims = set()
 
         def new_claim(name: bytes) -> int:
             if name not in jobs:
@@ -136,7 +140,8 @@ class ModelCheck:
             return jobs[name].claim
 
         for call in seen.calls:
-            before, now_ms = entries[call.key], effect.cluster_ms.get(self._shard_of(call.key), 0)
+            before = entries[call.key]
+            now_ms = effect.cluster_ms.get(self._shard_of(call.key), 0)
             if call.key not in used and _uses_expired(call, before, now_ms):
                 raise Violation("late-expiry", f"{call} used {before} at {now_ms}: {seen}")
             used.add(call.key)
@@ -221,7 +226,8 @@ class ModelCheck:
 def _executed_series(request: Observation, keys: Iterable[Key], effect: WriteSet) -> Observation:
     """Return the attempt of a plain pipeline on the key that it has written, with only the calls that were executed."""
     (key,) = keys
-    seen, packed = request.series[key], effect.result
+    seen = request.series[key]
+    packed = effect.result
     executed = len(StepResult(*wire.unpack(packed.data if isinstance(packed, ExtType) else packed)).results)
     if any(call.result is not NO_RESULT for call in seen.calls[executed:]) or executed > len(seen.calls):
         raise Violation("wrong-result", f"a series has executed {executed} operations: {seen}")
@@ -236,7 +242,8 @@ def _is_blind(call: ModelCall) -> bool:
 
 def _uncaught(calls: Iterable[ModelCall], state: dict[Key, ModelEntry]) -> list[Any]:
     """Return the errors that calls raise on `state` and their function has not caught, or none if a result differs."""
-    entries, errors = state.copy(), []
+    entries = state.copy()
+    errors = []
     for call in calls:
         if (expected := evaluate(entries, call, CallContext(0))) == call.result:
             continue
@@ -256,7 +263,8 @@ def _compare_jobs(entries: Iterable[ModelEntry], jobs: Mapping[bytes, StoredJob]
     """Compare the jobs that were written with the model's, because a client may never take them again."""
     for queue in (entry.value for entry in entries if isinstance(entry.value, ModelQueue)):
         for name in sorted(jobs.keys() & queue.items.keys()):
-            job, stored = queue.items[name], jobs[name]
+            job = queue.items[name]
+            stored = jobs[name]
             found = stored.priority, stored.due_ms, stored.tries, stored.claim, stored.line == LAST_LINE
             if found != (job.priority, job.due_ms, job.tries, job.claim, job.state == "last"):
                 raise Violation("wrong-result", f"the job {name!r} became {stored}, not {job}: {seen}")

@@ -191,7 +191,8 @@ class ModelDeque(ModelCollection):
         return len(found)
 
     def trim(self, start: int | None, stop: int | None) -> int:
-        before, self.items = len(self.items), self.items[start:stop]
+        before = len(self.items)
+        self.items = self.items[start:stop]
         return before - len(self.items)
 
 

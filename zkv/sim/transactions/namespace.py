@@ -24,7 +24,8 @@ class InNamespace:
 @contextmanager
 def clients_in(namespace: str | None) -> Iterator[None]:
     """Give all clients of the workload this namespace."""
-    former, InNamespace.namespace = InNamespace.namespace, namespace
+    former = InNamespace.namespace
+    InNamespace.namespace = namespace
     try:
         yield
     finally:

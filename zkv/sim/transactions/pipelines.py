@@ -44,7 +44,8 @@ class _QueuedCalls:
 
     def deliver(self, replies: Iterable[Any], shard_map: ShardMap) -> dict[int, ZkvError]:
         """Give each call its result. Return the errors that are no results of the model, by the `id` of their call."""
-        pipeline, errors = self._pipeline, {}
+        pipeline = self._pipeline
+        errors = {}
         pipeline._deliver(replies, shard_map, pipeline._queued)
         for call, result in zip(self._calls, pipeline._results_of(pipeline._queued), strict=True):
             if isinstance(result, ZkvError) and not isinstance(result, WrongType):
@@ -59,7 +60,8 @@ def run_atomic_pipeline(actions: Actions, client: ClientProcess, calls: Sequence
     pipeline = _QueuedCalls(calls, atomic=True)
 
     def function(tx: RecordingTransaction) -> Procedure[None]:
-        tx.seen.calls, tx.footprint.needs_versions = list(calls), True
+        tx.seen.calls = list(calls)
+        tx.footprint.needs_versions = True
         for plan in pipeline.plans:
             tx.footprint.add_op(Op(plan.op, as_stored(plan.key), plan.value, plan.operand or 0, plan.ttl_ms))
         yield from ()
@@ -82,7 +84,9 @@ class _Answered(NamedTuple):
 
 def run_plain_pipeline(actions: Actions, client: ClientProcess, calls: Sequence[ModelCall]) -> Procedure[None]:
     """Run calls in series. The attempts keep an unknown outcome unless the pipeline delivers its results."""
-    pipeline, counters, times = _QueuedCalls(calls, atomic=False), actions.sim.counters, actions.timeline.cluster_times
+    pipeline = _QueuedCalls(calls, atomic=False)
+    counters = actions.sim.counters
+    times = actions.timeline.cluster_times
     keys = {plan.key: call.key for plan, call in zip(pipeline.plans, calls, strict=True)}
     remaining: dict[Key, list[ModelCall]] = defaultdict(list)
     for call in calls:

@@ -62,7 +62,9 @@ class RandomCalls:
     """Draws the arguments of calls from small sets, so that calls meet each other's items."""
 
     def __init__(self, rng: random.Random, padding: str, ttls_ms: Sequence[int]) -> None:
-        self._rng, self._padding, self._ttls_ms = rng, padding, ttls_ms
+        self._rng = rng
+        self._padding = padding
+        self._ttls_ms = ttls_ms
         self._size = rng.choice((3, 6, 6, 10))
         """The number of different fields and members."""
         self._numbers = count(1)
@@ -98,7 +100,8 @@ class RandomCalls:
             self._claims[call.key].extend((name, claim) for name, claim, *_ in call.result)
 
     def _options(self, kind: str, method: str) -> dict[str, Any]:
-        rng, options = self._rng, dict[str, Any]()
+        rng = self._rng
+        options = dict[str, Any]()
         if kind in (DEQUE, STREAM) and method in (*BLIND[kind], "insert"):
             options["maxlen"] = rng.choice((None, None, self._size, self._size, rng.randrange(4)))
         if (
@@ -225,7 +228,8 @@ class RandomCalls:
         return ()
 
     def _for_queue(self, key: Key, method: str) -> Sequence[Any]:
-        rng, known = self._rng, list(self._claims[key]) or [(b"unknown", 1)]
+        rng = self._rng
+        known = list(self._claims[key]) or [(b"unknown", 1)]
         claims = known[-1:] if rng.random() < 0.6 else rng.choices(known, k=2)
 
         def used_id() -> bytes:
@@ -235,7 +239,8 @@ class RandomCalls:
             is_reused = self._job_ids[key] and rng.random() < reused_share
             name = rng.choice(self._job_ids[key]) if is_reused else b"%d" % next(self._numbers)
             self._job_ids[key].append(name)
-            delay_ms, is_migrated = rng.choice((0, rng.choice(HIDE_MS))), rng.random() < 0.1
+            delay_ms = rng.choice((0, rng.choice(HIDE_MS)))
+            is_migrated = rng.random() < 0.1
             return [name, self._value(), rng.choice((0, 0, 1, -100, 100)), delay_ms, int(is_migrated), is_migrated]
 
         match method:

@@ -37,7 +37,9 @@ MAX_SCAN_MS: Final = 2000.0
 class _Client(InNamespace, ScanOperations):
     """All that a scan needs of a client."""
 
-    manager, timeout_s, _codec = MANAGER_PID, DEFAULT_TIMEOUT_S, TYPED
+    manager = MANAGER_PID
+    timeout_s = DEFAULT_TIMEOUT_S
+    _codec = TYPED
 
     def __init__(self) -> None:
         self._may_have_old_nodes = lambda: False
@@ -112,7 +114,8 @@ def _flush(actions: Actions, rng: random.Random) -> Procedure[SeenFlush]:
 def _entries(rng: random.Random) -> Procedure[SeenScan]:
     """Read keys and values with pauses between the pages, and resume after errors."""
     prefix = _one_of(rng, *PLAIN_PREFIXES, *TUPLE_PREFIXES)
-    scan, entries = Scan(wire.SCAN_ENTRIES, checked_prefix(prefix), rng.choice((0.05, 0.5))), []
+    scan = Scan(wire.SCAN_ENTRIES, checked_prefix(prefix), rng.choice((0.05, 0.5)))
+    entries = []
     if rng.random() < 0.3 and isinstance(prefix, bytes):
         scan.position = dict.fromkeys(range(len((yield FetchMap(None)).shards)), 0)  # as for large shards
     failures = 0
@@ -131,7 +134,10 @@ def _entries(rng: random.Random) -> Procedure[SeenScan]:
 
 def _pages(rng: random.Random) -> Procedure[SeenScan]:
     """Follow the cursors of `keys_page`, which may return a key twice."""
-    prefix, limit, cursor, found = rng.choice(PLAIN_PREFIXES), rng.choice((1, 2, 8, 1000)), 0, set[bytes]()
+    prefix = rng.choice(PLAIN_PREFIXES)
+    limit = rng.choice((1, 2, 8, 1000))
+    cursor = 0
+    found = set[bytes]()
     while True:
         steps: Any = ScanOperations.keys_page.plan(_CLIENT, prefix, cursor, limit)
         keys, cursor = yield from steps
@@ -171,7 +177,9 @@ def _run(actions: Actions, procedure: Procedure[SeenScan | SeenFlush]) -> Proced
         finally:
             patch.undo()
         try:
-            outcome, resume = (yield step), procedure.send
+            outcome = yield step
+            resume = procedure.send
         except ZkvError as error:
-            outcome, resume = error, procedure.throw
+            outcome = error
+            resume = procedure.throw
     return None

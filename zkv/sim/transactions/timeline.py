@@ -67,7 +67,8 @@ class Timeline:
 
     def __init__(self, commits: CommitChecker, separate_namespaces: Container[str] = ()) -> None:
         """Steps that write to `separate_namespaces` belong to other parts, and are left out."""
-        self._commits, self._separate_namespaces = commits, separate_namespaces
+        self._commits = commits
+        self._separate_namespaces = separate_namespaces
         self._steps: list[list[Write]] = []
         self._applied_ms: list[int] = []
         """The cluster time of each of `_steps` at its primary."""
@@ -113,7 +114,8 @@ class Timeline:
         The step of a commit group is divided into its operations, each of which ends with the write of its key.
         """
         for step in self._steps:
-            last, start = step[-1], 0
+            last = step[-1]
+            start = 0
             if self._commits.is_committed(last.shard, last.version):
                 is_of_group = is_internal(last.key) and split_internal(last.key)[1] in self.members
                 for end, write in enumerate(step, 1):
@@ -152,7 +154,8 @@ class Timeline:
 
     def _effective_writes(self) -> Iterator[Write]:
         """Yield the committed writes of clients' keys in the order of their versions, with their moments."""
-        prepared, decided = self._prepared, self._decided
+        prepared = self._prepared
+        decided = self._decided
         intent_versions: dict[bytes, int] = {}
         for step in self._steps:
             committed = {self._commits.is_committed(write.shard, write.version) for write in step}
@@ -214,7 +217,8 @@ class Timeline:
         return effects
 
     def _check_group(self, transaction: bytes, *, is_complete: bool) -> None:
-        moment, pending = self._decided[transaction], dict[bytes, Any]()
+        moment = self._decided[transaction]
+        pending = dict[bytes, Any]()
         for seen, writes in self.members[transaction]:
             difference = self._difference(seen, moment - 1, pending)
             if not difference and moment <= seen.last_moment:

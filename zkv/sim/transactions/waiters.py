@@ -92,7 +92,9 @@ class Case:
     """Whether its waiters return one after the other, so that an outage delays the last by more than it lasts."""
 
     def __init__(self, key: bytes, rng: random.Random, actions: Actions) -> None:
-        self.key, self.rng, self.actions = key, rng, actions
+        self.key = key
+        self.rng = rng
+        self.actions = actions
         self.waiters = rng.choice((1, 1, 2, 3))
         self.returned = 0
         self.has_begun = self.is_caused = False
@@ -165,7 +167,8 @@ class _NewJob(Case):
         return _Queue(owner, self.key)._take_steps(1, timeout_s)
 
     def cause(self, owner: Owner) -> Procedure[float]:
-        queue, (delay_s, priority, has_later_job) = _Queue(owner, self.key), self.variant
+        queue = _Queue(owner, self.key)
+        (delay_s, priority, has_later_job) = self.variant
         if has_later_job:
             yield from steps_of(queue, "put", 0, delay_s=NEVER_S, priority=self.rng.choice((-9, 0, 9)), id="later")
         for number in range(self.waiters):
@@ -211,7 +214,8 @@ class _ReturnedJob(_NewJob):
             self._jobs += yield from queue._claim_steps(1)
 
     def cause(self, owner: Owner) -> Procedure[float]:
-        queue, (delay_s, _, method) = self._queue, self.variant
+        queue = self._queue
+        (delay_s, _, method) = self.variant
         if method == "extend":
             yield from steps_of(queue, "extend", *self._jobs, hide_s=delay_s)
         else:
@@ -407,7 +411,9 @@ class Waiters:
         """Make all conditions true, and check that every waiter returns in time. No shard may have been lost."""
         if not self._cases:
             return
-        sim, began_ms, changes = self._sim, self._sim.clock.now_ms, self._sim.changes
+        sim = self._sim
+        began_ms = self._sim.clock.now_ms
+        changes = self._sim.changes
         writer, doomed, *owners = (self._new_owner() for _ in range(4))
         for case in self._cases:
             self._run(writer, self._surely(case, self._play(case, writer, owners, doomed)))

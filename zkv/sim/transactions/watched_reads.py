@@ -40,7 +40,9 @@ class WatchedReads:
     """The actions of one run. They use keys of their own, which are mostly missing, and those of `Actions`."""
 
     def __init__(self, actions: Actions, collections: CollectionActions) -> None:
-        self._actions, self._rng, self._counters = actions, actions.rng, actions.sim.counters
+        self._actions = actions
+        self._rng = actions.rng
+        self._counters = actions.sim.counters
         self._flags = [b"flag%d" % number for number in range(actions.size + 1)]
         actions.has_old_nodes = self._rng.random() < OLD_NODES_SHARE
         reads: list[Action] = [partial(self._read_in_commit, keys=keys) for keys in (self._flags, actions.accounts)]
@@ -82,7 +84,8 @@ class WatchedReads:
 
     def _watch(self, client: ClientProcess) -> Procedure[None]:
         """Watch some keys, let time pass, and run a transaction that writes, only reads, or does nothing."""
-        actions, rng = self._actions, self._rng
+        actions = self._actions
+        rng = self._rng
         keys = actions._some(rng.choice((self._flags, self._flags, actions.cells, actions.items)))
         try:
             found = yield from observe(actions.committer_of(client), map(as_stored, keys), actions._timeout_s(), rng)
@@ -92,7 +95,8 @@ class WatchedReads:
         if rng.random() < 0.3:
             yield from self._come_and_go(client, rng.choice(keys))
         yield Pause(rng.choice((0.0, 0.0, 0.005, 0.03, 0.35)))
-        reads, writes = rng.random() < 0.4, rng.random() < 0.7
+        reads = rng.random() < 0.4
+        writes = rng.random() < 0.7
 
         def function(tx: RecordingTransaction) -> Procedure[None]:
             tx.seen.watched = since

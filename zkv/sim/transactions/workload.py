@@ -46,7 +46,8 @@ class TransactionWorkload(ClientWorkload):
     def __init__(self, sim: SimCluster, in_fault_phase: Callable[[], bool], *, expires: bool = True) -> None:
         super().__init__(sim, in_fault_phase, expires=expires)
         rng = self.rng
-        transactions, plain = self.actions.transactions, self.actions.plain
+        transactions = self.actions.transactions
+        plain = self.actions.plain
         self._mix = 2 * rng.sample(transactions, rng.choice((2, 4, 8))) + rng.sample(plain, rng.choice((2, 4, 6)))
         self._mix += [partial(scan_keys, self.actions)] * rng.choice((0, 1, 3))
         self.collections = CollectionActions(self.actions, self._run)
@@ -117,7 +118,8 @@ class TransactionWorkload(ClientWorkload):
         """Check that a healed cluster resolves all transactions and commits a new one, which reads every key."""
         sim = self.sim
         self._settle(wait)
-        client, shards = self._new_client(), self._writable_shards()
+        client = self._new_client()
+        shards = self._writable_shards()
         errors: list[ZkvError | None] = []
 
         def last_transaction() -> Procedure[None]:
@@ -154,7 +156,9 @@ class TransactionWorkload(ClientWorkload):
 
         During the faults, the partitions are often too empty for a second page, and many runs make few such reads.
         """
-        actions, holder, ended = self.actions, self._new_client(), list[None]()
+        actions = self.actions
+        holder = self._new_client()
+        ended = list[None]()
 
         def fill_and_read() -> Procedure[None]:
             yield from actions.transact(client, actions.fill_partitions, FINAL_TIMEOUT_S)
@@ -180,7 +184,8 @@ class TransactionWorkload(ClientWorkload):
 
     def _cut_unrelated_primaries(self) -> list[tuple[str, str]]:
         """Partition two primaries that share no shard, if there are any, and return the links. No failover follows."""
-        sim, groups = self.sim, [{*shard.replicas, *shard.learners} for shard in self.sim.map.shards]
+        sim = self.sim
+        groups = [{*shard.replicas, *shard.learners} for shard in self.sim.map.shards]
         for pair in combinations(sorted({shard.primary for shard in sim.map.shards}), 2):
             if not any(group.issuperset(pair) for group in groups):
                 first, second = (sim.by_boot[boot].pid for boot in pair)
@@ -192,7 +197,8 @@ class TransactionWorkload(ClientWorkload):
 
     def _exercise(self, client: ClientProcess) -> Procedure[None]:
         """Run every action, and ranges and scans more often. Few of them succeed in a run that has many faults."""
-        actions, until_ms = self.actions, self.sim.clock.now_ms + EXERCISE_MS
+        actions = self.actions
+        until_ms = self.sim.clock.now_ms + EXERCISE_MS
         repeated: list[Action] = [actions.drain, partial(scan_keys, actions)]
         mix = actions.transactions + actions.plain + 4 * repeated
         for action in self.rng.sample(mix, len(mix)):

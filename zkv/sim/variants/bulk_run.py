@@ -62,7 +62,8 @@ POLL_MS: Final = 2.0
 class BulkCluster(SimCluster):
     """A cluster that checks only the work and the invariants of its nodes."""
 
-    node_class, client_class = MeteredNode, ClientCore
+    node_class = MeteredNode
+    client_class = ClientCore
 
     def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Check nothing."""
@@ -141,7 +142,8 @@ class BulkRun:
     def scan(self, prefix: str, mode: int, expected: int) -> None:
         """Scan the shard, which must have `expected` keys under `prefix`."""
         cursor: Any = 0
-        found, until_ms = 0, self.sim.clock.now_ms + WAIT_MS
+        found = 0
+        until_ms = self.sim.clock.now_ms + WAIT_MS
         while cursor is not None and self.sim.clock.now_ms < until_ms:
             keys, *_, cursor, count = self.call(operations.SCAN, [prefix], [mode], operands=[cursor], shards=[0])[0]
             found += count or len(keys or ())
@@ -165,7 +167,8 @@ class BulkRun:
 
     def begin_wait(self, op: int, keys: list[str], values: list[Any] | None, tokens: list[int] | None = None) -> Call:
         """Start a shared wait that has one operation for each of the first shards."""
-        now_ms, shards = self.client.now_ms(), list(range(len(keys)))
+        now_ms = self.client.now_ms()
+        shards = list(range(len(keys)))
         call = Call(op, keys, values, now_ms, now_ms + WAIT_MS, wire.SHARED_WAIT, tokens, None, shards)
         self.client.start_call(call, None)
         return call
@@ -260,7 +263,8 @@ def _full_node(run: BulkRun, policy: str) -> None:
     """Write to a node that is full of keys, beside one large hash."""
     run.start(nodes=1, eviction=policy, memory_limit_bytes=400 * KEYS)
     run.fill("hash.update", range(KEYS // 2))
-    stats, written = run.primary.core.state.stats, 0
+    stats = run.primary.core.state.stats
+    written = 0
     while not stats.evicted and written < 10 * KEYS:
         run.put(range(written, written := written + BATCH_KEYS), ttl_ms=3_600_000)
     with lines_counted(REMOVAL_UNITS):
@@ -272,7 +276,8 @@ def _full_node(run: BulkRun, policy: str) -> None:
 def _collection_fills_node(run: BulkRun, verb: str) -> None:
     """Let one collection grow until its node evicts or refuses it. The search for victims finds only members."""
     run.start(nodes=1, eviction="lru", memory_limit_bytes=200 * SCANNED_KEYS)
-    state, items = run.primary.core.state, 0
+    state = run.primary.core.state
+    items = 0
     while state.storage.used_bytes < 0.85 * state.storage.limit_bytes:
         run.fill(verb, range(items, items := items + BATCH_ITEMS))
     with lines_counted(REMOVAL_UNITS):
@@ -295,7 +300,8 @@ def _equal_watches(run: BulkRun) -> None:
 def _distinct_and_nested_watches(run: BulkRun) -> None:
     """Write one batch whose keys each have a watch of their own, and one under many prefixes of each other."""
     run.start()
-    distinct, stem = [f"{'long' * 20}{number}:" for number in range(WAITERS)], "n" * 100
+    distinct = [f"{'long' * 20}{number}:" for number in range(WAITERS)]
+    stem = "n" * 100
     nested = [stem[:length] for length in range(1, len(stem) + 1)]
     watches = run.watch(distinct + nested, run.tokens())
     run.wait_for_interests(len(watches))
@@ -317,7 +323,8 @@ def _late_watches(run: BulkRun) -> None:
 def _ordinary_watches(run: BulkRun) -> None:
     """Write one batch while many WATCH requests wait, as those of zkv 0.2 do."""
     run.start()
-    numbers, tokens = range(1000, 1000 + WAITERS), run.tokens()
+    numbers = range(1000, 1000 + WAITERS)
+    tokens = run.tokens()
     watches = [
         run.client.submit(operations.WATCH, [f"key{number}"], None, TIMEOUT_MS, None, operands=tokens, shards=[0])
         for number in numbers

@@ -97,7 +97,8 @@ class CachedPart(Part):
         self.sim.clock.after(self.rng.expovariate(1 / self._pause_ms), partial(self._call, client))
 
     def _call(self, client: ClientProcess) -> None:
-        rng, run = self.rng, self.run
+        rng = self.rng
+        run = self.run
         if not (client.alive and run.in_fault_phase):
             return
         if client.paused or self.sim.clock.now_ms < run.faults.quiet_until_ms:
@@ -116,7 +117,8 @@ class CachedPart(Part):
 
     def _read(self, client: ClientProcess, keys: list[Any], *, is_recorded: bool) -> None:
         """Serve from the cache what it has, and request the other keys."""
-        sim, missed = self.sim, []
+        sim = self.sim
+        missed = []
         for key in keys:
             if (result := client.core.cache.find(key, client.now_ms())) is None:
                 missed.append(key)
@@ -145,9 +147,11 @@ class CachedPart(Part):
         read.end_ms, read.outcome, read.version = sim.clock.now_ms, OK, result.version
 
     def _write(self, client: ClientProcess, keys: list[str]) -> None:
-        sim, rng = self.sim, self.rng
+        sim = self.sim
+        rng = self.rng
         op = rng.choice(WRITES)
-        has_values, kind = op in operations.TAKES_VALUE, operations.TABLE[op].effect
+        has_values = op in operations.TAKES_VALUE
+        kind = operations.TABLE[op].effect
         values = [self._new_value() if has_values else None for _ in keys]
         ttls = [rng.choice(TTLS_MS) for _ in keys] if op in operations.TAKES_TTL else None
         pairs = zip(keys, values, strict=True)

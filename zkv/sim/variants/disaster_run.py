@@ -83,8 +83,10 @@ class DisasterRun:
         timings: dict[str, Any] = {"heartbeat_ms": 250, "suspect_ms": 1000, "dead_ms": 2000, "lease_ms": 1500}
         self.sim = sim = DisasterCluster(seed, replace(settings, min_in_sync=1, **timings))
         sim.copy_checker.expects_adoptions = True
-        sim.supervised, sim.spill_bytes = rng.random() < 0.5, rng.choice((1, 6000))
-        sim.network.drop, sim.network.duplicate = rng.choice((0.0, 0.01)), rng.choice((0.0, 0.05))
+        sim.supervised = rng.random() < 0.5
+        sim.spill_bytes = rng.choice((1, 6000))
+        sim.network.drop = rng.choice((0.0, 0.01))
+        sim.network.duplicate = rng.choice((0.0, 0.05))
         self.client = sim.processes["client"] = ClientProcess(sim, "client", subscribed=True)
         self.backups: dict[str, list[SimDisk]] = {name: [] for name in sim.nodes}
         self.surviving: list[dict[int, int]] = []
@@ -93,7 +95,8 @@ class DisasterRun:
 
     def run(self) -> SimCluster:
         """Execute the run and return the cluster. Raise `Violation` if a check fails."""
-        sim, rng = self.sim, self.rng
+        sim = self.sim
+        rng = self.rng
         self._follow_advice()
         self._write(rng.choice((3, 40)))
         for name in self._shuffled():
@@ -125,7 +128,8 @@ class DisasterRun:
         """Make some calls, which may fail, and sometimes back up a disk after one."""
         rng = self.rng
         for _ in range(calls):
-            op, keys = rng.choice(WRITES), rng.sample(KEYS, rng.choice((1, 4)))
+            op = rng.choice(WRITES)
+            keys = rng.sample(KEYS, rng.choice((1, 4)))
             self._writes += 1
             values = None if op == operations.DELETE else [str(self._writes).ljust(rng.choice((1, 700)))] * len(keys)
             self.client.submit(op, keys, values, 300.0, ([], None))
@@ -157,7 +161,8 @@ class DisasterRun:
         self.surviving = [sim.copies_on(name) for name in sim.drives]
 
     def _restart_nodes(self) -> None:
-        sim, rng = self.sim, self.rng
+        sim = self.sim
+        rng = self.rng
         for name in self._shuffled():
             sim.start_node(name)
             if self._wait(rng.choice((50.0, 3000.0, 8000.0)), self._source) and rng.random() < 0.6:
@@ -181,7 +186,8 @@ class DisasterRun:
 
     def _follow_advice(self) -> None:
         """Act on the status until the cluster is healthy."""
-        sim, interrupts = self.sim, self.rng.random() < 0.3
+        sim = self.sim
+        interrupts = self.rng.random() < 0.3
         end_ms = sim.clock.now_ms + RECOVERY_MS
         self._wait(2000.0)
         while (status := sim.manager.core.status())["health"] != "healthy":
@@ -192,7 +198,8 @@ class DisasterRun:
             elif status["lost_shards"]:
                 sim.send_admin("reset")
             if self._wait(ADVICE_MS, self._loader if interrupts else bool):
-                name, interrupts = self._loader(), False
+                name = self._loader()
+                interrupts = False
                 self._wait(self.rng.uniform(0.0, 3.0))
                 sim.crash_node(name)
                 sim.start_node(name)

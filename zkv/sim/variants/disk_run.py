@@ -131,7 +131,8 @@ class DiskCluster(SimCluster):
         Otherwise the clone could not be told from a restart of the original (SAFETY 36).
         """
         if self.clones and isinstance(process, ManagerProcess):
-            detector, soon_ms = process.core.roster._detector, self.settings.suspect_ms / 2
+            detector = process.core.roster._detector
+            soon_ms = self.settings.suspect_ms / 2
             lately = {
                 boot for boot, sign_ms in detector._last_frame_ms.items() if detector.awake_ms - sign_ms < soon_ms
             }
@@ -173,7 +174,8 @@ class DiskPart(Part):
         self.run.workload.log_keys = [f"{LOG}{number}" for number in range(2)]
         self.run.workload.kinds += [APPEND] * 2
         if self.sim.has_wrong_clocks:
-            self.run.expires, self.run.kinds[EXPIRE] = False, self.run.read
+            self.run.expires = False
+            self.run.kinds[EXPIRE] = self.run.read
         self.run.declarable_boots = self.backups.erased  # the restart of any other node proves its death
         if self.sim.settings.overflow == "disk":
             self.run.workload.padding = PADDING  # smaller values are not spilled
@@ -214,7 +216,8 @@ class DiskPart(Part):
 
     def _start_clone(self) -> None:
         """Start a node on a copy of the disk of another node, which keeps running (SAFETY 36)."""
-        sim, roster = self.sim, self.sim.manager.core.roster
+        sim = self.sim
+        roster = self.sim.manager.core.roster
         running = [name for name, process in sorted(sim.nodes.items()) if roster.is_responsive(process.boot)]
         if (
             self.run.in_fault_phase
@@ -245,9 +248,11 @@ class DiskPart(Part):
             return
         if self.rng.random() < CLONE_SHARE:
             self.sim.clock.after(self.rng.uniform(*FULL_STOP_INTERVAL_MS), self._start_clone)
-        sim, rng = self.sim, self.rng
+        sim = self.sim
+        rng = self.rng
         sim.counters["crashes of all nodes"] += 1
-        sim.is_in_outage, self._is_outage_due = self._is_outage_due, False
+        sim.is_in_outage = self._is_outage_due
+        self._is_outage_due = False
         outage_ms = LONG_OUTAGE_MS if sim.is_in_outage else 0.0
         at_once = sim.manager.alive and (sim.is_in_outage or rng.random() < 0.7)
         if at_once:
@@ -270,7 +275,8 @@ class DiskPart(Part):
 
     def _end_full_stop(self, names: list[str]) -> None:
         """Restart the nodes, each after its own delay."""
-        sim, rng = self.sim, self.rng
+        sim = self.sim
+        rng = self.rng
         sim.is_in_outage = False
         for name in names:
             if not sim.torn or rng.random() < 0.9:  # otherwise it is restarted by another fault or at the end
@@ -279,14 +285,16 @@ class DiskPart(Part):
 
     def _cut_power(self, names: list[str]) -> None:
         """Discard the last unsynced appends on some disks, but leave one replica of each shard intact."""
-        sim, rng = self.sim, self.rng
+        sim = self.sim
+        rng = self.rng
         assert sim.drives is not None
         spared: set[int] = set()
         for shard in sim.map.shards:
             spared.add(rng.choice(self.backups.intact(shard.replicas) or shard.replicas))
         for name in names:
             if sim.nodes[name].boot not in spared and rng.random() < 0.5:
-                drive, lost = sim.drives[name], rng.randrange(MAX_LOST_APPENDS)
+                drive = sim.drives[name]
+                lost = rng.randrange(MAX_LOST_APPENDS)
                 drive.lose(max(sim.nodes[name].synced, len(drive) - lost))
                 sim.torn.add(name)
                 self.backups.record_loss(name)

@@ -308,7 +308,8 @@ class SimulatedLoad(SimulatedCommand):
             self._finish(True)
 
     def _put(self, batch: LoadBatch) -> None:
-        sim, now_ms = self.sim, self.sim.clock.now_ms
+        sim = self.sim
+        now_ms = self.sim.clock.now_ms
         assert self._time is not None
         put = prepare_put(batch, self._time.now_ms())
         self.expired += put.expired

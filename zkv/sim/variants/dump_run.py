@@ -110,12 +110,14 @@ class DumpPart(Part):
 
     def _put_long_lived(self, setter: ClientProcess) -> None:
         """Keep putting keys with a TTL of several seconds, at random intervals."""
-        sim, rng = self.sim, self.rng
+        sim = self.sim
+        rng = self.rng
 
         def put() -> None:
             if not self.run.in_fault_phase:
                 return
-            key, ttl_ms = rng.choice(self.long_lived_keys), rng.choice(LONG_TTLS_MS) if self.run.expires else 0
+            key = rng.choice(self.long_lived_keys)
+            ttl_ms = rng.choice(LONG_TTLS_MS) if self.run.expires else 0
             self.run.values += 1
             operation = sim.history.begin(setter.pid, "put", key, f"v{self.run.values}", sim.clock.now_ms)
             operation.ttl_ms = ttl_ms
@@ -180,16 +182,19 @@ class DumpPart(Part):
                 self.sim.counters["existing entries kept by loads"] += load.kept
             self._schedule_command()
 
-        pid, most = f"client-load{self._started}", self.rng.choice((1, 3, 4096))
+        pid = f"client-load{self._started}"
+        most = self.rng.choice((1, 3, 4096))
         load = SimulatedLoad(self.sim, pid, dump, most, ended, if_absent=if_absent)
         self.loads.append(load)
         return load
 
     def _disrupt(self, command: SimulatedCommand) -> None:
         """At random, kill or pause a command, or crash a node while it runs."""
-        clock, rng = self.sim.clock, self.rng
+        clock = self.sim.clock
+        rng = self.rng
         lasting_ms = 60.0 if isinstance(command, SimulatedDump) else 20.0
-        choice, when_ms = rng.random(), rng.expovariate(1 / lasting_ms)
+        choice = rng.random()
+        when_ms = rng.expovariate(1 / lasting_ms)
 
         def kill() -> None:
             if command.alive:
@@ -254,7 +259,8 @@ class DumpPart(Part):
             raise Violation("unavailable", f"{counter} fail in a healthy cluster: {self.run.describe_cluster()}")
 
     def complete_history(self) -> None:
-        sim, ledger = self.sim, self.sim.ledger
+        sim = self.sim
+        ledger = self.sim.ledger
         assert ledger is not None
         for dump in self.dumps:
             if (complete := dump.snapshots()) and dump.names_rounds:
@@ -270,7 +276,8 @@ class DumpPart(Part):
         sim.counters["dump snapshots checked"] += len(self._snapshots)
 
     def check(self) -> None:
-        sim, ledger = self.sim, self.sim.ledger
+        sim = self.sim
+        ledger = self.sim.ledger
         assert ledger is not None
         ledger.check(self._snapshots, sim.history, lambda key: shard_of(key, sim.settings.shards))
         self._check_loaded(ledger)

@@ -35,7 +35,8 @@ class GroupPart(ClientPart[GroupWorkload]):
     """Consumer groups and their workers."""
 
     workload_class = GroupWorkload
-    limits_bytes, limited_share = LIMITS_BYTES, LIMITED_SHARE
+    limits_bytes = LIMITS_BYTES
+    limited_share = LIMITED_SHARE
     required_counters = COUNTERS
 
     @contextmanager

@@ -25,7 +25,8 @@ class LimiterPart(Part):
     required_counters = tuple(map(op_counter, OPS))
 
     def prepare(self) -> None:
-        self.run.kinds[COUNT], self.run.kinds[EXPIRE] = self._count, self.run.expire
+        self.run.kinds[COUNT] = self._count
+        self.run.kinds[EXPIRE] = self.run.expire
         if self.run.workload.counter_keys or "disks" in self.run.parts:
             self.run.workload.counter_keys = [f"{EXPIRING_COUNTER}{number}" for number in range(2)]
         self.run.workload.kinds += [COUNT, EXPIRE] * 2

@@ -148,7 +148,8 @@ class LoadWorkload(ClientWorkload):
 
     def _before_call(self, client: ClientProcess, plan: One[Any] | Many[Any]) -> None:
         """Sometimes kill or pause a loader, before a write or while that is in flight."""
-        rng, is_load = self.rng, isinstance(plan, Many) and plan.op in operations.WRITES
+        rng = self.rng
+        is_load = isinstance(plan, Many) and plan.op in operations.WRITES
         if is_load and self._in_fault_phase() and rng.random() < self._fault_rate:
             fault = rng.choice((self._kill, self._kill, self._pause))
             self.sim.clock.after(rng.choice((0.0, rng.random())), partial(fault, client))
@@ -198,7 +199,8 @@ class LoadWorkload(ClientWorkload):
 
     def _load(self, selection: Selection) -> Procedure[None]:
         with closing(sqlite3.connect(":memory:", check_same_thread=False)) as db:
-            copies, contents = SortedCollections(db, self._cluster_ms), verify(io.BytesIO(self._dump))
+            copies = SortedCollections(db, self._cluster_ms)
+            contents = verify(io.BytesIO(self._dump))
             values = Batches(io.BytesIO(self._dump), contents, selection, collections=copies)
             yield from self._write(values, copies, WriteTally())
         self.sim.counters["dumps loaded over live keys"] += 1
@@ -254,7 +256,8 @@ class LoadWorkload(ClientWorkload):
         has_room &= self._load_all(wait, 1, plain=self.rng.sample(list(KEYS), 2)) == len(KEYS)
         if not has_room:
             return
-        quota_bytes, changes = (sim.stored_bytes(NAMESPACE) + large_bytes) // 2, sim.changes
+        quota_bytes = (sim.stored_bytes(NAMESPACE) + large_bytes) // 2
+        changes = sim.changes
         confirm_policy(sim, wait, NAMESPACE, Policy(quota_bytes, "none"))
         wait(bool, REPORT_MS)
         loaded = self._load_all(wait, 2 * CALL_ITEMS, exceeds_quota=True)
@@ -267,8 +270,10 @@ class LoadWorkload(ClientWorkload):
 
     def _load_all(self, wait: Wait, length: int, *, plain: Sequence[bytes] = (), exceeds_quota: bool = False) -> int:
         """Load every key, and return how many were replaced. The load must report that, and leave the others alone."""
-        editions, tally = {key: next(self._editions) for key in KEYS}, WriteTally()
-        began_ms, before = self._cluster_ms(), {key: self._stored(key) for key in KEYS}
+        editions = {key: next(self._editions) for key in KEYS}
+        tally = WriteTally()
+        began_ms = self._cluster_ms()
+        before = {key: self._stored(key) for key in KEYS}
 
         def load() -> Procedure[None]:
             try:

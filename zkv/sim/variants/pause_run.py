@@ -120,7 +120,8 @@ class PauseRun(UncheckedCluster):
 
     def _has_new_lease(self, node: NodeProcess) -> bool:
         """Return whether a peer that kept running has granted a lease that `node` requested after its pause."""
-        leases, peers = node.core.state.peers.leases, set(self.nodes.values()).difference(self._resumed)
+        leases = node.core.state.peers.leases
+        peers = set(self.nodes.values()).difference(self._resumed)
         return any(leases.confirmed_ms(peer.boot) > self._resumed[node] for peer in peers)
 
     def _check_time(self, process: NodeProcess | ManagerProcess) -> None:

@@ -152,7 +152,8 @@ class QuotaPart(Part):
 
     def _call_now(self, client: ClientProcess) -> None:
         """Read or write some keys, which are sometimes in several namespaces."""
-        sim, rng = self.sim, self.rng
+        sim = self.sim
+        rng = self.rng
         if not (client.alive and self.run.in_fault_phase):
             return
         if client.paused or sim.clock.now_ms < self.run.faults.quiet_until_ms:
@@ -161,7 +162,8 @@ class QuotaPart(Part):
         names = rng.sample(sorted(self._keys), rng.choice((1, 1, 1, 2)))
         keys = rng.sample([key for name in names for key in self._keys[name]], rng.choice((1, 1, 2, 6)))
         op = rng.choice(OPS)
-        has_values, kind = op in operations.TAKES_VALUE, operations.TABLE[op].effect
+        has_values = op in operations.TAKES_VALUE
+        kind = operations.TABLE[op].effect
         values: list[Any] = [self._sized_value() if has_values else None for _ in keys]
         ttls = [LONG_TTL_MS * (int(key[-1]) % 2) for key in keys] if op in operations.TAKES_TTL else None
         pairs = zip(keys, values, strict=True)
@@ -191,7 +193,8 @@ class QuotaPart(Part):
         has_limit = sim.settings.memory_limit_bytes and sim.settings.overflow != "disk"
         if min(replicas) < sim.settings.min_in_sync or has_limit:
             return
-        table, wait = sim.manager.core.state.policies.table, self.run.wait
+        table = sim.manager.core.state.policies.table
+        wait = self.run.wait
         names = [name for name in table.quotas if name in self._keys]
         for name in names:
             if (table.policies[name].eviction or sim.settings.eviction) == "lru":

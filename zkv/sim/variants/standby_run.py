@@ -57,7 +57,8 @@ class StandbyProcess(ManagerProcess):
         """The effects of the last step that have not been carried out. A pause may interrupt them."""
 
     def _create_manager(self, pages: StatePages, now_ms: float) -> Manager:
-        sim, write = self.sim, pages.write
+        sim = self.sim
+        write = pages.write
 
         def watched(effects: Iterable[Effect]) -> dict[str, bytes]:
             self._decided += [effect for effect in effects if isinstance(effect, Persist)]
@@ -95,12 +96,15 @@ class StandbyProcess(ManagerProcess):
         self.wake_at(self.now_ms() if self.inbox or self.store_reply else self.leadership.next_wake_ms)
 
     def _step_leadership(self) -> None:
-        (probes, self.probes), (reply, self.store_reply) = (self.probes, []), (self.store_reply, None)
-        wall_ms, led = self.wall_ms + int(self.sim.clock.now_ms - self.born_ms), self.leadership.election.leads
+        (probes, self.probes) = (self.probes, [])
+        (reply, self.store_reply) = (self.store_reply, None)
+        wall_ms = self.wall_ms + int(self.sim.clock.now_ms - self.born_ms)
+        led = self.leadership.election.leads
         effects, request = self.leadership.step(self.drain(), self.now_ms(), probes, wall_ms, reply=reply)
         if led and not self.leadership.election.leads:
             self.sim.counters["leaders deposed"] += 1
-            self._decided, self._sent = [], {}
+            self._decided = []
+            self._sent = {}
         self._pending += [*([request] if request else ()), *effects]
 
     def _apply_effect(self, effect: Effect | StoreRead | Swap) -> None:
@@ -122,7 +126,8 @@ class StandbyProcess(ManagerProcess):
                 sim.probe(self, boot)
             case Swap(_, pages) if len(pages) > 1:
                 if (serial := head_of(pages).serial) not in self._sent:
-                    self._sent, self._decided = {serial: self._decided}, []
+                    self._sent = {serial: self._decided}
+                    self._decided = []
                 sim.send_to_store(self, effect, self._sent[serial])
             case StoreRead() | Swap():
                 sim.send_to_store(self, effect, [])
@@ -166,7 +171,8 @@ class StandbyCluster(SimCluster):
 
     def send_to_store(self, sender: StandbyProcess, request: StoreRead | Swap, decided: list[Persist]) -> None:
         """Serve a request, or let it time out. A request that times out is applied at once, late, or never."""
-        after, rng = self.clock.after, self.rng
+        after = self.clock.after
+        rng = self.rng
 
         def deliver(reply: StoreReply) -> None:
             sender.store_reply = reply
@@ -197,7 +203,8 @@ class StandbyCluster(SimCluster):
             return StoreReply(
                 self.version, {name: self.pages[name] for name in self.pages if request.whole or name == HEAD}
             )
-        leader, proposed = head_of(self.pages).leader, head_of(request.pages).leader
+        leader = head_of(self.pages).leader
+        proposed = head_of(request.pages).leader
         if request.version != self.version:
             self.counters["changes of former leaders refused"] += bool(decided) and proposed != leader
             return StoreReply()
@@ -273,7 +280,8 @@ class StandbyPart(Part):
 
     def _disrupt_leader(self) -> None:
         """Crash or pause the leader, or partition it from the state store, from all other processes, or from both."""
-        sim, leader = self.sim, self.sim.manager
+        sim = self.sim
+        leader = self.sim.manager
         if not self.run.in_fault_phase:
             return
         others = self.run.rng.choice(([STORE_PID], [*sim.processes], [STORE_PID, *sim.processes]))

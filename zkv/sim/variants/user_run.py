@@ -63,7 +63,8 @@ class CheckedUserCluster(UserCluster):
             super().step_process(process)
             return
         before = process.core.users
-        was_decided, digest = before.is_decided and process.core.map.version, before.table.digest
+        was_decided = before.is_decided and process.core.map.version
+        digest = before.table.digest
         super().step_process(process)
         users = process.core.users
         self.counters["tables of users recovered from nodes"] += not was_decided and users.table.digest != digest
@@ -106,7 +107,9 @@ class UserPart(Part):
     def _choose_command(self) -> tuple[str, dict[str, Any], dict[Right, bool]]:
         """Return a verb, its arguments, and the rights that it grants or takes."""
         rng = self.rng
-        name, namespace, flag = rng.choice(NAMES), rng.choice(NAMESPACES), rng.random() < 0.5
+        name = rng.choice(NAMES)
+        namespace = rng.choice(NAMESPACES)
+        flag = rng.random() < 0.5
         if rng.random() < 0.15:
             return "shared-secrets", {"on": flag}, dict.fromkeys(_rights_of(SHARED), flag)
         verb = rng.choice(("user-grant", "user-revoke", "user-remove")) if name in self._ids else "user-add"
@@ -134,7 +137,8 @@ class UserPart(Part):
         sim = self.sim
         self._callers.append(user)
         client = ClientProcess(sim, f"client-u{len(self._callers)}", subscribed=True)
-        sim.processes[client.pid], sim.identities[client.pid] = client, identify
+        sim.processes[client.pid] = client
+        sim.identities[client.pid] = identify
         self._call_later(client, user)
 
     def log_in(self, client: ClientProcess) -> int:
@@ -147,7 +151,8 @@ class UserPart(Part):
 
     def _call_as(self, client: ClientProcess, user: int) -> None:
         """Read or write a key. The call enters the history, which also shows a refused write that has taken effect."""
-        sim, now_ms = self.sim, self.sim.clock.now_ms
+        sim = self.sim
+        now_ms = self.sim.clock.now_ms
         if not self.run.in_fault_phase or user not in (SHARED, *self._callers[-MAX_CLIENTS:]):
             client.kill()
             return
@@ -160,7 +165,8 @@ class UserPart(Part):
         call: Call = client.submit(op, [key], [value] if right.writes else None, CALL_MS, context)
 
     def _on_result(self, client: ClientProcess, right: Right, started_ms: float, call: Call) -> None:
-        sim, failure = self.sim, call.failures.get(0)
+        sim = self.sim
+        failure = call.failures.get(0)
         if failure is None or failure.kind == DENIED:
             is_checked = sim.access.check_call(right, started_ms, sim.repliers[client.pid], was_served=not failure)
             sim.counters["calls of users refused" if failure else "calls of users served"] += is_checked

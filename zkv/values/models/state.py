@@ -105,7 +105,9 @@ def _is_valid(model: Any, name: str) -> bool:
 
 def model_from(kind: Any, stored: dict[str, Any]) -> Any:
     """Return the model with the `stored` fields. Raise ZkvError if they do not fit today's class."""
-    unset, extra, private = stored.pop(UNSET, ()), stored.pop(EXTRA, {}), stored.pop(PRIVATE, {})
+    unset = stored.pop(UNSET, ())
+    extra = stored.pop(EXTRA, {})
+    private = stored.pop(PRIVATE, {})
     if arguments := stored.pop(ARGUMENTS, None):
         kind = next((known for known in kind.__subclasses__() if _arguments(known) == arguments), kind)
     validators_of(kind)  # completes the fields of a class with forward references
@@ -157,7 +159,8 @@ def _names(name: str, field: Any) -> list[str]:
 
 def _matched(kind: Any, stored: dict[str, Any], extra: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Divide what another version of the class has stored into today's fields and the rest."""
-    fields, rest = kind.model_fields, extra | stored
+    fields = kind.model_fields
+    rest = extra | stored
     found = {name: rest.pop(name) for name in fields if name in stored}
     for name, field in fields.items():
         for alias in _names(name, field):

@@ -123,7 +123,8 @@ class Crew:
         return [name for name in self._commits if name not in idle and self.pool.is_ready(name)]
 
     def _await_commit(self, name: str) -> None:
-        end, request = self._commits[name], time.monotonic()
+        end = self._commits[name]
+        request = time.monotonic()
         try:
             end.send(request)
             while end.poll(ANNOUNCEMENT_S) and end.recv() != request:

@@ -93,7 +93,8 @@ class CrewMember(Worker):
 
     def outcome_of(self, what: str, call: Callable[[], Any]) -> CallOutcome:
         """Make a call, and return how it has ended. A call that the timer has made fail has an unknown outcome."""
-        self.runs, self.timer.has_fired = 0, False
+        self.runs = 0
+        self.timer.has_fired = False
         try:
             return CallOutcome(OK, result=call())
         except Declined:
@@ -108,8 +109,10 @@ class CrewMember(Worker):
     def transact(self, kv: Client, function: Callable[[Any], Any], *, may_hurry: bool = True) -> Any:
         """Run a transaction, count its runs, and announce its commit. If it `may_hurry`, its timeout may be short."""
         timeout_s = self.rng.choice(SHORT_TIMEOUTS_S) if may_hurry and self.rng.random() < 0.1 else TIMEOUT_S
-        is_timed, is_early = self.rng.random() < TIMER_SHARE, self.rng.random() < 0.25
-        delay_s, returned_s = self.rng.uniform(0, self._commit_s), 0.0
+        is_timed = self.rng.random() < TIMER_SHARE
+        is_early = self.rng.random() < 0.25
+        delay_s = self.rng.uniform(0, self._commit_s)
+        returned_s = 0.0
 
         def run(tx: Any) -> Any:
             nonlocal returned_s

@@ -60,5 +60,6 @@ class InterruptTimer:
         if self._is_postponed:
             self.start(0.001)
         elif self._is_allowed:
-            self._is_allowed, self.has_fired = False, True
+            self._is_allowed = False
+            self.has_fired = True
             raise TimerExpired

@@ -23,7 +23,11 @@ from zkv.errors import ZkvError
 
 CALLERS: Final = 96
 """Many times the number of requests that a client keeps in flight to one node."""
-TRANSACT, BATCH, UPDATE, INCR, LOCK = "transact", "batch", "update", "incr", "lock"
+TRANSACT = "transact"
+BATCH = "batch"
+UPDATE = "update"
+INCR = "incr"
+LOCK = "lock"
 KINDS: Final = (*(TRANSACT, BATCH) * 6, UPDATE, INCR, LOCK)
 """Repeated kinds are chosen more often."""
 HURRIED_SHARE: Final = 0.1
@@ -59,7 +63,9 @@ class CrowdWorker(Worker):
 
     def run(self) -> None:
         """Work until `stopped` is set, and record the violations."""
-        manager, pace, namespaces = self.job.manager, RateLimiter(self.job.per_s / CALLERS), (None, NAMESPACE)
+        manager = self.job.manager
+        pace = RateLimiter(self.job.per_s / CALLERS)
+        namespaces = (None, NAMESPACE)
         async_clients = [AsyncClient(manager, timeout_s=TIMEOUT_S, namespace=name) for name in namespaces]
         with ExitStack() as stack, asyncio.Runner() as runner:
             clients = [stack.enter_context(Client(manager, timeout_s=TIMEOUT_S, namespace=name)) for name in namespaces]
@@ -67,7 +73,8 @@ class CrowdWorker(Worker):
             def burst(*, is_calm: bool) -> None:
                 number = next(self._bursts)
                 turn = (number + 1) // 2 % 2
-                kv, async_kv = clients[turn], async_clients[turn]
+                kv = clients[turn]
+                async_kv = async_clients[turn]
                 calls = self._plan(f"crowd:{number}", is_calm=is_calm)
                 if number % 2:
                     with ThreadPoolExecutor(CALLERS) as threads:
@@ -106,7 +113,8 @@ class CrowdWorker(Worker):
     def _call(self, kv: Client, call: Call) -> None:
         with self._recording(call) as results:
             if call.kind == LOCK:
-                lock, asked_ms = kv.lock(LOCK_NAME, LOCK_TTL_S), self.recorder.now_ms()
+                lock = kv.lock(LOCK_NAME, LOCK_TTL_S)
+                asked_ms = self.recorder.now_ms()
                 token = lock.acquire(call.timeout_s)
                 try:
                     with self._holding(kv.namespace, lock, token, asked_ms):
@@ -123,7 +131,8 @@ class CrowdWorker(Worker):
         with self._recording(call) as results:
             async with asyncio.timeout(call.cancel_s):
                 if call.kind == LOCK:
-                    lock, asked_ms = kv.lock(LOCK_NAME, LOCK_TTL_S), self.recorder.now_ms()
+                    lock = kv.lock(LOCK_NAME, LOCK_TTL_S)
+                    asked_ms = self.recorder.now_ms()
                     token = await lock.acquire(call.timeout_s)
                     try:
                         with self._holding(kv.namespace, lock, token, asked_ms):
@@ -136,7 +145,9 @@ class CrowdWorker(Worker):
     @contextmanager
     def _recording(self, call: Call) -> Iterator[list[Any]]:
         """Record how the block ends, and suppress its error. The block adds the call's result to the yielded list."""
-        start_ms, outcome, results = self.recorder.now_ms(), OK, list[Any]()
+        start_ms = self.recorder.now_ms()
+        outcome = OK
+        results = list[Any]()
         try:
             yield results
         except ZkvError as error:
@@ -165,7 +176,8 @@ class CrowdWorker(Worker):
     def _audit(self, kv: Client, calls: Sequence[Call]) -> None:
         """Read the keys of a burst as soon as the faults allow it, check its calls, and delete the keys."""
         keys = [calls[0].counter, *(call.receipt for call in calls if call.receipt is not None)]
-        draws, self._draws = self._draws, []
+        draws = self._draws
+        self._draws = []
         while True:
             is_calm = self.stopped.is_set()
             try:

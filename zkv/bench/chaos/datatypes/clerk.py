@@ -78,7 +78,8 @@ class Clerk(CrewMember):
         return self._in_transaction(kv, steps, generation=generation, may_hurry=False).outcome == OK
 
     def _use_alone(self, kv: Client) -> None:
-        target, choice = self.rng.choice(TARGETS), self.rng.random()
+        target = self.rng.choice(TARGETS)
+        choice = self.rng.random()
         if choice < 0.15:
             step = self._addition(target)
         elif choice < 0.55:
@@ -88,7 +89,8 @@ class Clerk(CrewMember):
         self._alone(kv, step, self._choose_generation())
 
     def _fill_and_empty(self, kv: Client) -> None:
-        target, generation = self.rng.choice((*TARGETS, DEQUE)), self.generation()
+        target = self.rng.choice((*TARGETS, DEQUE))
+        generation = self.generation()
         self._alone(kv, self._addition(target, most=1), generation)
         time.sleep(self.rng.choice(SLEEPS_S))
         self._alone(kv, self._removal(target), generation)
@@ -106,7 +108,8 @@ class Clerk(CrewMember):
 
     def _move_items(self, kv: Client) -> None:
         """Add and remove items in up to three containers, and read some of these changes back."""
-        targets, steps = self.rng.sample(TARGETS, self.rng.randint(1, 3)), []
+        targets = self.rng.sample(TARGETS, self.rng.randint(1, 3))
+        steps = []
         for target in self.rng.choices(targets, k=self.rng.randint(2, 5)):
             if self.rng.random() < 0.3:
                 steps.append(self._addition(target))
@@ -159,7 +162,8 @@ class Clerk(CrewMember):
 
     def _finish_job(self, kv: Client) -> None:
         """Complete, release or abandon a job. It may be tried again, also after it has been completed."""
-        job, choice = self._held.pop(self.rng.randrange(len(self._held))), self.rng.random()
+        job = self._held.pop(self.rng.randrange(len(self._held)))
+        choice = self.rng.random()
         if choice < 0.6:
             if self._complete(kv, job).error not in ("", "LockLost") or self.rng.random() < 0.2:
                 self._held.append(job)

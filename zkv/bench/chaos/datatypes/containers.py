@@ -23,7 +23,8 @@ class Container:
 
     def __init__(self, owner: Any, key: str) -> None:
         """`owner` is a client or a transaction."""
-        self.owner, self.key = owner, key
+        self.owner = owner
+        self.key = key
         self.is_alone = isinstance(owner, Client)
 
     def add(self, items: Sequence[str]) -> None:

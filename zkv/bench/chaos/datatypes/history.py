@@ -16,7 +16,11 @@ from typing import Any, Final, NamedTuple
 from zkv.bench.chaos.recorder import read_records
 from zkv.checkers.serializability import NOT_DONE, UNKNOWN
 
-HASH, DEQUE, SORTED_SET, RANGE, QUEUE = "hash", "deque", "sorted_set", "range", "queue"
+HASH = "hash"
+DEQUE = "deque"
+SORTED_SET = "sorted_set"
+RANGE = "range"
+QUEUE = "queue"
 TYPES: Final = (RANGE, HASH, DEQUE, SORTED_SET, QUEUE)
 RECEIPTS: Final = "receipts"
 """A deque to which each transaction that uses the queue adds an item, which shows whether it has committed.

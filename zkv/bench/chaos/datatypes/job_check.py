@@ -119,7 +119,8 @@ class JobChecker:
         """Check that the takes with an unknown outcome can account for the attempts that no clerk has received."""
         skipped = []
         for name, job in self._jobs.items():
-            delivered, sightings = {event.tries for event in job.deliveries}, job.sightings
+            delivered = {event.tries for event in job.deliveries}
+            sightings = job.sightings
             attempts = min(sightings[-1].tries, TRIES) if sightings else 0
             skipped += [
                 (name, tries, next(event.call for event in sightings if event.tries >= tries))

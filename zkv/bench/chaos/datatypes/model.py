@@ -82,7 +82,8 @@ def _after_acknowledgement(
 ) -> set[Configuration]:
     """Return the configurations in which a call has taken effect, after any of the others that are in flight."""
     found: set[Configuration] = set()
-    visited, unexplored = set(configurations), list(configurations)
+    visited = set(configurations)
+    unexplored = list(configurations)
     while unexplored:
         contents, done = unexplored.pop()
         if acknowledged in done:

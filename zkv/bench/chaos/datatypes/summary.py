@@ -36,7 +36,9 @@ def check_warehouse(site: ClusterRecords, show: Callable[[int, int], object]) ->
     types = {name: {"alone": 0, "in_transactions": 0, "empty": 0} for name in TYPES}
     errors: Counter[str] = Counter()
     transactions = unknown = undecided = 0
-    item_violations, jobs, groups = [], JobChecker(), groups_of(site)
+    item_violations = []
+    jobs = JobChecker()
+    groups = groups_of(site)
     for done, group in enumerate(groups, 1):
         calls = read_calls(site.directory / group)
         try:

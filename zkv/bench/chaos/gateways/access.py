@@ -32,7 +32,8 @@ def secure_access(cluster: LocalCluster, directory: Path) -> Access:
     """Add a user that may write and one that may only read, and write a self-signed certificate into `directory`."""
     writer = one_line_of(read_secrets(cluster.add_user("writer", write=NAMESPACES)))
     reader = one_line_of(read_secrets(cluster.add_user("reader", read=NAMESPACES)))
-    certificate, key = str(directory / "gateway.crt"), str(directory / "gateway.key")
+    certificate = str(directory / "gateway.crt")
+    key = str(directory / "gateway.key")
     command = ["openssl", "req", "-x509", "-nodes", "-newkey", "rsa:2048", "-days", "365", "-subj", "/CN=gateway"]
     command += ["-addext", f"subjectAltName=IP:{HOST}", "-keyout", key, "-out", certificate]
     try:

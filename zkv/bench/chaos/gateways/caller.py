@@ -112,7 +112,8 @@ class RedisCaller(Worker):
 
     def _outcome_of(self, kind: str, call: Call, *, as_reader: bool) -> CallOutcome:
         """Make a call. `as_reader` sends it as the user that may only read, if there is such a user."""
-        self._has_sent_commit, as_reader = False, as_reader and bool(self.job.reader_password)
+        self._has_sent_commit = False
+        as_reader = as_reader and bool(self.job.reader_password)
         try:
             return CallOutcome(OK, result=call(self._connection(as_reader)))
         except NotExecuted as refusal:

@@ -116,7 +116,8 @@ class GatewayResults:
 
 def check_gateways(site: ClusterRecords, show: Callable[[int, int], object]) -> GatewayResults:
     """Check all records. `show(done, total)` reports progress."""
-    results, groups = GatewayResults(read_global_records(site).violations), groups_of(site)
+    results = GatewayResults(read_global_records(site).violations)
+    groups = groups_of(site)
     for done, group in enumerate(groups, 1):
         check = _check_containers if group.startswith(CONTAINER_GROUP) else _check_keys
         for violation in check(site.directory / group, results):
@@ -195,14 +196,17 @@ def _operation_of(started: Started, ended: Ended) -> Operation:
         if word is not None:
             operation.result = operation.version = int(reply)
         elif started.kind == COUNTER:
-            operation.value, operation.version = reply and int(reply), int(reply or 0)
+            operation.value = reply and int(reply)
+            operation.version = int(reply or 0)
         else:
-            operation.value, operation.version = reply, len(reply or "")
+            operation.value = reply
+            operation.version = len(reply or "")
     return operation
 
 
 def _check_register(calls: Calls) -> None:
-    puts, gets = [], []
+    puts = []
+    gets = []
     for started, ended in calls:
         ((key, word),) = started.plan
         if word is None and ended.outcome == OK:

@@ -42,7 +42,9 @@ WATCH_PAUSE_S: Final = 0.15
 """The longest pause between two commands of a pop with WATCH, which lets other consumers add and take an item."""
 BACKLOG: Final = "backlog"
 """The kind of the calls on a backlog."""
-FILLER, FILLERS, KEPT_ITEMS = "-", 10_000, 500
+FILLER = "-"
+FILLERS = 10_000
+KEPT_ITEMS = 500
 BACKLOG_CALLS_PER_S: Final = 0.5
 """At this rate for each caller, a generation has far fewer words than `KEPT_ITEMS`."""
 
@@ -72,7 +74,8 @@ class RedisConsumer(RedisCaller):
 
     def push(self, target: str, generation: int) -> bool:
         """Add an item."""
-        item, verb = self.new_value_name(), self.rng.choice((ADD, ADD_FIRST)) if target == DEQUE else ADD
+        item = self.new_value_name()
+        verb = self.rng.choice((ADD, ADD_FIRST)) if target == DEQUE else ADD
 
         def send(redis: RedisConnection, key: str) -> list[str]:
             if target == SORTED_SET:
@@ -95,7 +98,8 @@ class RedisConsumer(RedisCaller):
 
     def pop_blocking(self, target: str, generation: int) -> bool:
         """Wait briefly for an item, and take it. Some pops name a missing key first, which needs a transaction."""
-        verb, others = self.rng.choice((TAKE_FIRST, TAKE_LAST)), self.rng.choice(([], ["missing"]))
+        verb = self.rng.choice((TAKE_FIRST, TAKE_LAST))
+        others = self.rng.choice(([], ["missing"]))
 
         def send(redis: RedisConnection, key: str) -> list[str]:
             return list(self._commit(redis, f"B{_POPS[target, verb]}", *others, key, BLOCK_S) or ())[1:2]
@@ -129,7 +133,8 @@ class RedisConsumer(RedisCaller):
         self.stopped.wait(self.rng.uniform(0, WATCH_PAUSE_S))
 
     def _record_step(self, step: PlannedStep, generation: int, send: Send, *, is_transaction: bool = False) -> bool:
-        name, write = self.job.name, partial(self.recorder.write_now, _group_of(generation))
+        name = self.job.name
+        write = partial(self.recorder.write_now, _group_of(generation))
         write(StartRecord(name, self.recorder.now_ms(), is_transaction, [step]))
         outcome, self.last_error, items = self._outcome_of(
             f"{step.target} {step.verb}",
@@ -159,7 +164,8 @@ class RedisConsumer(RedisCaller):
 
     def push_to_backlog(self, generation: int) -> bool:
         """Push a word."""
-        key, word = _backlog_key(generation), self.new_value_name()
+        key = _backlog_key(generation)
+        word = self.new_value_name()
 
         def push(redis: RedisConnection) -> None:
             self._commit(redis, "RPUSH", key, word)

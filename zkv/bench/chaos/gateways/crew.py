@@ -104,7 +104,8 @@ class GatewayCrew(Crew):
             GatewayProcess(command, job.directory.parent / f"gateway-{index}.log", access) for index in range(GATEWAYS)
         ]
         addresses = tuple(gateway.address for gateway in self.gateways)
-        has_scripts, password = find_spec("lupa") is not None, access.reader_password
+        has_scripts = find_spec("lupa") is not None
+        password = access.reader_password
         super().__init__(
             pool, RedisJob(**vars(job), gateways=addresses, has_scripts=has_scripts, reader_password=password)
         )

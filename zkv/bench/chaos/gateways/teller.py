@@ -131,7 +131,8 @@ class RedisTeller(RedisCaller):
         keys = list(dict(plan))
         redis.call("WATCH", *keys)
         lists = {key: redis.call("GET", key) or "" for key in keys}
-        reads, writes = [], list[Command]()
+        reads = []
+        writes = list[Command]()
         for key, word in plan:
             reads.append(lists[key])
             if word is not None:
@@ -150,14 +151,17 @@ class RedisTeller(RedisCaller):
         return [reply or "" for command, reply in zip(commands, replies, strict=True) if command[0] == "GET"]
 
     def _with_script(self, plan: Plan, redis: RedisConnection) -> list[str]:
-        keys, words = [key for key, _ in plan], [word or "" for _, word in plan]
+        keys = [key for key, _ in plan]
+        words = [word or "" for _, word in plan]
         return list(self._commit(redis, "EVAL", LIST_SCRIPT, len(keys), *keys, KEY_TTL_MS, *words))
 
     # --- Single keys --------------------------------------------------------------------------------------------------
 
     def write_single_key(self) -> bool:
         """Increment the counter, append to the log, or set a register."""
-        kind, generation, word = self.rng.choice(SINGLE_KINDS), self.generation(), self.new_value_name()
+        kind = self.rng.choice(SINGLE_KINDS)
+        generation = self.generation()
+        word = self.new_value_name()
         key = _single_key(kind, generation)
         command: Command
         if kind == COUNTER:

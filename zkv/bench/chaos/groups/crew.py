@@ -50,7 +50,8 @@ class GroupCrew(Crew):
     def __init__(self, pool: WorkerPool, job: MemberJob, *, entries: int, batch: int = 3, processes: int = 1) -> None:
         """Share the workers among `processes`. The producer adds `job.per_s` entries per second, up to `entries`."""
         super().__init__(pool, GroupJob(**vars(job), entries=entries, batch=batch))
-        self.size, self.intervals_s = processes, INTERVALS_S
+        self.size = processes
+        self.intervals_s = INTERVALS_S
         self._first_workers: dict[str, int] = {}
         """Name of a process -> the lowest number of its workers."""
         self._added = 0
@@ -78,7 +79,8 @@ class GroupCrew(Crew):
 
     def check_final_state(self) -> list[Violation]:
         """Complete the entries that the workers have left, and check the receipts against the records."""
-        auditor, violations = GroupWorker(replace(self.job, name="auditor")), self._violations
+        auditor = GroupWorker(replace(self.job, name="auditor"))
+        violations = self._violations
         violations += read_global_records(ClusterRecords(self.job.directory, 0, evicts=False)).violations
         try:
             with Client(self.job.manager, timeout_s=5 * TIMEOUT_S) as kv:
@@ -124,7 +126,8 @@ def _has_entries(counts: dict[str, int]) -> bool:
 
 def _drain(auditor: GroupWorker, kv: Client, name: str) -> list[Violation]:
     """Complete all entries of a group. The claims of the last workers must expire first."""
-    group, deadline_s = group_of(kv, name), time.monotonic() + DRAIN_S
+    group = group_of(kv, name)
+    deadline_s = time.monotonic() + DRAIN_S
     while _has_entries(counts := group.counts()):
         if time.monotonic() > deadline_s:
             text = f"the group {name} has completed nothing for {DRAIN_S:g} s: {counts}"

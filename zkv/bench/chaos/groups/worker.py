@@ -114,13 +114,15 @@ class GroupWorker(CrewMember):
     def _produce(self, kv: Client) -> None:
         batch = ceil(self.job.per_s / MAX_ADDS_PER_S)
         add = partial(add_entries, most=batch, limit=self.job.entries)
-        pace, total = RateLimiter(self.job.per_s / batch), 0
+        pace = RateLimiter(self.job.per_s / batch)
+        total = 0
         while total < self.job.entries and not self.stopped.wait(pace.delay_s()):
             if (ended := self.outcome_of("stream add", partial(self.transact, kv, add))).outcome == OK:
                 self.recorder.write_now(ADDS, total := ended.result)
 
     def _work(self, kv: Client, number: int) -> None:
-        name, rng = GROUPS[number % len(GROUPS)], random.Random(f"{self.job.seed} {self.job.name} {number}")
+        name = GROUPS[number % len(GROUPS)]
+        rng = random.Random(f"{self.job.seed} {self.job.name} {number}")
         group: Group | None = None
         late: deque[tuple[float, list[Job]]] = deque()
         """The jobs that this worker keeps for too long, with the time at which it tries to complete them."""
@@ -148,7 +150,8 @@ class GroupWorker(CrewMember):
 
     def complete(self, kv: Client, group: str, jobs: Sequence[Job]) -> str:
         """Complete jobs and write a new receipt for each, in one transaction. Record its outcome, and return it."""
-        attempt, began_ms = self.new_value_name(), self.recorder.now_ms()
+        attempt = self.new_value_name()
+        began_ms = self.recorder.now_ms()
         receipts = [Receipt(group, job.value, attempt) for job in jobs]
 
         def handle(tx: Any) -> None:

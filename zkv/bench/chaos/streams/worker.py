@@ -96,7 +96,9 @@ class StreamWorker(Worker):
             if gives_up:
                 raise _GaveUp
 
-        start_ms, outcome, entry_id = self.recorder.now_ms(), OK, None
+        start_ms = self.recorder.now_ms()
+        outcome = OK
+        entry_id = None
         try:
             if len(streams) == 1:
                 entry_id = kv.stream(streams[0], maxlen=MAXLEN).add(value)

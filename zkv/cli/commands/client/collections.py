@@ -118,7 +118,8 @@ def _append(deque: Any, call: ItemCall) -> None:
 
 
 def _pop_end(deque: Any, call: ItemCall) -> None:
-    left, decode = call["left"], deque._codec.decode
+    left = call["left"]
+    decode = deque._codec.decode
     call.pop(deque, ("pop", left), lambda found: {"value": decode(found)}, lambda found: deque._put_back([found], left))
 
 

@@ -80,7 +80,8 @@ def show_entries(context: ClientContext, keys: list[Key], verbose: bool, read: R
             found_all = False
             context.show_missing(key)
             return
-        kind, fields = type(entry.value).__name__, {"value": entry.value}
+        kind = type(entry.value).__name__
+        fields = {"value": entry.value}
         if isinstance(entry.value, _Collection):
             kind = entry.value.kind
             fields = {"collection": kind, "length": entry.value.length, "items": entry.value.items}

@@ -71,7 +71,8 @@ def _leading_options(ctx: click.Context, args: Sequence[str]) -> _LeadingOptions
         if isinstance(option, click.Option)
         for name in option.opts
     } | dict.fromkeys(ctx.help_option_names, False)
-    found, words = _LeadingOptions(), iter(args)
+    found = _LeadingOptions()
+    words = iter(args)
     for word in words:
         name, equals, value = word.partition("=")
         if name not in takes_value:

@@ -79,7 +79,8 @@ def flush(
             if context.json or not sys.stdin.isatty():
                 raise UsageError(f"cannot ask for confirmation: pass --yes to delete {what} {where}")
             confirm_or_exit(f"Delete {what} {where}?", yes=yes)
-        managers, namespace = context.location.managers, context.location.namespace or ""
+        managers = context.location.managers
+        namespace = context.location.namespace or ""
         parts = f"prefix {start!r}" if len(prefixes) == 1 else "all keys", file and f"saved to {os.path.abspath(file)}"
         notes: list[str] = []
         fields: dict[str, Any] = {}
@@ -130,14 +131,16 @@ def _save_and_delete(
     selected = Prefixes(context.location.namespace, list(map(checked_prefix, prefixes)))
     warn_if_pattern(selected.starts[0])
     with manager_link(context.location.managers, context.timeout_s) as link:
-        now, features = read_time_for_saving(link, context.timeout_s), link.features()
+        now = read_time_for_saving(link, context.timeout_s)
+        features = link.features()
     save(kv, selected, file, now=now, has_namespace_dumps=NAMESPACE_DUMPS in features)
     return delete_saved(kv, selected, file, tally, show)
 
 
 def _describe_saved(context: ClientContext, file: str, saved: int, remaining: int) -> list[str]:
     """Return the lines that say how to undo the flush, and what it has left."""
-    managers, namespace = context.location.managers, context.location.namespace
+    managers = context.location.managers
+    namespace = context.location.namespace
     path = os.path.abspath(file) if file.startswith("-") else file
     undo = ["zkv", "admin", "load", path, "--if-absent", "--manager", managers]
     undo += ["--namespace", namespace] if namespace else []

@@ -108,7 +108,8 @@ class _LockRenewer:
     def _run(self) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)  # signals must wake the main thread, which handles them
         ttl_s = self._lock.ttl_s
-        until_s, pause_s = now_ms() / 1000 + ttl_s, ttl_s / RENEWALS_PER_TTL
+        until_s = now_ms() / 1000 + ttl_s
+        pause_s = ttl_s / RENEWALS_PER_TTL
         while not self._stopped.wait(pause_s):
             started_s = now_ms() / 1000
             # A reply that arrives after the lock has expired is useless.

@@ -122,7 +122,8 @@ def _list(context: ClientContext, *, must_scan: bool) -> None:
         scans = found is None or found.is_cheap_to_scan or (must_scan and found.error is None)
         # A user cannot look for old jobs in all namespaces, but the nodes have listed the queues that it may read.
         optional = [AccessDenied] * (namespace is None and found is not None and not must_scan)
-        scanned, has_old_clock = listing.ScanResult(), False
+        scanned = listing.ScanResult()
+        has_old_clock = False
         with suppress(*optional):
             scanned = listing.scan_for_queues(kv, namespace) if scans else scanned
         found = found or listing.Listing(listing.count_collections(kv, scanned.collections))
@@ -151,7 +152,9 @@ def _note_no_jobs(context: ClientContext, kv: Client, name: str) -> None:
     from zkv.client.recipes.queues.layout import queue_name
     from zkv.client.recipes.queues.listing import list_queues
 
-    wanted, similar, is_stream = queue_name(name).lower(), [], False
+    wanted = queue_name(name).lower()
+    similar = []
+    is_stream = False
     with suppress(ZkvError):
         found = list_queues(kv)
         is_stream = found is not None and any(group[:2] == (kv.namespace or "", name) for group in found.groups)
@@ -180,7 +183,8 @@ class _Source:
 
     def __init__(self, ctx: click.Context, name: str, options: dict[str, Any]) -> None:
         self.context = context = ClientContext(ctx, options)
-        self.name, self.group = name, options.get("group")
+        self.name = name
+        self.group = options.get("group")
         if self.group is None and context.of_tuples:
             raise click.UsageError("--tuple needs --group, because the name of a queue is text")
         self.stream = name if self.group is None else context.key(name)
@@ -236,7 +240,8 @@ def counts(ctx: click.Context, /, name: str, **options: Any) -> None:
 
     source = _Source(ctx, name, options)
     with source.context.client(**source.fields) as kv, source.inspect(kv) as inspector:
-        summary, namespace = inspector.summary(), kv.namespace or ""
+        summary = inspector.summary()
+        namespace = kv.namespace or ""
         if isinstance(summary, GroupSummary):
             print_groups(source.context, {GroupId(namespace, source.stream, options["group"]): summary})
         else:
@@ -284,7 +289,8 @@ def _show_jobs(source: _Source, states: Sequence[str], limit: int | None) -> Non
     from zkv.client.recipes.queues.inspection import PAGE_JOBS
 
     with source.context.client(**source.fields) as kv, source.inspect(kv) as inspector:
-        summary, printed = inspector.summary(), 0
+        summary = inspector.summary()
+        printed = 0
         found = islice(chain.from_iterable(inspector.jobs(state, limit or PAGE_JOBS) for state in states), limit)
         if source.context.json:
             for job in found:
@@ -353,7 +359,8 @@ def _change_dead_letters(source: _Source, ids: Sequence[str], verb: str, partici
     from zkv.client.recipes.queues.inspection import PAGE_JOBS
     from zkv.dump.tally import WriteCounts, WriteTally
 
-    context, tally = source.context, WriteTally()
+    context = source.context
+    tally = WriteTally()
     report = partial(describe_tally, tally, "job", participle, f"repeat the command to {verb} the rest")
     with (
         report_on_failure(report, json=context.json, about=[source.fields]),
@@ -368,7 +375,8 @@ def _change_dead_letters(source: _Source, ids: Sequence[str], verb: str, partici
             with tally.sending(len(part)):
                 count = change(*part)
             tally.end(len(part), WriteCounts(count, skipped=len(part) - count))  # another client has changed these
-        changed, missing = tally.counts.done, sorted(set(ids) - {job.id for job in letters})
+        changed = tally.counts.done
+        missing = sorted(set(ids) - {job.id for job in letters})
         fields = {"ok": not missing, participle: changed, "missing": missing}
         context.show(f"{counted(changed, 'job')} {participle}", **source.about, **fields)
         if not letters:
@@ -405,7 +413,8 @@ def put(ctx: click.Context, /, name: str, value: str, kind: str, job_id: str | N
     """
     schedule = {"delay_s": options.pop("delay_s"), "priority": options.pop("priority")}
     source = _Source(ctx, name, options)
-    context, parsed = source.context, read_value(value, kind)
+    context = source.context
+    parsed = read_value(value, kind)
     with context.client(queue=name) as kv:
         if job_id is None:
             job_id = kv.queue(name).put(parsed, **schedule)

@@ -77,7 +77,8 @@ def job_fields(job: JobInfo) -> dict[str, Any]:
     from zkv.monitor.job_text import job_value
 
     fields: dict[str, Any] = {"id": job.id, "state": job.state, "tries": job.tries, "priority": job.priority}
-    is_past, due_in_ms = job.state in ("ready", "dead"), job.due_in_ms
+    is_past = job.state in ("ready", "dead")
+    due_in_ms = job.due_in_ms
     fields["age_s"] = _seconds(max(0, -due_in_ms)) if is_past and due_in_ms is not None else None
     fields["due_in_s"] = None if is_past else _seconds(due_in_ms)
     fields["last_error"] = None if job.error is None else job.error._asdict()

@@ -75,7 +75,8 @@ def _print_keys(context: ClientContext, kv: Client, start: Key) -> None:
     from zkv.client.arguments import checked_prefix
     from zkv.client.scan import Scan
 
-    cursor, printed = Scan(wire.SCAN_KEYS, checked_prefix(start)), 0
+    cursor = Scan(wire.SCAN_KEYS, checked_prefix(start))
+    printed = 0
     with counter("{:,} keys", of_output=True) as show:
         while not cursor.done:
             for found in [page.user_keys for page in kv._next_pages(cursor) if page.keys]:
@@ -176,7 +177,8 @@ def range_(
 
     Entries are fetched in pages, and --timeout applies to each page.
     """
-    context, leading = ClientContext(ctx, options), decode_tuple(prefix)
+    context = ClientContext(ctx, options)
+    leading = decode_tuple(prefix)
     with context.client(prefix=leading) as kv:
         _print_entries(context, _range_entries(kv, leading, start, stop, reverse, inf if limit is None else limit))
 
@@ -194,7 +196,8 @@ def _range_entries(
         page = kv.range(prefix, start=start, stop=stop, reverse=reverse, limit=asked)
         for entry in page:
             if left and entry.key != last:
-                last, left = entry.key, left - 1
+                last = entry.key
+                left = left - 1
                 yield entry
         if len(page) < asked or last == prefix:
             return

@@ -46,8 +46,11 @@ def _read(stream: Any, call: ItemCall) -> None:
     """Print the entries that the stream has now, a page at a time."""
     from zkv.client.streams.ids import packed_id
 
-    after, before, reverse = call["after"], call["before"], call["reverse"]
-    left, last = sys.maxsize if call["limit"] is None else call["limit"], packed_id(stream.last_id())
+    after = call["after"]
+    before = call["before"]
+    reverse = call["reverse"]
+    left = sys.maxsize if call["limit"] is None else call["limit"]
+    last = packed_id(stream.last_id())
     while page := stream.read(after, wanted := min(left, _PAGE_ENTRIES), before=before, reverse=reverse):
         _print(call, page)
         if len(page) < wanted or (not reverse and packed_id(page[-1].id) >= last):
@@ -74,7 +77,8 @@ def _follow(stream: Any, call: ItemCall) -> None:
         raise click.UsageError("standard output is closed: redirect it to a pipe or a file")
     if call["from_start"] and call["after"] is not None:
         raise click.UsageError("--after and --from-start cannot be used together")
-    printed, count = call["after"], 0
+    printed = call["after"]
+    count = 0
     with exit_on_signal(lambda: f"continue with --after {printed}" if printed else ""):
         follower = stream.follow(call["after"], from_start=call["from_start"])
         printed = follower.position
@@ -100,7 +104,8 @@ def _trim(stream: Any, call: ItemCall) -> None:
 def _list_groups(stream: Any, call: ItemCall) -> None:
     from zkv.client.recipes.queues.listing import GroupId, GroupSummary
 
-    namespace, groups = call.kv.namespace or "", stream.groups()
+    namespace = call.kv.namespace or ""
+    groups = stream.groups()
     print_groups(call.context, {GroupId(namespace, call.key, name): GroupSummary(**groups[name]) for name in groups})
 
 

@@ -54,7 +54,8 @@ def export(ctx: click.Context, /, file: str, prefix: str, **options: Any) -> Non
     from zkv.transfer.jsonl import format_line
     from zkv.transfer.records import starts_key
 
-    context, keys = ClientContext(ctx, options), 0
+    context = ClientContext(ctx, options)
+    keys = 0
     start = context.key(prefix)
     if file.lower().endswith((".csv", ".tsv", ".xlsx")):
         raise UsageError(
@@ -180,7 +181,8 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
     from zkv.transfer.records import ReadOptions
     from zkv.transfer.staging import ImportStaging
 
-    context, tally = ClientContext(ctx, options), WriteTally()
+    context = ClientContext(ctx, options)
+    tally = WriteTally()
     reading = ReadOptions(*(options[name] for name in ReadOptions._fields))
     is_url = bool(re.match(r"\w+://", source))
     _check_options(reading, is_url, options)
@@ -200,7 +202,8 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
                 timeout_s=timeout_s,
                 keep_sets=options["keep_sets"],
             )
-            source, fields["skipped"] = redis.name, redis.skipped
+            source = redis.name
+            fields["skipped"] = redis.skipped
         fields["source"] = source
         settings, date_ms = (None, time.time_ns() // 10**6) if dry_run else _ask_manager(context)
         now_ms = ClusterTime(date_ms).now_ms
@@ -229,7 +232,8 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
         notes += [f"keys of locks and other coordination were left out (see --with-locks): {locks:,}"] * bool(locks)
         if dry_run:
             keys = _print_unexpired(staging.records(), now_ms())
-            expired, kept = staging.keys - keys, 0
+            expired = staging.keys - keys
+            kept = 0
         else:
             tally.total = staging.keys
             with context.open(subscribe=True) as kv, counter(f"{{:,}} of {staging.keys:,} keys imported") as show:
@@ -292,7 +296,8 @@ def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int]:
     from zkv.text.dates import describe_loaded_offset
 
     with AdminLink(context.location.managers, timeout_s=min(context.timeout_s, 60.0)) as link:
-        settings, now = link.settings(), read_time(link, context.timeout_s)
+        settings = link.settings()
+        now = read_time(link, context.timeout_s)
     if not now.cluster_ms:
         raise Unavailable(f"the manager has not learned the cluster time in {context.timeout_s:g} s")
     if is_notable(now.offset_s):

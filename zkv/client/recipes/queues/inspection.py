@@ -59,7 +59,8 @@ class QueueInspector:
 
     def __init__(self, kv: Client, name: str, *, with_old_jobs: bool = True) -> None:
         """`with_old_jobs` costs one scan, as `migration` describes."""
-        self._kv, self._with_old_jobs = kv, with_old_jobs
+        self._kv = kv
+        self._with_old_jobs = with_old_jobs
         self.source = kv.queue(name)
         """The queue, for calls of `revive` and `done`."""
 

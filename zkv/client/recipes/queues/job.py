@@ -123,9 +123,13 @@ class Job(Generic[V_co]):
         cause: bytes = b"",
         stored_id: bytes = b"",
     ) -> None:
-        self.id, self.tries = name, tries
-        self._stored_id, self._cause = stored_id or name.encode(), cause
-        self._queue, self._claim, self._stored = queue, claim, stored
+        self.id = name
+        self.tries = tries
+        self._stored_id = stored_id or name.encode()
+        self._cause = cause
+        self._queue = queue
+        self._claim = claim
+        self._stored = stored
         self._due_s = due_s
         """The local time until which the job is certainly hidden."""
         self._is_held = True

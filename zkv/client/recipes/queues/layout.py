@@ -44,7 +44,8 @@ def new_rows(codec: Encoding, values: Iterable[Any], delay_s: Duration, priority
         raise UsageError(f"values must be an iterable of job values, such as a list, not {type(values).__name__}")
     if type(priority) is not int or abs(priority) > MAX_PRIORITY:
         raise UsageError(f"priority must be an integer from -100 to 100, not {priority!r}")
-    delay_ms, encoded = checked_ms("delay_s", delay_s), codec.encode_column(list(values))
+    delay_ms = checked_ms("delay_s", delay_s)
+    encoded = codec.encode_column(list(values))
     return [
         JobRow(os.urandom(RANDOM_ID_BYTES).hex().encode(), value, priority, delay_ms, 0, False) for value in encoded
     ]
@@ -100,7 +101,8 @@ class QueueKeys:
             raise UsageError(f"the name of a queue must be a str of 1 to 256 characters, not {short(name)}")
         check_keys((name,))
         prefix = f"{KEY_PREFIX}{name.replace('%', '%25').replace(':', '%3A')}:"
-        self.old_jobs, self.old_values = f"{prefix}job:", f"{prefix}value:"
+        self.old_jobs = f"{prefix}job:"
+        self.old_values = f"{prefix}value:"
         self.stop_counts = f"{prefix}stops"
         self.schedule = f"{prefix}schedule"
         self._group = xxh3_64_intdigest(name.encode()) % SHARD_GROUPS

@@ -148,7 +148,8 @@ class LegacyQueue:
 
     def inspect(self) -> Procedure[OldSnapshot]:
         """Return a snapshot. It is a quick one if old jobs are unlikely and a full scan would read all keys."""
-        client, has_clock = self._jobs.client, (yield from self._jobs.read_clock()) is not None
+        client = self._jobs.client
+        has_clock = (yield from self._jobs.read_clock()) is not None
         nodes_skip_shards = client._shared_state().has_feature(features.RESOLVE_RELAYS)  # both came with zkv 0.4
         return (yield from self.snapshot(is_quick=not (has_clock or nodes_skip_shards or client.namespace is None)))
 

@@ -145,7 +145,8 @@ def listing_steps(kv: ClientIdentity, namespace: str | None) -> Procedure[Listin
     """The plan of `list_queues`, which an `AsyncClient` can run too."""
     listing = Listing()
     shard_map = yield FetchMap(None)
-    cluster, count = shard_map.cluster, len(shard_map.shards)
+    cluster = shard_map.cluster
+    count = len(shard_map.shards)
     only = shard_of_namespace(namespace, count)
     wanted = range(count) if only is None else (only,)
     try:
@@ -168,7 +169,9 @@ def _read_index(
     kv: ClientIdentity, cluster: int, op: int, namespace: str | None, wanted: Iterable[int], listing: Listing
 ) -> Procedure[tuple[list[Any], dict[int, int]]]:
     """Return the rows of QUEUES or GROUPS, and the version of each shard that has replied. Set `listing.error`."""
-    found, sizes, scope = list[Any](), dict[int, int](), "" if namespace is None else prefix_of(namespace)
+    found = list[Any]()
+    sizes = dict[int, int]()
+    scope = "" if namespace is None else prefix_of(namespace)
     cursors = dict.fromkeys(wanted, 0)
     while cursors:
         shards = list(islice(cursors, SHARDS_AT_ONCE))
@@ -193,7 +196,8 @@ def _groups_of(
     kv: ClientIdentity, stored: StoredKey, rows: Sequence[Any], has_more: bool
 ) -> Procedure[list[tuple[GroupId, GroupSummary]]]:
     """Return the groups of a row of GROUPS, and read the further groups of that stream."""
-    namespace, stream = split(stored)[0] or "", user_key(stored)
+    namespace = split(stored)[0] or ""
+    stream = user_key(stored)
     groups = []
     while rows:
         for row in rows:

@@ -139,7 +139,8 @@ class Migration:
 
     def _read_clock(self) -> Generator[Step, Any, int | None]:
         """Return the time of the clock. Every old worker creates it, so it is a sign of old clients."""
-        progress, clock_ms = self.progress, (yield from self._old.read_clock())
+        progress = self.progress
+        clock_ms = yield from self._old.read_clock()
         progress.clock_read_s = progress.clock_read_s or now_s()
         if clock_ms is not None:
             progress.active_until_s = now_s() + ACTIVE_S
@@ -168,7 +169,8 @@ class Migration:
         return Counter() if self.is_settled else (yield from self._run(is_quick=False))
 
     def _run(self, *, is_quick: bool) -> Generator[Step, Any, Counter[str]]:
-        progress, started_s = self.progress, now_s()
+        progress = self.progress
+        started_s = now_s()
         jobs, is_complete = yield from self._old.scan(is_quick=is_quick)
         scan_s = now_s() - started_s
         clock_ms = (yield from self._read_clock()) if jobs or progress.clock_read_s is None else None
@@ -178,12 +180,15 @@ class Migration:
         left = [job for job in jobs if job.status_at(now_ms) == "taken"]
         movable = [job for job in jobs if job.status_at(now_ms) != "taken"]
         if is_quick and len(movable) > BATCH:
-            movable, is_complete = movable[:BATCH], False
-        clock_s, self._is_refused = now_s(), False
+            movable = movable[:BATCH]
+            is_complete = False
+        clock_s = now_s()
+        self._is_refused = False
         for start in range(0, len(movable), BATCH):
             left += yield from self._move(movable[start : start + BATCH], now_ms + int(1000 * (now_s() - clock_s)))
         counts = Counter(job.status_at(now_ms) for job in left)
-        progress.has_scanned, progress.is_complete = True, is_complete
+        progress.has_scanned = True
+        progress.is_complete = is_complete
         progress.has_ready = self._is_refused and counts["ready"] > 0
         progress.has_completed |= is_complete
         pause_s = ACTIVE_PAUSE_S if self.is_active and is_complete else QUIET_PAUSE_S

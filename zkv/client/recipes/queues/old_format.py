@@ -145,7 +145,8 @@ class OldJobs:
     """The jobs of one queue that are in the old format."""
 
     def __init__(self, client: FullClient, keys: QueueKeys) -> None:
-        self.client, self.keys = client, keys
+        self.client = client
+        self.keys = keys
 
     def read_clock(self) -> Generator[Step, Any, int | None]:
         """Read the clock of this queue's namespace."""
@@ -193,7 +194,8 @@ class OldJobs:
 
     def put(self, rows: Sequence[JobRow]) -> Generator[Step, Any, list[str]]:
         """Add jobs and return their ids."""
-        now_ms, stamp_us = (yield from self.now_ms()), wall_us() - len(rows)
+        now_ms = yield from self.now_ms()
+        stamp_us = wall_us() - len(rows)
         keys = [self.keys.old_key(row.priority, stamp_us + at, row.id[:12].decode()) for at, row in enumerate(rows)]
         jobs = [
             OldJob(key, 0, row.delay_ms and now_ms + row.delay_ms, 0, False, 0, row.value)
@@ -210,7 +212,8 @@ class OldJobs:
 
     def take(self, most: int, hide_ms: int, max_tries: int | None) -> Generator[Step, Any, list[OldJob]]:
         """Claim up to `most` ready jobs."""
-        ready, holder = (yield from self.find("ready")), 1 + secrets.randbits(62)
+        ready = yield from self.find("ready")
+        holder = 1 + secrets.randbits(62)
 
         def claimed(job: OldJob, now_ms: int) -> OldJob:
             is_last = job.tries + 1 >= (max_tries or math.inf)
@@ -235,7 +238,8 @@ class OldJobs:
 
     def _swap(self, jobs: Sequence[OldJob], change: Change | None) -> Generator[Step, Any, list[OldJob]]:
         """Change or delete the jobs whose version is still the same, and return them in their new state."""
-        keys, versions = [job.key for job in jobs], [job.version for job in jobs]
+        keys = [job.key for job in jobs]
+        versions = [job.version for job in jobs]
         if change is None:
             plan = raw_plan(self.client, operations.DELETE_IF_VERSION, keys, operands=versions)
         else:

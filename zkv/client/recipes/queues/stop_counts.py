@@ -43,7 +43,9 @@ class StopCounts:
     """The counts of one queue."""
 
     def __init__(self, client: ClientIdentity, name: str) -> None:
-        self._client, self._name, self._key = client, name, pack_tuple((name,))
+        self._client = client
+        self._name = name
+        self._key = pack_tuple((name,))
 
     def add(self, job_id: str) -> Procedure[bool]:
         """Count a stop, and return whether it is free. One that a node has no memory to count is not."""

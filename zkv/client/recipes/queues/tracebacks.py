@@ -22,7 +22,8 @@ def shortened(parts: Sequence[bytes], most_bytes: int) -> bytes:
     """Join the most useful parts that fit into `most_bytes`, in their order. `GAP` marks where others are left out."""
     if sum(map(len, parts)) <= most_bytes:
         return b"".join(parts)
-    kept, left_bytes = set(), most_bytes - len(GAP)
+    kept = set()
+    left_bytes = most_bytes - len(GAP)
     for index in _by_usefulness(parts):
         if (size := len(parts[index]) + len(GAP)) <= left_bytes:
             kept.add(index)

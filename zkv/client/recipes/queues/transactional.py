@@ -25,7 +25,8 @@ class TransactionQueueOperations(Generic[V]):
 
     def __init__(self, transaction: Any, name: str) -> None:
         self.name = name
-        self._owner, self._key = transaction, QueueKeys(name).collection
+        self._owner = transaction
+        self._key = QueueKeys(name).collection
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._owner!r}, {self.name!r})"

@@ -28,7 +28,8 @@ def _wait_steps(
     queues: Sequence[WorkQueue], until_s: float, alarm: Alarm | None
 ) -> Generator[Step, Any, list[WorkQueue]]:
     while True:
-        end_s, is_polling = until_s, False
+        end_s = until_s
+        is_polling = False
         for queue in queues:
             is_polling |= yield from queue._legacy.prepare_wait()
             end_s = min(end_s, queue._legacy.wake_up_s)

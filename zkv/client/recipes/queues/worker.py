@@ -49,8 +49,11 @@ class WorkerOperations(ABC, Generic[V]):
     ) -> None:
         if tries is not None and (type(tries) is not int or tries < 1):
             raise UsageError(f"tries must be a positive integer, or None for no limit, not {tries!r}")
-        self._client, self._source, self._tries = client, source, tries and min(tries, MAX_COUNT)
-        self._hide_ms, self._backoff_ms = checked_ms("hide_s", hide_s, 0.01), checked_ms("backoff_s", backoff_s)
+        self._client = client
+        self._source = source
+        self._tries = tries and min(tries, MAX_COUNT)
+        self._hide_ms = checked_ms("hide_s", hide_s, 0.01)
+        self._backoff_ms = checked_ms("backoff_s", backoff_s)
         self._stops = StopCounts(client, stops_key)
         self._has_connected = False
 
@@ -138,7 +141,8 @@ class WorkerOperations(ABC, Generic[V]):
         """Take up to `most` jobs. Once the worker has reached the cluster, retry through outages."""
         if type(most) is not int or most < 1:
             raise UsageError(f"most must be a positive integer, not {most!r}")
-        most, until_s = min(most, MAX_COUNT), now_s() + checked_wait_s(timeout_s, math.inf)
+        most = min(most, MAX_COUNT)
+        until_s = now_s() + checked_wait_s(timeout_s, math.inf)
         while True:
             try:
                 jobs = yield from self._take_ready_steps(most)

@@ -32,7 +32,9 @@ class GroupCommitter:
         self, group: CommitGroup, shared: SharedState, attempt: TransactionAttempt, new_id: Callable[[], bytes]
     ) -> None:
         """It takes over the id and the locks of `attempt`, which belongs to the first member."""
-        self.group, self._shared, self._new_id = group, shared, new_id
+        self.group = group
+        self._shared = shared
+        self._new_id = new_id
         self._is_deciding = False
         self._attempt = attempt.hand_over(self._left_s, self._cleanup_s)
 
@@ -54,13 +56,16 @@ class GroupCommitter:
 
     def _seal_ms(self) -> float:
         """Return the time at which the group is sealed. Most of its time must be left for its PREPAREs."""
-        group, trip_ms = self.group, self._shared.round_trip_bound_ms()
+        group = self.group
+        trip_ms = self._shared.round_trip_bound_ms()
         gather_ms = min(GATHER_MS + GATHER_ROUND_TRIPS * trip_ms, (group.prepare_by_ms - group.opened_ms) / 4)
         return min(group.idle_from_ms + IDLE_MS + trip_ms, group.opened_ms + gather_ms)
 
     def _commit(self, shards: int) -> Procedure[dict[int, OpResult]]:
         """Commit in two phases even in one shard, so that the keys are locked before the members are bound."""
-        group, attempt, whole = self.group, self._attempt, Footprint()
+        group = self.group
+        attempt = self._attempt
+        whole = Footprint()
         for member in group.members:
             whole.ops += _marked_ops(member, group.reads)
             whole.needs_versions |= member.footprint.needs_versions
@@ -85,7 +90,8 @@ class GroupCommitter:
         return (yield from attempt.decide(prepared, writes=True, needs_versions=needs_versions))
 
     def _deliver(self, replies: Mapping[int, OpResult]) -> None:
-        first, versions = 0, {}
+        first = 0
+        versions = {}
         for member in self.group.members:
             member.replies = [replies[place] for place in range(first, first + len(member.ops))]
             first += len(member.ops)
@@ -96,7 +102,8 @@ class GroupCommitter:
 
     def _fail(self, error: ZkvError | None) -> None:
         """Give an error to the member whose operation has caused it, or else to all."""
-        first, place = 0, self._attempt.rejected_place
+        first = 0
+        place = self._attempt.rejected_place
         for member in self.group.members:
             if place is None or first <= place < first + len(member.ops):
                 member.error = error

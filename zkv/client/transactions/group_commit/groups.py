@@ -43,7 +43,8 @@ class PendingWrites:
     """The writes of a group to one key, in order."""
 
     def __init__(self, group: CommitGroup, key: StoredKey) -> None:
-        self.group, self.key = group, key
+        self.group = group
+        self.key = key
         self.ops: list[Op] = []
         self.drafts: list[tuple[bytes, list[Any]]] = []
         """The id and the rows of each draft of these writes at the primary, unless a run is using it."""
@@ -66,12 +67,14 @@ class Member:
     def __init__(
         self, footprint: Footprint, ops: Sequence[Op], prepare_by_ms: float, deadline_ms: float, ended: Flag
     ) -> None:
-        self.footprint, self.ops = footprint, ops
+        self.footprint = footprint
+        self.ops = ops
         self.reads = dict(footprint.reads)
         """The versions that the commit must validate."""
         self.pending_keys: Collection[StoredKey] = ()
         """The keys of which it has read the pending writes of other members."""
-        self.prepare_by_ms, self.deadline_ms = prepare_by_ms, deadline_ms
+        self.prepare_by_ms = prepare_by_ms
+        self.deadline_ms = deadline_ms
         self.overdue_ms = prepare_by_ms + min(OVERDUE_MS, (deadline_ms - prepare_by_ms) / 4)
         """The time at which it leaves unless it is bound, while it can still commit alone."""
         self.group: CommitGroup | None = None
@@ -101,7 +104,8 @@ class CommitGroup:
         self.is_intact = True
         self.has_outside_readers = False
         """Whether a run has read its writes since the last member joined. That run will need their versions."""
-        self.sealed, self.ended = Flag(clock), Flag(clock)
+        self.sealed = Flag(clock)
+        self.ended = Flag(clock)
 
     @property
     def is_abandoned(self) -> bool:
@@ -115,14 +119,18 @@ class CommitGroup:
 
     def add(self, member: Member, others: Sequence[CommitGroup]) -> None:
         """Append the members of other groups, which conflict neither with this nor each other, and then `member`."""
-        was_intact, self.is_intact = self.is_intact, False
+        was_intact = self.is_intact
+        self.is_intact = False
         for other in others:
             was_intact &= not other.is_abandoned
-            members, other.is_intact, other.members = other.members, False, []
+            members = other.members
+            other.is_intact = False
+            other.members = []
             for moved in members:
                 self._append(moved)
             for key, writes in other.writes.items():
-                self.writes[key], writes.group = writes, self
+                self.writes[key] = writes
+                writes.group = self
             self.opened_ms = min(self.opened_ms, other.opened_ms)
             other.end()
         self._append(member)
@@ -131,7 +139,8 @@ class CommitGroup:
                 writes = self.writes.get(op.key) or PendingWrites(self, op.key)
                 writes.ops.append(op)
                 self.writes[op.key] = writes
-        self.is_intact, self.has_outside_readers = was_intact, False
+        self.is_intact = was_intact
+        self.has_outside_readers = False
         if len(self.members) >= MAX_MEMBERS or self.work >= MAX_WORK or self.size >= MAX_BYTES:
             self.sealed.set()
 

@@ -37,7 +37,10 @@ class Membership:
     def __init__(
         self, shared: SharedState, contender: Contender, attempt: TransactionAttempt, new_id: Callable[[], bytes]
     ) -> None:
-        self._shared, self._contender, self._attempt, self._new_id = shared, contender, attempt, new_id
+        self._shared = shared
+        self._contender = contender
+        self._attempt = attempt
+        self._new_id = new_id
 
     def commit(
         self, footprint: Footprint, ops: Sequence[Op], pending: PendingReads, left_s: Callable[[], float]
@@ -64,7 +67,8 @@ class Membership:
         return None
 
     def _new_member(self, footprint: Footprint, ops: Sequence[Op], left_ms: float) -> Member | None:
-        shared, contender = self._shared, self._contender
+        shared = self._shared
+        contender = self._contender
         if not (contender.may_join and fits_group(footprint)) or footprint.ranges or footprint.is_stale:
             return None
         if left_ms < MIN_LEFT_MS or any(map(shared.is_silent, footprint.shares(contender.shards))):
@@ -83,7 +87,9 @@ class Membership:
 
     def _commit_as(self, member: Member, pending: PendingReads) -> Procedure[list[OpResult] | None]:
         """Join a group, and return the results of the member's operations, or None if no group can take it."""
-        shared, groups, attempt = self._shared, self._shared.groups, self._attempt
+        shared = self._shared
+        groups = self._shared.groups
+        attempt = self._attempt
         try:
             may_open = self._is_worth_a_group(member)
             if new := groups.join(member, pending.reads, may_open=may_open, has_locks=attempt.has_locks):

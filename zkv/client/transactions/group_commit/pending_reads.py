@@ -34,7 +34,10 @@ class PendingReads:
     def __init__(
         self, shared: SharedState, contender: Contender, footprint: Footprint, attempt: TransactionAttempt
     ) -> None:
-        self._groups, self._contender, self._footprint, self._attempt = shared.groups, contender, footprint, attempt
+        self._groups = shared.groups
+        self._contender = contender
+        self._footprint = footprint
+        self._attempt = attempt
         self.reads: list[PendingRead] = []
 
     @property
@@ -93,7 +96,8 @@ class PendingReads:
 
         Raises `Rerun` if the run has seen anything else. The version of a PREPARE, which no key has, causes a conflict.
         """
-        reads, self.reads = self.reads, []
+        reads = self.reads
+        self.reads = []
         for read in reads:
             writes, length, base = read
             if not writes.group.ended.is_set:

@@ -42,7 +42,8 @@ class Changed(NamedTuple):
 
 def silent_tokens(call: Call, shares: Sequence[Share]) -> array[int]:
     """Return the tokens of a WATCH, advanced as far as it is known to have no events."""
-    tokens, shards = array("Q", call.operands or ()), call.shards or ()
+    tokens = array("Q", call.operands or ())
+    shards = call.shards or ()
     for interest, positions in shares:
         marks = interest.marks or interest.subscription.marks
         if interest.number <= marks.number and marks.tokens:
@@ -58,11 +59,13 @@ def store_results(call: Call, shares: Sequence[Share]) -> None:
     if call.op == operations.WATCH:
         _store_events(call, shares)
         return
-    versions, statuses = [0] * call.count, [wire.OK] * call.count
+    versions = [0] * call.count
+    statuses = [wire.OK] * call.count
     values: list[object] = [None] * call.count
     for interest, (at,) in shares:
         if not interest.result:
-            versions[at], statuses[at] = 1, wire.NOT_READY
+            versions[at] = 1
+            statuses[at] = wire.NOT_READY
         elif interest.result is not UNFIRED:
             versions[at], values[at] = 1, interest.result if interest.fields[0] == KEY else None
     call.store_columns(versions, values, statuses)
@@ -70,7 +73,8 @@ def store_results(call: Call, shares: Sequence[Share]) -> None:
 
 def _store_events(call: Call, shares: Sequence[Share]) -> None:
     assert call.shards is not None and call.operands is not None
-    versions, statuses = silent_tokens(call, shares), bytearray(len(call.shards))
+    versions = silent_tokens(call, shares)
+    statuses = bytearray(len(call.shards))
     values: dict[int, object] = {}
     before: dict[int, int] = {}
     for interest, positions in shares:

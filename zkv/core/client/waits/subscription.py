@@ -45,7 +45,8 @@ class Interest:
     __slots__ = ("calls", "fields", "id", "identity", "marks", "number", "result", "subscription")
 
     def __init__(self, subscription: Subscription, name: int, fields: Sequence[Any], identity: Hashable) -> None:
-        self.subscription, self.id = subscription, name
+        self.subscription = subscription
+        self.id = name
         self.fields = fields
         """Its kind, its key and their details."""
         self.identity = identity
@@ -69,7 +70,8 @@ class Subscription:
     """The interests at one node. At most two polls are in flight: the one that the node holds, and its replacement."""
 
     def __init__(self, boot: int, epoch: int) -> None:
-        self.boot, self._epoch = boot, epoch
+        self.boot = boot
+        self._epoch = epoch
         self.interests: dict[int, Interest] = {}
         self._added: dict[int, Interest] = {}
         self._removed: list[int] = []
@@ -112,7 +114,8 @@ class Subscription:
 
     def take_answered(self) -> SentPoll:
         """Remove and return the oldest poll, which is done."""
-        poll, self.overdue_ms = self.polls.popleft(), inf
+        poll = self.polls.popleft()
+        self.overdue_ms = inf
         poll.call.batches = []  # break a reference cycle, so that the request is freed immediately
         return poll
 
@@ -129,7 +132,8 @@ class Subscription:
             size += sum(len(field) for field in added[-1] if isinstance(field, str | bytes))
         for name, *_ in added:
             del self._added[name]
-        removed, self._removed = self._removed[:MAX_CHANGES], self._removed[MAX_CHANGES:]
+        removed = self._removed[:MAX_CHANGES]
+        self._removed = self._removed[MAX_CHANGES:]
         hold_ms = int(min(HOLD_MS, timeout_ms / 2)) if self.interests and not self.ending else 0
         ending, self.ending = ([], self.ending) if self._added else (self.ending, [])
         poll = Poll(self.boot, self._epoch, self._number, hold_ms, added, removed)

@@ -42,7 +42,8 @@ class Patched(Sequence[Any]):
     __slots__ = ("_base", "_changes")
 
     def __init__(self, base: Sequence[Any], changes: dict[int, Any]) -> None:
-        self._base, self._changes = base, changes
+        self._base = base
+        self._changes = changes
 
     def __len__(self) -> int:
         return len(self._base)

@@ -55,7 +55,8 @@ class Waits:
     def __init__(self, state: ClientState, submit: Callable[[Call], object], abandon: Callable[[Call], None]) -> None:
         """`submit` and `abandon` start and end the polls, which are ordinary calls of the core."""
         self.state = state
-        self._submit, self._abandon = submit, abandon
+        self._submit = submit
+        self._abandon = abandon
         self.calls: dict[Call, list[Share]] = {}
         """The unfinished calls, with their interests. One that has its results and only pauses has none."""
         self._new: dict[Call, None] = {}
@@ -85,7 +86,8 @@ class Waits:
 
     def add(self, call: Call) -> None:
         """Start a call with the next step."""
-        self.calls[call], self._new[call] = [], None
+        self.calls[call] = []
+        self._new[call] = None
         self._finish_by(call, call.deadline_ms - ANSWER_MS)
 
     def fail(self, calls: Iterable[Call], failure: Failure) -> None:
@@ -256,26 +258,31 @@ class Waits:
     def _start_new_calls(self) -> None:
         state = self.state
         if self._map_call is not None and self._map_call.done:
-            failure, self._map_call = self._map_call.failure, None
+            failure = self._map_call.failure
+            self._map_call = None
             if failure is not None:
                 self.fail(self._new, failure)
         if self._new and state.map.version:
             room = WAITS - sum(len(subscription.interests) for subscription in self._subscriptions.values())
-            new, self._new = self._new, {}
+            new = self._new
+            self._new = {}
             for call in new:
                 if state.gate.has(features.GROUPS) or not _names_group(call):
                     room -= self._start(call, room)
                 elif (refusal := state.gate.refusal(call, features.GROUPS)) is not None:
                     self.fail([call], refusal)
                 else:
-                    self._new[call], state.tick_due = None, True
+                    self._new[call] = None
+                    state.tick_due = True
         elif self._new and self._map_call is None:
             self._map_call = Call(operations.POLL, (), None, state.now_ms, state.now_ms + POLL_TIMEOUT_MS, shards=())
             self._submit(self._map_call)
 
     def _send_poll(self, subscription: Subscription) -> None:
-        shard_map, timeout_ms = self.state.map, self.poll_timeout_ms
-        member, shards = shard_map.members.get(subscription.boot), shard_map.by_primary.get(subscription.boot)
+        shard_map = self.state.map
+        timeout_ms = self.poll_timeout_ms
+        member = shard_map.members.get(subscription.boot)
+        shards = shard_map.by_primary.get(subscription.boot)
         if member is None or member.state != UP or not shards:
             self._end(subscription)
             return
@@ -306,7 +313,8 @@ class Waits:
             if (interest := subscription.interests.pop(name, None)) is None:
                 continue
             interests.append(interest)
-            interest.result, interest.marks = result, marks if result else None
+            interest.result = result
+            interest.marks = marks if result else None
             if result and interest.fields[0] == KEY:
                 interest.result = Changed(result[0], result[1], self.state.now_ms)
                 if interest.fields[2] and interest.fields[3] is not None:  # a key can be missing more than once
@@ -335,7 +343,8 @@ def _names_group(call: Call) -> bool:
 
 def _interests_of(call: Call, shard_map: ShardMap) -> Iterator[tuple[int, Sequence[Any], Hashable, Sequence[int]]]:
     """Yield the node, the fields, the identity and the positions in `call` of each of its interests."""
-    shards, entries = call.shards or (), shard_map.shards
+    shards = call.shards or ()
+    entries = shard_map.shards
     if call.op == operations.AWAIT:
         for at, key in enumerate(call.keys):
             details = (call.values[at] if call.values else None) or ()
@@ -343,7 +352,8 @@ def _interests_of(call: Call, shard_map: ShardMap) -> Iterator[tuple[int, Sequen
             fields = (KEY if is_change else ITEM, key, *details)
             yield entries[shards[at]].primary, fields, fields if is_change else None, (at,)
         return
-    tokens, boot = call.operands or (), entries[shards[0]].primary
+    tokens = call.operands or ()
+    boot = entries[shards[0]].primary
     own = shard_map.by_primary[boot]
     if call.count == 1 and (len(shards) == 1 or shards == own or set(shards) <= set(own)):
         yield boot, (PREFIX, call.keys[0], shards, tokens), None, range(len(shards))

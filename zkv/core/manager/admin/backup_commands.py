@@ -15,7 +15,8 @@ def _report(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
 
     "cluster" is 0 if the process does not know it yet.
     """
-    report, cluster = BackupReport.from_wire(args), wire.number(args["cluster"])
+    report = BackupReport.from_wire(args)
+    cluster = wire.number(args["cluster"])
     if cluster in (0, state.map.cluster):
         state.backups.record(report, state.estimate_cluster_ms())
     return {"cluster": state.map.cluster}

@@ -39,7 +39,8 @@ class BackupReports:
 
     def take_changed(self) -> tuple[StoredBackup, ...] | None:
         """Return the reports if they have changed since the last call. The caller must store them."""
-        has_changed, self._has_changed = self._has_changed, False
+        has_changed = self._has_changed
+        self._has_changed = False
         return self.stored if has_changed else None
 
     def record(self, report: BackupReport, cluster_ms: int) -> None:
@@ -86,7 +87,8 @@ class BackupReports:
 
 
 def _describe(entry: StoredBackup, cluster_ms: int) -> dict[str, Any]:
-    report, good = entry.report, entry.report.good
+    report = entry.report
+    good = entry.report.good
     waited_s = max(0, cluster_ms - (good.started_ms if good else entry.since_ms)) / 1000
     return {
         "name": report.name,

@@ -32,8 +32,12 @@ _NOT_IN_ACCOUNTS: Final = re.compile(r"[^\w.@-]")
 
 def record(state: ClusterState, route: bytes, args: Mapping[str, Any]) -> dict[str, Any]:
     """Add the event that `args` describes, unless the request is a repetition. Raises CommandRefused or Malformed."""
-    action, keys, request = args.get("action"), args.get("keys"), args.get("request")
-    namespace, account, detail = args.get("namespace"), args.get("account"), args.get("detail")
+    action = args.get("action")
+    keys = args.get("keys")
+    request = args.get("request")
+    namespace = args.get("namespace")
+    account = args.get("account")
+    detail = args.get("detail")
     if not (isinstance(action, str) and isinstance(account, str) and isinstance(detail, str)) or action not in ACTIONS:
         raise Malformed(f"action must be one of {', '.join(ACTIONS)}, and account and detail must be strings")
     if not all(type(number) is int and 0 <= number < 2**53 for number in (keys, request)):

@@ -68,7 +68,8 @@ def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     if any(departure.member.name == name for departure in state.departures.missing()):
         raise CommandRefused(f"cannot drain {name}: it is not up; if it will not return, run zkv admin forget {name}")
     member = _find_member(state, name)
-    roster, force = state.roster, args.get("force", False)
+    roster = state.roster
+    force = args.get("force", False)
     if not isinstance(force, bool):
         raise Malformed("force must be true or false")
     if member.state != UP:
@@ -139,7 +140,8 @@ def _rebalance(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
 def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
     """Compute a new placement from the current copies, and yield the reply to each request for it."""
     _require_formed(state)
-    map, layout = state.map, state.placement.layout
+    map = state.map
+    layout = state.placement.layout
     eligible = state.roster.eligible_members(on_probation=True)
     if layout is not None:
         names = {member.name: member.boot for member in eligible}
@@ -151,7 +153,9 @@ def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
         raise CommandRefused("no node is available to hold shards: start a node, or cancel a drain")
     eligible = state.pressure.weighted(eligible)
     current = [shard.replicas for shard in map.shards]
-    view, replicas, width = state.view(), state.settings.replicas, state.settings.scatter_width
+    view = state.view()
+    replicas = state.settings.replicas
+    width = state.settings.scatter_width
     for plan in rearrange_around(
         view.heavy, view.relocation, candidates(eligible), current, replicas, width, view.busy
     ):
@@ -166,7 +170,8 @@ def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: Imb
 
     The size of a shard is estimated as its primary's total divided by the number of copies that the primary holds.
     """
-    map, load = state.map, state.roster.load
+    map = state.map
+    load = state.roster.load
     held = count_copies(map)[1]
     listed: list[dict[str, Any]] = []
     copies = primaries = all_keys = all_bytes = 0
@@ -181,7 +186,9 @@ def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: Imb
         source = load.get(shard.primary, Load())
         keys = round(source.keys / held[shard.primary]) * len(joining)
         size = round(source.bytes / held[shard.primary]) * len(joining)
-        copies, all_keys, all_bytes = copies + len(joining), all_keys + keys, all_bytes + size
+        copies = copies + len(joining)
+        all_keys = all_keys + keys
+        all_bytes = all_bytes + size
         if len(listed) < MOVES_SHOWN:
             names = {"from": list(_names_of(state, leaving)), "to": list(_names_of(state, joining))}
             listed.append({"shard": number, **names, "keys": keys, "bytes": size})
@@ -199,7 +206,8 @@ def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: Imb
 def _advise(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Recommend adding or removing a node."""
     _require_formed(state)
-    eligible, copies = state.roster.eligible_members(on_probation=True), count_copies(state.map)[1]
+    eligible = state.roster.eligible_members(on_probation=True)
+    copies = count_copies(state.map)[1]
     full = explain_full_nodes(state.map, state.roster.members, state.roster.load, state.memory)
     reply = advise(eligible, state.roster.load, copies, state.settings.replicas, full)
     if state.placement.layout is not None and reply["advice"] != "none":
@@ -212,7 +220,8 @@ def _advise(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
 def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Mark nodes as proven dead because an operator says that they are (SAFETY 32)."""
     _require_formed(state)
-    boots, roster = args.get("boots"), state.roster
+    boots = args.get("boots")
+    roster = state.roster
     if not isinstance(boots, list) or not all(type(boot) is int for boot in boots):
         raise Malformed("boots must be a list of boot ids")
     for boot in boots:
@@ -276,7 +285,8 @@ def _report_blocked(state: ClusterState, args: Mapping[str, Any]) -> dict[str, A
 
 def _events(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Return a page of the event log."""
-    after, limit = args.get("after", 0), args.get("limit", MOVES_SHOWN)
+    after = args.get("after", 0)
+    limit = args.get("limit", MOVES_SHOWN)
     if not all(type(number) is int and number >= 0 for number in (after, limit)):
         raise CommandRefused("after and limit must be non-negative integers")
     return {"events": state.log.after(after, limit), "last": state.log.last}

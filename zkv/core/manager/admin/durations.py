@@ -73,7 +73,8 @@ class DurationTracker:
         for boot in sorted(learners):
             started_ms = min(self._backfill_start_ms.get(number, now_ms) for number in learners[boot])
             duration_ms = round(now_ms - started_ms, 1)
-            count, name = len(learners[boot]), map.name_of(boot)
+            count = len(learners[boot])
+            name = map.name_of(boot)
             text = f"backfill of {count} shards to {name} completed in {duration_ms} ms"
             self._log.add("fill", text, node=name, shards=count, duration_ms=duration_ms)
 

@@ -30,7 +30,8 @@ def explain_full_nodes(
     up = {boot: member for boot, member in members.items() if member.state == UP and boot in load}
     described = {}
     for boot in sorted(up.keys() & {*reports.refusing, *reports.largest}, key=lambda b: natural_order(up[b].name)):
-        held, report = load[boot], reports.largest.get(boot, MemoryReport())
+        held = load[boot]
+        report = reports.largest.get(boot, MemoryReport())
         sizes = heavy_shards_on(boot, map, heavy)
         shard = max(sizes, key=sizes.__getitem__, default=None)
         cause = "data"

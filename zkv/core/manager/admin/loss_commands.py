@@ -56,7 +56,9 @@ def _adopt(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     `confirmed` is the list that the operator has agreed to. Without it, a command that arrives after the node with the
     newest copies has crashed would adopt older ones.
     """
-    requested, name, roster = _lost_shards(state, args, "adopt"), args.get("name"), state.roster
+    requested = _lost_shards(state, args, "adopt")
+    name = args.get("name")
+    roster = state.roster
     if waiting := state.recovery.describe_wait(roster.members):
         raise CommandRefused(f"cannot adopt shards yet: {waiting}")
     if reading := sorted(state.disk_rejoin.reading(roster.awake_ms)):

@@ -22,7 +22,8 @@ class PlanPreview:
 
     def advance(self, start: Callable[[], Iterator[dict[str, Any]]], awake_ms: float) -> dict[str, Any]:
         """Return the next reply of the computation in progress. If there is none, call `start` to begin one."""
-        previous_ms, self._requested_ms = self._requested_ms, awake_ms
+        previous_ms = self._requested_ms
+        self._requested_ms = awake_ms
         if awake_ms - previous_ms < PREVIEW_MS and (reply := next(self._replies, None)):
             return reply
         self._replies = start()

@@ -64,12 +64,14 @@ class StallReports:
         if slow_disk_ms >= stalls.STALL_MS:
             found.append((_MANAGER, Stall(stalls.SYNC, duration_ms=slow_disk_ms)))
         rows = sorted((self._row(*pair) for pair in found), key=lambda row: (-row["shards"], *_identity(row)))
-        before, self.current = self.current, rows[:LISTED]
+        before = self.current
+        self.current = rows[:LISTED]
         self._log_changes(before)
 
     def _unresponsive(self, map: ShardMap) -> Iterator[tuple[int, Stall]]:
         """Yield the members that their disks block, and those that count as up although they have long been silent."""
-        roster, members = self._roster, self._roster.members
+        roster = self._roster
+        members = self._roster.members
         self._blocked = {
             boot: (duration_ms, since_ms)
             for boot, (duration_ms, since_ms) in self._blocked.items()

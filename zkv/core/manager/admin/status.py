@@ -44,7 +44,8 @@ def status(
     `members` are those of the map, or those that have joined so far. `weighted` holds the same members with the weight
     factors of `MemoryPressure` applied.
     """
-    load, fingerprint = reports.load, settings.live_fingerprint
+    load = reports.load
+    fingerprint = settings.live_fingerprint
     primaries, copies = count_copies(map)
     # Omit the earlier processes of a restarted node, unless they still hold copies.
     back = {member.name for member in members if member.state == UP}

@@ -34,7 +34,9 @@ def _list(state: ClusterState, args: Arguments) -> dict[str, Any]:
 
 def _add(state: ClusterState, args: Arguments) -> dict[str, Any]:
     """Add the user `name` with `id` and `grants`."""
-    table, name, grants = _changeable_table(state), args.get("name"), _grants_argument(state, args)
+    table = _changeable_table(state)
+    name = args.get("name")
+    grants = _grants_argument(state, args)
     salt = wire.number(args.get("id"), ID_LIMIT)
     if not is_name(name):
         raise CommandRefused(f"invalid name of a user: {NAME_RULE}")
@@ -61,7 +63,8 @@ def _grant(state: ClusterState, args: Arguments) -> dict[str, Any]:
 
 def _revoke(state: ClusterState, args: Arguments) -> dict[str, Any]:
     """Take `grants` from a user. Revoking a write leaves the right to read, and revoking a read leaves none."""
-    user, revoked = _find_user(state, args), _grants_argument(state, args)
+    user = _find_user(state, args)
+    revoked = _grants_argument(state, args)
     kept = {name: writes and name not in revoked for name, writes in user.grants.items() if revoked.get(name, True)}
     return _set_grants(state, user, kept)
 
@@ -77,7 +80,8 @@ def _remove(state: ClusterState, args: Arguments) -> dict[str, Any]:
 
 def _set_shared_secrets(state: ClusterState, args: Arguments) -> dict[str, Any]:
     """Turn the client secrets that belong to no user `on` or off."""
-    table, is_on = _changeable_table(state), args.get("on")
+    table = _changeable_table(state)
+    is_on = args.get("on")
     if type(is_on) is not bool:
         raise wire.Malformed("on must be true or false")
     if is_on == table.shared_secrets:

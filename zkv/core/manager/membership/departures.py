@@ -29,7 +29,8 @@ class Departures:
 
     def take_changed(self) -> tuple[Departure, ...] | None:
         """Return the departures if they have changed since the last call. The caller must store them."""
-        before, self.stored = self.stored, tuple(self._by_name.values())
+        before = self.stored
+        self.stored = tuple(self._by_name.values())
         return None if self.stored == before else self.stored
 
     def missing(self) -> list[Departure]:

@@ -27,7 +27,8 @@ SETTLE_MS: Final = 1500.0
 """How long the manager waits before it acts on a change of which disks are full. Nodes that share a disk notice the
 change within about a second of each other, and nothing is gained by moving shards between them.
 """
-_IS_FULL, _CANNOT_LOG = 1, 2
+_IS_FULL = 1
+_CANNOT_LOG = 2
 
 
 class DiskRanks(NamedTuple):
@@ -85,9 +86,11 @@ class DiskReports:
 
     def review(self, map: ShardMap, roster: Roster, fresh: AbstractSet[int]) -> DiskRanks:
         """Excuse the paused members that no shard depends on, and return the ranks. Call this once per tick."""
-        members, troubles = roster.members, self.troubles(roster.members)
+        members = roster.members
+        troubles = self.troubles(roster.members)
         if troubles.keys() == self._short or roster.awake_ms >= self._settles_ms:
-            self._short, self._settles_ms = set(troubles), inf
+            self._short = set(troubles)
+            self._settles_ms = inf
         else:
             self._settles_ms = min(self._settles_ms, roster.awake_ms + SETTLE_MS)
         if len(self._logged) > len(members):

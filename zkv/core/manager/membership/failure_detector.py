@@ -181,10 +181,8 @@ class FailureDetector:
         """
         silent = self.suspects(up)
         quiet = sum(map(self.is_quiet, up))
-        was_mass_silence, self.in_mass_silence = (
-            self.in_mass_silence,
-            bool(silent) and quiet >= 2 and 2 * quiet > len(up),
-        )
+        was_mass_silence = self.in_mass_silence
+        self.in_mass_silence = bool(silent) and quiet >= 2 and 2 * quiet > len(up)
         if was_mass_silence and not self.in_mass_silence:
             self._extend_timeouts([boot for boot in silent if not is_reported(boot)])
         bound_ms = self._dead_ms * MASS_SILENCE_FACTOR

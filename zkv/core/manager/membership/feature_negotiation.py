@@ -63,7 +63,8 @@ class FeatureNegotiation:
 
     def record(self, boot: int, route: bytes, release: Release) -> None:
         """Record the announcement of a member."""
-        self._releases[boot], self._routes[boot] = release, route
+        self._releases[boot] = release
+        self._routes[boot] = route
 
     def route_to(self, boot: int) -> bytes:
         """Return the route to a member, which is empty if it has not announced itself to this manager."""

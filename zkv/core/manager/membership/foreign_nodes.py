@@ -89,12 +89,15 @@ class ForeignNodes:
 
     def take_requests(self) -> list[Send]:
         """Return the map requests queued since the last call."""
-        requests, self._requests = self._requests, []
+        requests = self._requests
+        self._requests = []
         return requests
 
     def record_waiting(self, header: Header, joining: Join, now_ms: float) -> None:
         """Record that a node of another cluster is waiting at this manager."""
-        name, endpoint, cluster = joining.name[:SHOWN_CHARS], joining.endpoint[:SHOWN_CHARS], f"{header.cluster:016x}"
+        name = joining.name[:SHOWN_CHARS]
+        endpoint = joining.endpoint[:SHOWN_CHARS]
+        cluster = f"{header.cluster:016x}"
         self._waiting.pop(header.sender, None)
         about = {"name": name, "boot": f"{header.sender:016x}", "endpoint": endpoint, "cluster": cluster}
         self._waiting[header.sender] = now_ms, about

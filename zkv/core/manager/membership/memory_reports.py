@@ -50,7 +50,10 @@ class MemoryReports:
         self.largest = {boot: report for boot, report in self.largest.items() if boot in members}
         self.settings = {boot: report for boot, report in self.settings.items() if boot in members}
         self._logged_ms = {boot: at_ms for boot, at_ms in self._logged_ms.items() if now_ms - at_ms < LOG_INTERVAL_MS}
-        counted, before, self._refused, self.refusing = self._refused, self.refusing, {}, {}
+        counted = self._refused
+        before = self.refusing
+        self._refused = {}
+        self.refusing = {}
         for boot, held in load.items():
             if not held.limit_bytes or boot not in members or members[boot].state != UP:
                 continue

@@ -59,5 +59,6 @@ class Probes:
 
     def take(self) -> list[Probe]:
         """Return the probes requested since the last call."""
-        probes, self._pending = self._pending, []
+        probes = self._pending
+        self._pending = []
         return probes

@@ -171,7 +171,9 @@ class Roster:
         for boot, member in self.members.items():
             if member.state == UP and self._detector.is_fresh(boot):
                 self._detector.watch(boot, RECONNECT_MS)
-        self._settings, self._cached, self.probes.heartbeat_ms = settings, None, settings.heartbeat_ms
+        self._settings = settings
+        self._cached = None
+        self.probes.heartbeat_ms = settings.heartbeat_ms
         for judge in (self._detector, self._peer_reports, self._client_reports):
             judge.set_timers(settings)
 
@@ -409,12 +411,14 @@ class Roster:
         The result is cached while all is well. Every heartbeat can cause a step, so examining all members in each step
         would take quadratic time.
         """
-        detector, has_reports = self._detector, bool(self._peer_reports or self._client_reports)
+        detector = self._detector
+        has_reports = bool(self._peer_reports or self._client_reports)
         if self._cached is not None and detector.all_heard and not has_reports:
             liveness, down = self._cached
             self.probes.update(down, detector.is_quiet, now_ms)
             return liveness
-        liveness, self._cached = self._evaluate_all(map, now_ms), None
+        liveness = self._evaluate_all(map, now_ms)
+        self._cached = None
         if self.formed and not (has_reports or self._suspected or self._returned_ms):
             detector.mark(liveness.fresh)
             self._cached = liveness, [member for member in self.members.values() if member.state == DOWN]

@@ -86,5 +86,6 @@ class TableSync(Generic[T]):
 
     def take_changed(self) -> T | None:
         """Return the table if it has changed since the last call. The caller must store it."""
-        stored, self._stored = self._stored, self.table
+        stored = self._stored
+        self._stored = self.table
         return None if stored is self.table else self.table

@@ -115,8 +115,11 @@ class Allocator:
         """Start over if the policies have changed. Every primary reports again when it has the new table."""
         if (table := self._current_table()).digest != self._table.digest:
             self._table = table
-            self._primaries, self._changed, self._waiting_since_ms = {}, {}, {}
-            self._addressees, self._unsummed = set(), set()
+            self._primaries = {}
+            self._changed = {}
+            self._waiting_since_ms = {}
+            self._addressees = set()
+            self._unsummed = set()
             for by_name in (self._refused_ms, self._logged_ms, self._totals):
                 for name in by_name.keys() - table.policies.keys():
                     del by_name[name]
@@ -149,7 +152,8 @@ class Allocator:
         primary = self._primaries.setdefault(boot, _Primary())
         if report.number <= primary.report:
             return
-        before, primary.report = primary.usage, report.number
+        before = primary.usage
+        primary.report = report.number
         primary.usage = dict(zip(self._table.policies, map(Usage, *report[3:]), strict=True))
         changed = [name for name, usage in primary.usage.items() if usage != before.get(name)]
         self._unsummed.update(changed)
@@ -158,12 +162,15 @@ class Allocator:
             self._addressees.add(boot)  # the message may have been lost
         elif primary.message is not None:
             self._changed.update(primary.unconfirmed | primary.postponed)
-            primary.message, primary.unconfirmed, primary.postponed = None, {}, {}
+            primary.message = None
+            primary.unconfirmed = {}
+            primary.postponed = {}
         self._record_refusals(boot, primary.usage, now_ms)
 
     def _record_refusals(self, boot: int, usage: Mapping[str, Usage], now_ms: float) -> None:
         counts = {name: row.refused for name, row in usage.items() if row.refused}
-        before, self._refusals[boot] = self._refusals.get(boot, counts), counts
+        before = self._refusals.get(boot, counts)
+        self._refusals[boot] = counts
         for name, count in counts.items():
             if count > before.get(name, 0) and (quota_bytes := self._table.quotas.get(name)):
                 is_new = not self._is_refusing(name, now_ms)
@@ -193,7 +200,8 @@ class Allocator:
             self._round_ms = now_ms + max(MIN_PAUSE_MS, PAUSE_PER_ROW_MS * rows)
         if not self._addressees:
             return {}
-        addressees, self._addressees = sorted(self._addressees & self._primaries.keys()), set()
+        addressees = sorted(self._addressees & self._primaries.keys())
+        self._addressees = set()
         # A manager that adopts a map gets a new allocator, whose numbers must continue to rise.
         self._number = max(self._number + 1, int(1000 * now_ms))
         places = {name: place for place, name in enumerate(self._table.policies)}
@@ -214,7 +222,8 @@ class Allocator:
 
     def _divide(self, name: str, members: Mapping[int, Member], now_ms: float, *, evicts: bool) -> None:
         """Compute the allowances of one quota, and queue those that have changed enough."""
-        reports, quota_bytes = self._reports_about(name), self._table.quotas[name]
+        reports = self._reports_about(name)
+        quota_bytes = self._table.quotas[name]
         silent = [boot for boot in self._shards if boot not in reports]
         if not reports or self._waits_for(name, silent, members, now_ms):
             return
@@ -247,7 +256,8 @@ class Allocator:
     def _grant(self, boot: int, name: str, grant: _Grant, tolerance_bytes: int) -> None:
         """Queue a grant, unless the primary has one that is close enough."""
         primary = self._primaries[boot]
-        usage, last = primary.usage[name], primary.grants.get(name)
+        usage = primary.usage[name]
+        last = primary.grants.get(name)
         if last is not None:
             allowed_bytes = last.allowed_bytes if name in primary.unconfirmed else usage.allowed_bytes
             change_bytes = max(abs(grant.allowed_bytes - allowed_bytes), abs(grant.others_bytes - last.others_bytes))
@@ -256,7 +266,8 @@ class Allocator:
         if primary.message is not None:
             primary.postponed[name] = None
             return
-        primary.grants[name], primary.unconfirmed[name] = grant, None
+        primary.grants[name] = grant
+        primary.unconfirmed[name] = None
         self._addressees.add(boot)
 
     def status(self, now_ms: float) -> list[dict[str, Any]]:

@@ -332,7 +332,8 @@ class DiskRejoin:
         """
         if any(members[boot].disk or members[boot].state != DEAD for boot in shard.replicas):
             return None
-        own, stale = self.waiting(number, shard, members), self._stale.of(number, members)
+        own = self.waiting(number, shard, members)
+        stale = self._stale.of(number, members)
         if (best := newest(stale)) is None or best.copy.is_incomplete or len(own) < len(shard.replicas):
             return None
         if any(copy.is_restored or copy.position > best.copy.position for _, copy in (*own, *stale)):

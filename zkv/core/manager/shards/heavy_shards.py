@@ -77,7 +77,8 @@ def can_replace(replicas: Sequence[int], donor: int, receiver: int, nodes: Mappi
 
     def crowding(boot: int) -> tuple[int, int]:
         """Return how many of the other copies are in the zone and on the host of a node."""
-        node, others = nodes[boot], [nodes[other] for other in replicas if other != donor]
+        node = nodes[boot]
+        others = [nodes[other] for other in replicas if other != donor]
         same_zone = [other for other in others if other.zone == node.zone]
         return len(same_zone), sum(bool(node.host) and other.host == node.host for other in same_zone)
 
@@ -105,7 +106,9 @@ def rearrange_around(
     """Do the work of `rearrange_in_slices`, but carry out `relocation`, and otherwise avoid moving the copies of
     `heavy` shards and of `busy` shards, and changing the primaries of the latter.
     """
-    start, heavy, busy = list(current), {*heavy, *busy}, frozenset(busy)
+    start = list(current)
+    heavy = {*heavy, *busy}
+    busy = frozenset(busy)
     if isinstance(relocation, Handover):
         start[relocation.shard] = _led_by(start[relocation.shard], relocation.receiver)
     elif relocation is not None:

@@ -63,7 +63,8 @@ class LostShards:
         self, map: ShardMap, members: Mapping[int, Member], backfilled: Mapping[int, AbstractSet[int]]
     ) -> None:
         """Log the shards that have begun to start, and those that have become lost."""
-        before, self._logged = self._logged, {number: number in self._starting.shards for number in self.since_ms}
+        before = self._logged
+        self._logged = {number: number in self._starting.shards for number in self.since_ms}
         changed = [number for number, is_starting in self._logged.items() if before.get(number) != is_starting]
         if starting := [number for number in changed if self._logged[number]]:
             text = f"{len(starting)} shards are starting from the disks of {join_names(self._starting.names)}"
@@ -104,7 +105,8 @@ class LostShards:
         All nodes with their data must be proven dead. In addition, an operator must have asked, or the settings must
         allow a reset, the grace period must have passed, and the shard must be neither starting nor spared.
         """
-        requested, self.reset_requested = self.reset_requested, set()
+        requested = self.reset_requested
+        self.reset_requested = set()
         stopped = self.stopped_holders(map, backfilled)
         given_up = {
             number

@@ -159,7 +159,8 @@ class MemoryPressure:
     def _drop_factors(self, now_ms: float) -> bool:
         if self._low_usage_ms is None or now_ms - self._low_usage_ms < self._low_usage_wait_ms:
             return False
-        self.factors, self._low_usage_ms = {}, None
+        self.factors = {}
+        self._low_usage_ms = None
         self._low_usage_wait_ms = min(2 * self._low_usage_wait_ms, MAX_LOW_USAGE_MS)
         self._log.add("move", "the memory shortage is over: placement uses the configured node weights again")
         return True
@@ -185,7 +186,8 @@ class MemoryPressure:
         if self.relocation is not None:
             self._stable = (-1, now_ms)
             shard, donor, receiver = self.relocation
-            source, target = distribution.members[donor].name, distribution.members[receiver].name
+            source = distribution.members[donor].name
+            target = distribution.members[receiver].name
             text = f"moving the large shard {shard} from {source} (short of memory) to {target}"
             self._log.add("move", text, nodes={source: 1})
             return False
@@ -251,7 +253,8 @@ class _Distribution:
         """Return a move of a heavy shard that relieves one of the `overloaded` nodes, or None if there is none."""
         load = self._load
         for donor in overloaded:
-            sizes, limit = self._heavy[donor], load[donor].limit_bytes
+            sizes = self._heavy[donor]
+            limit = load[donor].limit_bytes
             for rank, shard in reversed(list(enumerate(sorted(sizes, key=sizes.__getitem__, reverse=True)))):
                 if rank == 0 and sizes[shard] < DOMINANT_FRACTION * limit:
                     continue

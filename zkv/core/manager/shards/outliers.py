@@ -84,7 +84,8 @@ class _Figures:
         self._reported_ms = {
             shard: at_ms for shard, at_ms in self._reported_ms.items() if now_ms - at_ms < FORGOTTEN_MS
         }
-        decay, self._updated_ms = 0.5 ** ((now_ms - self._updated_ms) / HALF_LIFE_MS), now_ms
+        decay = 0.5 ** ((now_ms - self._updated_ms) / HALF_LIFE_MS)
+        self._updated_ms = now_ms
         self.remembered = {
             shard: max(self.current.get(shard, 0), decay * self.remembered.get(shard, 0)) for shard in self._reported_ms
         }
@@ -104,7 +105,8 @@ class _Figures:
 
         `resting` has the (shard, donor) that must not move.
         """
-        nodes, carried = cluster.nodes, self.by_node(cluster.map, self.current)
+        nodes = cluster.nodes
+        carried = self.by_node(cluster.map, self.current)
         piles = {boot: sum(held.values()) / nodes[boot].weight for boot, held in carried.items() if boot in nodes}
         if not (donors := [boot for boot in piles if len(carried[boot]) > 1]):
             return
@@ -117,7 +119,8 @@ class _Figures:
                 for receiver in () if (shard, donor) in resting else receivers:
                     if loads[receiver] > MARGIN * piles[donor]:
                         break
-                    after, move = loads[receiver] + figure / nodes[receiver].weight, Relocation(shard, donor, receiver)
+                    after = loads[receiver] + figure / nodes[receiver].weight
+                    move = Relocation(shard, donor, receiver)
                     if after <= MARGIN * piles[donor] and is_possible(move):
                         options.append((max(after, piles[donor] - figure / nodes[donor].weight), figure, move))
                         break
@@ -191,7 +194,8 @@ class Outliers:
             return move.receiver in shards[move.shard].replicas[1:] and move.receiver not in cluster.excluded
 
         def can_copy(move: Relocation) -> bool:
-            replicas, size = shards[move.shard].replicas, self._sizes.current.get(move.shard, 0)
+            replicas = shards[move.shard].replicas
+            size = self._sizes.current.get(move.shard, 0)
             is_usable = move.receiver not in cluster.excluded and _has_room(cluster.load.get(move.receiver), size)
             return is_usable and can_replace(replicas, move.donor, move.receiver, cluster.map.members)
 
@@ -205,15 +209,19 @@ class Outliers:
 
     def _begin(self, cluster: Cluster, move: Relocation | Handover, now_ms: float, *, is_busy: bool) -> None:
         shard, donor, receiver = self.move = move
-        self._piled_ms, self._moving_ms = {}, now_ms
+        self._piled_ms = {}
+        self._moving_ms = now_ms
         self._rests = {copy: rest for copy, rest in self._rests.items() if now_ms - rest[0] < 2 * MAX_REST_MS}
         _, rest_ms = self._rests.get((shard, donor), (0.0, REST_MS / 2))
         # The donor rests too, so that a move that fails is not repeated at once.
         self._rests[shard, donor] = self._rests[shard, receiver] = now_ms, min(2 * rest_ms, MAX_REST_MS)
         figures = self._rates if is_busy else self._sizes
         pile = figures.by_node(cluster.map, figures.current)[donor]
-        source, target = cluster.nodes[donor].name, cluster.nodes[receiver].name
-        listed, own, total = ", ".join(map(str, pile)), figures.current[shard], int(sum(pile.values()))
+        source = cluster.nodes[donor].name
+        target = cluster.nodes[receiver].name
+        listed = ", ".join(map(str, pile))
+        own = figures.current[shard]
+        total = int(sum(pile.values()))
         if is_busy:
             text = (
                 f"making {target} the primary of the busy shard {shard} ({own} operations per second), because "

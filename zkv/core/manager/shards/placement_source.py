@@ -52,7 +52,8 @@ class PlacementSource:
 
     def offer(self, text: str) -> None:
         """Record the new text of the file."""
-        self._offered, self._new = text, True
+        self._offered = text
+        self._new = True
 
     def apply_offer(self, members: Collection[Member], formed: bool, wall_ms: int) -> str | None:
         """Accept or reject the offered text. Return the text to store, or None if the stored text stays the same."""
@@ -64,7 +65,9 @@ class PlacementSource:
             return ""
         if self._offered is None or (not self._new and _names(members) == self._known):
             return None
-        self._known, is_recheck, self._new = _names(members), not self._new, False
+        self._known = _names(members)
+        is_recheck = not self._new
+        self._new = False
         try:
             layout = self._checked(self._offered, formed)
         except LayoutError as error:
@@ -72,10 +75,14 @@ class PlacementSource:
                 self._log.add("layout_refused", f"rejected placement file {self._file}: {error}", reason=str(error))
             self._refused = str(error)
             return None
-        text, self._offered, self._refused = self._offered, None, None
+        text = self._offered
+        self._offered = None
+        self._refused = None
         if layout == self.layout and text == self._text:
             return None
-        self.layout, self._text, self._accepted_ms = layout, text, wall_ms
+        self.layout = layout
+        self._text = text
+        self._accepted_ms = wall_ms
         warnings = self._warnings()
         self._log.add("layout", "; ".join([f"applied placement file {self._file}", *warnings]), warnings=warnings)
         return text

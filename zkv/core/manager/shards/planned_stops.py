@@ -97,7 +97,8 @@ class PlannedStops:
 
     def record(self, member: Member, map: ShardMap) -> None:
         """Record a member's STOP."""
-        boot, awake_ms = member.boot, self._roster.awake_ms
+        boot = member.boot
+        awake_ms = self._roster.awake_ms
         if boot not in self._stops:
             held = [(number, (*shard.replicas, *shard.learners)) for number, shard in enumerate(map.shards)]
             places = tuple((number, boots.index(boot)) for number, boots in held if boot in boots)
@@ -108,11 +109,13 @@ class PlannedStops:
 
     def hand_over(self, map: ShardMap, reports: PrimaryReports, fresh: set[int], disks: DiskRanks) -> dict[int, Shard]:
         """Return the entries that take the nodes which have just sent STOP out of their shards."""
-        roster, members = self._roster, self._roster.members
+        roster = self._roster
+        members = self._roster.members
         asking = {boot: stop for boot, stop in self._stops.items() if stop.is_asking}
         if not asking or roster.awake_ms < self._next_wave_ms:
             return {}
-        since_ms, others = max(stop.since_ms for stop in asking.values()), fresh - self._stops.keys()
+        since_ms = max(stop.since_ms for stop in asking.values())
+        others = fresh - self._stops.keys()
         heard = {boot for boot in others if roster.was_heard_after(boot, since_ms)}
         listen_ms = handover_ms(self.settings) / 2  # the longest wait to hear from all other members
         is_due = roster.awake_ms - since_ms >= (GATHER_MS if heard == others else listen_ms)
@@ -145,7 +148,8 @@ class PlannedStops:
 
     def review(self, map: ShardMap, reading: Container[str], dismissed: Container[str], min_in_sync: int) -> None:
         """End the waits that have become too long, risky or pointless. `reading` nodes are replaying their WALs."""
-        members, awake_ms = self._roster.members, self._roster.awake_ms
+        members = self._roster.members
+        awake_ms = self._roster.awake_ms
         up = {boot for boot, member in members.items() if member.state == UP}
         for member, stop in self._awaited():
             if member.name in reading:

@@ -60,7 +60,8 @@ class PrimaryReports:
 
     def record_backfilled(self, map: ShardMap, boot: int, report: Filled) -> None:
         """Record that `boot` has finished backfilling a learner (SAFETY 22)."""
-        learner, shards = report.learner, map.shards
+        learner = report.learner
+        shards = map.shards
         for number, epoch in zip(report.shards, report.epochs, strict=True):
             if number >= len(shards):
                 continue

@@ -188,7 +188,8 @@ def reset_entry(
 
     Use this only if `is_proven_lost` holds for the shard (SAFETY 33).
     """
-    wait, epoch = wait_list(shard, replicas, members, activated=False), max(shard.epoch + 1, least)
+    wait = wait_list(shard, replicas, members, activated=False)
+    epoch = max(shard.epoch + 1, least)
     return Shard(epoch, version, replicas, (), wait, epoch)
 
 

@@ -123,7 +123,8 @@ class Scheduler:
 
     def reset_target(self) -> None:
         """Discard the target, so that the next one is computed from the current copies."""
-        self._inputs, self._base_target = None, []
+        self._inputs = None
+        self._base_target = []
 
     def update_target(self, view: ClusterView, *, at_once: bool = False) -> None:
         """Recompute the target if its inputs have changed, or continue a computation in progress.
@@ -141,13 +142,16 @@ class Scheduler:
             self._inputs = inputs
             self._slices = self._start_planning(view, eligible)
             self.is_planning = self._is_outdated = True
-        plan, is_sliced = None, is_large(len(eligible), len(view.map.shards))
+        plan = None
+        is_sliced = is_large(len(eligible), len(view.map.shards))
         for plan in self._slices:
             if is_sliced and not (plan is None and at_once and self._is_outdated):
                 break
         ranks = {**view.disks.ranks, **dict.fromkeys(view.excluded, inf)}
         if plan is not None:
-            self._base_target, self.is_planning, self._is_outdated = plan.sets, not plan.is_final, False
+            self._base_target = plan.sets
+            self.is_planning = not plan.is_final
+            self._is_outdated = False
             if view.separated:
                 _separate_pairs(self._base_target, view.map, eligible, view.separated)
         elif ranks == self._ranks:
@@ -162,7 +166,8 @@ class Scheduler:
             sets = [tuple(boots[name] for name in names if name in boots) for names in self.layout.shards]
             return iter([Arrangement(sets, ImbalanceBound())])
         current = self._expected_replicas(view.map, frozenset(member.boot for member in eligible))
-        replicas, width = self._settings.replicas, self._settings.scatter_width
+        replicas = self._settings.replicas
+        width = self._settings.scatter_width
         return rearrange_around(view.heavy, view.relocation, candidates(eligible), current, replicas, width, view.busy)
 
     def _expected_replicas(self, map: ShardMap, boots: frozenset[int]) -> list[tuple[int, ...]]:
@@ -194,14 +199,16 @@ class Scheduler:
         may_rebalance = self._ticks % REBALANCE_TICKS == 0
         up = {boot for boot, member in view.members.items() if member.state == UP}
         limit = max(CHANGES_PER_MAP, len(map.shards) // CHANGES_DIVISOR)
-        shards, active = map.shards, view.active
+        shards = map.shards
+        active = view.active
         budget = MoveBudget(map, view.load, view.heavy, self._settings.fill_bytes_per_s)
         for number in sorted(self._pending) if may_rebalance else ():
             # A move that is stuck on a failed node does not count.
             if shards[number].learners and up.issuperset(shards[number].replicas):
                 budget.charge(number, shards[number].learners)
         for number in sorted(self._pending, key=lambda n: (len(shards[n].replicas) >= self.wanted(n), n)):
-            shard, target = shards[number], self.target[number]
+            shard = shards[number]
+            target = self.target[number]
             if view.absent:
                 target = without_absent(target, shard, view.absent, self._ranks)
             if view.is_unconfirmed and up.isdisjoint(shard.replicas):
@@ -256,7 +263,8 @@ class Scheduler:
 
         The last replicas of a withheld shard keep its data until it is served again.
         """
-        shard, version = view.map.shards[number], view.map.version + 1
+        shard = view.map.shards[number]
+        version = view.map.version + 1
         wanted = self.wanted(number)
         if shard.withheld == (not wanted):
             return None

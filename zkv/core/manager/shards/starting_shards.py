@@ -59,7 +59,8 @@ class StartingShards:
             for number, shard in enumerate(map.shards)
             if up.isdisjoint(shard.replicas) and (holders := returning & {*shard.replicas, *backfilled.get(number, ())})
         }
-        before, self.shards = self.shards, frozenset(awaited)
+        before = self.shards
+        self.shards = frozenset(awaited)
         self.names = sorted({members[boot].name for holders in awaited.values() for boot in holders})
         return self.shards != before
 

@@ -55,9 +55,11 @@ class DivergedNodes:
         if boot not in self._nodes and len(self._nodes) >= TRACKED_LIMIT:
             del self._nodes[next(iter(self._nodes))]
         node = self._nodes.setdefault(boot, _Node(map.name_of(boot), awake_ms, awake_ms))
-        node.heard_ms, node.version = awake_ms, header.map_version
+        node.heard_ms = awake_ms
+        node.version = header.map_version
         if join is not None:
-            node.name, node.join = join.name[:NAME_CHARS], join
+            node.name = join.name[:NAME_CHARS]
+            node.join = join
         if not node.is_logged and awake_ms - node.since_ms >= SETTLING_MS:
             node.is_logged = True
             self._log.add("manager", describe_diverged([node.name]), boot=f"{boot:016x}")

@@ -169,8 +169,11 @@ class Election:
 
     def on_reply(self, reply: StoreReply, now_ms: float) -> None:
         """Handle the reply to the last request. Raises DamagedState."""
-        request, self._in_flight = self._in_flight, None
-        self._version, self.trouble, self._is_whole = reply.version, reply.trouble, False
+        request = self._in_flight
+        self._in_flight = None
+        self._version = reply.version
+        self.trouble = reply.trouble
+        self._is_whole = False
         self._due_ms = now_ms
         if reply.trouble:
             self._seen_ms = -inf
@@ -179,14 +182,18 @@ class Election:
         elif isinstance(request, StoreRead):
             self._observe(head_of(reply.pages), now_ms)
             if request.whole:
-                self.pages, self._is_whole, self._whole_ms = reply.pages, True, now_ms
+                self.pages = reply.pages
+                self._is_whole = True
+                self._whole_ms = now_ms
         elif request is not None and reply.version is not None:
-            self.head, self._has_registered = head_of(request.pages), True
+            self.head = head_of(request.pages)
+            self._has_registered = True
             if self._writing is not None:
                 self._written(self._writing)
 
     def _observe(self, head: HeadPage, now_ms: float) -> None:
-        former, self.head = self.head, head
+        former = self.head
+        self.head = head
         is_same = (head.leader, head.serial) == (former.leader, former.serial)
         self._same_head_ms = min(self._same_head_ms, now_ms) if is_same else now_ms
         self._same_leader_ms = min(self._same_leader_ms, now_ms) if head.leader == former.leader else now_ms
@@ -202,8 +209,10 @@ class Election:
         self.leads, self._writing, self._waiting, self.writes = False, None, {}, self.durable
 
     def _written(self, write: _Write) -> None:
-        self.leads, self._writing = True, None
-        self.durable, self._confirmed_ms = write.writes, write.began_ms
+        self.leads = True
+        self._writing = None
+        self.durable = write.writes
+        self._confirmed_ms = write.began_ms
         if not self._waiting:
             self._due_ms = write.began_ms + self.takeover_ms / RENEWALS_PER_TIMEOUT
 
@@ -213,7 +222,8 @@ class Election:
         if self._writing is None:
             serial = self.head.serial + 1
             head = HeadPage(self._boot, serial, serial if self._waiting else self.head.changed, is_sure=self.is_sure)
-            self._writing, self._waiting = _Write(head, self._waiting, self.writes, now_ms), {}
+            self._writing = _Write(head, self._waiting, self.writes, now_ms)
+            self._waiting = {}
         return self._swap(self._writing.head, self._writing.pages)
 
     def _as_standby(self, now_ms: float, leaderless_ms: float) -> StoreRead | Swap | None:
@@ -224,7 +234,8 @@ class Election:
             return self._as_leader(now_ms) if self._is_whole else StoreRead(whole=True)
         if not self._has_registered and self._endpoint not in self.head.managers:
             return self._swap(self.head, {})
-        self._version, self._due_ms = None, self._requested_ms + self.takeover_ms / POLLS_PER_TIMEOUT
+        self._version = None
+        self._due_ms = self._requested_ms + self.takeover_ms / POLLS_PER_TIMEOUT
         return None
 
     def _is_vacant(self, leaderless_ms: float) -> bool:

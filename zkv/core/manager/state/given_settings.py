@@ -58,7 +58,8 @@ class GivenSettings:
         """Return a sentence for each setting that differs from what the operator would expect."""
         lines = []
         for setting in settings_of(ClusterSettings):
-            name, label = setting.name, f"{setting.flag} ({setting.env})"
+            name = setting.name
+            label = f"{setting.flag} ({setting.env})"
             actual = getattr(stored.intended, name)
             if name in self._values:
                 if (value := self._values[name]) != actual:

@@ -108,7 +108,8 @@ class Leadership:
         return effects, request
 
     def _on_store_reply(self, reply: StoreReply, now_ms: float) -> None:
-        election, known = self.election, self.election.pages
+        election = self.election
+        known = self.election.pages
         election.on_reply(reply, now_ms)
         if election.pages is not known:
             self._pages = StatePages(election.pages)

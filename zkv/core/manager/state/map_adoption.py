@@ -66,7 +66,8 @@ class MapAdoption:
 
     def check_version(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> bool:
         """Compare the sender's map version with the manager's, and return whether its frame may be handled."""
-        boot, version = header.sender, header.map_version
+        boot = header.sender
+        version = header.map_version
         if state.map.descends_from(version):
             self._record_known_map(state, header)
             if version == state.map.version:
@@ -87,7 +88,10 @@ class MapAdoption:
 
     def _check_unknown_map(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> bool:
         """Do the work of `check_version` for a node whose map is newer than the manager's, or has diverged from it."""
-        boot, version, diverged, awake_ms = header.sender, header.map_version, state.diverged, state.roster.awake_ms
+        boot = header.sender
+        version = header.map_version
+        diverged = state.diverged
+        awake_ms = state.roster.awake_ms
         is_harmless = diverged.is_harmless(version)
         if is_harmless and not state.recovery.is_done:
             self._record_known_map(state, header)
@@ -127,7 +131,8 @@ class MapAdoption:
 
     def receive_map(self, state: ClusterState, boot: int, body: Any) -> None:
         """Adopt the map in `body`, which node `boot` has sent, if it supersedes the manager's."""
-        new, old = ShardMap.from_wire(body), state.map
+        new = ShardMap.from_wire(body)
+        old = state.map
         new.check()
         if new.version > MAX_ADOPTED_VERSION:
             raise Malformed(f"map version {new.version} is too high to be genuine")

@@ -135,7 +135,8 @@ def _apply_checked(before: StoredState | None, persist: Persist) -> StoredState:
 
 
 def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
-    map, delta = stored.map, persist.delta or Delta(0, 0, 0, {})
+    map = stored.map
+    delta = persist.delta or Delta(0, 0, 0, {})
     pages: dict[str, Any] = {
         "cluster": {
             "format": FORMAT if stored.features else FORMAT_WITHOUT_FEATURES,
@@ -200,7 +201,8 @@ def _read(pages: Pages) -> StoredState:
         raise UsageError(
             f"the manager's state has format {about['format']}, but this version of zkv supports format {FORMAT}"
         )
-    enabled, anchor = frozenset(about.get("features", ())), about.get("anchor")
+    enabled = frozenset(about.get("features", ()))
+    anchor = about.get("anchor")
     if unknown := enabled - features.SUPPORTED:
         raise UsageError(
             f"the cluster uses features that this version of zkv lacks ({', '.join(sorted(unknown))}): "

@@ -59,7 +59,8 @@ class NodeUsers:
 
     def merge(self, other: UserTable) -> set[int]:
         """Add the changes in another table. Return the ids of the changed and removed users, and maybe `SHARED`."""
-        old, before = self.table, self.rights
+        old = self.table
+        before = self.rights
         self.table = old.merged(other)
         self.rights = {
             user.id: before[user.id] if old.users.get(name) == user else Rights(user)
@@ -72,7 +73,9 @@ class NodeUsers:
         """Record the digest in a frame of the manager. Only a WELCOME shows whether the table is decided."""
         self._managers_digest = digest
         if is_welcome and digest == self.table.digest:
-            self.is_current, self._retry_ms, self._pause_ms = True, -inf, RETRY_MS
+            self.is_current = True
+            self._retry_ms = -inf
+            self._pause_ms = RETRY_MS
 
     def needs_announcement(self, now_ms: float) -> bool:
         """Return whether the node should announce its digest now, ahead of its regular announcement."""
@@ -81,6 +84,7 @@ class NodeUsers:
 
     def announce(self, now_ms: float) -> int:
         """Return the digest for an announcement that is being sent."""
-        self._announced_digest, self._retry_ms = self.table.digest, now_ms + self._pause_ms
+        self._announced_digest = self.table.digest
+        self._retry_ms = now_ms + self._pause_ms
         self._pause_ms = min(BACKOFF * self._pause_ms, MAX_RETRY_MS)
         return self.table.digest

@@ -55,7 +55,8 @@ def extended(job: J, due_ms: int, *, at_least: bool) -> J:
 def released(owner: Collection, job: J, delay_ms: int, claim: int, *, is_unused: bool) -> J:
     """Return a job that waits for its next attempt, if it has one. An unused attempt does not count."""
     if job.line == GONE_LINE or (job.line == LAST and not is_unused):
-        line, due_ms = job.line, 0
+        line = job.line
+        due_ms = 0
     else:
         line, due_ms = (DELAYED, owner.now_ms + delay_ms) if delay_ms else (READY, ready_now(owner))
     return job._replace(line=line, due_ms=due_ms, tries=max(0, job.tries - is_unused), claim=claim)

@@ -50,7 +50,8 @@ class CallFailed(Exception):
 
 def leading_page(suffixes: Iterable[bytes]) -> list[bytes]:
     """Return the first suffixes that fit into a page, and at least one."""
-    found, size = [], 0
+    found = []
+    size = 0
     for suffix in suffixes:
         found.append(suffix)
         if (size := size + len(suffix)) >= PAGE_BYTES:
@@ -160,7 +161,8 @@ class Collection:
 
     def changed_rows(self) -> list[tuple[bytes, Any, int]]:
         """Return (key, value, expiry) of the members that the current call has written. A delete has the value None."""
-        prefix, staged = self.prefix, self._staged
+        prefix = self.prefix
+        staged = self._staged
         return [(prefix + suffix, staged[suffix], 0) for suffix in self._replaced]
 
     def all_rows(self) -> list[tuple[bytes, Any, int]]:
@@ -223,7 +225,8 @@ class Collection:
 
     def values(self, suffixes: Sequence[bytes]) -> list[Any]:
         """Return the values of the first members that fit into a page, and at least one. Raises like `get`."""
-        entries, size = [], 0
+        entries = []
+        size = 0
         for suffix in suffixes:
             staged = suffix in self._staged
             entry = (0, self._staged[suffix], 0) if staged else self._store.entry(self.shard, self.prefix + suffix)
@@ -268,7 +271,8 @@ class Collection:
         Whole causes may use half of the budget of a queue or group, and their beginnings the other half.
         """
         budget = min(CAUSES_BYTES, CAUSES_SHARE * least_limit_bytes(self.state, self.name))
-        count, take = self.count(start, start + END) + copies, self.take_spare_room
+        count = self.count(start, start + END) + copies
+        take = self.take_spare_room
         for length in (CAUSE_BYTES, SHORT_CAUSE_BYTES):
             growth = copies * (MEMBER_OVERHEAD_BYTES + min(len(cause), length))
             is_within_budget = count == 1 or count * (MEMBER_OVERHEAD_BYTES + length) <= budget / 2
@@ -309,7 +313,8 @@ class Collection:
     def page(self, low: bytes, high: bytes, limit: int = MAX_ITEMS, *, reverse: bool = False) -> list[bytes]:
         """Do what `select` does, but return only the suffixes that fit into a page."""
         found: list[bytes] = []
-        size, limit = 0, min(limit, MAX_ITEMS)
+        size = 0
+        limit = min(limit, MAX_ITEMS)
         while size < PAGE_BYTES and (wanted := min(_RUN_ITEMS, limit - len(found))):
             run = self.select(low, high, wanted, reverse=reverse)
             found += run

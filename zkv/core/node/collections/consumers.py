@@ -36,7 +36,8 @@ def _delivered(group: ConsumerGroup, consumer: bytes, run: Run | None = None, *,
 
 
 def _see(group: ConsumerGroup, consumer: bytes, *, is_active: bool = False) -> None:
-    known, now_ms = group.consumer(consumer), group.stream.now_ms
+    known = group.consumer(consumer)
+    now_ms = group.stream.now_ms
     if is_active:
         group.update_consumer(consumer, seen_ms=now_ms, active_ms=now_ms)
     elif known is None or now_ms - known.seen_ms >= SEEN_MS:
@@ -183,9 +184,11 @@ def claim(
         delivered_ms = time_ms if 0 <= time_ms <= stream.now_ms else stream.now_ms
         return run._replace(delivered_ms=delivered_ms, tries=run.tries if tries is None else tries)
 
-    examined, size = 0, stream.copied_bytes
+    examined = 0
+    size = stream.copied_bytes
     while examined < len(ids) and stream.copied_bytes - size < PAGE_BYTES:
-        entry_id, examined = ids[examined], examined + 1
+        entry_id = ids[examined]
+        examined = examined + 1
         selection = next(group.selections({entry_id: None}), None)
         if selection is not None and selection.run.line == GONE:
             group.forget(selection.run)

@@ -89,7 +89,8 @@ def _indices(deque: Collection, wanted: slice, rest: Rest | None) -> range:
     if rest is None:
         return range(deque.length)[wanted]
     generation, low, high = rest
-    first, low = deque.count(FIRST, low), max(low, FIRST)
+    first = deque.count(FIRST, low)
+    low = max(low, FIRST)
     return range(first, first + deque.count(low, high) if generation == _generation(deque) else 0)[:: wanted.step]
 
 
@@ -122,7 +123,8 @@ def page(deque: Collection, start: int | None, stop: int | None, step: int) -> t
     """Return the first values of a slice, and the index at which the slice continues, or None."""
     indices = range(deque.length)[start:stop:step]
     values = _read(deque, indices)[1]
-    deque.is_unmet, deque.is_partial = not indices, len(values) < len(indices)
+    deque.is_unmet = not indices
+    deque.is_partial = len(values) < len(indices)
     return values, indices[len(values)] if deque.is_partial else None
 
 

@@ -45,7 +45,8 @@ _NEEDED_IN_SCOPE: Final = RUN, CAUSE, CONSUMER
 def with_inline_members(page: Page, shard: int, entries: Iterable[StoredEntry]) -> Page:
     """Add the members that the headers among a page's `entries` hold, so that a dump is the same for both forms."""
     assert page.keys and page.values and page.versions and page.expiries
-    keys, values = [*page.keys], [*page.values]
+    keys = [*page.keys]
+    values = [*page.values]
     for entry in entries:
         if (header := header_in(entry)) and header.cursor == INLINE:
             members = members_of(value_of(entry))
@@ -84,7 +85,8 @@ class DumpedMembers:
     def forget(self, chores: Chores) -> None:
         """Forget the snapshot, and leave freeing the memory to a chore."""
         chores.free(self._table, self._table.popitem)
-        self._table, self._starts = {}, {}
+        self._table = {}
+        self._starts = {}
 
     def __contains__(self, key: Key) -> bool:
         if isinstance(key, str):

@@ -47,7 +47,8 @@ def end_of(state: NodeState, shard: int, name: Key) -> tuple[bytes, bool]:
 
 def record_with(state: NodeState, shard: int, anchors: Iterable[bytes]) -> bytes:
     """Return the shard's entry with these generations of streams added."""
-    store, noted = state.storage.store, _read(state, shard)
+    store = state.storage.store
+    noted = _read(state, shard)
     for anchor, end in _ends(store, shard, anchors).items():
         noted.add(store.value(shard, anchor), end, state.cluster_ms)
     return noted.packed()

@@ -39,7 +39,8 @@ def remove_entries(stream: Collection, ids: Sequence[bytes], *, is_trim: bool) -
 
     Only a trim keeps entries. Otherwise at least one is removed, and the others are left to a further call.
     """
-    summary, is_kept = summary_of(stream), False
+    summary = summary_of(stream)
+    is_kept = False
     if ids and summary.groups:
         groups = groups_of(stream, b"", MAX_GROUPS)
         if is_trim and summary.keeps_unhandled:

@@ -94,7 +94,8 @@ class ConsumerGroup:
     """A group of a stream. Changes to its record and its consumers are staged by `save`."""
 
     def __init__(self, stream: Collection, name: bytes, record: GroupRecord) -> None:
-        self.stream, self.name = stream, name
+        self.stream = stream
+        self.name = name
         self.record = self._saved = record
         self.scope = SCOPE + record.number.to_bytes(NUMBER_BYTES)
         self._consumers: dict[bytes, Consumer] = {}
@@ -158,7 +159,8 @@ class ConsumerGroup:
                 raise CallFailed(wire.TOO_LARGE)
             if self.record.consumers >= FEW_CONSUMERS and name != WORKERS and self._lacks_room:
                 raise CallFailed(wire.NO_ROOM)
-            consumer, self.record = Consumer(), self.record._replace(consumers=self.record.consumers + 1)
+            consumer = Consumer()
+            self.record = self.record._replace(consumers=self.record.consumers + 1)
         self._consumers[name] = consumer._replace(**fields)
 
     def delete_consumer(self, name: bytes) -> None:
@@ -176,10 +178,12 @@ class ConsumerGroup:
     def runs(self, low: bytes, consumer: bytes | None = None) -> Iterator[Run]:
         """Yield the runs whose last id is at least `low`, or only those of one consumer."""
         index = self.scope + RUN if consumer is None else self._index_of(consumer)
-        start, limit = index + low, 1
+        start = index + low
+        limit = 1
         while suffixes := self.stream.select(start, index + _ABOVE, limit):
             yield from map(self.run_at, suffixes)
-            start, limit = suffixes[-1] + FIRST, _RUNS_AT_ONCE
+            start = suffixes[-1] + FIRST
+            limit = _RUNS_AT_ONCE
 
     def last_run(self) -> Run | None:
         """Return the run with the highest ids."""
@@ -197,9 +201,11 @@ class ConsumerGroup:
 
     def selections(self, wanted: Mapping[bytes, int | None]) -> Iterator[Selection]:
         """Yield the pending entries among some ids. Each must have the claim that it maps to, unless that is None."""
-        ids, at = sorted(wanted), 0
+        ids = sorted(wanted)
+        at = 0
         while at < len(ids) and (run := next(self.runs(ids[at]), None)) is not None:
-            begin, at = bisect_left(ids, run.first, at), bisect_right(ids, run.last, at)
+            begin = bisect_left(ids, run.first, at)
+            at = bisect_right(ids, run.last, at)
             accepted = None, run.claim
             if named := {entry_id for entry_id in ids[begin:at] if wanted[entry_id] in accepted}:
                 members = self.ids_of(run)
@@ -230,7 +236,8 @@ class ConsumerGroup:
 
     def count_entries(self, line: bytes, bounds: tuple[bytes, bytes]) -> int:
         """Return the number of entries in a line within some bounds. There are fewer than `RUN_ENTRIES` lanes."""
-        total, lanes = self.count_runs(line, bounds), self.scope + line.lower()
+        total = self.count_runs(line, bounds)
+        lanes = self.scope + line.lower()
         start = lanes
         while total and (found := self.stream.select(start, lanes + END, 1)):
             size = found[0][len(lanes)]

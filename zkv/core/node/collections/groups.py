@@ -139,7 +139,8 @@ def dead(group: ConsumerGroup, after: bytes, most: int) -> tuple[list[Delivery],
     letters: list[tuple[bytes, Run]] = []
     for place in group.places(LAST, (after + FIRST, due(group.stream.now_ms)[1]), most):
         if len(letters) < most:
-            run, time = group.run_at(place), place[:TIME_BYTES]
+            run = group.run_at(place)
+            time = place[:TIME_BYTES]
             letters += [(time + entry_id, run) for entry_id in group.ids_of(run) if time + entry_id > after]
     del letters[most:]
     group.load_causes([run for _, run in letters])
@@ -154,7 +155,8 @@ def dead(group: ConsumerGroup, after: bytes, most: int) -> tuple[list[Delivery],
 @verb
 def pending(group: ConsumerGroup, low: bytes) -> tuple[list[PendingRun], bool]:
     """Return a page of the runs whose last id is at least `low`, and whether more follow."""
-    now_ms, runs = group.stream.now_ms, list(islice(group.runs(low), CLAIMS_AT_ONCE + 1))
+    now_ms = group.stream.now_ms
+    runs = list(islice(group.runs(low), CLAIMS_AT_ONCE + 1))
     group.stream.is_partial = len(runs) > CLAIMS_AT_ONCE
     group.load_causes(runs := runs[:CLAIMS_AT_ONCE])
     return [portable_run(run, group.cause_of(run), now_ms) for run in runs], group.stream.is_partial
@@ -196,7 +198,8 @@ def seek(group: ConsumerGroup, position: bytes | None, entries_read: int) -> boo
 @verb
 def delete(group: ConsumerGroup) -> bool:
     """Delete a group. If it is large, the trimmer removes the rest of its members."""
-    stream, summary = group.stream, summary_of(group.stream)
+    stream = group.stream
+    summary = summary_of(group.stream)
     stream.delete(GROUP + group.name)
     stream.put(DELETED + group.record.number.to_bytes(NUMBER_BYTES), b"")
     stream.put(SUMMARY, summary._replace(groups=summary.groups - 1).packed())
@@ -211,7 +214,8 @@ def put(group: ConsumerGroup, rows: Sequence[Sequence[Any]], trimmed: int) -> bo
 
     A row that overlaps a run is skipped. A row of one id whose entry is missing enters the line GONE.
     """
-    stream, claim = group.stream, group.new_claim()
+    stream = group.stream
+    claim = group.new_claim()
     for row in map(PendingRun._make, rows):
         if row.first > row.last or group.overlaps(row.first, row.last):
             continue
@@ -256,7 +260,8 @@ def _run_of(group: ConsumerGroup, row: PendingRun, ids: Sequence[bytes], claim: 
     if row.cause and not cause and len(ids) == 1:
         cause = CAUSE_IS_STORED
         group.store_cause(ids[0], row.cause)
-    ids, delivered_ms = ids or [row.first], max(0, now_ms - row.idle_ms)
+    ids = ids or [row.first]
+    delivered_ms = max(0, now_ms - row.idle_ms)
     return Run(ids[0], ids[-1], len(ids), line, due_ms, row.tries, claim, cause, delivered_ms, row.consumer)
 
 
@@ -299,7 +304,8 @@ def _due_batch(group: ConsumerGroup, most: int, max_tries: int | None) -> tuple[
     An entry that must be alone ends the batch before it, or is the whole batch.
     """
     batch: list[tuple[Run, list[bytes]]] = []
-    limit, bounds = min(most, CLAIMS_AT_ONCE), due(group.stream.now_ms)
+    limit = min(most, CLAIMS_AT_ONCE)
+    bounds = due(group.stream.now_ms)
     for place in islice(merge(*(group.places(line, bounds, limit) for line in TIMED)), limit):
         if is_delivered_alone((run := group.run_at(place)).tries + 1, max_tries):
             return batch or [(run, group.ids_of(run))], False
@@ -311,7 +317,8 @@ def _due_batch(group: ConsumerGroup, most: int, max_tries: int | None) -> tuple[
 
 def _take_again(group: ConsumerGroup, most: int, due_ms: int, max_tries: int | None) -> tuple[list[Delivery], bool]:
     """Claim up to `most` pending entries that are due. Return them, and whether new entries may follow them."""
-    stream, taken = group.stream, list[Delivery]()
+    stream = group.stream
+    taken = list[Delivery]()
     batch, has_room = _due_batch(group, most, max_tries)
     if not batch:
         return taken, has_room
@@ -319,7 +326,8 @@ def _take_again(group: ConsumerGroup, most: int, due_ms: int, max_tries: int | N
         most = 1
     group.load_causes([run for run, _ in batch])
     ids = [entry_id for _, members in batch for entry_id in members][:most]
-    values, claim = dict(zip(ids, values_of(stream, ids), strict=False)), group.new_claim()
+    values = dict(zip(ids, values_of(stream, ids), strict=False))
+    claim = group.new_claim()
 
     def take_run(run: Run) -> Run:
         run = run._replace(cause=CLAIM_EXPIRED if run.line == TAKEN else run.cause)
@@ -366,7 +374,8 @@ def take(group: ConsumerGroup, most: int, hide_ms: int, max_tries: int | None) -
 
 def _change(group: ConsumerGroup, named: Claims, transition: Transition, *, singly: bool = False) -> list[bool]:
     """Apply a transition to the entries that still have the named claims, and return which had."""
-    wanted, held = dict(named), set[bytes]()
+    wanted = dict(named)
+    held = set[bytes]()
     for selection in list(group.selections(wanted)):
         held.update(selection.chosen_ids)
         group.change(selection, transition, singly=singly)

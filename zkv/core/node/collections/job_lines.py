@@ -134,7 +134,8 @@ def due_ms_of(place: bytes) -> int:
 
 def _in_lanes(queue: Collection, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
     """Return the bounds of the places between two positions, for the main lane and each other that has jobs."""
-    bounds, start = [(low, high)], low[:1].lower()
+    bounds = [(low, high)]
+    start = low[:1].lower()
     if low[:1] in TIMED:
         end = start + END
         while first := queue.select(start, end, 1):

@@ -75,7 +75,8 @@ class MemberOrder:
     def select(self, low: bytes, high: bytes, limit: int, *, reverse: bool) -> list[bytes]:
         """Return the first `limit` suffixes from `low` up to but excluding `high`, or with `reverse` the last ones."""
         kept = (self._select_kept if self._deleted else self._select_stored)(low, high, limit, reverse)
-        first, end = bisect_left(self._added, low), bisect_left(self._added, high)
+        first = bisect_left(self._added, low)
+        end = bisect_left(self._added, high)
         if first >= end:
             return kept
         added = self._added[max(first, end - limit) : end] if reverse else self._added[first : min(end, first + limit)]
@@ -89,7 +90,8 @@ class MemberOrder:
 
     def _select_kept(self, low: bytes, high: bytes, limit: int, reverse: bool) -> list[bytes]:
         """Select stored members in runs, each of which begins with a kept one. This jumps over deleted members."""
-        first, end = self._kept_below(low), self._kept_below(high)
+        first = self._kept_below(low)
+        end = self._kept_below(high)
         kept: list[bytes] = []
         while (lacking := min(limit, end - first) - len(kept)) > 0:
             start = self._kept_at(end - 1 - len(kept) if reverse else first + len(kept))

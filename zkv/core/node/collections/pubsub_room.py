@@ -49,7 +49,8 @@ def stored_bytes(state: NodeState, shard: int, key: Key) -> int:
 
 def admit(state: NodeState, shard: int, key: Key, growth: int) -> int:
     """Return OK if the Pub/Sub data under `key` may grow, BUSY if the write must wait, and NO_ROOM if it is refused."""
-    storage, limit = state.storage, state.storage.limit_bytes or inf
+    storage = state.storage
+    limit = state.storage.limit_bytes or inf
     size = stored_bytes(state, shard, key)
     is_small = size <= kept_bytes(state, key)
     will_shrink = is_messages(key) and not is_small

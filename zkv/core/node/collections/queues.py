@@ -118,7 +118,8 @@ def summary(queue: Collection) -> tuple[int, int, int, int, int | None]:
 
     The search is bounded. The age may be too low if many ready jobs were delayed or taken before, but never too high.
     """
-    now_ms, times = queue.now_ms, _ready_times(queue)
+    now_ms = queue.now_ms
+    times = _ready_times(queue)
     for line in TIMED:
         times += map(job_lines.due_ms_of, job_lines.select(queue, *due(line, now_ms), 1))
     oldest_ms = min(filter(None, times), default=None)
@@ -209,7 +210,8 @@ def page(queue: Collection, after: bytes, *, with_causes: bool = False) -> tuple
     for line in (DELAYED, LAST, READY, TAKEN):
         start = max(line, after + b"\0")
         if start[:1] == line and (places := job_lines.select(queue, start, line + END, AT_ONCE)):
-            now_ms, found = queue.now_ms, _deliver(queue, places, with_causes)
+            now_ms = queue.now_ms
+            found = _deliver(queue, places, with_causes)
             rows = [
                 [
                     name,
@@ -241,9 +243,11 @@ def put(queue: Collection, jobs: Sequence[Sequence[Any]]) -> None:
                 line = LAST if is_last else DELAYED
                 due_ms = queue.now_ms + delay_ms
             elif is_last:
-                line, due_ms = LAST, 0
+                line = LAST
+                due_ms = 0
             else:
-                line, due_ms = READY, claims.ready_now(queue)
+                line = READY
+                due_ms = claims.ready_now(queue)
             claim = _next_number(queue) if line == DELAYED else number  # see `Job.is_ready_since_arrival`
             store(queue, name, None, Job(line, priority, number, due_ms, tries, claim))
             queue.put(JOB_VALUE + name, value)
@@ -301,7 +305,8 @@ def take(
     queue: Collection, most: int, hide_ms: int, max_tries: int | None, *, with_causes: bool = False
 ) -> list[Delivery]:
     """Claim a page of up to `most` ready jobs, and hide them for `hide_ms`."""
-    now_ms, taken = queue.now_ms, []
+    now_ms = queue.now_ms
+    taken = []
     if moving := job_lines.most_urgent(queue, now_ms, DUE_JOBS):
         most = min(most, DUE_JOBS)  # a further job might be less urgent than one that has not been moved
     for place in moving:

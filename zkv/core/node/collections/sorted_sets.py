@@ -91,7 +91,8 @@ def add(scores: Collection, items: Sequence[tuple[bytes, float]], conditions: in
             skipped += 1
         elif before != number:
             _move(scores, member, before, number)
-            new, moved = new + (before is None), moved + (before is not None)
+            new = new + (before is None)
+            moved = moved + (before is not None)
     scores.is_unmet = skipped > 0
     return new, moved, skipped
 

@@ -46,7 +46,8 @@ def state_of(stream: Collection) -> StreamState:
         return StreamState.unpacked(packed)
     end, is_exact = ended_streams.end_of(stream.state, stream.shard, stream.name)
     if stream.earlier is not None and (packed := stream.earlier.get(STATE)) is not None:
-        end, is_exact = max(end, StreamState.unpacked(packed).end), True
+        end = max(end, StreamState.unpacked(packed).end)
+        is_exact = True
     return StreamState(end, end, ZERO_ID, is_exact, unpack_id(end)[0], 0)
 
 
@@ -118,7 +119,8 @@ def _schedule_by_size(stream: Collection, growth: int) -> None:
 
 def _end_of_surplus(stream: Collection, most: int) -> bytes:
     """Return the id before which messages must be removed because of their size. At most `most` are before it."""
-    end, surplus = ZERO_ID, _surplus_bytes(stream)
+    end = ZERO_ID
+    surplus = _surplus_bytes(stream)
     young = pack_id(max(0, stream.now_ms - pubsub_room.GRACE_MS), 0)
     if surplus <= 0:
         return end
@@ -267,7 +269,8 @@ def set_last(stream: Collection, last: bytes, added: int | None, max_deleted: by
     """Set the last id of a stream, and those of its totals that are given. Return "", or what prevents it."""
     if not stream.exists:
         return "missing"
-    state, summary = state_of(stream), summary_of(stream)
+    state = state_of(stream)
+    summary = summary_of(stream)
     if last < max(summary.max_deleted, max_deleted):
         return "below deleted"
     if has_after(stream, last):

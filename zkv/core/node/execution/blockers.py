@@ -53,7 +53,8 @@ def blocker_of_keys(primary: Primary, request: ClientRequest) -> Blocker | None:
     The wait ends as soon as one of the keys is free. Otherwise a request could keep a transaction from locking one of
     its keys while it waits for that transaction's lock on another.
     """
-    locks, active = primary.state.storage.store.locks, primary.active
+    locks = primary.state.storage.store.locks
+    active = primary.active
     if not locks.may_block(request.distinct_shards, request.keys):
         return None
     blocked: dict[Key, tuple[int, bool]] = {}
@@ -89,7 +90,8 @@ def blocker_of_prefixes(primary: Primary, prefixes: Sequence[Any], shards: Seque
 def writers_under(primary: Primary, prefixes: Sequence[Any], shards: Sequence[int]) -> list[tuple[int, bytes]]:
     """Return (shard, internal key) of the transactions that have prepared a write under one of the prefixes."""
     state = primary.state
-    locks, distinct = state.storage.store.locks, set(prefixes)
+    locks = state.storage.store.locks
+    distinct = set(prefixes)
     return [
         (shard, name)
         for shard in sorted(locks.by_shard.keys() & shards)

@@ -64,13 +64,16 @@ class CollectionExecutor:
         joins = len(request.keys) > 1 and request.op in _JOINABLE
         joined = self._joined = JoinedCalls(self.steps, request) if joins else None
         for at in chosen:
-            shard, key = reply.shards[at], request.keys[at]
+            shard = reply.shards[at]
+            key = request.keys[at]
             try:
                 if key in busy or self._handled_bytes > MAX_REPLY_BYTES:
                     raise Failed(wire.BUSY)
-                values[at], status = self._execute(shard, request, at), wire.OK
+                values[at] = self._execute(shard, request, at)
+                status = wire.OK
             except Failed as failure:
-                values[at], status = failure.result, failure.status
+                values[at] = failure.result
+                status = failure.status
                 reply.busy_cause = failure.busy_cause or reply.busy_cause
             versions[at] = (joined and joined.versions.get(key)) or self.state.storage.store.version(shard, key)
             if status:
@@ -88,7 +91,9 @@ class CollectionExecutor:
     def _execute(self, shard: int, request: ClientRequest, at: int) -> Any:
         """Execute one operation and return its packed result. Raises `Failed`."""
         assert request.values is not None
-        steps, key, writes = self.steps, request.keys[at], request.op in operations.WRITES
+        steps = self.steps
+        key = request.keys[at]
+        writes = request.op in operations.WRITES
         if self.state.storage.store.locks.blocks(shard, key, writes=writes):
             raise Failed(wire.BUSY)
         if self._joined:
@@ -110,7 +115,8 @@ class CollectionExecutor:
         return self._stage_and_apply(shard, request, at, ops[:1])  # a full node decides for each operation of a series
 
     def _stage_and_apply(self, shard: int, request: ClientRequest, at: int, ops: Sequence[Op]) -> Any:
-        steps, writes = self.steps, request.op in operations.WRITES
+        steps = self.steps
+        writes = request.op in operations.WRITES
         staging = Staging(steps.primary, steps.memory, shard, is_dry=not writes)
         results = self._evaluate_series(staging, ops) if request.op in operations.ALL_SERIES else None
         if results is None:
@@ -158,7 +164,8 @@ class CollectionExecutor:
         """Stage the first operations, at least one, and return their results. One that fails changes nothing."""
         results: list[tuple[int, int, Any]] = []
         for op in ops:
-            undo, is_call = staging.undo_point(op.key), op.op == operations.COLLECTION
+            undo = staging.undo_point(op.key)
+            is_call = op.op == operations.COLLECTION
             try:
                 status, version, result = self._evaluate(staging, len(results), op)
                 results.append((status, version, wire.pack(result) if is_call else result))
@@ -177,10 +184,8 @@ class CollectionExecutor:
 
     def _continue_draft(self, client: int, shard: int, key: Key, call: DraftCall) -> Any:
         """Stage the writes that a draft lacks, and return the result of the last operation without staging it."""
-        owner, base = (
-            (client, call.transaction, key),
-            (self.state.map.shards[shard].epoch, self.state.storage.store.version(shard, key)),
-        )
+        owner = (client, call.transaction, key)
+        base = (self.state.map.shards[shard].epoch, self.state.storage.store.version(shard, key))
         *writes, wanted = call.ops
         draft = self.drafts.take(owner, base)
         if draft is None or not call.start <= draft.count <= call.start + len(writes):
@@ -188,7 +193,8 @@ class CollectionExecutor:
                 self.state.counters["drafts missed"] += 1
                 raise Failed(wire.UNMET)
             draft = Draft(Staging(self.steps.primary, self.steps.memory, shard, is_dry=True), base)
-        staging, rows = draft.staging, len(draft.staging.rows)
+        staging = draft.staging
+        rows = len(draft.staging.rows)
         staging.renew_limits()
         undo = staging.undo_point(key)
         try:

@@ -63,7 +63,8 @@ class Drafts:
 
     def keep(self, owner: Owner, draft: Draft, now_ms: float) -> None:
         """Store a draft that is new or was taken, and drop drafts until the limits hold."""
-        self._by_owner[owner], draft.used_ms = draft, now_ms
+        self._by_owner[owner] = draft
+        draft.used_ms = now_ms
         self._size += draft.size
         while len(self._by_owner) > DRAFTS or self._size > DRAFT_BYTES:
             self._drop(self._least_needed())

@@ -79,7 +79,8 @@ class _Dump:
     """What a node keeps for the dump of one client."""
 
     def __init__(self, user: int | None) -> None:
-        self.user, self.is_of_user = user, bool(user)
+        self.user = user
+        self.is_of_user = bool(user)
         self.used_ms = self.blocks_until_ms = self.holds_until_ms = -inf
         self.namespace: str | None = None
         """What is dumped, or None for everything. The copies may lack other namespaces."""
@@ -118,7 +119,8 @@ class DumpBarrier:
         """Shard -> the epoch in which this node wrote its mark, if no dump has read that mark."""
         self._operator_budget = HoldBudget(MAX_BLOCK_MS, 2 * MAX_BLOCK_MS)
         self._user_budget = HoldBudget(USER_BLOCK_MS, USER_PERIOD_MS)
-        self._move_delay, self._user_move_delay = MoveDelay(MAX_MOVE_DELAY_MS), MoveDelay(USER_MOVE_DELAY_MS)
+        self._move_delay = MoveDelay(MAX_MOVE_DELAY_MS)
+        self._user_move_delay = MoveDelay(USER_MOVE_DELAY_MS)
         self.holds_until_ms = -inf
         """No write is held from this time on. Read-only for other classes."""
         self._step_ms, self._copied = -inf, 0
@@ -133,7 +135,8 @@ class DumpBarrier:
 
     def execute(self, reply: PendingReply, request: ClientRequest, chosen: Sequence[int]) -> None:
         """Execute the BARRIER or RELEASE operations at the positions `chosen`."""
-        now_ms, operands = self.state.now_ms, request.operands or ()
+        now_ms = self.state.now_ms
+        operands = request.operands or ()
         if not self._has_block(of_users=False):
             self._blocked_since_ms = now_ms
         dump = self._dumps.pop(request.client, None) or _Dump(user_of(reply.route))
@@ -159,10 +162,12 @@ class DumpBarrier:
         """Displace a dump, or tell the new one to wait. If running dumps displaced each other, none might finish."""
         users = [dump.user for dump in self._dumps.values() if dump.is_of_user]
         client = max(self._dumps, key=lambda client: users.count(self._dumps[client].user))
-        old, new = self._dumps[client], self._dumps[newcomer]
+        old = self._dumps[client]
+        new = self._dumps[newcomer]
         can_wait = old is not new and new.round is not None and new.round.kind == DRAIN
         if can_wait and self.state.now_ms < old.used_ms + RUNNING_MS and users.count(old.user) == users.count(new.user):
-            client, (_, values) = newcomer, reply.columns()
+            client = newcomer
+            (_, values) = reply.columns()
             for at in chosen:
                 values[at].append(True)
         del self._dumps[client]
@@ -173,8 +178,11 @@ class DumpBarrier:
         self._end_hold(dump)
         confirmed = Round(this.number - 1, HOLD) if this is not None and this.kind == CONFIRM else this
         if namespace != dump.namespace or dump.round != confirmed:
-            dump.pinned, dump.unwritten = {}, {}
-        dump.namespace, dump.round, dump.blocks_until_ms = namespace, this, now_ms + pause_ms
+            dump.pinned = {}
+            dump.unwritten = {}
+        dump.namespace = namespace
+        dump.round = this
+        dump.blocks_until_ms = now_ms + pause_ms
         if pause_ms and dump.is_of_user and now_ms >= self._user_period_ms + USER_PERIOD_MS:
             self._user_period_ms = now_ms
         if this is not None and this.kind == HOLD:
@@ -189,7 +197,8 @@ class DumpBarrier:
 
     def _report_shards(self, dump: _Dump, this: Round | None, reply: PendingReply, chosen: Iterable[int]) -> None:
         """Put the state of each chosen shard into the reply to a BARRIER, and pin the shard if the round does that."""
-        store, (versions, values) = self.state.storage.store, reply.columns()
+        store = self.state.storage.store
+        (versions, values) = reply.columns()
         for at in chosen:
             shard = reply.shards[at]
             versions[at] = store.locks.marks.get(shard, 0)
@@ -200,7 +209,8 @@ class DumpBarrier:
                 continue
             present = self.state.map.shards[shard].epoch, store.positions[shard]
             if this.kind == HOLD and this == dump.round:
-                dump.pinned[shard], dump.unwritten[shard] = None, present
+                dump.pinned[shard] = None
+                dump.unwritten[shard] = present
             epoch, position = dump.unwritten.get(shard, present)
             values[at].append(position if this == dump.round and epoch == present[0] else present[1])
 
@@ -216,7 +226,8 @@ class DumpBarrier:
 
     def present(self, shard: int, copy: TableCopy) -> Snapshot:
         """Return a shard as it is now, given a copy of it that has just been begun."""
-        store, epoch = self.state.storage.store, self.state.map.shards[shard].epoch
+        store = self.state.storage.store
+        epoch = self.state.map.shards[shard].epoch
         if not copy.is_complete:
             self.state.timer.request()
         mark = store.locks.marks.get(shard, 0)
@@ -241,7 +252,8 @@ class DumpBarrier:
 
     def is_unsafe_dump(self, request: ClientRequest) -> bool:
         """Return whether a SCAN is from a dump of an older release, which would mishandle one of its shards."""
-        store, mode_bits = self.state.storage.store, wire.FOR_DUMP | (1 << wire.SCAN_MODE_BITS) - 1
+        store = self.state.storage.store
+        mode_bits = wire.FOR_DUMP | (1 << wire.SCAN_MODE_BITS) - 1
         return any(
             not prefix
             and scan_id & mode_bits == wire.SCAN_FROZEN
@@ -313,8 +325,10 @@ class DumpBarrier:
         """Begin a copy of a shard. One step can write to all shards, so it leaves most copies to chores."""
         store = self.state.storage.store
         if self._step_ms != self.state.now_ms:
-            self._step_ms, self._copied = self.state.now_ms, 0
-        has_time, copy = fits_into_step(self._copied + 1), None
+            self._step_ms = self.state.now_ms
+            self._copied = 0
+        has_time = fits_into_step(self._copied + 1)
+        copy = None
         if has_time:
             copy = Selection(store, namespace).copy_entries(shard, MAX_SELECTED_ENTRIES, with_members=True)
         if copy is None and store.copier.count_waiting(shard) < MAX_WAITING_COPIES:

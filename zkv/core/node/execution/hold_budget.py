@@ -13,14 +13,16 @@ class HoldBudget:
     """Grants each namespace holds of at most `limit_ms` in each period. None stands for all namespaces."""
 
     def __init__(self, limit_ms: float, period_ms: float) -> None:
-        self._limit_ms, self._period_ms = limit_ms, period_ms
+        self._limit_ms = limit_ms
+        self._period_ms = period_ms
         self._period_ends_ms = -inf
         self._left_ms: dict[str | None, float] = {}
 
     def take(self, namespace: str | None, wanted_ms: float, now_ms: float) -> float:
         """Return the time until which a hold that begins now may last. That is within the present period."""
         if now_ms >= self._period_ends_ms:
-            self._period_ends_ms, self._left_ms = now_ms + self._period_ms, {}
+            self._period_ends_ms = now_ms + self._period_ms
+            self._left_ms = {}
         if namespace not in self._left_ms and len(self._left_ms) >= MAX_NAMESPACES:
             return now_ms
         left_ms = self._left_ms.get(namespace, self._limit_ms)

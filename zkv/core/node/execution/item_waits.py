@@ -116,7 +116,8 @@ class ItemWaits:
             return
         until_ms = min(self.state.now_ms + wire.IDLE_POLL_MS, reply.deadline_ms - wire.AWAIT_MARGIN_MS)
         self.state.stats.latency.exclude(reply)  # the wait is not a latency
-        topic, waiter = Topic(key), partial(self._send, reply)
+        topic = Topic(key)
+        waiter = partial(self._send, reply)
         self._polls[reply] = topic, waiter
         self._shares.add(user_of(reply.route))
         self.join(reply.shards[0], topic, waiter)
@@ -175,14 +176,17 @@ class ItemWaits:
 
     def tick(self) -> float:
         """Wake the waiters that have an item, have timed out or are at the wrong node. Return the next due time."""
-        state, timers, ended = self.state, self._timers, []
+        state = self.state
+        timers = self._timers
+        ended = []
         if self._map is not state.map:
             self._follow_map()
         while timers and timers[0][0] <= state.now_ms:
             due_ms, _, topic, waiter = heappop(timers)
             line = self._lines.get(topic)
             if line is not None and waiter is None and line.timer_ms == due_ms:
-                line.timer_ms, self._due[topic] = inf, None
+                line.timer_ms = inf
+                self._due[topic] = None
             elif line is not None and waiter is not None:
                 ended.append((line, topic, waiter))
         if self._written:
@@ -199,17 +203,20 @@ class ItemWaits:
 
     def _follow_map(self) -> None:
         """Have the lines checked whose shards have changed."""
-        old, self._map = self._map.shards, self.state.map
+        old = self._map.shards
+        self._map = self.state.map
         if self._lines:
             same = {shard for shard, (was, now) in enumerate(zip(old, self._map.shards, strict=False)) if was == now}
             self._due.update({topic: None for topic, line in self._lines.items() if line.shard not in same})
 
     def _follow_writes(self) -> None:
         """Have the lines of some written keys checked, except those of a stream whose entries are as they were."""
-        store, room = self.state.storage.store, CHECKED_AT_ONCE
+        store = self.state.storage.store
+        room = CHECKED_AT_ONCE
         while self._written and room > 0:
             key, _ = self._written.popitem(last=False)
-            listeners, room = self.by_key[key], room - 1
+            listeners = self.by_key[key]
+            room = room - 1
             state_key = streams.state_key(listeners.shard, header_of(store.value(listeners.shard, key)))
             version = 0 if state_key is None else store.version(listeners.shard, state_key)
             if not version or version != listeners.state_version:
@@ -223,9 +230,11 @@ class ItemWaits:
             self._wake(topic, line, len(line.waiters), wire.MOVED)
             return
         items, due_ms = self._items(topic, line)
-        wanted, line.woken = _waiters_for(line, items - line.woken), items
+        wanted = _waiters_for(line, items - line.woken)
+        line.woken = items
         if not items:
-            line.recheck_ms, line.round_size = inf, 0
+            line.recheck_ms = inf
+            line.round_size = 0
         elif now_ms >= line.recheck_ms:
             line.recheck_ms = now_ms + RECHECK_MS
             wanted = line.round_size = max(_waiters_for(line, items), 2 * line.round_size)
@@ -283,5 +292,6 @@ def _waiters_for(line: _Line, items: int) -> int:
     for most in line.waiters.values():
         if items <= 0:
             break
-        waiters, items = waiters + 1, items - most
+        waiters = waiters + 1
+        items = items - most
     return waiters

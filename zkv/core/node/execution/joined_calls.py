@@ -47,7 +47,8 @@ class JoinedCalls:
 
     def admit(self, rows: Sequence[Row]) -> bool:
         """Return whether the staged rows of a call or series may be added, because they certainly have room."""
-        memory, (key, header, _) = self._steps.memory, rows[-1]
+        memory = self._steps.memory
+        (key, header, _) = rows[-1]
         if not inline.is_inline(header) or any(row[0] != key for row in rows):
             return False
         if not memory.is_active:
@@ -57,7 +58,8 @@ class JoinedCalls:
 
     def add(self, at: int, shard: int, rows: Sequence[Row], result: bytes) -> None:
         """Add the admitted rows of the operation at a position."""
-        place, versions = self._request.index_at(at), self._steps.primary.next_versions([shard] * len(rows))
+        place = self._request.index_at(at)
+        versions = self._steps.primary.next_versions([shard] * len(rows))
         for version, (key, value, expires_ms) in zip(versions, rows[:-1], strict=False):
             self._rows.append((place, shard, version, key, value, None, expires_ms))
         key, value, expires_ms = rows[-1]
@@ -71,4 +73,6 @@ class JoinedCalls:
             writer = self._request.client, self._request.batch, self._request.watermark
             until = expiries if any(expiries) else None
             self._steps.write(WritesPart(*writer, places, shards, versions, keys, values, results, until))
-        self._rows, self.versions, self._bytes = [], {}, 0
+        self._rows = []
+        self.versions = {}
+        self._bytes = 0

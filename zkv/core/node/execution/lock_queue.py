@@ -97,7 +97,8 @@ class LockQueue:
         """The number of places whose requests are not LOCK steps."""
         self._numbers = count()
         self._bytes = 0
-        self._place_shares, self._byte_shares = Shares(), Shares()
+        self._place_shares = Shares()
+        self._byte_shares = Shares()
         self._map_version = 0
 
     @property
@@ -162,7 +163,8 @@ class LockQueue:
         if request.writes and request.client in self._by_client:
             self._use_kept_places(request)
         while True:
-            place, blocker = self.places.get(name), find_blocker(request)
+            place = self.places.get(name)
+            blocker = find_blocker(request)
             if blocker is not None and not blocker.is_blocking():
                 blocker = None
             if blocker is not None and request.may_wait_for_lock:
@@ -205,7 +207,9 @@ class LockQueue:
                     self._remove(place)
 
     def _add(self, name: Hashable, request: ClientRequest, reply: PendingReply, blocker: Blocker) -> None:
-        state, place, size = self.state, self.places.get(name), len(request.arrival.frame)
+        state = self.state
+        place = self.places.get(name)
+        size = len(request.arrival.frame)
         if place is None:
             if self._is_full(reply.route, size):
                 raise QueueFull
@@ -295,7 +299,8 @@ class LockQueue:
         for place in [place for place in self.places.values() if place.waiter is None]:
             if state.now_ms >= place.until_ms:
                 self._remove(place)
-        is_done, is_first = self.serve(work_queue, is_first=True), True
+        is_done = self.serve(work_queue, is_first=True)
+        is_first = True
         for place in list(self.places.values()):
             if (waiter := place.waiter) is None or (place.claims and state.now_ms < place.until_ms):
                 continue
@@ -311,7 +316,8 @@ class LockQueue:
 
     def _release(self, place: Place) -> None:
         """Pass the request in a place, if any, to the dispatcher. Unless that reaches `holds`, the place expires."""
-        waiter, place.waiter = place.waiter, None
+        waiter = place.waiter
+        place.waiter = None
         if waiter is None:
             return
         place.until_ms = -inf

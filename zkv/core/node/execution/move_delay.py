@@ -15,7 +15,8 @@ class MoveDelay:
 
     def update(self, now_ms: float, *, is_wanted: bool) -> bool:
         """Return whether moves are delayed from now until the next call."""
-        elapsed_ms, self._updated_ms = now_ms - self._updated_ms, now_ms
+        elapsed_ms = now_ms - self._updated_ms
+        self._updated_ms = now_ms
         self._used_ms = max(0.0, self._used_ms + (elapsed_ms if self._is_granted else -elapsed_ms))
         self._is_exhausted = self._used_ms > (0.0 if self._is_exhausted else self._limit_ms)
         self._is_granted = is_wanted and not self._is_exhausted

@@ -88,7 +88,8 @@ class Parts(Draft):
 
     def add(self, ops: Sequence[Op]) -> int:
         """Stage the first operations, at least one, and return their number. Raises `Failed` for the first."""
-        staging, first = self.staging, self.count
+        staging = self.staging
+        first = self.count
         staging.renew_limits()
         most_rows = len(staging.rows) + PART_ROWS
         for step_op in ops:
@@ -121,7 +122,8 @@ class Parts(Draft):
         rows = self.staging.rows
         for at in range(len(self._is_kept), len(rows)):
             key, value, _ = rows[at]
-            earlier, self._last_rows[key] = self._last_rows.get(key), at
+            earlier = self._last_rows.get(key)
+            self._last_rows[key] = at
             if earlier is not None and _replaces(key, value, rows[earlier][1]):
                 self._is_kept[earlier] = False
                 self._new_members.pop(earlier, None)
@@ -153,7 +155,9 @@ class Parts(Draft):
         rows, self._results = self.outcome()
         self.staging.replace_rows(rows, self._renumbering())
         self._last_rows = {row[0]: at for at, row in enumerate(rows)}
-        self._is_kept, self._kept, self._new_members = [True] * len(rows), len(rows), {}
+        self._is_kept = [True] * len(rows)
+        self._kept = len(rows)
+        self._new_members = {}
 
     def outcome(self) -> tuple[list[Row], list[Result]]:
         """Return the rows to write, and the results, whose versions refer to these rows."""
@@ -171,5 +175,6 @@ def _replaces(key: Key, value: Any, earlier: Any) -> bool:
     """Return whether a row makes an earlier one needless: both store one member, or one generation's header."""
     if is_internal(key):
         return value is not None and earlier is not None
-    new, old = header_of(value), header_of(earlier)
+    new = header_of(value)
+    old = header_of(earlier)
     return new is not None and old is not None and new.generation == old.generation

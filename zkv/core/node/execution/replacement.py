@@ -84,7 +84,8 @@ class Replacement(Staging):
 
     def _build(self, instalment: Instalment) -> Collection:
         """Stage the calls, and return the new collection."""
-        calls, kind = list(instalment.calls), VERBS[instalment.calls[0][0]].kind
+        calls = list(instalment.calls)
+        kind = VERBS[instalment.calls[0][0]].kind
         if instalment.if_absent and self._store.value(self._shard, self._key) is not None:
             if kind != STREAM or (unused := self._unused_stream()) is None:
                 raise Failed(wire.UNMET, wire.pack(KEPT))
@@ -113,7 +114,8 @@ class Replacement(Staging):
 
     def _set_aside(self, collection: Collection, instalment: Instalment) -> list[Row]:
         rows = self._members(collection) or [(collection.prefix, self._key, 0)]  # a retry needs a result (SAFETY 24)
-        registry, namespace = self._store.collections, owner_of(self._key)
+        registry = self._store.collections
+        namespace = owner_of(self._key)
         siblings = {name: each for name, each in self._unfinished.items() if owner_of(name[1]) == namespace}
         if not instalment.number and len(siblings) >= PER_NAMESPACE:
             raise Failed(wire.BUSY)
@@ -142,7 +144,8 @@ class Replacement(Staging):
 
     def _last_rows_of(self, stream: Collection) -> list[Row]:
         """Return the members of a stream that depend on what has happened to its predecessor meanwhile."""
-        state, (end, is_exact) = streams.state_of(stream), ended_streams.end_of(self.state, self._shard, self._key)
+        state = streams.state_of(stream)
+        (end, is_exact) = ended_streams.end_of(self.state, self._shard, self._key)
         if is_exact and unpack_id(end)[0] >= self.state.cluster_ms:  # the clock would assign these ids again
             state = state._replace(last=max(state.last, end), clock_ms=max(state.clock_ms, unpack_id(end)[0]))
         rows: list[Row] = [(stream.prefix + STATE, state.packed(), 0)]

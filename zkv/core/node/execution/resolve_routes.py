@@ -68,7 +68,8 @@ class ResolveRoutes:
 
     def send_collected(self) -> None:
         """Send the messages since `collect`. Those that differ only in their participant are combined."""
-        collected, self._collected = self._collected or {}, None
+        collected = self._collected or {}
+        self._collected = None
         for (peer, verb, transaction, home), participants in collected.items():
             if peer not in self.state.map.living:
                 continue

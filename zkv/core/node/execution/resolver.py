@@ -77,7 +77,8 @@ class Resolver:
 
     def send_outcomes(self) -> None:
         """Report the decisions and finished intents that have become committed. `tick` repeats what gets lost."""
-        unreported, locks = self.steps.unreported, self.state.storage.store.locks
+        unreported = self.steps.unreported
+        locks = self.state.storage.store.locks
         while ready := [row for row in unreported if row[0] not in self.primary.active or self._is_committed(*row)]:
             self._routes.collect()
             for shard, key in ready:
@@ -115,7 +116,8 @@ class Resolver:
 
     def _delete_finished(self, shard: int) -> None:
         """Delete the finished records of a shard with one write."""
-        keys, locks = dict.fromkeys(self._finished.pop(shard)), self.state.storage.store.locks
+        keys = dict.fromkeys(self._finished.pop(shard))
+        locks = self.state.storage.store.locks
         if self._may_act(shard):
             finished = [key for key in keys if (record := locks.find(shard, key)) and record.is_finished]
             self.steps.delete_records(shard, finished)
@@ -128,7 +130,8 @@ class Resolver:
 
     def _resolve_abandoned(self) -> float:
         """Take the next action on each abandoned transaction, if it is due. Return when to do so again."""
-        now_ms, due_ms = self.state.now_ms, inf
+        now_ms = self.state.now_ms
+        due_ms = inf
         abandoned = []
         for shard, transactions in self.state.storage.store.locks.by_shard.items():
             for key, own in transactions.items():
@@ -164,7 +167,8 @@ class Resolver:
     ) -> None:
         if not self._may_act(shard):
             return
-        transaction, home = split_internal(key)[1], open_transaction.intent.home
+        transaction = split_internal(key)[1]
+        home = open_transaction.intent.home
         if home != shard:
             self._routes.send(Resolve(QUERY, transaction, home, shard), relays)
         elif open_transaction.intent.state != COMMITTED:
@@ -202,7 +206,8 @@ class Resolver:
 
     def on_message(self, message: Resolve, way_back: list[int] | None = None) -> None:
         """Handle a RESOLVE from the primary of another shard, which may be this node."""
-        (verb, transaction, home, participant, _), shard = message, message.shard
+        (verb, transaction, home, participant, _) = message
+        shard = message.shard
         self._on_activity()
         if not self._may_act(shard):
             return
@@ -256,7 +261,8 @@ class Resolver:
 
     def report(self) -> dict[str, float]:
         """Return the number of unfinished records and intents in this node's own shards, and the oldest one's age."""
-        now_ms, by_shard = self.state.now_ms, self.state.storage.store.locks.by_shard
+        now_ms = self.state.now_ms
+        by_shard = self.state.storage.store.locks.by_shard
         ours = [
             transaction
             for shard in by_shard.keys() & self.primary.active

@@ -67,7 +67,8 @@ def admit_writes(
     """
     if not (staging.may_grow and memory.is_active):
         return
-    used, (growth, transient) = used_by(staging, spared, holder), staging.growth(rows)
+    used = used_by(staging, spared, holder)
+    (growth, transient) = staging.growth(rows)
     lacking = {
         quota: size
         for quota, size in staging.quota_growths(rows).items()
@@ -88,7 +89,9 @@ def admit_ahead(
     """Like `admit_writes`, for members that are written ahead. A quota admits the growth of all staged writes."""
     if not memory.is_active:
         return
-    used, growths, postponed = used_by(staging, spared, holder), staging.quota_growths(staging.rows), set()
+    used = used_by(staging, spared, holder)
+    growths = staging.quota_growths(staging.rows)
+    postponed = set()
     for quota, own_growth in growths.items():
         growth = own_growth + quota.reservations.growth_elsewhere(holder)
         if _evicts_later(quota, growth, used, holder):
@@ -116,7 +119,8 @@ def admit_aside(memory: MemoryLimit, staging: Staging, rows: Sequence[Row], key:
 
 def admit_put_back(memory: MemoryLimit, staging: Staging, spared: Sequence[Key]) -> None:
     """Like `admit_writes`, for popped items that return. Other writes may have taken their room, so they get more."""
-    used, storage = used_by(staging, spared, None), memory.state.storage
+    used = used_by(staging, spared, None)
+    storage = memory.state.storage
     for quota, growth in staging.quota_growths(staging.rows).items():
         if not quota.may_put_back(growth):
             _admit_to_quota(quota, growth, used, None)
@@ -294,7 +298,8 @@ def _postponed_growths(memory: MemoryLimit, key: bytes) -> dict[Quota, int]:
 
 def _intents_of(state: NodeState, key: bytes) -> Iterator[OpenTransaction]:
     """Yield the record and intents that this node stores for the transaction with the internal key `key`."""
-    locks, transaction = state.storage.store.locks, split_internal(key)[1]
+    locks = state.storage.store.locks
+    transaction = split_internal(key)[1]
     return filter(None, (locks.find(shard, internal_key(shard, transaction)) for shard in locks.by_shard))
 
 

@@ -70,7 +70,9 @@ class Failed(Exception):
     """Nothing is applied. The arguments are the status and the result to reply with, and `PendingReply.busy_cause`."""
 
     def __init__(self, status: int, result: Any = None, busy_cause: str = "") -> None:
-        self.status, self.result, self.busy_cause = status, result, busy_cause
+        self.status = status
+        self.result = result
+        self.busy_cause = busy_cause
 
 
 class Staging:
@@ -122,7 +124,8 @@ class Staging:
 
     def renew_limits(self) -> None:
         """Let a further request stage as much as the first."""
-        self._most_rows, self.work_bytes = len(self.rows) - self.extra_rows + MAX_ROWS, 0
+        self._most_rows = len(self.rows) - self.extra_rows + MAX_ROWS
+        self.work_bytes = 0
 
     def stored_version(self, key: Key) -> int:
         """Return the version that a key has without the staged writes."""
@@ -154,8 +157,12 @@ class Staging:
 
     def undo_point(self, key: Key) -> Callable[[], None]:
         """Return a function that takes back the next operation, which is on `key`, even if that has failed."""
-        rows, entry, totals = len(self.rows), self._entries.get(key), (self.copied_bytes, self.work_bytes)
-        evaluated, extra_rows, self._called = self._evaluated, self.extra_rows, None
+        rows = len(self.rows)
+        entry = self._entries.get(key)
+        totals = (self.copied_bytes, self.work_bytes)
+        evaluated = self._evaluated
+        extra_rows = self.extra_rows
+        self._called = None
 
         def undo() -> None:
             del self.rows[rows:]
@@ -165,7 +172,9 @@ class Staging:
                 self.rows[-1 - entry[0]] = key, entry[1], entry[2]
             if self._called is not None:
                 self._called.undo_call()
-            self._evaluated, self.extra_rows, (self.copied_bytes, self.work_bytes) = evaluated, extra_rows, totals
+            self._evaluated = evaluated
+            self.extra_rows = extra_rows
+            (self.copied_bytes, self.work_bytes) = totals
 
         return undo
 
@@ -189,7 +198,8 @@ class Staging:
     def _operate(self, step_op: Op, entry: Entry) -> Outcome:
         op, key, value, operand, ttl_ms = step_op
         self._pubsub.discard(key)
-        settings, cluster_ms = self.state.settings, self.fixed_ms or self.state.cluster_ms
+        settings = self.state.settings
+        cluster_ms = self.fixed_ms or self.state.cluster_ms
         if entry[1] is SPILLED and op in operations.NEEDS_VALUE:
             return Outcome(wire.BUSY)
         if (value is not None or op in operations.STORING) and is_too_large(settings, key, value):
@@ -209,7 +219,8 @@ class Staging:
     def _call(self, step_op: Op, entry: Entry) -> Outcome:
         """Evaluate a call on a collection. Stage its members, and return the outcome for its header."""
         name, *arguments = step_op.value
-        verb, header = VERBS[name], header_of(entry[1])
+        verb = VERBS[name]
+        header = header_of(entry[1])
         if entry[1] is not None and (header is None or header.kind != verb.kind):
             return operations.WRONG_TYPE
         if verb.effect == collections.GROWS and operations.exceeds(step_op.key, self.state.settings.key_limit_bytes):
@@ -230,7 +241,8 @@ class Staging:
             raise Failed(wire.TOO_LARGE, [self._evaluated, [MAX_ITEMS]])
         if step_op.operand & REQUIRED and collection.is_unmet:
             return operations.UNMET
-        changed, ttl_ms = collection.changed_rows(), step_op.ttl_ms if verb.effect != collections.READS else 0
+        changed = collection.changed_rows()
+        ttl_ms = step_op.ttl_ms if verb.effect != collections.READS else 0
         if verb.effect == collections.POPS or name == "deque.trim":
             self._note_pop(collection, entry, is_trim=name == "deque.trim")
         if collection.is_cleared:
@@ -276,7 +288,8 @@ class Staging:
         """Prepare for the undoing of a pop. A gateway pops large pages by trims, whose items have no known places."""
         if self._is_dry or entry[1] is None:
             return
-        recent, source = self.state.storage.recent_pops, self._source(collection.name)
+        recent = self.state.storage.recent_pops
+        source = self._source(collection.name)
         if is_trim:
             recent.remove(source)
         recent.add(source, entry[2], () if is_trim else collection.popped)
@@ -329,7 +342,8 @@ class Staging:
         else:
             collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header, key)
         self._collections[collection.generation] = collection
-        collection.fixed_ms, collection.take_spare_room = self.fixed_ms, self._memory.take_spare_room
+        collection.fixed_ms = self.fixed_ms
+        collection.take_spare_room = self._memory.take_spare_room
         collection.has_room_for_workers = self._memory.has_room_for_workers
         collection.last_version = self._primary.bases[self._shard] | self._primary.counter
         return collection
@@ -368,7 +382,9 @@ class Staging:
 
     def quota_growths(self, rows: Sequence[Row]) -> dict[Quota, int]:
         """Return the growth of staged writes in each quota, including the members that were written ahead."""
-        policies, store, shard = self._memory.policies, self._store, self._shard
+        policies = self._memory.policies
+        store = self._store
+        shard = self._shard
         if not policies.quotas:
             return {}
         by_anchor = {

@@ -112,13 +112,13 @@ class StepExecutor:
 
     def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> dict[ReplicaGroup, int]:
         """Execute the steps at the positions `chosen`, and return the commits that the reply must wait for."""
-        (versions, values), positions = reply.columns(), self.state.storage.store.positions
-        self._handled_bytes, self._largest = 0, None
+        (versions, values) = reply.columns()
+        positions = self.state.storage.store.positions
+        self._handled_bytes = 0
+        self._largest = None
         for at in chosen:
-            shard, writer = (
-                reply.shards[at],
-                Writer(request.client, request.batch, request.watermark, request.index_at(at)),
-            )
+            shard = reply.shards[at]
+            writer = Writer(request.client, request.batch, request.watermark, request.index_at(at))
             try:
                 values[at] = self._execute(writer, shard, request, at)
                 # The history of a shard without writes begins at its floor, so a later read must not name less.
@@ -143,7 +143,8 @@ class StepExecutor:
 
     def _execute(self, writer: Writer, shard: int, request: ClientRequest, at: int) -> Any:
         """Execute one step and return its result. Raises `Failed`."""
-        op, key = request.op, request.keys[at]
+        op = request.op
+        key = request.keys[at]
         own = self.state.storage.store.locks.find(shard, key)
         if op not in operations.TAKES_VALUE:
             return self._decide(writer, shard, request, at, own)
@@ -182,8 +183,10 @@ class StepExecutor:
         staging.dependencies.ranges += step.ranges
         if op == operations.PREPARE:
             intent = intent._replace(state=PREPARED, rows=rows, anchors=() if own is None else own.intent.anchors)
-            packed, growth = intent.packed(), staging.growth(rows)[0]
-            keys, put_bytes = room.used_by(staging, used, key), step.put_bytes or 0
+            packed = intent.packed()
+            growth = staging.growth(rows)[0]
+            keys = room.used_by(staging, used, key)
+            put_bytes = step.put_bytes or 0
             room.reserve_in_quotas(self.memory, key, intent, staging, keys, put_bytes)
             is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, keys, put_bytes)
             stored = key, packed, 0
@@ -191,7 +194,8 @@ class StepExecutor:
                 writer, shard, [*self.dumps.before_prepare(shard, rows), stored], wire.pack(StepResult(0, results))
             )
             if prepared := self.state.storage.store.locks.find(shard, key):
-                prepared.growth, prepared.is_postponed = growth, is_postponed
+                prepared.growth = growth
+                prepared.is_postponed = is_postponed
                 prepared.dependencies = staging.dependencies
             return result
         if returns_pops and not self.state.storage.sessions.has_room_for_pop(writer.client, writer.batch):
@@ -312,7 +316,8 @@ class StepExecutor:
 
     def _evaluate(self, staging: Staging, ops: Sequence[Op]) -> list[Result]:
         """Stage the operations of a step, and return their results."""
-        results, result_bytes = [], 0
+        results = []
+        result_bytes = 0
         try:
             for index, step_op in enumerate(ops):
                 results.append(result := result_of(staging, step_op))
@@ -433,7 +438,8 @@ class StepExecutor:
 
     def blocker_of_events(self, prefixes: Sequence[Any], shards: Sequence[int]) -> Blocker:
         """Return the present transactions whose writes under the prefixes may not be committed yet (SAFETY 45)."""
-        primary, unreported = self.primary, self.unreported
+        primary = self.primary
+        unreported = self.unreported
         names = writers_under(primary, prefixes, shards) + [name for name in unreported if name[0] in shards]
         return Blocker(lambda: any_prepared(primary, names) or not unreported.keys().isdisjoint(names), is_strict=True)
 
@@ -484,7 +490,8 @@ class StepExecutor:
         """Apply and replicate a part that consists of whole steps."""
         keys = part.keys
         if self._applied_ms != self.state.now_ms:
-            self._applied_ms, self._applied_rows = self.state.now_ms, 0
+            self._applied_ms = self.state.now_ms
+            self._applied_rows = 0
         self._applied_rows += len(keys)
         self.primary.write({}, part, updated=updated)
         self.drafts.discard(owner_of_parts(keys[-1]))  # parts end with any change of their record or intent

@@ -47,7 +47,8 @@ class StreamTrimmer:
 
     def tick(self) -> float:
         """Trim some of the streams that are due. Return the time of the next tick."""
-        state, schedule = self.state, self.state.storage.store.collections.trims
+        state = self.state
+        schedule = self.state.storage.store.collections.trims
         if not (schedule.wheel.count and state.cluster_ms) or self.primary.is_out_of_versions:
             self._debt.cancel()
             return inf
@@ -56,7 +57,8 @@ class StreamTrimmer:
         return max(self._slices.pace.due_ms, state.now_ms + schedule.wheel.next_ms() - state.cluster_ms)
 
     def _run_slice(self) -> None:
-        cluster_ms, schedule = self.state.cluster_ms, self.state.storage.store.collections.trims
+        cluster_ms = self.state.cluster_ms
+        schedule = self.state.storage.store.collections.trims
         due = schedule.take(cluster_ms, self._slices.size(STREAMS_AT_ONCE))
         most = size = self._slices.size(ENTRIES_AT_ONCE)
         if due:
@@ -102,9 +104,12 @@ class StreamTrimmer:
 
     def _trim(self, shard: int, anchor: bytes, most: int) -> int:
         """Trim one stream or postpone that, and return the number of entries and members of groups that it changed."""
-        state, store = self.state, self.state.storage.store
-        name, schedule = store.value(shard, anchor), store.collections.trims
-        header, expires_ms = self._header(shard, name), store.expires_ms(shard, name)
+        state = self.state
+        store = self.state.storage.store
+        name = store.value(shard, anchor)
+        schedule = store.collections.trims
+        header = self._header(shard, name)
+        expires_ms = store.expires_ms(shard, name)
         if is_locked := self._is_locked(shard, name):
             schedule.locked.setdefault(anchor, header.length)
         else:

@@ -37,7 +37,8 @@ def kind_of(request: ClientRequest) -> operations.Kind:
     """Return the kind of a request's operations. Only operations on single keys may be mixed."""
     if request.client == SYSTEM:
         raise Malformed(f"invalid client id: {SYSTEM} is reserved")
-    op, count = request.op, len(request.shards)
+    op = request.op
+    count = len(request.shards)
     if not 0 < count <= OPS_LIMIT or (type(op) is bytes and len(op) != count):
         raise Malformed(f"a request must have 1 to {OPS_LIMIT} operations, each with an operation code; got {count}")
     if type(op) is int and op in operations.TABLE:
@@ -103,7 +104,8 @@ def check_key_lengths(settings: ClusterSettings, request: ClientRequest) -> bool
 
 def check_values(request: ClientRequest) -> None:
     """Check that each operation that takes a value has one that may be stored."""
-    op, values = request.op, request.values
+    op = request.op
+    values = request.values
     if operations.TAKES_VALUE.isdisjoint((op,) if isinstance(op, int) else op):
         return
     types = types_in(values or ())

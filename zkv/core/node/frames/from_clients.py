@@ -56,7 +56,8 @@ class ClientFrames:
 
     def _on_status_pull(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Reply with the statistics that are too large for heartbeats. This does not end idle mode."""
-        state, (census_age_ms,) = self.state, read(StatusPull, frame)
+        state = self.state
+        (census_age_ms,) = read(StatusPull, frame)
         if self.map_sync.pull_limiter.take(source, state.now_ms):
             behind = [
                 stream

@@ -66,7 +66,8 @@ class ManagerFrames:
             received = ClusterSettings.from_wire(welcome.settings).to_wire()
             if state.map.version:
                 received |= state.settings.timers._asdict()  # they change only with the map (SAFETY 15)
-            old, state.settings = state.settings, state.settings.amended(received)
+            old = state.settings
+            state.settings = state.settings.amended(received)
             if state.settings != old:
                 self.wal.needs_header = True
                 self.memory.apply_settings()
@@ -92,7 +93,8 @@ class ManagerFrames:
 
     def _on_users(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Merge the manager's table of users, and send the result back if the manager lacks a change (SAFETY 57)."""
-        own, received = self.state.users, users.UserTable.unpacked(read(Users, frame).table)
+        own = self.state.users
+        received = users.UserTable.unpacked(read(Users, frame).table)
         if header.cluster != self.state.map.cluster:
             return
         self.dispatcher.guard.keep_refusals()  # also for a user that is new to this node
@@ -103,7 +105,8 @@ class ManagerFrames:
 
     def _on_policies(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Merge the manager's table of policies, and send the result back if the manager lacks a change (SAFETY 60)."""
-        own, received = self.state.quotas, PolicyTable.unpacked(read(Policies, frame).table)
+        own = self.state.quotas
+        received = PolicyTable.unpacked(read(Policies, frame).table)
         if header.cluster != self.state.map.cluster:
             return
         digest = own.table.digest

@@ -142,7 +142,8 @@ class LatencyStats:
             if isinstance(op, bytes):
                 kinds = {kind: op.count(kind) for kind in set(op)}
                 self._operations.update(kinds)
-                writes, op = not operations.WRITES.isdisjoint(kinds), op[0] if len(kinds) == 1 else MIXED
+                writes = not operations.WRITES.isdisjoint(kinds)
+                op = op[0] if len(kinds) == 1 else MIXED
             elif op == operations.WATCH:
                 continue  # a long poll is slow by design
             else:

@@ -60,9 +60,12 @@ class MemorySurvey:
 
     def advance(self, storage: Storage, refused: int, now_ms: float) -> None:
         """Measure a few more shards if that is due. `refused` is the node's counter of refused writes."""
-        limit_bytes, store = storage.limit_bytes, storage.store
+        limit_bytes = storage.limit_bytes
+        store = storage.store
         if not limit_bytes or storage.used_bytes - storage.overflow.spillable_bytes < NEARLY_FULL * limit_bytes:
-            self._sizes, self._unvisited, self._finished_ms = {}, [], -inf
+            self._sizes = {}
+            self._unvisited = []
+            self._finished_ms = -inf
             return
         is_urgent = refused != self._refused or storage.used_bytes > limit_bytes
         if not self._unvisited:
@@ -95,7 +98,8 @@ class MemorySurvey:
 
 def measure_shard(store: Store, shard: int) -> ShardSize:
     """Estimate the memory of a shard, from a bounded number of its entries."""
-    table, names = store.view(shard), store.collections.anchors.get(shard, {})
+    table = store.view(shard)
+    names = store.collections.anchors.get(shard, {})
     ends = chain(islice(table, SAMPLED_ENTRIES // 2), islice(reversed(table), SAMPLED_ENTRIES // 2))
     sample = {key: table[key] for key in ends}
     plain = {
@@ -130,7 +134,8 @@ def _extrapolate(sample: Iterable[int], count: int) -> int:
 
 def _probe_collections(store: Store, shard: int) -> list[Key]:
     """Return the keys of the collections that own evenly spaced members of a shard."""
-    members, names = store.collections.members, []
+    members = store.collections.members
+    names = []
     for probe in range(PROBES):
         generation, _ = split_member(members.at(shard, members.count_in(shard) * probe // PROBES))
         if (name := store.value(shard, member_prefix(shard, generation))) is not None:

@@ -62,7 +62,9 @@ class OutlierSurvey:
         if context.now_ms >= self._due_ms:
             self._due_ms, self._rates = context.now_ms + PAUSE_MS, _busy_shards(context, traffic)
             if store.bytes < MIN_BYTES:
-                self._sizes, self._unmeasured, self._surveyed = {}, [], (0, 0)
+                self._sizes = {}
+                self._unmeasured = []
+                self._surveyed = (0, 0)
             elif not self._unmeasured and self._surveyed != (context.map.version, store.bytes):
                 self._surveyed = (context.map.version, store.bytes)
                 self._choose_shards(context, store)
@@ -81,7 +83,8 @@ class OutlierSurvey:
 
     def report(self) -> OutlierReport | None:
         """Return the outliers that the last survey has found, or None if there are none."""
-        sizes, rates = self._sizes, self._rates
+        sizes = self._sizes
+        rates = self._rates
         if not sizes and not rates:
             return None
         return OutlierReport(list(sizes), list(sizes.values()), list(rates), list(rates.values()))
@@ -90,7 +93,8 @@ class OutlierSurvey:
 def _busy_shards(context: NodeContext, traffic: Traffic) -> dict[int, int]:
     """Return the operations per second of the outliers among the shards of which this node is the primary."""
     duration_ms, samples = traffic.recent(context.now_ms)
-    stride, shards = max(1, ceil(len(samples) / EXAMINED_SAMPLES)), context.map.shards
+    stride = max(1, ceil(len(samples) / EXAMINED_SAMPLES))
+    shards = context.map.shards
     counts: Counter[int] = Counter()
     for first in range(0, len(samples) - stride + 1, stride) if shards else ():
         key, op, weight = samples[first + xxh3_64_intdigest(b"", first) % stride]  # a workload may have this period

@@ -71,7 +71,8 @@ class Sampler:
 
     def rotate(self) -> list[Sample]:
         """Begin a new slot, and return the samples of the last."""
-        samples, self._samples = self._samples, []
+        samples = self._samples
+        self._samples = []
         self._least_gap = max(1 + self._operations // SAMPLES_PER_SLOT, self._least_gap // 2)
         self._operations = 0
         if self._gap > 2 * self._least_gap or self._least_gap == 1:  # the load has dropped
@@ -94,7 +95,8 @@ class Traffic:
     """The samples of one node."""
 
     def __init__(self) -> None:
-        self.singles, self._batches = Sampler(), Sampler()
+        self.singles = Sampler()
+        self._batches = Sampler()
         self._slots: deque[tuple[float, float, list[Sample]]] = deque()
         """(beginning, end, samples) of the finished slots."""
         self._began_ms: float | None = None

@@ -26,7 +26,9 @@ class Evictable:
     """The evictable keys of one namespace, or without `namespace` of all that have no policy."""
 
     def __init__(self, state: NodeState, is_evictable: Callable[[int, Key], bool], namespace: str | None) -> None:
-        self._state, self._is_evictable, self._namespace = state, is_evictable, namespace
+        self._state = state
+        self._is_evictable = is_evictable
+        self._namespace = namespace
         self.sizes: dict[Key, int] = {}
         """The keys that the last search has found."""
         self._found_bytes = 0
@@ -40,10 +42,12 @@ class Evictable:
 
     def measure(self, enough_bytes: float, kept: Set[Key], policy: str, *, is_for_quota: bool) -> float:
         """Return the size of the evictable keys other than `kept`, but at most `enough_bytes`."""
-        state, store = self._state, self._state.storage.store
+        state = self._state
+        store = self._state.storage.store
         question = policy, is_for_quota, state.map.version
         if question == self._question and state.now_ms < self._searched_ms + VALID_MS:
-            size, is_unchanged = self._size_without(kept), store.bytes == self._store_bytes
+            size = self._size_without(kept)
+            is_unchanged = store.bytes == self._store_bytes
             if size >= enough_bytes and (is_unchanged or self._unseen_bytes):
                 return enough_bytes
             if is_unchanged and self._unseen_bytes is not None:
@@ -60,8 +64,12 @@ class Evictable:
         )
 
     def _search(self, enough_bytes: float, kept: Set[Key], policy: str, size_of: Callable[[int, Key], int]) -> None:
-        store, namespace, candidates = self._state.storage.store, self._namespace, self._candidates(policy)
-        self.sizes, self._found_bytes, self._unseen_bytes = {}, 0, None
+        store = self._state.storage.store
+        namespace = self._namespace
+        candidates = self._candidates(policy)
+        self.sizes = {}
+        self._found_bytes = 0
+        self._unseen_bytes = None
         passed = []
         for shard, key in islice(candidates, MAX_EXAMINED):
             if shard not in self._shards or not self._is_evictable(shard, key):
@@ -86,7 +94,9 @@ class Evictable:
 
     def _candidates(self, policy: str) -> Iterator[tuple[int, Key]]:
         """Yield at least the evictable keys. The shards include those that this node is still taking over."""
-        state, store, namespace = self._state, self._state.storage.store, self._namespace
+        state = self._state
+        store = self._state.storage.store
+        namespace = self._namespace
         if self._map_version != state.map.version:
             self._map_version = state.map.version
             self._shards = {at: None for at, shard in enumerate(state.map.shards) if shard.primary == state.boot}

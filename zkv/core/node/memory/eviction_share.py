@@ -34,7 +34,8 @@ class Share:
         self._of_shards = 1.0
         self._of_keys = 1.0
         """The fraction of this node's keys that are in its primary shards."""
-        self._is_slight, self._slight_ms = False, -inf
+        self._is_slight = False
+        self._slight_ms = -inf
 
     @property
     def is_slight(self) -> bool:
@@ -70,7 +71,8 @@ class Share:
         state = self._state
         if state.now_ms < self._updated_ms + UPDATE_MS:
             return
-        self._updated_ms, store = state.now_ms, state.storage.store
+        self._updated_ms = state.now_ms
+        store = state.storage.store
         own: list[int] = []
         others: list[int] = []
         for shard, entry in enumerate(state.map.shards):

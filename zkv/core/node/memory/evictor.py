@@ -102,7 +102,8 @@ class Evictor:
         if policy == "none" or (policy == "ttl" and not self.state.storage.store.expiry.count):
             return False
         if self.namespace is not None:
-            seen_bytes, self._seen_bytes = self._seen_bytes, self.own_bytes
+            seen_bytes = self._seen_bytes
+            self._seen_bytes = self.own_bytes
             if not self.own_bytes:
                 return False
             if self.own_bytes > seen_bytes:
@@ -146,10 +147,15 @@ class Evictor:
         If `include_recent` is true, recently accessed keys are evicted when there are no others. A `quota_margin` means
         that the cause is a quota. Further victims are then evicted if they fit into so many bytes.
         """
-        state, store, open_shards = self.state, self.state.storage.store, self._open_shards()
+        state = self.state
+        store = self.state.storage.store
+        open_shards = self._open_shards()
         victims: dict[tuple[int, Key], None] = {}
-        examined, is_lru = limit * CANDIDATES_PER_VICTIM, self.policy == "lru"
-        has_pinned, has_others, margin = False, False, quota_margin or 0
+        examined = limit * CANDIDATES_PER_VICTIM
+        is_lru = self.policy == "lru"
+        has_pinned = False
+        has_others = False
+        margin = quota_margin or 0
         size_of = store.size_of_key if quota_margin is None else store.quota_size_of
         if is_lru:
             candidates = self._least_used(examined, size_of, include_recent)
@@ -249,7 +255,8 @@ class Evictor:
                 passed.append((shard, key))
                 if len(passed) >= MAX_PASSED:
                     break
-        recent, former = self._recent, self._former
+        recent = self._recent
+        former = self._former
         for shard, key in sorted(passed, key=lambda name: (name[1] in held, name[1] in recent, name[1] in former)):
             yield shard, key, size_of(shard, key)
 
@@ -257,7 +264,8 @@ class Evictor:
         """Record that a key is kept only because it is held, and recall such keys if they outnumber the others."""
         self._held_surplus.append(key)
         if len(self._held_surplus) >= HELD_SURPLUS:
-            keys, self._held_surplus = self._held_surplus, []
+            keys = self._held_surplus
+            self._held_surplus = []
             self.state.cache_leases.recall(keys)
 
     def _rotate_filters(self) -> None:

@@ -93,7 +93,8 @@ class Expiration:
 
     def reclaim(self, *, exactly: bool = False) -> None:
         """Delete the expired entries in the wheel's elapsed slots, and in its current slot too if `exactly` is true."""
-        state, expiry = self.state, self.state.storage.store.expiry
+        state = self.state
+        expiry = self.state.storage.store.expiry
         cluster_ms = state.cluster_ms
         if not cluster_ms:
             return
@@ -130,7 +131,8 @@ class Expiration:
 
     def _park_blocked(self, rows: list[tuple[int, Key]]) -> list[tuple[int, Key]]:
         """Park those expired entries of active shards that cannot be deleted yet, and return the others."""
-        store, is_full = self.state.storage.store, self.primary.is_full
+        store = self.state.storage.store
+        is_full = self.primary.is_full
         if not (is_full or store.locks.by_shard or self.state.cache_leases.is_active):
             return rows
         free = []
@@ -147,7 +149,8 @@ class Expiration:
         if self._caught_up_ms != self.state.now_ms:  # the scan that calls this has its own pace
             self._caught_up_ms = self.state.now_ms
             self.reclaim(exactly=True)
-        expiry, cluster_ms = self.state.storage.store.expiry, self.state.cluster_ms
+        expiry = self.state.storage.store.expiry
+        cluster_ms = self.state.cluster_ms
         has_more = expiry.is_crowded(cluster_ms) or expiry.has_elapsed_slots(cluster_ms)  # a takeover may have followed
         return not self._has_leftovers and not has_more and self._blocked.isdisjoint(shards)
 
@@ -158,7 +161,8 @@ class Expiration:
         return expiry.count > 0 and (bool(self._blocked) or expiry.is_behind(self.state.cluster_ms))
 
     def _is_blocked(self, shard: int) -> bool:
-        group, outgoing = self.primary.group_of[shard], self.state.peers.outgoing
+        group = self.primary.group_of[shard]
+        outgoing = self.state.peers.outgoing
         return group is not None and any(outgoing[peer].full for peer in group.receivers if peer in outgoing)
 
     def _is_pinned(self, shard: int, key: Key) -> bool:
@@ -170,8 +174,10 @@ class Expiration:
 
         Return False if one of them remains, because it is pinned.
         """
-        state, active = self.state, self.primary.active
-        cluster_ms, store = state.cluster_ms, state.storage.store
+        state = self.state
+        active = self.primary.active
+        cluster_ms = state.cluster_ms
+        store = state.storage.store
         names = zip(shards, keys, strict=True)
         overdue = {
             key: shard for shard, key in names if 0 < store.expires_ms(shard, key) <= cluster_ms and shard in active
@@ -215,7 +221,8 @@ class Expiration:
 
     def next_ms(self) -> float:
         """Return when the next reclaim run is due."""
-        state, expiry = self.state, self.state.storage.store.expiry
+        state = self.state
+        expiry = self.state.storage.store.expiry
         if not expiry.count or not state.cluster_ms or (next_ms := expiry.next_ms()) == inf:
             return inf
         if self._has_leftovers:

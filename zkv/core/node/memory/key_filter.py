@@ -38,7 +38,8 @@ class KeyFilter:
         if key in self._newest:
             return True
         # Unlike hash(), xxh3 is the same in every process, which keeps simulation runs deterministic.
-        marks, data = self._marks, key.encode() if isinstance(key, str) else key
+        marks = self._marks
+        data = key.encode() if isinstance(key, str) else key
         return bool(marks) and marks[xxh3_64_intdigest(data) % len(marks)] == 1
 
     @property
@@ -55,7 +56,9 @@ class KeyFilter:
             return
         if not self._marks:
             self._marks = bytearray(BYTES_PER_ENTRY * max(entries, EXACT_KEYS) + 1)
-        marks, size, marked = self._marks, len(self._marks), self._marked
+        marks = self._marks
+        size = len(self._marks)
+        marked = self._marked
         for index in hashes_modulo([key.encode() if isinstance(key, str) else key for key in self._newest], size):
             if not marks[index]:
                 marks[index] = 1

@@ -94,7 +94,8 @@ class MemoryLimit:
 
     def apply_settings(self) -> None:
         """Apply a changed limit or policy."""
-        state, storage = self.state, self.state.storage
+        state = self.state
+        storage = self.state.storage
         storage.update_limit()
         self.policies.restart()
         self._final_limit_bytes = 0
@@ -205,7 +206,8 @@ class MemoryLimit:
 
     def take_spare_room(self, shard: int, key: Key, growth: int, unapplied: int) -> bool:
         """Like `has_spare_room`, for all replicas of a shard. The growth is deducted from the room of the others."""
-        entry, spare = self.state.map.shards[shard], self.state.peers.spare_bytes
+        entry = self.state.map.shards[shard]
+        spare = self.state.peers.spare_bytes
         peers = (*entry.replicas, *entry.learners)
         left = {peer: size - growth for peer in peers if (size := spare.get(peer)) is not None}
         if min(left.values(), default=0) < 0 or not self.has_spare_room(key, unapplied + growth):
@@ -223,7 +225,8 @@ class MemoryLimit:
 
     def has_room_for_workers(self, key: Key) -> bool:
         """Return whether the workers of a group may add to `key`. They may exceed the limits, to drain a backlog."""
-        quota, limit_bytes = self.policies.quota_of(key), self.state.storage.limit_bytes
+        quota = self.policies.quota_of(key)
+        limit_bytes = self.state.storage.limit_bytes
         if quota and quota.total_bytes > (1 + WORKER_SHARE) * quota.quota_bytes:
             return False
         return not limit_bytes or self._lasting_excess(limit_bytes) <= 0
@@ -273,7 +276,8 @@ class MemoryLimit:
 
     def _bytes_over(self, max_bytes: float) -> float:
         """Return by how much memory use exceeds `max_bytes`, not counting values that can be spilled now or shortly."""
-        state, overflow = self.state, self.state.storage.overflow
+        state = self.state
+        overflow = self.state.storage.overflow
         excess = state.storage.used_bytes - state.storage.store.collections.pubsub_bytes - max_bytes
         if excess > 0 and self.policies.evicts and self._share.is_slight:
             excess -= SLIGHT_ALLOWANCE * state.storage.limit_bytes
@@ -298,7 +302,8 @@ class MemoryLimit:
 
         The size of a cleared shard is known only once it has been freed. Until then, any memory may be leaving.
         """
-        store, shards = self.state.storage.store, self.state.map.shards
+        store = self.state.storage.store
+        shards = self.state.map.shards
         if store.cleared:
             return store.bytes
         # During a backfill, only the tombstones of expired and evicted entries are dropped (SAFETY 21).
@@ -308,7 +313,8 @@ class MemoryLimit:
 
     def _ahead_bytes(self) -> int:
         """Return the memory of the members that open transactions have written ahead, and loads aside."""
-        registry, locks = self.state.storage.store.collections, self.state.storage.store.locks
+        registry = self.state.storage.store.collections
+        locks = self.state.storage.store.locks
         return registry.unfinished_bytes() + sum(
             registry.garbage_size_of(at, locks.anchors_in(at)) for at in locks.by_shard if at in registry.garbage
         )
@@ -389,12 +395,14 @@ class MemoryLimit:
         return min(self._shrink(), self._evict_ahead(), self.policies.tick() if self.policies.quotas else inf)
 
     def _shrink(self) -> float:
-        storage, now_ms = self.state.storage, self.state.now_ms
+        storage = self.state.storage
+        now_ms = self.state.now_ms
         if storage.limit_bytes <= self._final_limit_bytes or not self._final_limit_bytes:
             return inf
         if now_ms >= self._shrunk_ms + SHRINKING_STEP_MS:
             lower = int(storage.limit_bytes * SHRINKING_PER_S ** (SHRINKING_STEP_MS / 1000))
-            storage.limit_bytes, self._shrunk_ms = max(lower, self._final_limit_bytes), now_ms
+            storage.limit_bytes = max(lower, self._final_limit_bytes)
+            self._shrunk_ms = now_ms
         return self._shrunk_ms + SHRINKING_STEP_MS
 
     def _evict_ahead(self) -> float:

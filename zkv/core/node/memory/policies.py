@@ -45,7 +45,9 @@ class Policies:
         self._on_change()
 
     def _on_change(self) -> None:
-        table, primary, protected = self.state.quotas.table, self._general.primary, self._general.protected
+        table = self.state.quotas.table
+        primary = self._general.primary
+        protected = self._general.protected
         if table.digest == self._digest:
             return
         self._digest = table.digest
@@ -90,7 +92,8 @@ class Policies:
 
     def tick(self) -> float:
         """Let the quotas evict, of which only one does in a step. Return the time of the next tick."""
-        quotas, due_ms = list(self.quotas.values()), inf
+        quotas = list(self.quotas.values())
+        due_ms = inf
         for _ in quotas:
             self._turn = (self._turn + 1) % len(quotas)
             if (due_ms := quotas[self._turn].tick()) < inf:
@@ -127,7 +130,8 @@ class Policies:
     def record_access(self, keys: Sequence[Key], *, is_node_nearly_full: bool) -> None:
         """Tell the evictors that use LRU, and may soon have to evict, that operations have accessed `keys`."""
         for name, own_keys in self._by_evictor(keys):
-            evictor, quota = self.evictors.get(name, self._general), self.quotas.get(name)
+            evictor = self.evictors.get(name, self._general)
+            quota = self.quotas.get(name)
             if evictor.policy == "lru" and (is_node_nearly_full or (quota and quota.is_eviction_near)):
                 evictor.record_access(own_keys)
 

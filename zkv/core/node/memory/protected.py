@@ -73,7 +73,8 @@ class ProtectedKeys:
             len(ephemeral) >= MAX_EPHEMERAL_KEYS or not self._is_ephemeral(ephemeral[oldest], oldest)
         ):
             del self._expiries[ephemeral.pop(oldest)][oldest]
-        ephemeral[key], self._expiries[shard][key] = shard, expires_ms
+        ephemeral[key] = shard
+        self._expiries[shard][key] = expires_ms
 
     def _is_ephemeral(self, shard: int, key: Key) -> bool:
         return key in self._ephemeral and self._expiries[shard][key] > self._state.cluster_ms

@@ -172,7 +172,8 @@ class Quota:
         if self.evictor.policy == "none" and self._has_waited():
             self.tallies.bid(self._needed_bytes(unapplied + growth, holder))
         if plan in EVICTING:
-            self._approved_bytes, self._kept = max(self._approved_bytes, growth), kept
+            self._approved_bytes = max(self._approved_bytes, growth)
+            self._kept = kept
         return wire.BUSY
 
     def plan(self, growth: int, kept: Set[Key], holder: bytes | None = None) -> Plan:
@@ -189,7 +190,8 @@ class Quota:
 
     def answer(self, pull: TallyPull) -> Tally:
         """Return the answer to the question of another primary."""
-        reservations, self.state.quotas.is_report_wanted = self.reservations, True
+        reservations = self.reservations
+        self.state.quotas.is_report_wanted = True
         reservations.update()
         evictable = int(self.evictor.evictable_bytes(pull.enough_bytes, is_for_quota=True))
         sizes = self.evictor.own_bytes, reservations.bytes, reservations.postponed_by_others(None)
@@ -218,10 +220,12 @@ class Quota:
         A transaction needs room at several primaries at once. If many compete for the last of a quota, the manager
         moves that room from one to the next, and they time out before any has all of it or is refused.
         """
-        state, total_bytes = self.state, self.total_bytes
+        state = self.state
+        total_bytes = self.total_bytes
         if self.evictor.policy != "none" or total_bytes + growth <= NEARLY_FULL * self.quota_bytes:
             return True
-        transaction, since_ms = split_internal(holder)[1], state.now_ms - WAITER_MS
+        transaction = split_internal(holder)[1]
+        since_ms = state.now_ms - WAITER_MS
         waiters = self._waiters = {name: waiter for name, waiter in self._waiters.items() if waiter[1] > since_ms}
         if waiters and transaction not in waiters:
             own_share = len(self.evictor.primary.active) / state.settings.shards
@@ -289,7 +293,8 @@ class Quota:
 
     def _limit_bytes(self) -> float:
         """Return the allowance, or for a cache that exceeds it a limit that falls as `tick` evicts."""
-        own_bytes, allowed_bytes = self.evictor.own_bytes, self.allowed_bytes
+        own_bytes = self.evictor.own_bytes
+        allowed_bytes = self.allowed_bytes
         if own_bytes > allowed_bytes and self.evictor.has_victims:
             self._ceiling_bytes = max(allowed_bytes, min(self._ceiling_bytes, (1 + MARGIN) * own_bytes))
             return self._ceiling_bytes
@@ -300,10 +305,13 @@ class Quota:
         """Make room for a write that does not fit, until it stops being repeated."""
         now_ms = self.state.now_ms
         if not self._wanted_bytes or now_ms >= self._wanted_until_ms:
-            self._wanted_bytes, self._approved_bytes, self._wanted_since_ms = 0, 0, now_ms
+            self._wanted_bytes = 0
+            self._approved_bytes = 0
+            self._wanted_since_ms = now_ms
         elif growth > self._wanted_bytes and self._lacking_bytes(self._wanted_bytes) <= 0:
             self._wanted_since_ms = now_ms  # the earlier writes have their room, so their wait is over
-        self._wanted_bytes, self._wanted_until_ms = max(self._wanted_bytes, growth), now_ms + WANTED_MS
+        self._wanted_bytes = max(self._wanted_bytes, growth)
+        self._wanted_until_ms = now_ms + WANTED_MS
         if self.evictor.policy == "none":  # the manager counts what the transaction has reserved as used already
             growth -= 0 if holder is None else self.reservations.reserved_by(holder)
         else:  # the manager may expect this primary to evict all that it uses, but a reservation cannot be evicted
@@ -319,7 +327,8 @@ class Quota:
 
     def _has_waited(self) -> bool:
         """Return whether a write has waited for the manager or the other primaries in vain since their last news."""
-        now_ms, unanswered_ms = self.state.now_ms, self.state.quotas.unanswered_ms
+        now_ms = self.state.now_ms
+        unanswered_ms = self.state.quotas.unanswered_ms
         is_overdue = self._wanted_since_ms + wait_ms(self.state) <= now_ms < self._wanted_until_ms
         if is_overdue and self._wanted_bytes and self._lacking_bytes(self._wanted_bytes) > 0:
             unanswered_ms[self.name] = now_ms
@@ -381,12 +390,16 @@ class Quota:
 
     def tick(self) -> float:
         """Evict keys beyond the allowance, and for the writes that wait. Return the time of the next tick."""
-        now_ms, evictor = self.state.now_ms, self.evictor
+        now_ms = self.state.now_ms
+        evictor = self.evictor
         self._peak_bytes = max(self._peak_bytes, evictor.own_bytes)
         if self.reservations:
             self.reservations.update()
         if now_ms >= self._wanted_until_ms:
-            self._wanted_bytes, self._approved_bytes, self._spared, self._kept = 0, 0, (), frozenset()
+            self._wanted_bytes = 0
+            self._approved_bytes = 0
+            self._spared = ()
+            self._kept = frozenset()
         if now_ms >= self._unsettled_until_ms:
             self._newest = frozenset()
         if evictor.policy == "none" or (excess := self._excess_bytes()) <= 0:
@@ -405,7 +418,9 @@ class Quota:
 
     def _excess_bytes(self) -> float:
         """Return how much to evict now. The manager may have lowered the allowance for a need that has passed."""
-        now_ms, evictor, wanted = self.state.now_ms, self.evictor, self._approved_bytes
+        now_ms = self.state.now_ms
+        evictor = self.evictor
+        wanted = self._approved_bytes
         excess = evictor.own_bytes - self.allowed_bytes + (wanted and wanted + self.reservations.bytes)
         if excess > 0 and not evictor.has_victims and now_ms >= self._searched_ms + SEARCH_MS:
             self._searched_ms = now_ms

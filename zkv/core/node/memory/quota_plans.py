@@ -45,7 +45,9 @@ class Planner:
     """Chooses the plans for one namespace at one primary."""
 
     def __init__(self, evictor: Evictor, reservations: Reservations, tallies: Tallies) -> None:
-        self._evictor, self._reservations, self._tallies = evictor, reservations, tallies
+        self._evictor = evictor
+        self._reservations = reservations
+        self._tallies = tallies
 
     @property
     def _quota_bytes(self) -> int:
@@ -56,7 +58,9 @@ class Planner:
 
     def choose(self, growth: int, lacking: float, kept: Set[Key], holder: bytes | None, writer: Hashable) -> Plan:
         """Return the plan for a write that exceeds the allowance by `lacking`. See `Tallies.get` for `writer`."""
-        evictor, tallies, quota_bytes = self._evictor, self._tallies, self._quota_bytes
+        evictor = self._evictor
+        tallies = self._tallies
+        quota_bytes = self._quota_bytes
         own = evictor.own_bytes + growth
         if growth > quota_bytes:
             return Plan.REFUSE
@@ -81,7 +85,8 @@ class Planner:
         return Plan.EVICT_ANYWHERE if excess <= others.evictable_bytes else Plan.REFUSE
 
     def _without_eviction(self, own: int, writer: Hashable) -> Plan:
-        tallies, room = self._tallies, self._quota_bytes - own
+        tallies = self._tallies
+        room = self._quota_bytes - own
         if tallies.backup_bytes() > room:
             return Plan.REFUSE
         others = tallies.get(writer)
@@ -93,7 +98,8 @@ class Planner:
         That is 0 until a tally has been taken for this `occasion`, unless this node's replicas are proof enough.
         While no write waits at any primary, the namespace keeps `kept_share` of its quota.
         """
-        own, reserved = self._evictor.own_bytes + wanted, self._reservations.bytes
+        own = self._evictor.own_bytes + wanted
+        reserved = self._reservations.bytes
         if (surplus := self._beyond_nearly_full(own + self._tallies.backup_bytes(), kept_share)) > 0:
             return surplus
         if (others := self._tallies.get(occasion)) is None:

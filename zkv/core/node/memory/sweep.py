@@ -57,7 +57,8 @@ class Sweep:
 
     def advance(self, limit: int) -> Iterator[tuple[int, Key]]:
         """Look at the next `limit` entries, and yield the (shard, key) of the wanted ones."""
-        begun, end = 0, MAX_MISSES
+        begun = 0
+        end = MAX_MISSES
         for looked_at in range(limit):
             if looked_at >= end:
                 return
@@ -68,7 +69,8 @@ class Sweep:
                     return
                 self._on_begin()
                 self._hand = self._sweep(may_skip=self._has_found)
-                self._has_found, self._is_complete = False, True
+                self._has_found = False
+                self._is_complete = True
             elif self._is_wanted(*under_hand):
                 self.restart()
                 end = looked_at + 1 + MAX_MISSES
@@ -76,7 +78,8 @@ class Sweep:
 
     def restart(self) -> None:
         """Forget that nothing was found, because there may be wanted keys now."""
-        self._has_found, self.is_exhausted = True, False
+        self._has_found = True
+        self.is_exhausted = False
 
     def _sweep(self, *, may_skip: bool) -> Iterator[tuple[int, Key]]:
         """Yield a slice of each shard in turn. Emptying one shard after another would relieve only their backups."""
@@ -90,14 +93,18 @@ class Sweep:
     def _slices(self, shard: int, *, may_skip: bool) -> Iterator[list[Key]]:
         """Yield the keys of a shard that one sweep looks at. The store may change between two slices."""
         state = self._primary.state
-        registry, ledger, namespace = state.storage.store.collections, state.storage.store.ledger, self._namespace
+        registry = state.storage.store.collections
+        ledger = state.storage.store.ledger
+        namespace = self._namespace
         if namespace is not None:
             yield from _in_slices(len(ledger.keys_in(namespace, shard)), partial(ledger.rotate, namespace, shard))
             return
-        entries, collections = state.storage.store.count_in(shard), len(registry.anchors.get(shard, ()))
+        entries = state.storage.store.count_in(shard)
+        collections = len(registry.anchors.get(shard, ()))
         share = ENTRIES_PER_KEY * (entries - collections - registry.members.count_in(shard))
         if may_skip and share < entries:
-            self._is_complete, entries = False, share
+            self._is_complete = False
+            entries = share
             yield from _in_slices(collections, lambda size: move_to_back(registry.anchors.get(shard, {}), size))
         yield from _in_slices(entries, partial(state.storage.store.rotate, shard))
 

@@ -59,7 +59,8 @@ class Tallies:
     """What one primary knows of a namespace in the shards of the others."""
 
     def __init__(self, state: NodeState, name: str) -> None:
-        self._state, self.name = state, name
+        self._state = state
+        self.name = name
         self.is_exact = True
         """Whether the last result of `get` has come from the other primaries."""
         self._map_version = -1
@@ -103,7 +104,8 @@ class Tallies:
         looked for at least `enough_bytes` of evictable keys.
         """
         self._follow_map()
-        state, self.is_exact = self._state, True
+        state = self._state
+        self.is_exact = True
         if not self._primaries:
             return Others()
         if not self._are_up or features.QUOTA_TALLIES not in state.used_features:
@@ -148,7 +150,8 @@ class Tallies:
             return
         self._answers[boot] = tally
         if len(self._answers) == len(self._primaries):
-            answers, self._answers = self._answers.values(), None
+            answers = self._answers.values()
+            self._answers = None
             if self._state.now_ms <= self._began_ms + wait_ms(self._state):  # or else the first answers are old
                 self._others = Others(*map(sum, zip(*(answer[2:-1] for answer in answers), strict=True)))
                 self._answered, self._ended_ms = self._pull, self._state.now_ms
@@ -172,7 +175,8 @@ class Tallies:
         if writer is None:
             return True
         if len(self._arrivals) >= MAX_WRITERS:
-            self._older_arrivals, self._arrivals = self._arrivals, {}
+            self._older_arrivals = self._arrivals
+            self._arrivals = {}
         arrival = self._arrivals.setdefault(writer, self._older_arrivals.get(writer, self._pull.number))
         return self._answered.number > arrival
 
@@ -187,8 +191,11 @@ class Tallies:
         now_ms = self._state.now_ms
         # A quota that is removed and set again must not take the answers to its predecessor.
         number = max(self._pull.number + 1, int(1000 * now_ms))
-        self._pull, self._bid_bytes = TallyPull(self.name, number, self._enough_bytes, spare_bytes), bid_bytes
-        self._answers, self._began_ms, self._sent_ms = {}, now_ms, -inf
+        self._pull = TallyPull(self.name, number, self._enough_bytes, spare_bytes)
+        self._bid_bytes = bid_bytes
+        self._answers = {}
+        self._began_ms = now_ms
+        self._sent_ms = -inf
 
     def _send(self) -> None:
         """Begin a round, or repeat the questions that have no answer."""
@@ -205,12 +212,16 @@ class Tallies:
                 self._state.outbox.send(boot, self._pull)
 
     def _follow_map(self) -> None:
-        shard_map, boot = self._state.map, self._state.boot
+        shard_map = self._state.map
+        boot = self._state.boot
         if shard_map.version == self._map_version or is_one_shard(self.name):
             return
         others = {at: shard for at, shard in enumerate(shard_map.shards) if shard.primary != boot}
-        self._map_version, self._answers, self._ended_ms = shard_map.version, None, -inf
-        self._primaries, self._other_shards = sorted({shard.primary for shard in others.values()}), len(others)
+        self._map_version = shard_map.version
+        self._answers = None
+        self._ended_ms = -inf
+        self._primaries = sorted({shard.primary for shard in others.values()})
+        self._other_shards = len(others)
         self._backups = [at for at, shard in others.items() if boot in shard.replicas]
         members = map(shard_map.members.get, self._primaries)
         self._are_up = all(member is not None and member.state == UP for member in members)

@@ -71,13 +71,16 @@ class TombstoneCollector:
 
     def drop(self, *, now: bool = False) -> None:
         """Drop a bounded number of the tombstones that are due. Pass `now` if a batch is being sent anyway."""
-        now_ms, tombstones = self.state.now_ms, self.state.storage.tombstones
+        now_ms = self.state.now_ms
+        tombstones = self.state.storage.tombstones
         if now_ms < self._next_drop_ms() and not (now and self._budget > 0):
             return
         if now_ms != self._dropped_ms:
             self._dropped_ms, self._budget = now_ms, self._slice_size()
         self._lowest_counters.clear()
-        queues, rechecks, budget = self._queues(), tombstones.rechecks, self._budget
+        queues = self._queues()
+        rechecks = tombstones.rechecks
+        budget = self._budget
         while self._budget > 0:
             # Take whatever has been due for longest, so that a steady flow of one kind does not starve the others.
             queue, keep_ms = min(queues, key=lambda item: item[0][0].at_ms + item[1] if item[0] else inf)
@@ -178,7 +181,8 @@ class TombstoneCollector:
 
     def _may_drop(self, shard: int, version: int, *, by_client: bool) -> bool:
         """Return whether no replica of `shard` needs this node to keep the tombstone with this version."""
-        entry, boot = self.state.map.shards[shard], self.state.boot
+        entry = self.state.map.shards[shard]
+        boot = self.state.boot
         if shard in self.state.storage.kept and wire.epoch_of(version) < entry.epoch:
             return True  # it may never commit, and the backfill would remove it anyway
         # During a backfill, keep the tombstones of client deletes, or the learner might keep older entries. The others

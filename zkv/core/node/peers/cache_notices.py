@@ -49,7 +49,8 @@ class CacheNotices:
 
     def leases_end_ms(self) -> float:
         """Return when the node leases of former primaries have ended, given that these no longer serve."""
-        context, longest = self._context, self._context.longest_timers
+        context = self._context
+        longest = self._context.longest_timers
         stretch = 1 + context.settings.drift_margin
         node_lease_ms = full_lease_ms(context) + 2 * (longest.round_trip_ms - context.settings.round_trip_ms)
         return min(context.now_ms, self._noticed_ms + longest.lease_ms * stretch) + node_lease_ms * stretch

@@ -48,7 +48,9 @@ class SendWindow:
 
     def record_ack(self, received: int, now_ms: float) -> None:
         """Record the acknowledgement of all batches up to `received`, and adapt the window."""
-        in_flight, before, sent_ms = self._in_flight, self.used_bytes, now_ms
+        in_flight = self._in_flight
+        before = self.used_bytes
+        sent_ms = now_ms
         while in_flight and in_flight[0][0] <= received:
             _, size, sent_ms = in_flight.popleft()
             self.used_bytes -= size

@@ -72,7 +72,8 @@ class Leases:
                 lease.future_grants = [(granted, expiry_ms - excess_ms) for granted, expiry_ms in lease.future_grants]
         elif excess_ms < 0:
             self._longer_since = version
-        self.lease_ms, self._shortest_ms = lease_ms, min(lease_ms, self._shortest_ms)
+        self.lease_ms = lease_ms
+        self._shortest_ms = min(lease_ms, self._shortest_ms)
 
     def record_request(self, peer: int, now_ms: float) -> int:
         """Record that a request is being sent to `peer`, and return its token."""
@@ -141,7 +142,8 @@ class Leases:
             if not self.is_usable(version, own_version):
                 waiting.append((version, expiry_ms))
             elif (expiry_ms, version) > (lease.expiry_ms, lease.version):
-                lease.version, lease.expiry_ms = version, expiry_ms
+                lease.version = version
+                lease.expiry_ms = expiry_ms
         lease.future_grants = waiting
 
     def is_usable(self, grantor_version: int, own_version: int) -> bool:

@@ -54,7 +54,8 @@ class Peers:
 
     def assign_roles(self, held: Iterable[Shard]) -> None:
         """Derive `backups` and `primaries` from the map entries of the shards that this node holds."""
-        self.backups, self.primaries = set(), set()
+        self.backups = set()
+        self.primaries = set()
         for replicas, learners in {(entry.replicas, entry.learners) for entry in held}:
             if replicas[0] == self._context.boot:
                 self.backups.update(replicas[1:], learners)

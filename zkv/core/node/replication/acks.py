@@ -57,7 +57,8 @@ class AckHandler:
 
     def tick(self) -> float:
         """Retransmit the batches that peers have not acknowledged in time. Return when this is next due."""
-        state, due_ms = self.state, float("inf")
+        state = self.state
+        due_ms = float("inf")
         for peer, stream in state.peers.outgoing.items():
             if stream.unacked:
                 self._retransmit(peer, stream.resend_overdue(state.now_ms))

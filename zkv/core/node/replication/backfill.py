@@ -141,7 +141,8 @@ class Backfill:
         self.shards = deque(shard for shard in self.shards if shard not in shards)
         if self.shard in shards:
             self.shard, self.copy, self.keys, self.pending_keys = -1, None, iter(()), []
-            self.difference, self.next_keys = None, []
+            self.difference = None
+            self.next_keys = []
         self.offers.forget(shards)
         self.sealed = False  # the final chunk may have been refused along with these shards
 
@@ -205,7 +206,8 @@ class Backfills:
         for backfills in turns:
             self._send_chunks(backfills)
         if not self._has_time:
-            self._slices, self._slice_cost = self._slices + 1, 0
+            self._slices = self._slices + 1
+            self._slice_cost = 0
             self._pace.begin(writes=True)
             self._due_ms = self._pace.due_ms
 
@@ -257,7 +259,8 @@ class Backfills:
         least = WINDOW_CHUNKS
         if self.state.client_load.is_busy:
             # Writes wait behind the chunks in their stream. The measured time includes that queue and would enlarge it.
-            least, rtt_ms = 1, min(rtt_ms, self.state.settings.round_trip_ms)
+            least = 1
+            rtt_ms = min(rtt_ms, self.state.settings.round_trip_ms)
         window = least + int(self._rate() * rtt_ms / CHUNK_BYTES)
         for backfill in backfills:
             stream = self.state.peers.stream_to(backfill.learner)
@@ -294,7 +297,8 @@ class Backfills:
                 if not self._begin_shard(backfill):
                     break
             elif not self._begin_round(backfill):
-                backfill.remaining_keys, backfill.all_sent = 0, True
+                backfill.remaining_keys = 0
+                backfill.all_sent = True
                 return None if backfill.sealed else self._seal(backfill)
         return b""
 
@@ -333,7 +337,8 @@ class Backfills:
             return False
         backfill.shard = backfill.shards.popleft()
         backfill.copy = storage.store.copier.copy_keys(backfill.shard)
-        backfill.keys, backfill.next_keys = backfill.copy.take_keys(), []
+        backfill.keys = backfill.copy.take_keys()
+        backfill.next_keys = []
         backfill.difference = Difference(storage, backfill.shard, backfill.keys, offer) if offer else None
         return True
 
@@ -362,7 +367,8 @@ class Backfills:
     def _next_sessions_batch(self, backfill: Backfill) -> bytes | None:
         """Return the next batch of sessions, or None. The watermark and records of each row are read together."""
         rows = []
-        examined, most = 0, self._chunk_entries
+        examined = 0
+        most = self._chunk_entries
         for row, cost in backfill.session_rows:
             rows.append(row)
             examined += cost
@@ -396,7 +402,8 @@ class Backfills:
                 records += record.export(batch, backfill.group.shards)
                 if examined >= CHUNK_ENTRIES:
                     yield Session(client, session.watermark, records), examined
-                    records, examined = [], 1
+                    records = []
+                    examined = 1
             yield Session(client, session.watermark, records), examined
 
     def _iter_history(self, shards: list[int], epochs: list[int]) -> Iterator[bytes]:
@@ -406,7 +413,8 @@ class Backfills:
         """
         history = self.state.storage.history
         head = shards, epochs, list(map(history.floor, shards))
-        store, snapshot = self.state.storage.store, history.export(shards)
+        store = self.state.storage.store
+        snapshot = history.export(shards)
         if not history.pins.by_prefix:
             yield from self._iter_events(head, snapshot, store.committed)
             return
@@ -431,7 +439,9 @@ class Backfills:
                 self._slice_cost += examined
                 are_named = list(map({shard for shard, _ in rows}.__contains__, shards))  # the last batch names all
                 yield _history_part(rows_where(are_named, *head), rows) if rows else b""
-                rows, examined, size = [], 0, 0
+                rows = []
+                examined = 0
+                size = 0
         yield _history_part(head, rows)
 
     def _next_entries_batch(self, backfill: Backfill) -> bytes | None:
@@ -443,7 +453,8 @@ class Backfills:
         if entries is None:
             backfill.pending_keys = chosen
             return b""
-        backfill.pending_keys, keys = [], list(found)
+        backfill.pending_keys = []
+        keys = list(found)
         if not keys:  # the chosen keys are gone, but others may follow
             self._due_ms = self.state.now_ms if chosen else self._due_ms
             return b"" if chosen else None
@@ -467,7 +478,8 @@ class Backfills:
 
     def _promote(self, backfill: Backfill) -> None:
         """Move a backfill to the join phase and then to the report phase, if it is ready for them (SAFETY 22)."""
-        state, group = self.state, backfill.group
+        state = self.state
+        group = backfill.group
         acked = state.peers.stream_to(backfill.learner).acked
         complete = backfill.all_sent and group.shards <= backfill.sent and acked >= backfill.last_seq
         if complete and not backfill.joined and self.has_grant(backfill):

@@ -204,14 +204,16 @@ class Backup:
 
         Raises `_BaseUnavailable` unless all rows that will pass the epoch check have their bases.
         """
-        state, stored = self.state, dict[Name, StoredEntry]()
+        state = self.state
+        stored = dict[Name, StoredEntry]()
         for part in parts:
             if isinstance(part, SuffixesPart):
                 stored |= stored_bases(state.storage.store, part)
         loaded = state.storage.overflow.load_values(list(stored.values()))
         if loaded is None:  # the values were spilled before overflow was turned off, and are being read now
             raise _BaseUnavailable
-        known, expanded = dict(zip(stored, loaded, strict=True)), []
+        known = dict(zip(stored, loaded, strict=True))
+        expanded = []
         for part in parts:
             if isinstance(part, WritesPart):
                 for shard, key, version, value in zip(part.shards, part.keys, part.versions, part.values, strict=True):
@@ -237,7 +239,8 @@ class Backup:
             accepted = self._filter_by_epoch(stream, header.sender, seq, part.shards, part.versions)
             if not accepted:
                 return None
-            part, short = part.pick(accepted), short.pick(accepted)
+            part = part.pick(accepted)
+            short = short.pick(accepted)
         self.state.storage.apply_appends(part, short)
         self.state.counters["suffixes applied"] += 1
         return part
@@ -266,7 +269,8 @@ class Backup:
         """Return whether `epoch` is current for `shard`, `sender` is its primary, and this node a replica or
         learner.
         """
-        entry, boot = self.state.map.shards[shard], self.state.boot
+        entry = self.state.map.shards[shard]
+        boot = self.state.boot
         return entry.epoch == epoch and entry.primary == sender and (boot in entry.replicas or boot in entry.learners)
 
     def _refuse(self, stream: InStream, shard: int, seq: int) -> None:
@@ -286,7 +290,8 @@ class Backup:
 
         For a learner this starts the subscription: later batches continue from this position.
         """
-        store, shard_map = self.state.storage.store, self.state.map
+        store = self.state.storage.store
+        shard_map = self.state.map
         for shard, epoch, position in zip(*part, strict=True):
             if self._is_current_primary(sender, shard, epoch):
                 if self.state.boot in shard_map.shards[shard].learners:
@@ -305,7 +310,8 @@ class Backup:
 
         While a shard has learners, its primary drops only the tombstones of expired and evicted entries (SAFETY 20).
         """
-        entries, store = self.state.map.shards, self.state.storage.store
+        entries = self.state.map.shards
+        store = self.state.storage.store
         theirs = {shard for shard in set(part.shards) if entries[shard].primary == header.sender}
         store.drop_tombstones(*rows_where(list(map(theirs.__contains__, part.shards)), *part))
 
@@ -313,7 +319,8 @@ class Backup:
 
     def _apply_chunk(self, stream: InStream, sender: int, seq: int, part: BackfillPart) -> None:
         """Apply a backfill chunk (SAFETY 21)."""
-        shard, state = part.shard, self.state
+        shard = part.shard
+        state = self.state
         if self._is_current_primary(sender, shard, part.epoch):
             self.catch_up.before_chunk(shard)
             state.storage.apply_chunk(part)
@@ -401,7 +408,8 @@ class Backup:
         if not mine or state.wal.disk.holds_commits:
             return
         tails = state.storage.tails_of(mine)
-        entries, positions = state.map.shards, state.storage.store.positions
+        entries = state.map.shards
+        positions = state.storage.store.positions
         state.outbox.send(
             route, Tails([Tail(shard, entries[shard].epoch, positions[shard], tails[shard]) for shard in mine])
         )

@@ -86,8 +86,11 @@ class CatchUp:
 
     def _pages(self, sender: int, pull: DigestPull) -> list[DigestPage]:
         """Return as many of the requested digests as fit into a slice."""
-        storage, load = self.state.storage, self.state.client_load
-        room, room_bytes, start = load.slice_of(OFFERED_ENTRIES), load.slice_of(DIGESTED_BYTES), pull.start
+        storage = self.state.storage
+        load = self.state.client_load
+        room = load.slice_of(OFFERED_ENTRIES)
+        room_bytes = load.slice_of(DIGESTED_BYTES)
+        start = pull.start
         pages: list[DigestPage] = []
         for shard, epoch in zip(pull.shards, pull.epochs, strict=True):
             if not self._is_current(sender, shard, epoch):
@@ -103,7 +106,8 @@ class CatchUp:
                 count, size = count_within(storage, keys, entries, room_bytes)
                 is_last = kept.is_exhausted and start + count >= len(kept.offered)
                 pages.append(DigestPage(shard, digests_of(storage.store, keys[:count], entries[:count]), is_last))
-                room, room_bytes = room - count, room_bytes - size
+                room = room - count
+                room_bytes = room_bytes - size
                 if not is_last or min(room, room_bytes) <= 0:
                     break
             start = 0
@@ -111,7 +115,8 @@ class CatchUp:
 
     def _remove(self, shard: int, keys: Sequence[Any], *, is_last: bool) -> None:
         """Remove the kept entries of these keys. Any that the stream has written since then stay."""
-        storage, first = self.state.storage, self.state.map.shards[shard].epoch << wire.COUNTER_BITS
+        storage = self.state.storage
+        first = self.state.map.shards[shard].epoch << wire.COUNTER_BITS
         rows = zip(keys, storage.store.entries_in(shard, keys), strict=True)
         old = [key for key, entry in rows if entry is not ABSENT and version_of(entry) < first]
         storage.remove_kept(EntriesRemoved(shard, old, is_last))
@@ -122,7 +127,8 @@ class CatchUp:
 
         The new writes of a shard arrive before its kept entries are compared, so both together can exceed the limit.
         """
-        state, storage = self.state, self.state.storage
+        state = self.state
+        storage = self.state.storage
         if unused := {shard for shard in storage.kept.keys() - storage.stale.copies if not self._is_learner(shard)}:
             storage.clear_shards(unused)
         needed_bytes = storage.used_bytes - storage.overflow.spillable_bytes + storage.wanted_bytes

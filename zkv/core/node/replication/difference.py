@@ -84,7 +84,8 @@ class Offers:
         """Record the learner's reply, if it answers the present request."""
         if self._pull is None or reply.token != self._pull.token:
             return
-        self._pull, self.due_ms = None, inf
+        self._pull = None
+        self.due_ms = inf
         for shard, digests, is_last in reply.pages:
             self._partial.setdefault(shard, array("Q")).extend(digests)
             if is_last:
@@ -93,7 +94,8 @@ class Offers:
     def forget(self, shards: AbstractSet[int]) -> None:
         """Forget the offers of shards whose epochs have changed, including any that are on their way."""
         if self._pull is not None and not shards.isdisjoint(self._pull.shards):
-            self._pull, self.due_ms = None, inf
+            self._pull = None
+            self.due_ms = inf
         for offers in (self._partial, self._complete):
             for shard in offers.keys() & shards:
                 del offers[shard]

@@ -47,7 +47,9 @@ class LeaseRenewal:
 
         In idle mode, request them only occasionally, to check that the peers still reply.
         """
-        state, leases, settings = self.state, self.state.peers.leases, self.state.settings
+        state = self.state
+        leases = self.state.peers.leases
+        settings = self.state.settings
         due_ms = float("inf")
         for peer in state.peers.backups:
             if self.manager_link.is_idle:
@@ -66,7 +68,8 @@ class LeaseRenewal:
 
     def _interval_ms(self, peer: int) -> float:
         """Return the time from the last request to `peer` until the next one, outside idle mode."""
-        leases, renewal_ms = self.state.peers.leases, self.state.settings.lease_ms / 5
+        leases = self.state.peers.leases
+        renewal_ms = self.state.settings.lease_ms / 5
         if not (self._needs_grant(peer) or self.backfills.awaits_sync(peer) or self._has_used_room(peer)):
             return renewal_ms
         unanswered_ms = leases.requested_ms(peer) - leases.waiting_since_ms(peer)

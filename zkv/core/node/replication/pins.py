@@ -33,13 +33,15 @@ def apply_watches(state: NodeState, sender: int, part: WatchesPart) -> None:
     A former primary counts too, because it may have started them. The exception is a copy from a backup, to whose
     history its tokens may not belong.
     """
-    history, entries = state.storage.history, state.map.shards
+    history = state.storage.history
+    entries = state.map.shards
     if not part.are_open:
         for watch, prefix in zip(part.watches, part.prefixes, strict=True):
             history.pins.close(pin_name(prefix, watch), watch)
         return
     foreign = [shard for shard in history.restored.intersection(part.shards) if entries[shard].primary != sender]
-    bits, floors = bits_of(part.shards) & ~bits_of(foreign) & (1 << len(entries)) - 1, _all_floors(state)
+    bits = bits_of(part.shards) & ~bits_of(foreign) & (1 << len(entries)) - 1
+    floors = _all_floors(state)
     for watch, prefix in zip(part.watches, part.prefixes, strict=True):
         history.pins.open(pin_name(prefix, watch), watch, bits, floors).opened_ms = state.now_ms
 
@@ -57,11 +59,13 @@ class PinExport:
 
     def parts(self) -> Iterator[PinsPart]:
         """Yield the parts with the pins. Each must be sent at once, so that it follows no close of its watches."""
-        pins, shards = self._history.pins, self._head.shards
+        pins = self._history.pins
+        shards = self._head.shards
         wanted = bits_of(set(shards) - pins.incomplete)
         length = wanted.bit_length() // 8 + 1
         copies: list[CopiedPin] = []
-        size, is_first = 0, True
+        size = 0
+        is_first = True
         for pin in filter(None, map(pins.get, list(pins.by_prefix))):
             watches = [watch for watch, bits in pin.watches.items() if bits & wanted]
             masks = [(pin.watches[watch] & wanted).to_bytes(length) for watch in watches]
@@ -74,7 +78,9 @@ class PinExport:
                 size += 256 + len(pin.prefix) + 8 * len(shards) + (64 + length) * len(watches[some])
                 if size >= PART_BYTES:
                     yield self._head._replace(is_first=is_first, pins=copies)
-                    copies, size, is_first = [], 0, False
+                    copies = []
+                    size = 0
+                    is_first = False
         yield self._head._replace(is_first=is_first, pins=copies)
 
     def events(self) -> Iterator[tuple[list[tuple[int, Event]], int]]:
@@ -90,7 +96,9 @@ class PinExport:
 
 def inherit_pins(state: NodeState, part: PinsPart, ours: set[int]) -> None:
     """Apply a part of a backfill to the shards `ours`, of which this node is a learner."""
-    pins, floors, accepted = state.storage.history.pins, _all_floors(state), bits_of(ours)
+    pins = state.storage.history.pins
+    floors = _all_floors(state)
+    accepted = bits_of(ours)
     if part.is_first:
         for shard in ours:
             pins.begin(shard)

@@ -137,7 +137,8 @@ class Primary:
 
     def depend_on_shard(self, waits: dict[ReplicaGroup, int], shard: int) -> None:
         """Add to `waits` the commit of everything written to `shard` so far."""
-        group, version = self.group_of[shard], self.state.storage.store.positions[shard]
+        group = self.group_of[shard]
+        version = self.state.storage.store.positions[shard]
         base = self.bases[shard]
         if group is not None and version > base + group.committed:
             waits[group] = max(version - base, waits.get(group, 0))
@@ -240,8 +241,10 @@ class Primary:
 
     def remove(self, rows: Sequence[tuple[int, str | bytes]], kind: int, *, is_for_quota: bool = False) -> None:
         """Delete expired or evicted entries as a replicated write (SAFETY 9). `kind` is the kind of watch event."""
-        shards, keys = [shard for shard, _ in rows], [key for _, key in rows]
-        versions, mark = self.next_versions(shards), wire.FOR_QUOTA if is_for_quota else 0
+        shards = [shard for shard, _ in rows]
+        keys = [key for _, key in rows]
+        versions = self.next_versions(shards)
+        mark = wire.FOR_QUOTA if is_for_quota else 0
         self.write({}, WritesPart(SYSTEM, kind, mark, None, shards, versions, keys, [None] * len(rows)))
 
     def notify(self, group: ReplicaGroup, notice: ActivePart | DropPart | NoOpResultsPart | WatchesPart) -> None:
@@ -427,7 +430,8 @@ class Primary:
 
         That is the case at the start of an epoch, while the shard is being reconciled or no grant covers the change.
         """
-        entries, boot = self.state.map.shards, self.state.boot
+        entries = self.state.map.shards
+        boot = self.state.boot
         for shard in set(shards):
             if shard >= len(entries) or entries[shard].primary != boot or entries[shard].withheld:
                 continue
@@ -501,7 +505,8 @@ class Primary:
         self.fenced -= shards
         self._under_replicated -= shards
         for shard in shards:
-            group, self.group_of[shard] = self.group_of[shard], None
+            group = self.group_of[shard]
+            self.group_of[shard] = None
             if group is None:
                 continue
             group.shards.discard(shard)
@@ -528,7 +533,8 @@ class Primary:
             # Receivers must orphan these entries first, which they do when a header shows them the new map version.
             self.defer(zip(group.receivers, seqs, strict=True))
         group.pending.clear()
-        waiters, group.waiters = list(group.waiters), type(group.waiters)()
+        waiters = list(group.waiters)
+        group.waiters = type(group.waiters)()
         for _, reply in waiters:
             self._resolve(reply)
 

@@ -101,21 +101,26 @@ class ReadLeases:
         If `stale` is true, serve a GET_STALE instead. It needs no lease and may return a committed value that has since
         been overwritten.
         """
-        state, store = self.state, self.state.storage.store
+        state = self.state
+        store = self.state.storage.store
         if not stale:
             self._renew_until_ms = state.now_ms + RENEW_AFTER_READ_MS
-        reply.versions, reply.values, reply.entries = [0] * len(keys), None, [ABSENT] * len(keys)
+        reply.versions = [0] * len(keys)
+        reply.values = None
+        reply.entries = [ABSENT] * len(keys)
         first: dict[int, int] = {}
         # Only the primary expires entries (SAFETY 28). Without cluster time, any entry with a TTL may be expiring.
         near_ms = state.cluster_ms + EXPIRY_MARGIN_MS if state.cluster_ms else float("inf")
         for position, (shard, key) in enumerate(zip(reply.shards, keys, strict=True)):
             entry = store.entry(shard, key)
-            version, expires_ms = version_of(entry), expires_ms_of(entry)
+            version = version_of(entry)
+            expires_ms = expires_ms_of(entry)
             may_read = self.is_in_sync(shard) if stale else self.may_read(shard)
             is_shown = may_read and location_of(entry) is None and not 0 < expires_ms <= near_ms
             is_shown = is_shown and (stale or not store.locks.blocks(shard, key, writes=False))
             if is_shown and self.is_committed(shard, version, first):
-                reply.versions[position], reply.entries[position] = version, entry
+                reply.versions[position] = version
+                reply.entries[position] = entry
                 state.counters["stale reads" if stale else "replica reads"] += 1
             else:
                 reply.set_status(position, wire.MOVED)

@@ -133,7 +133,8 @@ class Takeovers:
 
     def wait_until_ms(self, shard: int) -> float:
         """Return the time by which every lease on `shard` that depended on this node's grant has expired."""
-        settings, lease_ms = self.state.settings, self.state.longest_timers.lease_ms
+        settings = self.state.settings
+        lease_ms = self.state.longest_timers.lease_ms
         return self.state.peers.grants.wait_from_ms(shard) + lease_ms * (1 + settings.drift_margin)
 
     def abandon(self, shard: int) -> None:
@@ -235,7 +236,8 @@ class Takeovers:
 
     def reconcile(self, takeover: Takeover) -> None:
         """Adopt the longest tail and determine the entries that each replica lacks (SAFETY 16)."""
-        state, shard = self.state, takeover.shard
+        state = self.state
+        shard = takeover.shard
         own = state.storage.store.positions[shard]
         longest = max(takeover.positions, key=takeover.positions.__getitem__, default=None)
         if longest is not None and takeover.positions[longest] > own:
@@ -291,7 +293,8 @@ class Takeovers:
         return self.state.now_ms >= takeover.caches_until_ms
 
     def _activate(self, shards: list[int]) -> None:
-        state, primary = self.state, self.primary
+        state = self.state
+        primary = self.primary
         for shard in shards:
             takeover = self.running.pop(shard)
             position = state.storage.store.positions[shard]

@@ -95,7 +95,9 @@ class FairQueue:
     )
 
     def __init__(self) -> None:
-        self._batches, self._small, self._large = _Lane(), _Lane(), _Lane()
+        self._batches = _Lane()
+        self._small = _Lane()
+        self._large = _Lane()
         self._busy: list[_Lane] = []
         """Lanes with queued frames."""
         self._bytes = 0
@@ -116,7 +118,8 @@ class FairQueue:
 
     def begin_step(self, now_ms: float, clock: Callable[[], float]) -> None:
         """Start the time budget of a step. `clock` returns the current time."""
-        self._clock, self._ends_ms = clock, now_ms + STEP_MS
+        self._clock = clock
+        self._ends_ms = now_ms + STEP_MS
 
     def record_upkeep(self, took_ms: float) -> None:
         """Record time between steps that was spent on the WAL or on reclaiming memory. It earns a backlog nothing."""
@@ -135,7 +138,8 @@ class FairQueue:
         """Queue a frame. Return False if there is no room for it."""
         source, header, frame, _ = arrival
         is_batch = header.kind == wire.BATCH
-        sender, size = header.sender if is_batch else source, len(frame) + FRAME_BYTES
+        sender = header.sender if is_batch else source
+        size = len(frame) + FRAME_BYTES
         lane = self._batches if is_batch else self._small if len(frame) <= wire.SMALL_BYTES else self._large
         waiting = self._sizes.get(sender, 0)
         if self._bytes + size > WAITING_BYTES or (waiting and waiting + size > SENDER_BYTES):

@@ -99,7 +99,8 @@ class PendingReply:
                 (self.request, self.attempt, int(now_ms), None, wire.ONE_U64.pack(*self.versions), self.values)
             )
         statuses = None if self.statuses is None else bytes(self.statuses)
-        versions, values = self.versions, self.values
+        versions = self.versions
+        values = self.values
         if statuses is not None and wire.BUSY in statuses:
             versions = [
                 self.busy_ms if status == wire.BUSY else version
@@ -116,7 +117,8 @@ class PendingReply:
     def columns(self) -> tuple[MutableSequence[int], list[Any]]:
         """Return the versions and the values, with a place for each operation, for the caller to fill in."""
         count = len(self.shards)
-        self.versions, self.values = self.versions or [0] * count, self.values or [None] * count
+        self.versions = self.versions or [0] * count
+        self.values = self.values or [None] * count
         return self.versions, self.values
 
     def set_status(self, position: int, status: int) -> None:
@@ -138,7 +140,8 @@ class PendingReply:
         size = 0
         for index, entry in enumerate(self.entries):
             if entry is not ABSENT:
-                before, size = size, size + size_of_stored(entry)
+                before = size
+                size = size + size_of_stored(entry)
                 if before and size > MAX_REPLY_BYTES:
                     self.set_status(index, wire.BUSY)
 
@@ -146,7 +149,9 @@ class PendingReply:
         """Discard all results, so that the client has to retry."""
         count = len(self.versions)
         self.statuses = bytearray((wire.MAYBE if self.writes else wire.BUSY,)) * count
-        self.versions, self.values, self.entries = [0] * count, None, None
+        self.versions = [0] * count
+        self.values = None
+        self.entries = None
 
     def demote(self, shards: set[int]) -> None:
         """Set the status MAYBE for the operations on `shards`, which this node has lost, and stop waiting for them."""

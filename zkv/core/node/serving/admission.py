@@ -79,14 +79,16 @@ class Admission:
 
     def wait_for_caches(self, request: ClientRequest, reply: PendingReply, free_ms: float) -> None:
         """Defer a write until `free_ms`, when no client serves its keys any more, or else refuse it (SAFETY 63)."""
-        state, wait_ms = self.state, free_ms - self.state.now_ms
+        state = self.state
+        wait_ms = free_ms - self.state.now_ms
         state.counters["writes that waited for caches"] += 1
         # A request that has left the queue for locks must be decided now, because a later one may follow at once.
         may_wait = request.may_wait_for_lock and free_ms < reply.deadline_ms
         if may_wait and self.deferred.defer((), request.arrival, lambda _: state.now_ms < free_ms, wait_ms):
             self.deduplicator.ensure_session(request, reply.route)  # so that a release can withdraw the write
         else:
-            reply.busy_ms, reply.busy_cause = ceil(wait_ms), WAITS_FOR_CACHES
+            reply.busy_ms = ceil(wait_ms)
+            reply.busy_cause = WAITS_FOR_CACHES
             self.refuse_attempt(request, reply, wire.BUSY)
 
     def wait_for_dump(self, request: ClientRequest, reply: PendingReply, dumps: DumpBarrier) -> None:
@@ -141,7 +143,8 @@ class Admission:
         This is the admission check of both the fast and the general path. If it fails, the general path decides for
         each operation. `routed_by` is the version of the client's map. The caller must check the locks.
         """
-        state, primary = self.state, self.primary
+        state = self.state
+        primary = self.primary
         return (
             state.now_ms < primary.covered_until_ms
             and routed_by >= primary.newest_term_start
@@ -199,7 +202,8 @@ class Admission:
         `record` holds the results of earlier attempts, and `admission` is the status from `Deduplicator.open_session`.
         """
         count = len(reply.shards)
-        reply.versions, reply.values = [0] * count, [None] * count
+        reply.versions = [0] * count
+        reply.values = [None] * count
         full = {peer for peer, stream in self.state.peers.outgoing.items() if stream.full}
         overtaken = self.deduplicator.find_overtaken(request, record, count)
         clockless = self._lacks_clock(request)
@@ -302,13 +306,16 @@ class Admission:
         state = self.state
         if not state.now_ms < state.wal.refuses_since_ms + HANDOVER_MS < reply.deadline_ms - MARGIN_MS:
             return False
-        entries, members = state.map.shards, state.map.members
+        entries = state.map.shards
+        members = state.map.members
         return any(members[boot].disk for shard in set(reply.shards) for boot in entries[shard].replicas[1:])
 
     def refuse(self, reply: PendingReply, status: int, busy: Sequence[int] = ()) -> None:
         """Refuse all operations of a request with one status, except those at the positions that are `busy`."""
-        count, reply.is_undecided = len(reply.shards), False
-        reply.versions, reply.statuses = [0] * count, bytearray((status,)) * count
+        count = len(reply.shards)
+        reply.is_undecided = False
+        reply.versions = [0] * count
+        reply.statuses = bytearray((status,)) * count
         for position in busy:
             reply.set_status(position, wire.BUSY)
         self.state.outbox.send_reply(reply)

@@ -45,7 +45,9 @@ class BulkPuts:
     """Paces the large puts of one node."""
 
     def __init__(self, admission: Admission) -> None:
-        self.state, self.primary, self.memory = admission.state, admission.primary, admission.memory
+        self.state = admission.state
+        self.primary = admission.primary
+        self.memory = admission.memory
         self._admission = admission
         self._taken_ms = -inf
         """The time of the last step that has executed a paced put, or has been left to other frames."""
@@ -65,7 +67,9 @@ class BulkPuts:
 
     def _growth_in_full_cache(self, request: ClientRequest) -> Growth | None:
         """Return the growth of a put if it has many new keys and may need evictions."""
-        memory, keys, values = self.memory, request.keys, request.values or ()
+        memory = self.memory
+        keys = request.keys
+        values = request.values or ()
         if not (memory.is_active and memory.policies.evicts) or self.state.wal.disk.is_full:
             return None
         namespace = common_owner(keys)
@@ -97,7 +101,8 @@ class BulkPuts:
 
     def _take_step(self, counter: int | None) -> None:
         """Keep evictions and further paced puts out of this step. The next one follows at once."""
-        self._taken_ms, self._counter = self.state.now_ms, counter
+        self._taken_ms = self.state.now_ms
+        self._counter = counter
         self.memory.skip_tick()
 
     def _evicts_for(self, growth: Growth) -> bool:

@@ -44,7 +44,9 @@ class CacheGrants:
 
         `since` is the client's position. `renewed` collects the namespaces whose node leases the reply already has.
         """
-        state, leases, namespace = self.state, self.state.cache_leases, owner_of(key)
+        state = self.state
+        leases = self.state.cache_leases
+        namespace = owner_of(key)
         key_lease_ms = self.key_lease_ms(entry[2]) if self._may_hold(shard, key, entry) else 0
         wants_lease = key_lease_ms > 0 or (since and namespace not in renewed)
         if not (wants_lease and (node_lease_ms := leases.lease_ms(namespace))):

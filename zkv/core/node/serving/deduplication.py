@@ -57,7 +57,9 @@ class Deduplicator:
         of the first copy were definite. The duplicate's own refusals are not definite: the first copy may have been
         executed and be waiting for its commit (SAFETY 25).
         """
-        sessions, client, batch = self.state.storage.sessions, request.client, request.batch
+        sessions = self.state.storage.sessions
+        client = request.client
+        batch = request.batch
         session, cause = self.ensure_session(request, reply.route)
         if self.is_duplicate(client, batch, reply.attempt):
             self.state.counters["duplicate requests"] += 1
@@ -71,7 +73,9 @@ class Deduplicator:
 
     def ensure_session(self, request: ClientRequest, route: Address) -> tuple[Session | None, str]:
         """Return the client's session, which is created if necessary, or None and the reason why it gets none."""
-        sessions, client, now_ms = self.state.storage.sessions, request.client, self.state.now_ms
+        sessions = self.state.storage.sessions
+        client = request.client
+        now_ms = self.state.now_ms
         if sessions.find(client):
             return sessions.open(client, request.watermark, now_ms), ""
         if self._lacks_share(route):
@@ -178,7 +182,8 @@ class Deduplicator:
 
         If the reply is lost, a retry then gets the same results.
         """
-        values, statuses = reply.values or (), reply.statuses or bytes(len(reply.shards))
+        values = reply.values or ()
+        statuses = reply.statuses or bytes(len(reply.shards))
         results = [None if statuses[at] else values[at] for at in overtaken]
         if size_of_all(results) > OVERTAKEN_BYTES:
             return

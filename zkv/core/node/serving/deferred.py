@@ -89,7 +89,8 @@ class DeferredRequests:
 
         With `is_first`, which one call in each step sets, one such request is executed even if no time is left.
         """
-        waiting, self.waiting = self.waiting, deque()
+        waiting = self.waiting
+        self.waiting = deque()
         for request in waiting:
             # The time comes first, because `waits` can give this step more work.
             may_resume = work_queue.may_resume(is_first=is_first)
@@ -135,7 +136,8 @@ class DeferredRequests:
         return self._enqueue(self._scans, request, "scans throttled")
 
     def _enqueue(self, queue: deque[DeferredRequest], request: DeferredRequest, counter: str) -> bool:
-        source, size = request.arrival.source, len(request.arrival.frame)
+        source = request.arrival.source
+        size = len(request.arrival.frame)
         lacks_share = self.state.users.lacks_share(source, self._shares, MAX_DEFERRED_BYTES)
         if lacks_share or self._bytes + size > MAX_DEFERRED_BYTES:
             return False

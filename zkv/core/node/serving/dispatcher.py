@@ -134,7 +134,8 @@ class Dispatcher:
     def _parse(
         self, arrival: QueuedFrame, *, may_wait: bool, may_wait_for_lock: bool
     ) -> tuple[ClientRequest, PendingReply]:
-        message, header = messages.read(messages.Request, arrival.frame), arrival.header
+        message = messages.read(messages.Request, arrival.frame)
+        header = arrival.header
         number, attempt, batch, watermark, deadline_ms, op, indices, shards, keys, values, ack, operands, ttls = message
         expiries = None if ttls is None else self._expiries(ttls)
         identity = arrival, header.sender, header.map_version, attempt, batch, watermark
@@ -162,7 +163,8 @@ class Dispatcher:
         if self._is_refused(request, reply, busy_ms):
             return
         # The recall comes first, so that its wait runs during that for earlier writes.
-        leases, dumps = self.state.cache_leases, self.scans.dumps
+        leases = self.state.cache_leases
+        dumps = self.scans.dumps
         free_ms = self.recall(request) if leases.is_active and reply.writes else -inf
         if request.client in self.order.by_client and self.admission.waits_for_earlier_writes(request, reply):
             return
@@ -175,7 +177,8 @@ class Dispatcher:
 
     def recall(self, request: ClientRequest) -> float:
         """Recall the keys of a write from the caches of clients, and return the time from which it may be executed."""
-        leases, keys = self.state.cache_leases, written_keys(request)
+        leases = self.state.cache_leases
+        keys = written_keys(request)
         if (free_ms := leases.recall(keys)) > self.state.now_ms:
             leases.keep_free(keys)
         return free_ms
@@ -206,7 +209,8 @@ class Dispatcher:
 
     def _is_refused(self, request: ClientRequest, reply: PendingReply, busy_ms: int) -> bool:
         """Refuse a request if no handler may serve it. Return whether it was refused."""
-        state, admission = self.state, self.admission
+        state = self.state
+        admission = self.admission
         if state.now_ms > reply.deadline_ms:
             state.counters["late requests"] += 1
             is_duplicate = admission.deduplicator.is_duplicate

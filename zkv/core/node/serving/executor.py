@@ -102,7 +102,8 @@ class Executor:
 
         Return the counter that each group must commit before the reply may be sent.
         """
-        state, shards = self.state, reply.shards
+        state = self.state
+        shards = reply.shards
         waits: dict[ReplicaGroup, int] = {}
         meets_locks = state.storage.store.locks.may_block(request.distinct_shards, request.keys)
         whole = len(chosen) == len(shards) and not meets_locks
@@ -134,7 +135,8 @@ class Executor:
         self, waits: dict[ReplicaGroup, int], reply: PendingReply, request: ClientRequest, *, has_room: bool
     ) -> bool:
         """Execute a whole request in bulk if its operations allow it. Otherwise do nothing and return False."""
-        op, shards = request.op, reply.shards
+        op = request.op
+        shards = reply.shards
         if op == operations.PUT and has_room:
             assert request.values is not None
             versions = reply.versions = self.primary.next_versions(shards)
@@ -157,14 +159,19 @@ class Executor:
     def _read_entries(self, reply: PendingReply, request: ClientRequest) -> list[StoredEntry]:
         """Put the entries stored under the request's keys into the reply, and return them."""
         reply.entries = self.state.storage.store.entries(reply.shards, request.keys)
-        reply.versions, reply.values = versions_of(reply.entries), None
+        reply.versions = versions_of(reply.entries)
+        reply.values = None
         return reply.entries
 
     def _execute_gets_and_puts(
         self, waits: dict[ReplicaGroup, int], reply: PendingReply, request: ClientRequest
     ) -> None:
         """Execute a pipeline of gets and puts on distinct keys in bulk: first all gets, then all puts."""
-        state, ops, shards, keys, values = self.state, request.op, reply.shards, request.keys, request.values
+        state = self.state
+        ops = request.op
+        shards = reply.shards
+        keys = request.keys
+        values = request.values
         assert isinstance(ops, bytes)
         entries = self._read_entries(reply, request)
         if request.early_ack:
@@ -177,7 +184,8 @@ class Executor:
         if not puts:
             return
         assert values is not None
-        expiries, of_puts = request.expiries, [shards[at] for at in puts]
+        expiries = request.expiries
+        of_puts = [shards[at] for at in puts]
         versions = self.primary.next_versions(of_puts)
         for at, version in zip(puts, versions, strict=True):
             reply.versions[at], entries[at] = version, ABSENT  # a put returns only its version
@@ -195,7 +203,8 @@ class Executor:
 
     def _try_bulk_delete(self, waits: dict[ReplicaGroup, int], reply: PendingReply, request: ClientRequest) -> bool:
         """Delete the keys in bulk if they are distinct and every delete succeeds. Otherwise only return False."""
-        shards, keys = reply.shards, request.keys
+        shards = reply.shards
+        keys = request.keys
         entries = self.state.storage.store.entries(shards, keys)
         if has_tombstone(entries) or len(set(keys)) < len(keys):
             return False
@@ -222,7 +231,9 @@ class Executor:
         meets_locks: bool,
     ) -> None:
         """Execute the chosen operations one at a time. Each sees the effects of those before it."""
-        (versions, values), shards, keys = reply.columns(), reply.shards, request.keys
+        (versions, values) = reply.columns()
+        shards = reply.shards
+        keys = request.keys
         effects = _Effects()
         busy: set[int] = set()
         """Shards on which an operation was refused as BUSY. Later operations on them are refused to preserve order."""
@@ -236,7 +247,8 @@ class Executor:
                 reply.set_status(position, wire.BUSY)
                 continue
             version, outcome = _BUSY if shard in busy else self._evaluate(reply, request, position, effects)
-            versions[position], values[position] = version, outcome.result
+            versions[position] = version
+            values[position] = outcome.result
             if outcome.status:
                 values[position] = limit_details(outcome.status, self.memory, keys[position])
                 reply.set_status(position, outcome.status)
@@ -267,8 +279,11 @@ class Executor:
         self, reply: PendingReply, request: ClientRequest, position: int, effects: _Effects
     ) -> tuple[int, Outcome]:
         """Evaluate one operation and add it to `effects`. Return its key's version afterwards, and its outcome."""
-        state, locks = self.state, self.state.storage.store.locks
-        op, shard, key = request.op_at(position), reply.shards[position], request.keys[position]
+        state = self.state
+        locks = self.state.storage.store.locks
+        op = request.op_at(position)
+        shard = reply.shards[position]
+        key = request.keys[position]
         entry = self._current_entry(shard, key, effects.entries)
         version = entry[0]
         if (locks.by_shard or state.cache_leases.is_active) and 0 < entry[2] <= state.cluster_ms:
@@ -331,7 +346,8 @@ class Executor:
         effects: _Effects,
     ) -> Outcome:
         """Return the outcome of a write, or its refusal if the quota of its key or the node has no room for it."""
-        memory, new = self.memory, (outcome.value, outcome.expires_ms)
+        memory = self.memory
+        new = (outcome.value, outcome.expires_ms)
         growth = memory.growth(shard, key, old, new) if memory.limited else 0
         if quota := memory.policies.quota_of(key):
             in_quota = quota.growth(shard, key, old, new)
@@ -385,7 +401,9 @@ class Executor:
         updated: Container[Any] = (),
     ) -> None:
         """Apply writes to this node's state and queue them for replication. See `shorten` for `suffixes`."""
-        client, batch, watermark = request.client, request.batch, request.watermark
+        client = request.client
+        batch = request.batch
+        watermark = request.watermark
         part = WritesPart(client, batch, watermark, indices, shards, versions, keys, values, results, expiries)
         self.primary.write(waits, part, shorten(part, suffixes) if suffixes else None, updated)
 
@@ -393,7 +411,8 @@ class Executor:
         self, waits: dict[ReplicaGroup, int], shards: Sequence[int], shown: Iterable[tuple[int, int]]
     ) -> None:
         """Add to `waits` the commit of each (position, version) in `shown`. This costs one comparison for each."""
-        bases, group_of = self.primary.bases, self.primary.group_of
+        bases = self.primary.bases
+        group_of = self.primary.group_of
         for position, version in shown:
             shard = shards[position]
             base = bases[shard]

@@ -26,7 +26,8 @@ Write = tuple[int, Key, tuple[Any, int], tuple[Any, int]]
 
 def make_room(memory: MemoryLimit, request: ClientRequest, chosen: Sequence[int]) -> bool:
     """Evict entries if the chosen operations need room. Return whether all of their puts are admitted."""
-    keys, policies = request.keys, memory.policies
+    keys = request.keys
+    policies = memory.policies
     if not (chosen and request.writes) or (request.values is None and request.expiries is None):
         return True
     overhead = MAX_ENTRY_OVERHEAD * len(keys)
@@ -36,7 +37,8 @@ def make_room(memory: MemoryLimit, request: ClientRequest, chosen: Sequence[int]
     fits_node = memory.has_room(bound)
     if fits_node and not full:
         return True
-    writes, spared = dict(expected_writes(memory.state, request, chosen)), set(keys)
+    writes = dict(expected_writes(memory.state, request, chosen))
+    spared = set(keys)
     count = len(writes)
     growths = {} if fits_node else {at: memory.growth(*write) for at, write in writes.items()}
     for quota in full:
@@ -68,10 +70,13 @@ def _without_room(quota: Quota, growths: dict[int, int]) -> Iterator[int]:
 
 def expected_writes(state: NodeState, request: ClientRequest, chosen: Sequence[int]) -> Iterator[tuple[int, Write]]:
     """Yield the position and the write of each operation that would change its key if there were room."""
-    store, copied_bytes = state.storage.store, 0
+    store = state.storage.store
+    copied_bytes = 0
     written: dict[Key, Entry] = {}
     for at in chosen:
-        op, shard, key = request.op_at(at), request.shards[at], request.keys[at]
+        op = request.op_at(at)
+        shard = request.shards[at]
+        key = request.keys[at]
         if op not in operations.WRITES or (store.locks.by_shard and store.locks.blocks(shard, key, writes=True)):
             continue
         entry = written.get(key) or unpack_entry(store.entry(shard, key))
@@ -81,7 +86,8 @@ def expected_writes(state: NodeState, request: ClientRequest, chosen: Sequence[i
                 if entry[1] is SPILLED or copied_bytes > MAX_REPLY_BYTES:
                     continue
                 copied_bytes += size_of(entry[1])
-            operand, limit_bytes = request.operands[at] if request.operands else 0, state.settings.value_limit_bytes
+            operand = request.operands[at] if request.operands else 0
+            limit_bytes = state.settings.value_limit_bytes
             arguments = operations.Arguments(new[0], operand, new[1], limit_bytes, state.cluster_ms)
             if not (outcome := operations.EVALUATIONS[op](*entry, arguments)).changes:
                 continue

@@ -170,7 +170,8 @@ class ShardScan:
 
     def read_instead(self, items: Iterator[tuple[Key, StoredEntry | None]]) -> None:
         """Make a new frozen scan read items that are computed as it sorts them, in place of those of its snapshot."""
-        self._unlearned, self._unsorted = None, items
+        self._unlearned = None
+        self._unsorted = items
 
     def can_continue(self, prefix: Key, cursor: int) -> bool:
         """Return whether this scan has the keys for a request. It lacks those before the cursor at which it began."""
@@ -216,7 +217,8 @@ class ShardScan:
         return (self._selects is None or self._selects(key)) and (type(key) is str or not is_subscribers(key))
 
     def _distribute(self, rows: list[Ranked]) -> None:
-        parts, cursor = self._parts, self._cursor
+        parts = self._parts
+        cursor = self._cursor
         if cursor:
             rows = [row for row in rows if row[0] >= cursor]
         if self._part_bits == WHOLE_BITS:
@@ -281,7 +283,8 @@ class ShardScan:
                 if not (part := self._parts.get(number)):
                     continue
                 rows = zip(map(scan_hash_of, part[::2]), part[::2], part[1::2], strict=True)
-                self._rows, self._rows_part = sorted(rows, key=_row_hash), number
+                self._rows = sorted(rows, key=_row_hash)
+                self._rows_part = number
             yield self._rows, bisect_left(self._rows, cursor, key=_row_hash)
 
 
@@ -293,7 +296,8 @@ class UnsortedScan(ShardScan):
     def __init__(self, state: NodeState, source: Snapshot, prefix: Key, mode: int, tag: int, *, is_dump: bool) -> None:
         """`tag` tells this scan's cursors from those of earlier scans with the same id, on any node."""
         super().__init__(state, source, prefix, mode, 0, is_dump=is_dump)
-        self._tag, self._unsorted = tag, None
+        self._tag = tag
+        self._unsorted = None
 
     def can_continue(self, prefix: Key, cursor: int) -> bool:
         """Return whether a request asks for a page of this scan."""
@@ -310,7 +314,9 @@ class UnsortedScan(ShardScan):
         """Return the page that starts at `cursor` as (keys, entries, next cursor, cost)."""
         keys: list[Key] = []
         entries: list[StoredEntry] = []
-        first, cost, is_full = cursor % 2**INDEX_BITS, 0, False
+        first = cursor % 2**INDEX_BITS
+        cost = 0
+        is_full = False
         while not is_full and (count := min(PAGE_KEYS - len(keys), max_keys - cost)) >= 1:
             while True:
                 more_keys, more_entries, more_cost = self._select(table, first, count, cluster_ms)
@@ -320,7 +326,9 @@ class UnsortedScan(ShardScan):
                 count, is_full = count // 2, True  # the values are large, or hold many members
             keys += more_keys
             entries += more_entries
-            first, cost, max_bytes = first + count, cost + more_cost, max_bytes - size
+            first = first + count
+            cost = cost + more_cost
+            max_bytes = max_bytes - size
             if not self._copy.columns(first, 1)[0]:
                 return keys, entries, None, cost
             is_full |= max_bytes <= 0 or 2 * len(keys) > min(PAGE_KEYS, max_keys)  # the next chunk would be small
@@ -333,11 +341,13 @@ class UnsortedScan(ShardScan):
         cost = len(keys)
         if self.mode != wire.SCAN_FROZEN:
             keys = matching(self.prefix, keys)
-            entries, cost = list(map(table.get, keys)), cost_of(cost, len(keys))
+            entries = list(map(table.get, keys))
+            cost = cost_of(cost, len(keys))
         chosen = are_live(entries, cluster_ms)
         if self.mode == wire.SCAN_FROZEN and (self._selects or any_special(keys)):
             chosen = [is_live and self._is_selected(key) for key, is_live in zip(keys, chosen, strict=True)]
-        keys, entries = list(compress(keys, chosen)), list(compress(entries, chosen))
+        keys = list(compress(keys, chosen))
+        entries = list(compress(entries, chosen))
         return keys, entries, cost + (count_inline_members(entries) if self.lists_members else 0)
 
 
@@ -353,7 +363,8 @@ def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | 
     if is_dump:
         namespace = split(prefix)[0] or None
         return lambda key: split(key)[0] == namespace
-    kind, hidden = type(prefix), hidden_from(prefix)
+    kind = type(prefix)
+    hidden = hidden_from(prefix)
     return lambda key: type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)
 
 
@@ -405,7 +416,8 @@ class Scans:
     def remaining_keys(self) -> int:
         """Return how many more keys this step may examine."""
         if self.state.now_ms != self._step_ms:
-            self._step_ms, self.examined = self.state.now_ms, 0
+            self._step_ms = self.state.now_ms
+            self.examined = 0
             self.drop_idle()
         return self.state.client_load.slice_of(SORTED_AT_ONCE) - self.examined
 
@@ -428,7 +440,8 @@ class Scans:
         state = self.state
         left = self.remaining_keys()
         retry_page = Page([], next=cursor)
-        name, is_dump = (client, scan_id, shard), scan_id & wire.FOR_DUMP
+        name = (client, scan_id, shard)
+        is_dump = scan_id & wire.FOR_DUMP
         scan = self._take(name, prefix, cursor)
         if budget.bytes <= 0 or left <= 0:
             if scan is None:
@@ -442,7 +455,8 @@ class Scans:
             if not self._make_room(user) or (scan := self._start(client, shard, prefix, cursor, scan_id)) is None:
                 return 0, retry_page
             scan.user = user
-        table, cluster_ms = state.storage.store.view(shard), state.cluster_ms
+        table = state.storage.store.view(shard)
+        cluster_ms = state.cluster_ms
         scan.used_ms = state.now_ms
         self.examined += scan.sort(table, cluster_ms, left)
         position = scan.position if scan.mode == wire.SCAN_FROZEN else state.storage.store.positions[shard]
@@ -480,7 +494,8 @@ class Scans:
 
     def _take(self, name: tuple[int, int, int], prefix: Key, cursor: int) -> ShardScan | None:
         """Remove an open scan, and return it if it can serve a request."""
-        scan, (_, scan_id, shard) = self._scans.pop(name, None), name
+        scan = self._scans.pop(name, None)
+        (_, scan_id, shard) = name
         if scan is None or scan.epoch != self.state.map.shards[shard].epoch:
             return None
         if type(scan) is ShardScan and cursor and scan_id & wire.ANY_ORDER and cursor not in scan.last_cursors:
@@ -489,7 +504,8 @@ class Scans:
 
     def answer_from_counts(self, shard: int, prefix: Key, scan_id: int) -> Page | None:
         """Return the last page of a scan, if it needs no look at the keys. The shard must have no expired keys."""
-        store, mode = self.state.storage.store, scan_id & _MODE_MASK
+        store = self.state.storage.store
+        mode = scan_id & _MODE_MASK
         if mode == wire.SCAN_COUNT:
             return count_namespace(store, (shard,), prefix) if is_whole_namespace(prefix) else None
         if mode == wire.SCAN_FROZEN:
@@ -508,8 +524,10 @@ class Scans:
 
     def _start(self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int) -> ShardScan | None:
         """Return a new scan, or None if it must wait. Unless it is frozen, it needs a copy of only the keys."""
-        mode, is_dump = scan_id & _MODE_MASK, bool(scan_id & wire.FOR_DUMP)
-        copier, is_frozen = self.state.storage.store.copier, mode == wire.SCAN_FROZEN
+        mode = scan_id & _MODE_MASK
+        is_dump = bool(scan_id & wire.FOR_DUMP)
+        copier = self.state.storage.store.copier
+        is_frozen = mode == wire.SCAN_FROZEN
         if prefix == EPHEMERAL_LIST:
             source = self.dumps.present(shard, copier.copy_of(self._protected.ephemeral_keys(shard)))
         elif is_frozen and is_dump and (pinned := self.dumps.snapshot(client, shard, prefix)):

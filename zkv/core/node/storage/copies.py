@@ -175,7 +175,8 @@ class Copier:
     def _round(self, shard: int, table: LayeredTable, copies: list[TableCopy]) -> Chore:
         if shard in self._waiting and self._waiting[shard][1] is copies:
             del self._waiting[shard]
-        needs_entries, table.undo_logs = bool(table.undo_logs), []
+        needs_entries = bool(table.undo_logs)
+        table.undo_logs = []
         table.freeze()
         entries = portions(table.base.values() if needs_entries else ())
         for keys in portions(table.base):
@@ -198,7 +199,8 @@ class Copier:
 
     def split_large(self) -> None:
         """Begin to split the tables that have become too large for one dict. Call this several times a second."""
-        tables, limit = self._tables, split_dict.SPLIT_KEYS
+        tables = self._tables
+        limit = split_dict.SPLIT_KEYS
         self.split = {shard for shard in self.split if isinstance(base_of(tables[shard]), SplitDict)}
         for shard in compress(range(len(tables)), map(limit.__lt__, map(len, tables))):
             if shard not in self.split and shard not in self._splitting:

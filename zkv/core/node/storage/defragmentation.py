@@ -42,7 +42,8 @@ def defragment(store: Store) -> Iterator[int]:
 
 def _move(store: Store, shard: int, keys: list[str | bytes]) -> int:
     """Pop some keys from the end of `keys` and reallocate their entries. Return the size of those entries."""
-    table, size = store.tables[shard], 0
+    table = store.tables[shard]
+    size = 0
     # Keep the originals alive until the end, or each copy would reuse the memory just freed by the previous one.
     originals = []
     for _ in range(min(len(keys), MOVED_KEYS)):

@@ -29,14 +29,16 @@ class DroppedTombstones:
 
     def add_all(self, shards: Iterable[int], keys: Iterable[str | bytes], versions: Iterable[int]) -> None:
         """Record the drops of tombstones."""
-        tables, slots = self._tables, self._slots_per_shard
+        tables = self._tables
+        slots = self._slots_per_shard
         for shard, digest, version in zip(shards, _digests_of(keys), versions, strict=True):
             if (table := tables.get(shard)) is None:
                 table = tables[shard] = array("Q", [0]) * (_FIELDS * slots)
             at = _FIELDS * (digest % slots)
             last = table[at + 1]
             if table[at] != digest:
-                table[at], table[at + 1] = digest, version
+                table[at] = digest
+                table[at + 1] = version
                 if last > table[at + 2]:
                     table[at + 2] = last
             elif version > last:

@@ -46,7 +46,8 @@ class LargeKeys:
 
     def ranked(self) -> list[tuple[int, int, Any]]:
         """Return (size, shard, key) of the remembered keys that are still large, largest first."""
-        size_of, least = self._size_of, self._least
+        size_of = self._size_of
+        least = self._least
         rows = [(size, shard, key) for key, shard in self._shards.items() if (size := size_of(shard, key)) > least]
         return sorted(rows, key=itemgetter(0), reverse=True)
 

@@ -362,7 +362,8 @@ class Ledger:
     def clear(self, shard: int) -> None:
         """Forget a shard whose copy is cleared. A chore frees its lists."""
         for account in self.accounts.values():
-            size, keys = account.bytes.pop(shard, 0), account.keys.pop(shard, 0)
+            size = account.bytes.pop(shard, 0)
+            keys = account.keys.pop(shard, 0)
             if shard in self._own_shards:
                 account.own_bytes -= size
                 account.own_keys -= keys
@@ -401,7 +402,8 @@ class Ledger:
         """Yield the cost of each portion, or None to wait for a copy. Writes record the keys that no copy has."""
         store = self._store
         while self._waiting:
-            self._in_pass, self._waiting = self._waiting, set()
+            self._in_pass = self._waiting
+            self._waiting = set()
             for shard in range(len(store.positions)):
                 if not store.view(shard):
                     continue

@@ -203,7 +203,9 @@ class FinishedIntents:
 
     def rotate(self) -> None:
         """Forget the older generation."""
-        self._older, self._recent, self._count = self._recent, {}, 0
+        self._older = self._recent
+        self._recent = {}
+        self._count = 0
 
     def clear(self, shard: int) -> None:
         """Forget the intents of a shard whose copy is cleared, because their versions may never have been committed."""

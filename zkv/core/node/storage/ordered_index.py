@@ -76,7 +76,8 @@ class OrderedIndex:
 
     def apply(self, shard: int, changes: Sequence[tuple[bytes, bool]]) -> int:
         """Do what `update` does for each (key, exists). The caller knows that each is a change."""
-        keys, growth = self._by_shard.get(shard), 0
+        keys = self._by_shard.get(shard)
+        growth = 0
         if keys is None:
             from sortedcontainers import SortedList  # imported on demand, because nodes must start quickly
 

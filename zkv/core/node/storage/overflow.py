@@ -149,13 +149,17 @@ class Overflow:
         """Record the WAL locations of the values in `records`, whose packed `body` is at `begin` in `segment`."""
         if not self.was_on:
             return
-        store, spillable, at, count = self.store, self._spillable, 0, 0
+        store = self.store
+        spillable = self._spillable
+        at = 0
+        count = 0
         for record in records:
             for shard, key, version, value in entry_rows(record):
                 if not _may_spill(key, value):
                     self._forget_if_stale(shard, key)
                     continue
-                entry, count = store.entry(shard, key), count + 1
+                entry = store.entry(shard, key)
+                count = count + 1
                 if version_of(entry) != version:
                     continue
                 packed = wire.pack(value)
@@ -190,7 +194,9 @@ class Overflow:
 
     def spill(self, added: int = 0) -> None:
         """Spill some values if memory use is above the threshold. `added` values have just become spillable."""
-        store, spillable, max_bytes = self.store, self._spillable, self.max_bytes
+        store = self.store
+        spillable = self._spillable
+        max_bytes = self.max_bytes
         pinned: list[tuple[Name, bytes]] = []
         left = SPILLED_AT_ONCE + added
         while left and max_bytes and spillable and store.bytes + HELD_BYTES * len(spillable) > max_bytes:
@@ -209,7 +215,8 @@ class Overflow:
     def forget_locations(self) -> None:
         """Make all values in memory unspillable, because the segments that hold them may be lost."""
         self.store.chores.free(self._spillable, self._spillable.popitem)
-        self._spillable, self.spillable_bytes = OrderedDict(), 0
+        self._spillable = OrderedDict()
+        self.spillable_bytes = 0
 
     def record_access(self, names: Iterable[Name]) -> None:
         """Record that clients have accessed these keys."""
@@ -306,12 +313,14 @@ class Overflow:
 
     def take_reads(self) -> list[tuple[bytes, WalLocation]]:
         """Remove and return the reads for the runtime to perform, each as (entry for `on_value_read`, location)."""
-        wanted, self._wanted = self._wanted, []
+        wanted = self._wanted
+        self._wanted = []
         return [(entry, location) for entry in wanted if (location := location_of(entry)) is not None]
 
     def on_value_read(self, entry: bytes, content: bytes | None) -> None:
         """Accept a value that the runtime has read. `content` is None if the read failed."""
-        reading, location = self._readings.pop(entry, None), location_of(entry)
+        reading = self._readings.pop(entry, None)
+        location = location_of(entry)
         if reading is None or location is None:
             return  # the node has been reset since the read started
         if (whole := with_content(entry, location, content)) is not None:

@@ -65,7 +65,8 @@ def is_whole_namespace(prefix: Key) -> bool:
 
 def count_namespace(store: Store, shards: Sequence[int], prefix: Key) -> Page:
     """Return the result of counting a prefix that `is_whole_namespace`, in shards that have no expired keys."""
-    counts_in, namespace = store.key_counts.counts_in, owner_of(prefix) or ""
+    counts_in = store.key_counts.counts_in
+    namespace = owner_of(prefix) or ""
     if isinstance(prefix, str):
         return Page(count=sum(counts_in(shards, STR, namespace)))
     binary = sum(counts_in(shards, BINARY, namespace))
@@ -107,10 +108,12 @@ class Selection:
 
         Return None if the whole table must be copied instead, because there is no list or more than `limit` entries.
         """
-        store, listed = self._store, self.list_in(shard)
+        store = self._store
+        listed = self.list_in(shard)
         if listed is None or len(listed) > limit:
             return None
-        keys, registry = list(listed), store.collections
+        keys = list(listed)
+        registry = store.collections
         names = registry.anchors.get(shard, ()) if with_members else ()
         for name in filter(names.__contains__, listed):
             if anchor := registry.live_anchor(shard, name):

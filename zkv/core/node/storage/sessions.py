@@ -276,7 +276,8 @@ class Sessions:
         if session is None:
             session = Session()
         self._table[client] = session
-        session.seen_ms, session.is_packed = now_ms, False
+        session.seen_ms = now_ms
+        session.is_packed = False
         if watermark > session.watermark:
             self.popped_bytes -= session.popped_bytes
             session.advance(watermark)

@@ -101,7 +101,8 @@ class Storage:
 
     def update_limit(self) -> None:
         """Apply the memory limit of the cluster settings, unless this node has a limit of its own."""
-        settings, own_bytes = self._context.settings, self.own_limit_bytes
+        settings = self._context.settings
+        own_bytes = self.own_limit_bytes
         self.limit_bytes = settings.memory_limit_bytes if own_bytes is None else own_bytes
         self.overflow.set_limit(self.limit_bytes if settings.overflow == "disk" and self._wal.exists else 0)
 
@@ -254,7 +255,8 @@ class Storage:
             return
         self._wal.add(AdoptPart([MissingRows(shard, self._context.map.shards[shard].epoch, fresh)]))
         if deletes := [row for row in fresh if row.value is None]:
-            versions, keys = [row.version for row in deletes], [row.key for row in deletes]
+            versions = [row.version for row in deletes]
+            keys = [row.key for row in deletes]
             self._track_deletes([shard] * len(keys), versions, keys, [None] * len(keys))
         parts = parts_of(shard, fresh)
         self._remember_adopted(parts, fresh)
@@ -324,7 +326,8 @@ class Storage:
         self._wal.add(record)
         shard, keys, is_last = record
         if keys:
-            shards, versions = [shard] * len(keys), [1] * len(keys)
+            shards = [shard] * len(keys)
+            versions = [1] * len(keys)
             self.store.replace(shards, keys, versions, [None] * len(keys), None)
             self.store.drop_tombstones(shards, versions, keys)
             self.overflow.forget_cleared(shard, keys)
@@ -451,7 +454,8 @@ class Storage:
         held.
         """
         committed = self.store.committed
-        shards, boot = self._context.map.shards, self._context.boot
+        shards = self._context.map.shards
+        boot = self._context.boot
 
         def settled(shard: int, version: int) -> bool:
             entry = shards[shard]

@@ -84,7 +84,9 @@ class Store(StoreContents):
     ) -> int:
         """Apply columns of writes, in counter order, and advance the positions. Return the size of the new entries."""
         if len(keys) == 1:
-            version, value, expires_ms = versions[0], values[0], expiries[0] if expiries else 0
+            version = versions[0]
+            value = values[0]
+            expires_ms = expiries[0] if expiries else 0
             return self._apply_one(
                 shards[0], keys[0], version, value, expires_ms, pack_entry(version, value, expires_ms)
             )
@@ -110,15 +112,20 @@ class Store(StoreContents):
 
         The sizes of the generation and of the tombstones are updated once for all of these. A member has no expiry.
         """
-        shard, anchor = shards[0], anchor_of(keys[0])
-        table, changes = self.tables[shard], []
+        shard = shards[0]
+        anchor = anchor_of(keys[0])
+        table = self.tables[shard]
+        changes = []
         count = size = live_bytes = dead_bytes = surplus = 0
         for key, value, entry in zip(keys, values, pack_entries(versions, values, expiries), strict=True):
             if type(key) is not bytes or not key.startswith(anchor):
                 break
-            known, table[key] = table.get(key), entry
-            key_bytes, entry_bytes = _KEY_OVERHEAD_BYTES + len(key), size_of_stored(entry)
-            count, size = count + 1, size + entry_bytes
+            known = table.get(key)
+            table[key] = entry
+            key_bytes = _KEY_OVERHEAD_BYTES + len(key)
+            entry_bytes = size_of_stored(entry)
+            count = count + 1
+            size = size + entry_bytes
             if value is None:
                 dead_bytes += key_bytes + entry_bytes
             else:
@@ -234,7 +241,8 @@ class Store(StoreContents):
             return False
         end = 0
         for _, members in by_generation(keys):
-            first, end = end, end + len(list(members))
+            first = end
+            end = end + len(list(members))
             self._erase(shards[first], sorted(keys[first:end]))
         return True
 
@@ -247,7 +255,8 @@ class Store(StoreContents):
     def _erase(self, shard: int, keys: Sequence[bytes]) -> None:
         """Remove existing members of one generation, which are in ascending order."""
         entries = pop_all(self.tables[shard], keys)
-        registry, anchor = self.collections, anchor_of(keys[0])
+        registry = self.collections
+        anchor = anchor_of(keys[0])
         if shard in registry.spilled:
             spilled_bytes = sum(map(spilled_length, entries))
             self.spilled_bytes -= spilled_bytes
@@ -260,7 +269,8 @@ class Store(StoreContents):
 
     def _count_tombstones(self, shards: Sequence[int], keys: Sequence[Any], sign: int) -> int:
         """Add the tombstones of keys to `tombstone_bytes` (`sign` 1) or subtract them (-1). Return their size."""
-        totals, (shared_bytes, sizes) = self.tombstone_bytes, sizes_of_keys(keys)
+        totals = self.tombstone_bytes
+        (shared_bytes, sizes) = sizes_of_keys(keys)
         shared_bytes += _TOMBSTONE_BYTES
         all_bytes = shared_bytes * len(keys) + sum(sizes)
         if runs := runs_of(shards):
@@ -310,7 +320,8 @@ class Store(StoreContents):
 
     def _apply_one(self, shard: int, key: Any, version: int, value: Any, expires_ms: int, entry: StoredEntry) -> int:
         table = self.tables[shard]
-        known, table[key] = table.get(key), entry
+        known = table.get(key)
+        table[key] = entry
         self.positions[shard] = version
         if type(key) is bytes and key.startswith(INTERNAL_PREFIX) and not expires_ms and type(entry) is bytes:
             return self._record_internal(shard, key, version, value, entry, known)
@@ -342,7 +353,8 @@ class Store(StoreContents):
         self, shard: int, key: bytes, version: int, value: Any, entry: StoredEntry, known: StoredEntry | None
     ) -> int:
         """Conclude `_apply_one` for a small record or intent, which is in no namespace and in no index."""
-        size, key_bytes = size_of_stored(entry), _KEY_OVERHEAD_BYTES + len(key)
+        size = size_of_stored(entry)
+        key_bytes = _KEY_OVERHEAD_BYTES + len(key)
         self.bytes += size + key_bytes if known is None else size - size_of_stored(known)
         if self.spilled_bytes and known is not None:
             self.spilled_bytes -= spilled_length(known)
@@ -356,7 +368,8 @@ class Store(StoreContents):
     def _derive(self, shard: int, key: Any, former: StoredEntry | None) -> None:
         """Update the indexes, the locks and the size of the tombstones after `former` was replaced under `key`."""
         entry = self.tables[shard][key]
-        exists, was_tombstone = not is_tombstone(entry), former is not None and is_tombstone(former)
+        exists = not is_tombstone(entry)
+        was_tombstone = former is not None and is_tombstone(former)
         if exists == was_tombstone:
             size = _TOMBSTONE_BYTES + size_of(key)
             add_to(self.tombstone_bytes, shard, -size if exists else size)
@@ -414,7 +427,8 @@ class Store(StoreContents):
     def exchange(self, shard: int, key: str | bytes, entry: StoredEntry) -> None:
         """Replace an entry with another form of itself, when its value is spilled or read back."""
         table = self.tables[shard]
-        known, table[key] = table[key], entry
+        known = table[key]
+        table[key] = entry
         grown_bytes = size_of_stored(entry) - size_of_stored(known)
         self.bytes += grown_bytes
         if isinstance(key, bytes) and is_member(key):
@@ -466,10 +480,12 @@ class Store(StoreContents):
         """
         table = self.tables[shard]
         entries = pack_entries(versions, values, expiries)
-        rows, inserted = range(len(keys)), self._insert(shard, keys, values, entries)
+        rows = range(len(keys))
+        inserted = self._insert(shard, keys, values, entries)
         taken = list(compress(rows, inserted))
         for index in compress(rows, map(not_, inserted)):
-            key, version = keys[index], versions[index]
+            key = keys[index]
+            version = versions[index]
             if version_of(table.get(key, ABSENT)) < version:
                 self._set(shard, key, entries[index])
                 taken.append(index)

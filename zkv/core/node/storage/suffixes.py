@@ -37,7 +37,9 @@ def join_runs(part: SuffixesPart) -> SuffixesPart:
     """(shard, key, version, type of the suffix) of a run's last row -> the rows of the run."""
     ends: dict[int, list[int]] = {}
     for row, base in enumerate(part.bases):
-        shard, key, kind = part.shards[row], part.keys[row], type(part.values[row])
+        shard = part.shards[row]
+        key = part.keys[row]
+        kind = type(part.values[row])
         run = []
         if base and kind in (str, bytes):
             if run := runs.pop((shard, key, base, kind), []):
@@ -66,7 +68,8 @@ def expand(part: SuffixesPart, known: dict[Name, StoredEntry]) -> tuple[WritesPa
 
     `known` holds the available bases. The rows of `part` are added to it, because later rows may extend them.
     """
-    values, lacking = list(part.values), []
+    values = list(part.values)
+    lacking = []
     for row, (shard, key, version, base) in enumerate(
         zip(part.shards, part.keys, part.versions, part.bases, strict=True)
     ):
@@ -104,7 +107,8 @@ class Chains:
 
     def take(self, shard: int, key: str | bytes) -> tuple[int, Any, int] | None:
         """Return the entry of a key if it is a chain, and forget the chain. The caller must log the entry whole."""
-        tip, entry = self._tips.pop((shard, key), None), self._store.entry(shard, key)
+        tip = self._tips.pop((shard, key), None)
+        entry = self._store.entry(shard, key)
         # A value is spilled only after it was logged whole, so a spilled entry is no longer a chain.
         return entry if isinstance(entry, tuple) and entry[0] == tip else None
 
@@ -125,5 +129,6 @@ class Chains:
 
     def take_broken(self) -> list[Name]:
         """Return the keys whose newest write replay could not rebuild. Call this once, after the last record."""
-        broken, self._broken = self._broken, {}
+        broken = self._broken
+        self._broken = {}
         return [name for name, version in broken.items() if version_of(self._store.entry(*name)) < version]

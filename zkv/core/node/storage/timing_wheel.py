@@ -82,7 +82,8 @@ class TimingWheel:
                 self.add(shard, key, expires_ms)
             return
         level = 2 if left_ms >> BITS[2] else 1
-        bits, by_slot = BITS[level], defaultdict(list)
+        bits = BITS[level]
+        by_slot = defaultdict(list)
         for key, expires_ms in zip(keys, expiries, strict=True):
             by_slot[expires_ms >> bits].append(key)
         for number, some in by_slot.items():
@@ -118,8 +119,10 @@ class TimingWheel:
     def remove_all(self, shards: Sequence[int], keys: Sequence[Key], expiries: Sequence[int]) -> None:
         """Do what `remove` does for columns. Neighbours often expire together, and then share the search for slots."""
         self.count -= len(keys)
-        parked, (returning_shard, returning) = self._parked, self._returning
-        (low, middle, high), (low_bits, middle_bits, high_bits) = self._slots, BITS
+        parked = self._parked
+        (returning_shard, returning) = self._returning
+        (low, middle, high) = self._slots
+        (low_bits, middle_bits, high_bits) = BITS
         slots: list[LargeDict[int]] = []
         number = -1
         for shard, key, expires_ms in zip(shards, keys, expiries, strict=True):
@@ -154,12 +157,15 @@ class TimingWheel:
         The caller must delete or `park` them. If `exactly` is true, also search the current slot, whose entries have to
         be checked individually, unless it `is_crowded`.
         """
-        passed_ms, self._now_ms = now_ms - self._now_ms, now_ms
+        passed_ms = now_ms - self._now_ms
+        self._now_ms = now_ms
         for level in reversed(range(1, LEVELS)):
             self._move_down(level, passed_ms)
         self._put_back()
         found: list[tuple[int, Key]] = []
-        slots, heap, bits = self._slots[0], self._heaps[0], BITS[0]
+        slots = self._slots[0]
+        heap = self._heaps[0]
+        bits = BITS[0]
         over = now_ms + 1 >> bits
         for _ in range(MOVED_AT_ONCE):  # many slots may be empty
             if not heap or heap[0] >= over or len(found) >= limit:
@@ -202,8 +208,11 @@ class TimingWheel:
 
     def _move_down(self, level: int, passed_ms: int) -> None:
         """Move entries of `level` that expire soon one level down. `passed_ms` is the time since the last call."""
-        heap, slots, bits = self._heaps[level], self._slots[level], BITS[level]
-        expiry_of, put = self._expiry_of, self._put
+        heap = self._heaps[level]
+        slots = self._slots[level]
+        bits = BITS[level]
+        expiry_of = self._expiry_of
+        put = self._put
         moved = 0
         while heap and (begins_in_ms := (heap[0] << bits) - self._now_ms) < 1 << bits:
             slot = slots[heap[0]]

@@ -61,7 +61,8 @@ class WalBuffer:
 
     def take(self) -> list[WalRecord]:
         """Remove and return the records of the next append. There must be some."""
-        records, self.records = self.records, []
+        records = self.records
+        self.records = []
         self.appends += 1
         return records
 
@@ -77,7 +78,8 @@ class WalBuffer:
 
     def take_sync_request(self) -> bool:
         """Return whether a sync was requested since the last call."""
-        wanted, self._wants_sync = self._wants_sync, False
+        wanted = self._wants_sync
+        self._wants_sync = False
         return wanted
 
     def record_synced(self, appends: int) -> None:

@@ -160,7 +160,8 @@ class History:
             rows -= freed
 
     def _free_segment(self, segment: _Segment) -> Iterator[int]:
-        parts, number = segment.parts, segment.first
+        parts = segment.parts
+        number = segment.first
         while parts:
             starts = list(accumulate(map(len, map(_shards_of, parts[:FREED_AT_ONCE])), initial=0))
             count = min(bisect_left(starts, FREED_AT_ONCE), len(starts) - 1)
@@ -183,7 +184,8 @@ class History:
             else part.keys
             for number, part in enumerate(parts, first)
         ]
-        shards, versions = chain(*map(_shards_of, parts)), chain(*map(_versions_of, parts))
+        shards = chain(*map(_shards_of, parts))
+        versions = chain(*map(_versions_of, parts))
         self.pins.keep(list(shards), list(versions), list(chain(*keys)), event_at)
 
     def _keys_of_events(self, number: int, part: WritesPart) -> list[str | bytes]:
@@ -195,7 +197,8 @@ class History:
 
     def _free_events(self, shard: int, copy: tuple[int, int] | None, events: list[Event]) -> Iterator[int]:
         while events and self._begun.get(shard) is copy:
-            some, events[:FREED_AT_ONCE] = events[:FREED_AT_ONCE], ()
+            some = events[:FREED_AT_ONCE]
+            events[:FREED_AT_ONCE] = ()
             versions, _, keys, _, _ = zip(*some, strict=True)
             self.pins.keep([shard] * len(some), versions, keys, some.__getitem__)
             yield len(some)
@@ -213,7 +216,8 @@ class History:
 
     def add(self, part: WritesPart, value_bytes: int) -> None:
         """Add a part that has been applied to the store. Long inline headers are kept bare, as watches get them."""
-        segment, rows_bytes = self._segments[-1], ROW_BYTES * len(part.shards)
+        segment = self._segments[-1]
+        rows_bytes = ROW_BYTES * len(part.shards)
         if value_bytes > rows_bytes and ExtType in map(type, part.values) and any(map(inline.is_inline, part.values)):
             part = part._replace(values=inline.all_bare(part.values))
             value_bytes = size_of_all(part.values)
@@ -226,7 +230,8 @@ class History:
     def begin(self, shard: int, version: int) -> None:
         """Restart the history of `shard` at `version`, because its copy was cleared or newly created."""
         self._drop_inherited(shard)
-        self._begun[shard], self._last_begun = (self._count, version), self._count
+        self._begun[shard] = (self._count, version)
+        self._last_begun = self._count
         self._floors.clear()
         self.restored.discard(shard)
         self.pins.begin(shard)

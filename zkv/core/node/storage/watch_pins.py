@@ -211,7 +211,8 @@ class Pins:
         self.incomplete.discard(shard)
 
     def _uncover(self) -> None:
-        bits, self._begun = self._begun, 0
+        bits = self._begun
+        self._begun = 0
         for pin in list(self.by_prefix.values()):
             pin.uncover(bits)
             if not pin.watches:

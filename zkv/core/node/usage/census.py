@@ -77,7 +77,8 @@ class Census:
 
     def run(self) -> Iterator[float]:
         """Do the work in bounded portions, and yield the microseconds of each. The store may change in between."""
-        store, registry = self._store, self._store.collections
+        store = self._store
+        registry = self._store.collections
         for ranked in (store.large_values.ranked, registry.largest):
             large = [(shard, key) for _, shard, key in ranked() if shard in self.shards]
             for shard, key in large:
@@ -95,9 +96,11 @@ class Census:
                 yield from self._count_collections(shard, stride)
 
     def _count_values(self, shard: int, stride: int) -> Iterator[float]:
-        store, table = self._store, self._store.view(shard)
+        store = self._store
+        table = self._store.view(shard)
         names = store.collections.anchors.get(shard, ())
-        entries, others = len(table), len(table) - store.collections.members.count_in(shard) - len(names)
+        entries = len(table)
+        others = len(table) - store.collections.members.count_in(shard) - len(names)
         if others <= 0:
             yield EMPTY_SHARD_US
             return
@@ -111,7 +114,9 @@ class Census:
         self.is_exact &= len(keys) == others or (stride == 1 and entries <= VISITED_ENTRIES)
         yield SHARD_US + FILTERED_US * len(sample) + SKIPPED_US * min(entries, VISITED_ENTRIES)
         for first in range(0, len(keys), PORTION_KEYS):
-            portion, found, inline = keys[first : first + PORTION_KEYS], list[Sized](), list[Sized]()
+            portion = keys[first : first + PORTION_KEYS]
+            found = list[Sized]()
+            inline = list[Sized]()
             for key, entry in zip(portion, store.entries_in(shard, portion), strict=True):
                 if not is_tombstone(entry) and key not in self._counted:
                     disk_bytes = spilled_length(entry) if store.spilled_bytes else 0
@@ -123,12 +128,14 @@ class Census:
 
     def _count_collections(self, shard: int, stride: int) -> Iterator[float]:
         names = self._store.collections.anchors[shard]
-        keys, visited = self._sample(shard, names, stride), min(len(names), VISITED_ENTRIES)
+        keys = self._sample(shard, names, stride)
+        visited = min(len(names), VISITED_ENTRIES)
         weight = stride * len(names) / visited
         self.is_exact &= weight == 1
         yield SHARD_US + SKIPPED_US * visited
         for first in range(0, len(keys), PORTION_KEYS):
-            portion, found = keys[first : first + PORTION_KEYS], []
+            portion = keys[first : first + PORTION_KEYS]
+            found = []
             for key in portion:
                 size, disk_bytes = self._store.sizes_of(shard, key)
                 if size and key not in self._counted:

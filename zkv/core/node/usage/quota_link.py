@@ -75,7 +75,8 @@ class QuotaLink:
             self._replace_provisional()
 
     def _update_own_shards(self) -> None:
-        state, boot = self._state, self._state.boot
+        state = self._state
+        boot = self._state.boot
         own = frozenset(number for number, shard in enumerate(state.map.shards) if shard.replicas[0] == boot)
         if own != self._own_shards:
             self._own_shards = own
@@ -83,14 +84,16 @@ class QuotaLink:
             self._invalidate_reports()
 
     def _invalidate_reports(self) -> None:
-        self._first_valid, self._has_news = self._number + 1, True
+        self._first_valid = self._number + 1
+        self._has_news = True
 
     def _used_bytes(self, name: str) -> int:
         return self._state.storage.store.ledger.accounts[name].own_bytes + self._state.quotas.reserved_bytes(name)
 
     def _replace_provisional(self) -> None:
         """Give each new quota its first allowance, once the node has counted its bytes."""
-        quotas, ledger = self._state.quotas, self._state.storage.store.ledger
+        quotas = self._state.quotas
+        ledger = self._state.storage.store.ledger
         quotas.allow({name: self._guess(name) for name in sorted(quotas.provisional) if ledger.is_counted(name)})
 
     def _guess(self, name: str) -> Allowance:
@@ -101,7 +104,9 @@ class QuotaLink:
         quota_bytes = self._state.quotas.table.quotas[name]
         if is_one_shard(name):
             return Allowance(quota_bytes)
-        used_bytes, own, shards = self._used_bytes(name), len(self._own_shards), self._state.settings.shards
+        used_bytes = self._used_bytes(name)
+        own = len(self._own_shards)
+        shards = self._state.settings.shards
         left_bytes = quota_bytes - sum(self._state.storage.store.ledger.accounts[name].bytes.values())
         room_bytes = min(quota_bytes * own // shards - used_bytes, left_bytes * own // shards)
         return Allowance(min(used_bytes + max(0, room_bytes), quota_bytes))
@@ -109,7 +114,8 @@ class QuotaLink:
     @contextmanager
     def following_map(self) -> Iterator[None]:
         """Adapt the allowances to the map that is installed within this block."""
-        quotas, before = self._state.quotas, self._own_shards
+        quotas = self._state.quotas
+        before = self._own_shards
         if not quotas.policies:
             yield
             return
@@ -125,7 +131,8 @@ class QuotaLink:
         """Return the allowance after a change of shards. A shard takes its bytes along, and its share of the room."""
         if name not in self._granted:
             return self._guess(name)
-        state, used_bytes = self._state, self._used_bytes(name)
+        state = self._state
+        used_bytes = self._used_bytes(name)
         allowed_bytes, others_bytes = state.quotas.allowances[name]
         kept = len(shards_before & self._own_shards)
         room_bytes = max(0, allowed_bytes - bytes_before) * kept // max(1, len(shards_before))
@@ -137,14 +144,16 @@ class QuotaLink:
 
     def on_allowances(self, manager_boot: int, message: Allowances) -> None:
         """Take the allowances that the manager has sent, unless they are outdated."""
-        quotas, applied = self._state.quotas, (manager_boot, message.number)
+        quotas = self._state.quotas
+        applied = (manager_boot, message.number)
         is_repeated = manager_boot == self._applied[0] and message.number <= self._applied[1]
         if manager_boot != self._manager_link.manager_boot or is_repeated:
             return
         self._applied, self._has_news = applied, True  # the manager waits for this to give the room to other nodes
         if message.report < self._first_valid or message.digest != quotas.table.digest:
             return
-        names, allowances = list(quotas.policies), {}
+        names = list(quotas.policies)
+        allowances = {}
         for place, allowed_bytes, others_bytes, shrinks in zip(*message[3:], strict=True):
             if place < len(names) and (name := names[place]) in quotas.allowances:
                 least_bytes = 0 if shrinks else min(self._used_bytes(name), quotas.table.quotas[name])
@@ -158,7 +167,8 @@ class QuotaLink:
 
     def tick(self) -> float:
         """Send a report if one is due, and return when to call again."""
-        state, quotas = self._state, self._state.quotas
+        state = self._state
+        quotas = self._state.quotas
         if not quotas.policies:
             return inf
         if quotas.provisional:
@@ -170,7 +180,8 @@ class QuotaLink:
         if state.now_ms < due_ms:
             return due_ms
         self._examined_ms = state.now_ms
-        is_wanted, quotas.is_report_wanted = quotas.is_report_wanted, False
+        is_wanted = quotas.is_report_wanted
+        quotas.is_report_wanted = False
         self._update_needs()
         if not self._own_shards or features.QUOTAS not in self._manager_link.features:
             return inf
@@ -183,7 +194,8 @@ class QuotaLink:
         return inf if rows == self._reported else self._reported_ms + REPEAT_MS
 
     def _update_needs(self) -> None:
-        quotas, now_ms = self._state.quotas, self._state.now_ms
+        quotas = self._state.quotas
+        now_ms = self._state.now_ms
         needed = self._needed = {name: need for name, need in self._needed.items() if now_ms < need[1]}
         for name, need in quotas.needs.items():
             if name in quotas.allowances and need.beside(self._used_bytes(name)) >= self._needed_bytes(name):
@@ -194,7 +206,8 @@ class QuotaLink:
         return self._needed[name][0].beside(self._used_bytes(name)) if name in self._needed else 0
 
     def _row(self, name: str) -> Usage:
-        quotas, ledger = self._state.quotas, self._state.storage.store.ledger
+        quotas = self._state.quotas
+        ledger = self._state.storage.store.ledger
         return Usage(
             ledger.is_counted(name),
             ledger.accounts[name].own_keys,

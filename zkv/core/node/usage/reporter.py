@@ -61,7 +61,8 @@ class UsageReporter:
 
     def rotate(self) -> None:
         """Do the work that is due about once a second, whether or not anybody asks for reports."""
-        state, store = self._state, self._state.storage.store
+        state = self._state
+        store = self._state.storage.store
         state.stats.traffic.rotate(state.now_ms)
         self.peak_bytes()
         if store.bytes != self._reviewed_bytes:
@@ -81,7 +82,8 @@ class UsageReporter:
 
     def latest_census(self) -> Census | None:
         """Return a census of the present shards if there is one. Unless it is new, request another."""
-        store, active = self._state.storage.store, self._primary.active
+        store = self._state.storage.store
+        active = self._primary.active
         if sum(counts := list(store.counts_in(active))) <= SMALL_ENTRIES:
             census = Census(store, list(compress(active, counts)), self._state.now_ms)
             for _ in census.run():
@@ -101,21 +103,27 @@ class UsageReporter:
         if self._running is None:
             may_evict = self._policies.may_evict if self._policies.evicts else None
             census = Census(self._state.storage.store, self._primary.active, now_ms, may_evict)
-            self._running, self._work_us = (census, census.run()), 0.0
-        (census, portions), until_us = self._running, self._work_us + PORTION_US
+            self._running = (census, census.run())
+            self._work_us = 0.0
+        (census, portions) = self._running
+        until_us = self._work_us + PORTION_US
         for work_us in portions:
             self._work_us += work_us
             if self._work_us >= until_us:
                 self._due_ms = now_ms + PORTION_EVERY_MS
                 return self._due_ms
-        self._census, self._running, self._is_wanted = census, None, False
-        self._sizes, self._keys_until_ms = _namespace_sizes(census), -inf
+        self._census = census
+        self._running = None
+        self._is_wanted = False
+        self._sizes = _namespace_sizes(census)
+        self._keys_until_ms = -inf
         self._due_ms = now_ms + REST_FACTOR * self._work_us / 1000
         return inf
 
     def report(self, max_age_ms: float) -> dict[str, Any]:
         """Return the field `top` of a STATUS, and request a census unless the last one is recent enough."""
-        now_ms, census = self._state.now_ms, self._census
+        now_ms = self._state.now_ms
+        census = self._census
         if census is None or now_ms - census.began_ms >= max_age_ms or census.shards != self._primary.active:
             self._is_wanted = True
             self._state.timer.request()
@@ -133,7 +141,8 @@ class UsageReporter:
         ledger = self._state.storage.store.ledger
         if not ledger.accounts:
             return sizes
-        rows, total = {row[0]: row[1:] for row in sizes["namespaces"]}, sizes["total"]
+        rows = {row[0]: row[1:] for row in sizes["namespaces"]}
+        total = sizes["total"]
         for name, account in ledger.accounts.items():
             if ledger.is_counted(name):
                 sampled = rows.get(name, (0, 0, 0))
@@ -143,9 +152,11 @@ class UsageReporter:
 
     def _hot_and_large_keys(self) -> tuple[dict[str, Any], int]:
         """Return the part of a report that needs no census, and the number of rows that were examined for it."""
-        store, census = self._state.storage.store, self._census
+        store = self._state.storage.store
+        census = self._census
         traffic = self._state.stats.traffic.summary(self._state.now_ms)
-        values, collections = list[Sized](), store.collections.largest()
+        values = list[Sized]()
+        collections = store.collections.largest()
         for row in store.large_values.ranked():  # an inline collection is a single entry
             (collections if header_in(store.entry(*row[1:])) else values).append(row)
         collections.sort(key=lambda row: row[0], reverse=True)
@@ -163,14 +174,16 @@ class UsageReporter:
 
     def _measured(self, ranked: Iterable[Sized], sampled: Iterable[Sized], *, of_collections: bool) -> list[list[Any]]:
         """Return [key, shard, bytes, bytes on disk, kind, items] of the largest keys of which this is the primary."""
-        store, active = self._state.storage.store, self._primary.active
+        store = self._state.storage.store
+        active = self._primary.active
         shards: dict[Key, int] = dict(
             islice(((key, shard) for _, shard, key in ranked if shard in active), REPORTED_KEYS)
         )
         shards |= {key: shard for _, shard, key in sampled if shard in active}
         rows: list[list[Any]] = []
         for key, shard in shards.items():
-            (size, disk_bytes), header = store.sizes_of(shard, key), header_of(store.value(shard, key))
+            (size, disk_bytes) = store.sizes_of(shard, key)
+            header = header_of(store.value(shard, key))
             if size and (header is not None) == of_collections:
                 kind, items = (0, 0) if header is None else (header.kind, header.length)
                 rows.append([abbreviated(key), shard, size, disk_bytes, kind, items])

@@ -27,7 +27,8 @@ class Audience:
     __slots__ = ("firsts", "hidden", "lasts", "prefix", "quiet", "size")
 
     def __init__(self, prefix: Key) -> None:
-        self.prefix, self.hidden = prefix, hidden_from(prefix)
+        self.prefix = prefix
+        self.hidden = hidden_from(prefix)
         self.size = 0
         """The number of its watches."""
         self.quiet: dict[Interest, None] = {}
@@ -38,7 +39,8 @@ class Audience:
     def note(self, firsts: dict[int, int], lasts: dict[int, int]) -> bool:
         """Note the writes of one part, and wake the quiet watches. Return whether some shard has its first."""
         if self.is_seen_by_all():
-            self.firsts, self.lasts = {}, {}
+            self.firsts = {}
+            self.lasts = {}
         if is_new := not firsts.keys() <= self.firsts.keys():
             self.firsts = firsts | self.firsts
         self.lasts.update(lasts)

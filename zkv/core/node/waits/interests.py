@@ -58,7 +58,8 @@ class Subscription:
         self.route = route
         """The route of its first poll."""
         self.epoch = epoch
-        self._awake, self._timer = awake, timer
+        self._awake = awake
+        self._timer = timer
         self.number = 0
         """The number of the last poll."""
         self.poll: PendingReply | None = None
@@ -95,7 +96,9 @@ class Interest:
     __slots__ = ("id", "is_lost", "key", "size", "subscription")
 
     def __init__(self, subscription: Subscription, name: int, key: Key) -> None:
-        self.subscription, self.id, self.key = subscription, name, key
+        self.subscription = subscription
+        self.id = name
+        self.key = key
         self.size = INTEREST_BYTES + size_of(key)
         self.is_lost = False
         """Whether this node has stopped serving one of its shards, and so may have missed a write."""
@@ -125,7 +128,8 @@ class ItemInterest(Interest):
         super().__init__(subscription, name, key)
         self._topic = Topic(key) if wait is None else Topic(key, wait.group, wait.only_new)
         self.size += 2 * len(self._topic.group or b"")  # the key of the group's record holds the name too
-        self._shard, self._lines = shard, lines
+        self._shard = shard
+        self._lines = lines
         self._result: bool | None = None
         lines.join(shard, self._topic, self, 1 if wait is None else wait.most)
 

@@ -53,7 +53,8 @@ class KeyInterests:
     """The interests of all clients in single keys."""
 
     def __init__(self, steps: StepExecutor, watches: Watches) -> None:
-        self.state, self.watches = steps.state, watches
+        self.state = steps.state
+        self.watches = watches
         self._steps = steps
         self.by_key: dict[Key, dict[KeyInterest, None]] = {}
         self.readers: dict[Key, dict[KeyInterest, None]] = {}
@@ -78,7 +79,8 @@ class KeyInterests:
 
     def _leaves_entries(self, key: Key, rows: Mapping[Key, tuple[int, Any]]) -> bool:
         """Return whether a stream keeps its entries and its state in a write. `rows` maps keys to (shard, value)."""
-        store, (shard, value) = self.state.storage.store, rows[key]
+        store = self.state.storage.store
+        (shard, value) = rows[key]
         state_key = streams.state_key(shard, header_of(value))
         return (
             state_key is not None
@@ -114,7 +116,8 @@ class KeyInterests:
     def _has_nothing_to_read(self, shard: int, key: Key, version: int, call: bytes) -> bool:
         """Return whether a call is that of a reader, finds no entry, and only workers have written since `version`."""
         store = self.state.storage.store
-        header, present = header_of(store.value(shard, key)), store.version(shard, key)
+        header = header_of(store.value(shard, key))
+        present = store.version(shard, key)
         if (
             header is None
             or (state_key := streams.state_key(shard, header)) is None
@@ -150,7 +153,8 @@ class KeyInterest(Interest):
         name, key, version, self._call = row
         super().__init__(subscription, name, key)
         self.size += len(self._call or b"")
-        self._shard, self._index = shard, index
+        self._shard = shard
+        self._index = index
         self._by_key = index.readers if _is_reader(self._call) else index.by_key
         self._position: int | None = None
         """The position of the shard at which `_result` was read, or None if it has not been."""

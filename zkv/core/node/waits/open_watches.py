@@ -29,11 +29,13 @@ class OpenWatches:
     """The primary's use of the node's pins."""
 
     def __init__(self, primary: Primary) -> None:
-        self.state, self._primary = primary.state, primary
+        self.state = primary.state
+        self._primary = primary
 
     def change(self, part: WatchesPart) -> dict[ReplicaGroup, int]:
         """Open or close watches in the shards that are served here. Return the commits that replicate this."""
-        state, primary = self.state, self._primary
+        state = self.state
+        primary = self._primary
         shards = primary.active.intersection(part.shards)
         if features.WATCH_PINS not in state.used_features or not shards:
             return {}
@@ -88,7 +90,8 @@ class OpenWatches:
     def track_from(self, watch: int, prefix: Key, shard: int, token: int) -> Track | None:
         """Return the shard's track, extended back to `token` with the events of a pin, or None if some are missing."""
         history = self.state.storage.history
-        pin, recent = self._pin_for(watch, prefix, shard, token), history.tracks.get(shard)
+        pin = self._pin_for(watch, prefix, shard, token)
+        recent = history.tracks.get(shard)
         if pin is None or recent is None or recent.floor != history.floor(shard):
             return None
         track = Track(token, recent.used_ms)
@@ -99,8 +102,10 @@ class OpenWatches:
 
     def close_lost(self) -> None:
         """Close the watches whose pin has dropped an event that this primary has written and has sent to nobody."""
-        pins, primary = self.state.storage.history.pins, self._primary
-        overflowed, pins.overflowed = pins.overflowed, {}
+        pins = self.state.storage.history.pins
+        primary = self._primary
+        overflowed = pins.overflowed
+        pins.overflowed = {}
         for pin, dropped in overflowed.items():
             if pin.prefix == TUPLE_PREFIX or is_namespace_pin(pin.prefix):
                 continue  # `on_read` cannot tell which events the tokens of these watches have passed

@@ -36,7 +36,8 @@ class PrefixInterests:
     """The watches of all clients."""
 
     def __init__(self, watches: Watches) -> None:
-        self.state, self.watches = watches.state, watches
+        self.state = watches.state
+        self.watches = watches
         self.audiences = Audiences()
         self.recent_keys = RecentKeys(watches)
         self._samples: dict[int, int] = {}
@@ -55,8 +56,10 @@ class PrefixInterests:
 
     def marks_after(self, known: dict[int, int]) -> tuple[list[tuple[int, int]], bool]:
         """Return (shard, mark) for the marks beyond the `known` ones, and whether these cover all writes."""
-        positions, active = self.state.storage.store.positions, self.watches.primary.active
-        marks, is_complete = [], True
+        positions = self.state.storage.store.positions
+        active = self.watches.primary.active
+        marks = []
+        is_complete = True
         self.watches.work += len(known)
         for shard in [shard for shard, mark in known.items() if positions[shard] > mark and shard in active]:
             committed = self.watches.committed(shard)
@@ -115,7 +118,8 @@ class PrefixInterest(Interest):
 
     def _find_first_suspects(self) -> None:
         """Make the shards suspect that may have had events before the watch was added."""
-        (shards, tokens, lasts), self._behind = map(list, self._behind), []
+        (shards, tokens, lasts) = map(list, self._behind)
+        self._behind = []
         spans: Iterable[tuple[int, int, int]] = zip(shards, tokens, lasts, strict=True)
         if len(shards) > FEW_SHARDS:
             suspects = self._index.recent_keys.suspects(self.key, shards, tokens, lasts)
@@ -124,8 +128,11 @@ class PrefixInterest(Interest):
 
     def _catch_up(self) -> None:
         """Make the shards suspect in which the audience has noted writes since the last time."""
-        audience, watches, state = self._audience, self._index.watches, self._index.state
-        bases, starts = watches.primary.bases, {}
+        audience = self._audience
+        watches = self._index.watches
+        state = self._index.state
+        bases = watches.primary.bases
+        starts = {}
         for shard, first in audience.firsts.items():
             if self._shards >> shard & 1:
                 starts[shard] = max(first - 1, bases[shard] | self._counter)
@@ -135,7 +142,8 @@ class PrefixInterest(Interest):
                 token = state.storage.history.tracks[shard].position_at(start)
                 self._suspects.setdefault(shard, [token, last])[1] = last
         watches.work += SHARD_WORK * len(audience.firsts)
-        self._counter, audience.quiet[self] = watches.primary.counter, None
+        self._counter = watches.primary.counter
+        audience.quiet[self] = None
 
     def examine(self, room_bytes: int) -> tuple[Any, int]:
         if self._behind:
@@ -148,7 +156,8 @@ class PrefixInterest(Interest):
         if any(token > self._index.token_of(shard) for shard, (token, _) in self._suspects.items()):
             return None, 0
         watches.track(tokens, self._index.state.now_ms)
-        rows, size = [], 0
+        rows = []
+        size = 0
         for shard, token in tokens.items():
             last = self._suspects[shard][1]
             found = watches.events_after(shard, self.key, token, last) if size < room_bytes else (token, None, 0)

@@ -54,10 +54,12 @@ class RecentKeys:
         if any(map(gt, tokens, lasts)):
             return set(shards)
         self._watches.work += len(shards) // SHARDS_PER_WORK
-        token_of, runs = dict(zip(shards, tokens, strict=True)), picker(shards)(self._runs)
+        token_of = dict(zip(shards, tokens, strict=True))
+        runs = picker(shards)(self._runs)
         is_covered = map(and_, map(contains, runs, tokens), map(contains, runs, lasts))
         found = self._extend(dict(compress(token_of.items(), map(not_, is_covered))))
-        rows, start = self._rows[isinstance(prefix, str)], prefix[:KEY_LENGTH]
+        rows = self._rows[isinstance(prefix, str)]
+        start = prefix[:KEY_LENGTH]
         first = bisect_left(rows, (start,))
         end = bisect_left(rows, True, first, key=lambda row: not row[0].startswith(start))
         if end - first > SHARD_WORK * len(shards):
@@ -67,10 +69,13 @@ class RecentKeys:
 
     def _extend(self, tokens: dict[int, int]) -> set[int]:
         """Make the run of each shard reach from its token to the present. Return the shards for which that fails."""
-        watches, room, failed = self._watches, KEYS_AT_ONCE, set()
+        watches = self._watches
+        room = KEYS_AT_ONCE
+        failed = set()
         watches.track(tokens, watches.state.now_ms)
         for shard, token in tokens.items():
-            track, known = watches.state.storage.history.tracks[shard], self._runs[shard]
+            track = watches.state.storage.history.tracks[shard]
+            known = self._runs[shard]
             start = max(known) if token in known else token
             if not room or not track.has(start):
                 failed.add(shard)

@@ -42,16 +42,20 @@ class Subscriptions:
     """The subscriptions of one node."""
 
     def __init__(self, steps: StepExecutor, watches: Watches) -> None:
-        self.state, self.primary = steps.state, steps.primary
-        self._lines, self._watches = steps.item_waits, watches
-        self._keys, self._prefixes = KeyInterests(steps, watches), PrefixInterests(watches)
+        self.state = steps.state
+        self.primary = steps.primary
+        self._lines = steps.item_waits
+        self._watches = watches
+        self._keys = KeyInterests(steps, watches)
+        self._prefixes = PrefixInterests(watches)
         self._by_client: dict[int, Subscription] = {}
         self.awake: dict[Subscription, None] = {}
         """The subscriptions for which the node must call `serve` or `tick`. Read-only for other classes."""
         self.interests = 0
         """The number of interests of all clients."""
         self._size = 0
-        self._client_shares, self._size_shares = Shares(), Shares()
+        self._client_shares = Shares()
+        self._size_shares = Shares()
         self._writes = 0
         """Counts the writes while there are watches."""
         self._sweep_ms = inf
@@ -92,7 +96,8 @@ class Subscriptions:
             if len(self._by_client) < WAITING_CLIENTS and not lacks_share:
                 self._client_shares.add(user_of(reply.route))
                 new = self._by_client[client] = Subscription(reply.route, poll.epoch, self.awake, self.state.timer)
-                new.marked_ms, new.marked_writes = self.state.now_ms, self._writes
+                new.marked_ms = self.state.now_ms
+                new.marked_writes = self._writes
                 return new
             reply.busy_ms = FULL_RETRY_MS
             reply.set_status(0, wire.BUSY)
@@ -172,7 +177,8 @@ class Subscriptions:
     def tick(self, manager_link: ManagerLink) -> float:
         """Reply to the polls that are due, and return the next due time. Call this before `Watches.tick`."""
         state = self.state
-        has_moved, self._map_version = self._map_version != state.map.version, state.map.version
+        has_moved = self._map_version != state.map.version
+        self._map_version = state.map.version
         if has_moved or state.now_ms >= self._sweep_ms:
             if self.interests and manager_link.is_cut_off(state.now_ms):
                 # Without a lease, this node may have been replaced, and a client without broadcasts would never know.
@@ -186,7 +192,8 @@ class Subscriptions:
             self._lose(self.primary.deactivated)
         if not self.awake:
             return self._sweep_ms
-        watches, is_behind = self._watches, False
+        watches = self._watches
+        is_behind = False
         limit = watches.work_limit()
         for subscription in list(self.awake):
             if watches.work >= limit:
@@ -211,7 +218,8 @@ class Subscriptions:
 
     def _sweep(self, *, has_moved: bool) -> None:
         """Wake or end the subscriptions that are due. After a map change, a reply tells each client of the new map."""
-        now_ms, self._sweep_ms = self.state.now_ms, inf
+        now_ms = self.state.now_ms
+        self._sweep_ms = inf
         for client, subscription in list(self._by_client.items()):
             if subscription.poll is not None and has_moved:
                 subscription.until_ms = min(subscription.until_ms, now_ms + WAIT_MS)
@@ -236,7 +244,8 @@ class Subscriptions:
         if subscription.poll is None:
             return
         self._watches.work += WAIT_WORK
-        current, now_ms = subscription.round or Round(subscription.due), self.state.now_ms
+        current = subscription.round or Round(subscription.due)
+        now_ms = self.state.now_ms
         if subscription.refused and current.results:  # one reply may not have room for both
             self._reply(subscription, [], None)
         elif not self._examine(subscription, current) and now_ms < subscription.until_ms:
@@ -257,8 +266,10 @@ class Subscriptions:
 
     def _examine(self, subscription: Subscription, current: Round) -> bool:
         """Examine interests for one step. Return whether none is left or the reply is full, which ends the round."""
-        watches, results = self._watches, current.results
-        limit, most = watches.work_limit(), MAX_CHANGES - len(subscription.refused)
+        watches = self._watches
+        results = current.results
+        limit = watches.work_limit()
+        most = MAX_CHANGES - len(subscription.refused)
         while current.unexamined and len(results) < most and current.size < REPLY_BYTES:
             if watches.work >= limit:
                 return False
@@ -281,14 +292,17 @@ class Subscriptions:
         else:
             cover_all_writes = False
         subscription.marks.update(marks)
-        subscription.marked_ms, subscription.marked_writes = self.state.now_ms, self._writes if cover_all_writes else -1
+        subscription.marked_ms = self.state.now_ms
+        subscription.marked_writes = self._writes if cover_all_writes else -1
         return marks
 
     def _reply(
         self, subscription: Subscription, results: list[tuple[int, Any]], marks: list[tuple[int, int]] | None
     ) -> None:
-        reply, subscription.poll = subscription.poll, None
+        reply = subscription.poll
+        subscription.poll = None
         assert reply is not None
-        reply.values, subscription.refused = [Fired(results + subscription.refused, marks)], []
+        reply.values = [Fired(results + subscription.refused, marks)]
+        subscription.refused = []
         subscription.until_ms = self.state.now_ms + EXPIRY_MS
         self.state.outbox.send_reply(reply)

@@ -141,7 +141,8 @@ class Watches:
         `wire.IDLE_POLL_MS` for `wire.WATCH_IDLE_POLL`, and otherwise `WAIT_MS`.
         """
         state = self.state
-        reply.versions, reply.values = list(tokens), [None] * len(tokens)
+        reply.versions = list(tokens)
+        reply.values = [None] * len(tokens)
         if wire.NOW in tokens:
             starts = [index for index, token in enumerate(tokens) if token == wire.NOW]
             waits = self.open.open_rows(watches, prefixes, reply.shards, starts)
@@ -171,9 +172,13 @@ class Watches:
 
     def _use_pins(self, poll: Poll, watches: Sequence[int], used_ms: float) -> None:
         """Track the whole history where a watch continues from its pin, and pin it where its token is still valid."""
-        history, behind, unpinned = self.state.storage.history, {}, []
+        history = self.state.storage.history
+        behind = {}
+        unpinned = []
         for shard, index in poll.places.items():
-            watch, prefix, token = watches[index], poll.prefixes[index], poll.tokens[index]
+            watch = watches[index]
+            prefix = poll.prefixes[index]
+            token = poll.tokens[index]
             if (pin := history.pins.touch(pin_name(prefix, watch))) is None or not pin.serves(watch, shard):
                 if self._is_in_history(shard, history.tracks[shard], token):
                     unpinned.append(index)
@@ -229,11 +234,13 @@ class Watches:
 
     def tick(self) -> float:
         """Reply to some requests that have events or have timed out. Return the next due time."""
-        state, history = self.state, self.state.storage.history
+        state = self.state
+        history = self.state.storage.history
         if history.pins.overflowed:
             self.open.close_lost()
         if self.primary.deactivated:
-            self._left, self._has_left = self._left | self.primary.deactivated, True
+            self._left = self._left | self.primary.deactivated
+            self._has_left = True
             self.primary.deactivated = set()
         is_continued = bool(self._round)
         if not is_continued and (history.touched or self._has_left or state.now_ms >= self._timeout_ms):
@@ -253,8 +260,11 @@ class Watches:
 
     def _begin_round(self) -> None:
         history = self.state.storage.history
-        self._round, self._timeout_ms, self._has_left = deque(self._polls), inf, False
-        self._touched, history.touched = history.touched, set()
+        self._round = deque(self._polls)
+        self._timeout_ms = inf
+        self._has_left = False
+        self._touched = history.touched
+        history.touched = set()
         for shard in self._touched:
             track = history.tracks.get(shard)
             if track is not None and track.events and track.events[-1].version > self.committed(shard):
@@ -285,7 +295,8 @@ class Watches:
 
     def uncommitted(self, shards: Iterable[int]) -> dict[int, int]:
         """Return the position of each of these shards whose last write is not known to be committed."""
-        positions, active = self.state.storage.store.positions, self.primary.active
+        positions = self.state.storage.store.positions
+        active = self.primary.active
         return {
             shard: positions[shard]
             for shard in (shards if self.primary.has_uncommitted else ())
@@ -302,7 +313,9 @@ class Watches:
 
     def _changed_shards(self, poll: Poll) -> list[int]:
         """Return the shards of `poll` whose token is not simply current. The others cost only this check."""
-        positions, tracks, tokens = self.state.storage.store.positions, self.state.storage.history.tracks, poll.tokens
+        positions = self.state.storage.store.positions
+        tracks = self.state.storage.history.tracks
+        tokens = poll.tokens
         return [
             shard
             for shard, index in poll.places.items()
@@ -335,7 +348,9 @@ class Watches:
 
     def _collect_shard_events(self, poll: Poll, shard: int, index: int) -> int:
         """Add one shard's new events, or the status GONE, to the reply. Return the size added, or 0 for nothing."""
-        reply, prefix, token = poll.reply, poll.prefixes[index], poll.tokens[index]
+        reply = poll.reply
+        prefix = poll.prefixes[index]
+        token = poll.tokens[index]
         found = self.events_after(shard, prefix, token)
         if not found and poll.watches and (track := self.open.track_from(poll.watches[index], prefix, shard, token)):
             self.state.counters["watches continued from their pins"] += 1
@@ -393,7 +408,9 @@ class Watches:
 
     def _send_reply(self, poll: Poll) -> None:
         """Send the reply. For a shard that is no longer served here, it holds only events that were committed here."""
-        state, reply, primary = self.state, poll.reply, self.primary
+        state = self.state
+        reply = poll.reply
+        primary = self.primary
         self.work += WAIT_WORK + len(poll.places)
         moved = set(self._changed_shards(poll))
         values = reply.values or []

@@ -28,9 +28,11 @@ class DiskHealth:
 
     def report(self, state: NodeState, manager_link: ManagerLink, report: DiskReport) -> None:
         """Update `WalBuffer.disk` and the disk declaration in this node's JOIN from the runtime's report."""
-        wal, trouble = state.wal, report.trouble
+        wal = state.wal
+        trouble = report.trouble
         wal.record_synced(report.synced_appends)
-        wal.backfill_bytes, wal.write_bytes = report.backfill_bytes, report.write_bytes
+        wal.backfill_bytes = report.backfill_bytes
+        wal.write_bytes = report.write_bytes
         if trouble == FAILED != wal.disk.trouble:
             state.storage.overflow.forget_locations()
         has_gaps = trouble in NOT_DURABLE
@@ -48,7 +50,8 @@ class DiskHealth:
 
     def _declare(self, state: NodeState, manager_link: ManagerLink, report: DiskReport) -> bool:
         """Keep the manager informed of whether this node has a disk. Return whether the map says for good that not."""
-        member, declared = state.map.members.get(state.boot), bool(manager_link.join_template.disk)
+        member = state.map.members.get(state.boot)
+        declared = bool(manager_link.join_template.disk)
         if member is None:
             return False
         is_durable = report.trouble not in NOT_DURABLE

@@ -110,7 +110,8 @@ class WalPort:
         WAL is invalid.
         """
         formers: dict[int, None] = {}
-        copied, is_adopted = None, is_restored
+        copied = None
+        is_adopted = is_restored
         self.state.wal.is_recording = False
         self.state.now_ms = now_ms
         last, latest = (newest[0], unpack_records(newest[1])[0]) if newest else (0, None)
@@ -157,9 +158,11 @@ class WalPort:
         up = sum(member.state == UP for member in self.state.map.members.values())
         self.recovered.disk_age = DiskAge(self.state.map.version, up)
         if isinstance(latest, NodeStarted) and _is_still_restored(latest, self.state.map):
-            is_restored, age = True, latest.settings[RESTORED]
+            is_restored = True
+            age = latest.settings[RESTORED]
             self.recovered.disk_age = DiskAge() if age is True else DiskAge(*age)
-        self.recovered.is_restored, self.recovered.is_incomplete = is_restored, is_incomplete
+        self.recovered.is_restored = is_restored
+        self.recovered.is_incomplete = is_incomplete
         is_new_copy = is_copy and not (has_run_here and copied)  # a release before 0.6 drops the record
         self.recovered.find_originals(formers, copied, is_new_copy=is_new_copy, is_adopted=is_adopted)
         self.recovered.finish_recovery(self.state, list(formers), whole=whole and not is_new_copy)
@@ -227,7 +230,8 @@ class WalPort:
         return [stale.copies[shard] for shard in sorted(stale.loading)]
 
     def _load(self, copies: Sequence[StaleCopy], work: Iterator[None]) -> Iterator[None]:
-        state, storage = self.state, self.state.storage
+        state = self.state
+        storage = self.state.storage
         shards = {copy.report.shard for copy in copies}
         for _ in work:
             yield
@@ -294,7 +298,8 @@ class WalPort:
 
     def on_failure(self, report: DiskReport) -> None:
         """Take the report that follows a failed append. It decides which frames of the last step are `sendable`."""
-        records, self._last_append = self._last_append[0], ((), b"")
+        records = self._last_append[0]
+        self._last_append = ((), b"")
         before = self.state.wal.disk
         self.health.report(self.state, self._manager_link, report)
         if not before.refuses_writes or (self.state.wal.disk.holds_commits and not before.holds_commits):

@@ -119,7 +119,8 @@ class RecoveredShards:
         if is_adopted:
             self.disk_age = self.inherited_age  # the maps that the copy has logged have not made its data newer
         elif is_new_copy:
-            self.originals, self.is_restored = set(starts), False
+            self.originals = set(starts)
+            self.is_restored = False
         else:
             self.originals = set(starts).intersection(boots)
 
@@ -191,7 +192,8 @@ class RecoveredShards:
 
     def _release(self, state: NodeState, unassigned: set[int]) -> None:
         """Clear the shards that no former boot holds, except for the entries that may shorten their backfills."""
-        storage, may_keep = state.storage, features.CATCH_UP in state.used_features and not self.is_incomplete
+        storage = state.storage
+        may_keep = features.CATCH_UP in state.used_features and not self.is_incomplete
         kept = {shard for shard in unassigned if may_keep and storage.can_keep_entries(shard)}
         storage.kept.clear()
         storage.keep_entries(kept)
@@ -253,7 +255,9 @@ class RecoveredShards:
         """Forget the recovered data when the node starts over. `had_map` means that it already had a shard map."""
         # An earlier boot that never saw a map has no data, but it may have been assigned shards that now wait for it.
         self.former_boots = set() if had_map else self.own_boots
-        self.shards, self.discarded, self.inherited = {}, set(), set()
+        self.shards = {}
+        self.discarded = set()
+        self.inherited = set()
         self.is_restored = self.is_incomplete = False
 
     def advertise(self, state: NodeState, manager_link: ManagerLink) -> None:
@@ -286,19 +290,22 @@ def read_appends(
     Writes have their `Outcomes` from segment `newest` on, because no segment header follows them.
     """
     pending: list[PackedRecord] = []
-    pending_bytes, last = 0, (0, 0, b"")
+    pending_bytes = 0
+    last = (0, 0, b"")
     for append in written:
         segment, _, body = append
         packed = wire.unpack(body)
         is_alone = len(body) >= (MAX_PACKED_BYTES if spills() else MERGED_BYTES) or has_header(packed)
         if pending and (is_alone or segment != last[0] or len(pending) >= AT_ONCE or pending_bytes >= AT_ONCE_BYTES):
             yield merge(pending, with_outcomes=last[0] >= newest), last
-            pending, pending_bytes = [], 0
+            pending = []
+            pending_bytes = 0
         if is_alone:
             yield merge(packed, with_outcomes=segment >= newest), append
         else:
             pending += packed
-            pending_bytes, last = pending_bytes + len(body), append
+            pending_bytes = pending_bytes + len(body)
+            last = append
     if pending:
         yield merge(pending, with_outcomes=last[0] >= newest), last
 

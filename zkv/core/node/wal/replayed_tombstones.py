@@ -31,7 +31,8 @@ DROPPED_TOGETHER: Final = 64
 
 def drop_replayed_tombstones(storage: Storage) -> None:
     """Drop the tombstones to which no condition can refer, and the oldest of the others if there is no room."""
-    store, tombstones = storage.store, storage.tombstones
+    store = storage.store
+    tombstones = storage.tombstones
     for queue in (tombstones.removed, tombstones.removed_at_backup):
         while queue:
             _drop(storage, *take_oldest(queue, DROPPED_TOGETHER))
@@ -53,7 +54,8 @@ def drop_tombstones_of(storage: Storage, shard: int) -> None:
 
 def _drop(storage: Storage, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> int:
     """Drop those of the tombstones that still exist, and return the memory that this has freed."""
-    store, before = storage.store, storage.store.bytes
+    store = storage.store
+    before = storage.store.bytes
     for shard, key in zip(shards, keys, strict=True):
         storage.chains.forget_if_replaced(shard, key)
     store.drop_tombstones(shards, versions, keys)

@@ -44,7 +44,8 @@ def header_records(state: NodeState, recovered: RecoveredShards) -> list[WalReco
     records: list[WalRecord] = [NodeStarted(state.boot, shard_map.cluster, settings, sorted(recovered.former_boots))]
     if shard_map.version:
         records.append(MapInstalled(shard_map.to_wire()))
-        sealed, kept = state.storage.stale.sealed, state.storage.kept
+        sealed = state.storage.stale.sealed
+        kept = state.storage.kept
         held = [shard for shard, position in state.storage.store.positions.items() if position or shard in sealed]
         if recovered.discarded:
             records.append(CopiesDiscarded(*zip(*sorted(recovered.discarded), strict=True)))
@@ -74,7 +75,8 @@ def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
     An entry that later suffixes may extend is replaced by the current value of its key (SAFETY 41), and so is one whose
     successor the WAL lacks.
     """
-    store, chains = state.storage.store, state.storage.chains
+    store = state.storage.store
+    chains = state.storage.chains
     old = list(old)
     entries = store.entries([row[0] for row in old], [row[1] for row in old])
     are_newest = map(eq, versions_of(entries), [row[2] for row in old])
@@ -102,7 +104,8 @@ def add_unlogged(state: NodeState) -> Iterator[None]:
             size += size_of(row[3])
         if count % AT_ONCE == 0 or size >= AT_ONCE_BYTES:
             _add_entries(state, rows)
-            rows, size = [], 0
+            rows = []
+            size = 0
             yield
     _add_entries(state, rows)
     yield
@@ -119,7 +122,8 @@ def rewrite(state: NodeState) -> Iterator[None]:
 
     After each yield, the caller must append the records before the node's next step.
     """
-    store, overflow = state.storage.store, state.storage.overflow
+    store = state.storage.store
+    overflow = state.storage.overflow
     for shard in range(len(store.positions)):
         copy = store.copier.copy_keys(shard)
         if not copy.is_complete:
@@ -127,7 +131,10 @@ def rewrite(state: NodeState) -> Iterator[None]:
         for keys in copy.take_portions():
             done = 0
             while done < len(keys):
-                table, chosen, size, end = store.view(shard), {}, 0, done
+                table = store.view(shard)
+                chosen = {}
+                size = 0
+                end = done
                 while end < min(len(keys), done + AT_ONCE) and size < AT_ONCE_BYTES:
                     if (entry := table.get(keys[end])) is not None:
                         chosen[keys[end]] = entry

@@ -37,7 +37,8 @@ def body_of(kind: int, make: Callable[[Any], RecordCodec] = as_array) -> Callabl
     """Return a decorator that registers a record as the body of frames of `kind`."""
 
     def enter(record: type[M]) -> type[M]:
-        KIND_OF[record], CODECS.factories[record] = kind, make
+        KIND_OF[record] = kind
+        CODECS.factories[record] = make
         return record
 
     return enter

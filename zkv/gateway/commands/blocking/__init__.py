@@ -68,7 +68,8 @@ def bzmpop(session: Session, timeout: bytes, number: bytes, key: bytes, end: byt
 def blmove(
     session: Session, source: bytes, target: bytes, source_end: bytes, target_end: bytes, timeout: bytes
 ) -> Plan:
-    from_left, to_left = is_first_of(source_end), is_first_of(target_end)
+    from_left = is_first_of(source_end)
+    to_left = is_first_of(target_end)
     return blocking_move(session, stored(source), stored(target), from_left, to_left, _wait_s(timeout))
 
 

@@ -75,7 +75,8 @@ async def sleep(session: Session, event: asyncio.Future[Any], until_s: float) ->
 def blocking_pop(session: Session, keys: Sequence[Name], pop: Pop, wait_s: float) -> Action:
     """Return the plan that pops from the first of `keys` that has an item, as soon as one has."""
     check_keys(keys)
-    whole, until_s = first_of(keys, pop), deadline_after(wait_s)
+    whole = first_of(keys, pop)
+    until_s = deadline_after(wait_s)
     # If the first key has an item, the others do not matter, and no transaction is needed.
     attempts = [pop.plan(keys[0]), whole] if len(keys) > 1 and pop.count == 1 else [whole]
 
@@ -95,7 +96,8 @@ def blocking_move(
 
     A worker starts only the jobs that it has received, so the item of a client that has left must not stay in `target`.
     """
-    plan, until_s = move(session, source, target, from_left, to_left), deadline_after(wait_s)
+    plan = move(session, source, target, from_left, to_left)
+    until_s = deadline_after(wait_s)
 
     async def run() -> Reply:
         reply = await _serve(session, "deque", [source], [plan], until_s())
@@ -151,7 +153,8 @@ async def _serve(
 ) -> Reply:
     sources = [Items(session.database.client, kind, key) for key in keys]
     waiter = Waiter(sources, inf if takes_several else 1)  # a later pop must not get the first of several items
-    attempt, must_fail = partial(_attempt, session, attempts), partial(_has_other_type, session, kind, keys)
+    attempt = partial(_attempt, session, attempts)
+    must_fail = partial(_has_other_type, session, kind, keys)
     return await serve_in_turn(session, waiter, attempt, must_fail, until_s)
 
 

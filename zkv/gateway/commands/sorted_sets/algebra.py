@@ -54,11 +54,13 @@ class _Options:
 
 
 def _parse(words: Sequence[bytes], inputs: int, allowed: Sequence[bytes]) -> _Options:
-    options, at = _Options([1.0] * inputs), 0
+    options = _Options([1.0] * inputs)
+    at = 0
     while at < len(words):
         word = words[at].lower()
         length = {b"weights": inputs, b"withscores": 0}.get(word, 1)
-        values, at = words[at + 1 : at + 1 + length], at + 1 + length
+        values = words[at + 1 : at + 1 + length]
+        at = at + 1 + length
         if word not in allowed or len(values) < length:
             raise CommandError(SYNTAX)
         if word == b"weights":
@@ -129,7 +131,8 @@ def _check_size(inputs: list[_Input], most_of_each: float = inf) -> None:
 
 async def _union(tx: AsyncTransaction, inputs: list[_Input], aggregate: _Aggregate) -> _Scores:
     _check_size(inputs)
-    result, found = _Scores(), dict[Name, _Scores]()
+    result = _Scores()
+    found = dict[Name, _Scores]()
     for source in _smallest_first(inputs):
         if source.key not in found:
             found[source.key] = await _read(tx, source)

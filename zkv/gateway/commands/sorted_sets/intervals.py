@@ -38,7 +38,8 @@ def _score_bound(bound: bytes) -> _Bound:
 
 def by_name(low: bytes, high: bytes) -> list[Interval]:
     """Return the intervals of the bytes members and of the str members between two bounds such as `[a` and `+`."""
-    (binary_low, text_low), (binary_high, text_high) = _name_bounds(low, False), _name_bounds(high, True)
+    (binary_low, text_low) = _name_bounds(low, False)
+    (binary_high, text_high) = _name_bounds(high, True)
     return [_interval(binary_low, binary_high), _interval(text_low, text_high)]
 
 
@@ -50,7 +51,8 @@ def _name_bounds(bound: bytes, is_high: bool) -> tuple[_Bound, _Bound]:
         return (_AFTER_BYTES, is_high), (_AFTER_TEXT, is_high)
     if bound[:1] not in (b"(", b"["):
         raise CommandError("ERR min or max not valid string range item")
-    name, is_excluded = bound[1:], bound.startswith(b"(")
+    name = bound[1:]
+    is_excluded = bound.startswith(b"(")
     try:
         return (name, is_excluded), (name.decode(), is_excluded)
     except UnicodeDecodeError as error:

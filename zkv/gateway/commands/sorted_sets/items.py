@@ -35,9 +35,11 @@ def _score(score: float | None) -> float | None:
 
 @command("zadd", "write")
 def zadd(session: Session, key: bytes, first: bytes, second: bytes, *more: bytes) -> Plan:
-    name, arguments = stored(key), (first, second, *more)
+    name = stored(key)
+    arguments = (first, second, *more)
     words = list(takewhile({*_OPTIONS, b"incr"}.__contains__, map(bytes.lower, arguments)))
-    options, rest = set(words), arguments[len(words) :]
+    options = set(words)
+    rest = arguments[len(words) :]
     if len(rest) % 2 or not rest:
         raise CommandError(SYNTAX)
     if {b"nx", b"xx"} <= options:
@@ -123,7 +125,8 @@ def zrevrank(session: Session, key: bytes, member: bytes) -> Plan:
 
 @command("zrandmember")
 def zrandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
-    name, choice = stored(key), Choice.parse(arguments, b"withscores")
+    name = stored(key)
+    choice = Choice.parse(arguments, b"withscores")
 
     async def body(tx: AsyncTransaction) -> Reply:
         scores = tx.sorted_set(name)

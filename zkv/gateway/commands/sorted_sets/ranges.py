@@ -61,7 +61,8 @@ class _Query:
 
     def reads(self, key: Name, start: bytes, stop: bytes) -> list[_Read]:
         """Return the calls that find the items. `items` takes their results."""
-        reverse, limit = bool(self.reverse), None if self.limit < 0 else self.limit
+        reverse = bool(self.reverse)
+        limit = None if self.limit < 0 else self.limit
         if self.order in (None, b"byrank"):
             ranks = _slice(start, stop)
             return [lambda kv: kv.sorted_set(key).range_by_rank(*ranks, reverse=reverse)]
@@ -136,7 +137,9 @@ def zrevrangebylex(session: Session, key: bytes, high: bytes, low: bytes, *optio
 
 @command("zrangestore", "write", keys=TWO_KEYS)
 def zrangestore(session: Session, destination: bytes, key: bytes, start: bytes, stop: bytes, *options: bytes) -> Plan:
-    target, source, query = stored(destination), stored(key), _Query().parse(options, stores=True)
+    target = stored(destination)
+    source = stored(key)
+    query = _Query().parse(options, stores=True)
     reads = query.reads(source, start, stop)
 
     async def compute(tx: AsyncTransaction) -> _Items:
@@ -147,7 +150,8 @@ def zrangestore(session: Session, destination: bytes, key: bytes, start: bytes, 
 
 @command("zcount")
 def zcount(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
-    name, interval = stored(key), by_score(low, high)
+    name = stored(key)
+    interval = by_score(low, high)
     return KeyCommand(name, lambda kv: kv.sorted_set(name).count(**interval), int, is_direct=True, writes=False)
 
 
@@ -163,7 +167,8 @@ def zlexcount(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
 
 @command("zremrangebyrank", "write")
 def zremrangebyrank(session: Session, key: bytes, start: bytes, stop: bytes) -> Plan:
-    name, ranks = stored(key), _slice(start, stop)
+    name = stored(key)
+    ranks = _slice(start, stop)
 
     async def entries(client: AsyncClient) -> int:
         return 2 * len(range(await client.sorted_set(name).length())[slice(*ranks)])
@@ -173,7 +178,8 @@ def zremrangebyrank(session: Session, key: bytes, start: bytes, stop: bytes) -> 
 
 @command("zremrangebyscore", "write")
 def zremrangebyscore(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
-    name, interval = stored(key), by_score(low, high)
+    name = stored(key)
+    interval = by_score(low, high)
 
     async def entries(client: AsyncClient) -> int:
         return 2 * await client.sorted_set(name).count(**interval)
@@ -183,7 +189,8 @@ def zremrangebyscore(session: Session, key: bytes, low: bytes, high: bytes) -> P
 
 @command("zremrangebylex", "write")
 def zremrangebylex(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
-    name, intervals = stored(key), by_name(low, high)
+    name = stored(key)
+    intervals = by_name(low, high)
 
     def remove(interval: Interval) -> KeyCommand:
         return KeyCommand(name, lambda kv: kv.sorted_set(name).remove_by_member(**interval), int)

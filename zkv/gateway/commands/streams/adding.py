@@ -65,15 +65,18 @@ class _Options:
         """Take the options from the beginning of `words`, and return the rest."""
         at = 0
         while at < len(words):
-            word, more = words[at].lower(), words[at + 1 : at + 3]
+            word = words[at].lower()
+            more = words[at + 1 : at + 3]
             if word in (b"maxlen", b"minid") and more:
                 at += 1 + self._parse_threshold(word, more)
             elif word == b"limit" and more:
-                at, self.limit = at + 2, integer(more[0])
+                at = at + 2
+                self.limit = integer(more[0])
                 if self.limit < 0:
                     raise CommandError("ERR The LIMIT argument must be >= 0.")
             elif word == b"nomkstream" and adds:
-                at, self.creates = at + 1, False
+                at = at + 1
+                self.creates = False
             else:
                 break
         return words[at:]
@@ -101,14 +104,17 @@ class _Options:
 
     async def trim(self, stream: Any) -> int:
         """Trim a stream, and return the number of entries removed. Outside a transaction, each page is a step."""
-        most, maxlen, before = self.most, self.maxlen, self.minid
+        most = self.most
+        maxlen = self.maxlen
+        before = self.minid
         if most:
             length = await stream.length()
             if length <= (maxlen or 0):
                 return 0
             is_limited = length - most > (maxlen or 0)
             if is_limited and (before is None or len(await stream.read(limit=most, before=before)) == most):
-                maxlen, before = length - most, None
+                maxlen = length - most
+                before = None
         return int(await stream.trim(maxlen, before=before))
 
 
@@ -134,7 +140,8 @@ def _next_id(last: int, allowed: range | None) -> int:
 
 @command("xadd", "write")
 def xadd(session: Session, key: bytes, first: bytes, second: bytes, third: bytes, *more: bytes) -> Plan:
-    name, options = stored(key), _Options()
+    name = stored(key)
+    options = _Options()
     rest = options.parse((first, second, third, *more), adds=True)
     allowed = _new_ids(rest[0]) if rest else None
     options.check(adds=True)
@@ -182,7 +189,8 @@ def xadd(session: Session, key: bytes, first: bytes, second: bytes, third: bytes
 
 @command("xtrim", "write")
 def xtrim(session: Session, key: bytes, first: bytes, second: bytes, *more: bytes) -> Plan:
-    name, options = stored(key), _Options()
+    name = stored(key)
+    options = _Options()
     if options.parse((first, second, *more), adds=False):
         raise CommandError(SYNTAX)
     options.check(adds=False)
@@ -222,7 +230,9 @@ def xdel(session: Session, key: bytes, first: bytes, *more: bytes) -> Plan:
 
 @command("xsetid", "write")
 def xsetid(session: Session, key: bytes, last: bytes, *options: bytes) -> Plan:
-    last_id, added, max_deleted = packed_id(last), None, ZERO_ID
+    last_id = packed_id(last)
+    added = None
+    max_deleted = ZERO_ID
     for at in range(0, len(options), 2):
         word = options[at].lower()
         if word not in (b"entriesadded", b"maxdeletedid") or at + 1 == len(options):

@@ -75,8 +75,10 @@ class _GroupRead:
     """An XREADGROUP."""
 
     def __init__(self, arguments: ReadArguments) -> None:
-        self._arguments, self._keys = arguments, all_stored(arguments.keys)
-        self._group, self._consumer = checked_name(arguments.names[0]), checked_consumer(arguments.names[1])
+        self._arguments = arguments
+        self._keys = all_stored(arguments.keys)
+        self._group = checked_name(arguments.names[0])
+        self._consumer = checked_consumer(arguments.names[1])
         self._count = arguments.count or UNLIMITED
 
     def plan(self) -> KeyCommand | TransactionCommand:
@@ -121,7 +123,8 @@ class _GroupRead:
 
     def _read_new(self, verbs: Verbs) -> Procedure[list[Reply] | None]:
         """Return new entries, or None if the group is missing. Those that a reply cannot hold stay for the next."""
-        entries, has_more = list[Reply](), True
+        entries = list[Reply]()
+        has_more = True
         while has_more and verbs.budget.spent < limits.POPPED_BYTES:
             call = self._group, self._consumer, self._count - len(entries), self._arguments.needs_no_ack
             try:
@@ -137,7 +140,8 @@ class _GroupRead:
         return entries
 
     def _read_history(self, verbs: Verbs, after: bytes) -> Procedure[list[Reply] | None]:
-        entries, names = list[Reply](), (self._group, self._consumer)
+        entries = list[Reply]()
+        names = (self._group, self._consumer)
         while result := (yield from verbs.call("consumer.history", *names, after, self._count - len(entries))):
             ids, values, has_more = result
             entries += verbs.entries(ids, values)
@@ -158,7 +162,9 @@ class _GroupRead:
         A transaction would lock the streams for each poll of each consumer.
         After a failure or many bytes, the new entries of the further streams are left for the next command.
         """
-        checked, replies, budget = await self._check_all(database), list[Reply](), ReplyBudget()
+        checked = await self._check_all(database)
+        replies = list[Reply]()
+        budget = ReplyBudget()
         if errors := _errors(checked):
             return errors[0]
         places = [at for at, has_result in enumerate(checked) if has_result]
@@ -187,7 +193,8 @@ class _GroupRead:
 
     async def block(self, session: Session, until_s: float) -> Reply:
         """Read as soon as it is this consumer's turn. The consumers of a group form a line on each stream."""
-        database, is_blocked = session.database, False
+        database = session.database
+        is_blocked = False
         sources: list[Source] = [_NewEntries(database.client, key, self._group) for key in self._keys]
         waiter = Waiter(sources, self._count)
 

@@ -47,10 +47,13 @@ HELP
 
 def _options(subcommand: str, words: Sequence[bytes]) -> tuple[int, bool]:
     """Return the value of ENTRIESREAD, and whether MKSTREAM is given."""
-    at, entries_read, makes_stream = 0, -1, False
+    at = 0
+    entries_read = -1
+    makes_stream = False
     while at < len(words):
         if words[at].lower() == b"mkstream" and subcommand == "CREATE":
-            at, makes_stream = at + 1, True
+            at = at + 1
+            makes_stream = True
         elif words[at].lower() == b"entriesread" and at + 1 < len(words):
             at, entries_read = at + 2, integer(words[at + 1])
             if entries_read < -1:
@@ -85,7 +88,9 @@ def xgroup_create(session: Session, key: bytes, group: bytes, after: bytes, *opt
 
 @command("xgroup|setid", "write", keys=SUBCOMMAND_KEY)
 def xgroup_setid(session: Session, key: bytes, group: bytes, after: bytes, *options: bytes) -> Plan:
-    name, missing, (entries_read, _) = stored(key), no_group(key, checked_name(group)), _options("SETID", options)
+    name = stored(key)
+    missing = no_group(key, checked_name(group))
+    (entries_read, _) = _options("SETID", options)
     try:
         if len(options) > 2:
             raise bad_subcommand("XGROUP", "SETID")
@@ -112,9 +117,11 @@ def xgroup_delconsumer(session: Session, key: bytes, group: bytes, consumer: byt
     names = checked_name(group), checked_consumer(consumer)
 
     def delete(verbs: Verbs) -> Procedure[int | None]:
-        total, has_more = None, True
+        total = None
+        has_more = True
         while has_more and (result := (yield from verbs.call("consumer.delete", *names))):
-            total, has_more = (total or 0) + result[0], result[1]
+            total = (total or 0) + result[0]
+            has_more = result[1]
         return total
 
     return _on_stream(paged(stored(key), delete, no_group(key, group)))

@@ -121,11 +121,16 @@ def _full(verbs: Verbs, count: int) -> Procedure[Reply]:
     """Return the reply of XINFO STREAM FULL, with up to `count` items in each list of entries."""
     if (result := (yield from verbs.call("stream.info"))) is None:
         return CommandError(NO_KEY)
-    entries, after, has_more, now_ms = list[Reply](), ZERO_ID, True, 0
+    entries = list[Reply]()
+    after = ZERO_ID
+    has_more = True
+    now_ms = 0
     while has_more and len(entries) < count:
         page = StreamPage(*(yield from verbs.call("stream.read", after, None, count - len(entries), False)))
         entries += verbs.entries(page.ids, page.values)
-        after, has_more, now_ms = page.ids[-1] if page.ids else after, page.has_more, page.now_ms
+        after = page.ids[-1] if page.ids else after
+        has_more = page.has_more
+        now_ms = page.now_ms
     groups = []
     for group in (yield from _all_groups(verbs)) or ():
         groups.append((yield from _full_group(verbs, group, count, now_ms)))  # noqa: PERF401
@@ -140,7 +145,8 @@ def _full_group(verbs: Verbs, group: GroupCounts, count: int, now_ms: int) -> Pr
             for entry_id, holder, idle_ms, tries in rows or ()
         ]
 
-    page, consumers = (yield from all_consumers(verbs, group.name)), []
+    page = yield from all_consumers(verbs, group.name)
+    consumers = []
     for name, number, idle_ms, _ in page.consumers if page else ():
         held = yield from pending(name, number)
         consumers.append({b"name": name, b"seen-time": now_ms - idle_ms, b"pel-count": number, b"pending": held})

@@ -61,7 +61,8 @@ def pending_rows(
     verbs: Verbs, group: bytes, consumer: bytes | None, bounds: tuple[bytes, bytes], count: int, min_idle_ms: int = 0
 ) -> Procedure[list[Reply] | None]:
     """Return [id, consumer, idle time, deliveries] for the first pending entries, or None if the group is missing."""
-    rows, (low, last) = list[Reply](), bounds
+    rows = list[Reply]()
+    (low, last) = bounds
     while result := (yield from verbs.call("consumer.pending", group, consumer, low, last, count, min_idle_ms)):
         page, low = result
         rows += verbs.budget.charge([[shown_id(entry_id), *rest] for entry_id, *rest in page])
@@ -82,13 +83,15 @@ def _summary(verbs: Verbs, group: bytes) -> Procedure[Reply]:
 
 @command("xpending")
 def xpending(session: Session, key: bytes, group: bytes, *words: bytes) -> Plan:
-    missing, min_idle_ms = no_key_or_group(key, checked_name(group)), 0
+    missing = no_key_or_group(key, checked_name(group))
+    min_idle_ms = 0
     if not words:
         return paged(stored(key), lambda verbs: _summary(verbs, group), missing, writes=False)
     if not 3 <= len(words) <= 6:
         raise CommandError(SYNTAX)
     if words[0].lower() == b"idle":
-        min_idle_ms, words = max(0, integer(words[1])), words[2:]
+        min_idle_ms = max(0, integer(words[1]))
+        words = words[2:]
         if len(words) < 3:
             raise CommandError(SYNTAX)
     count = max(0, integer(words[2]))
@@ -114,7 +117,8 @@ class _ClaimOptions(NamedTuple):
 
 def _claim_arguments(words: Sequence[bytes]) -> tuple[list[bytes], _ClaimOptions]:
     """Return the ids of XCLAIM, and the options that follow them."""
-    ids, options = list[bytes](), _ClaimOptions()
+    ids = list[bytes]()
+    options = _ClaimOptions()
     with suppress(CommandError):
         for word in words:
             ids.append(packed_id(word))
@@ -146,7 +150,8 @@ def _claimed(verbs: Verbs, ids: Sequence[bytes], values: Sequence[Any], *, wants
 def xclaim(
     session: Session, key: bytes, group: bytes, consumer: bytes, idle: bytes, first: bytes, *more: bytes
 ) -> Plan:
-    names, missing = (checked_name(group), checked_consumer(consumer)), no_key_or_group(key, group)
+    names = (checked_name(group), checked_consumer(consumer))
+    missing = no_key_or_group(key, group)
     try:
         min_idle_ms = max(0, integer(idle, "ERR Invalid min-idle-time argument for XCLAIM"))
         ids, options = _claim_arguments((first, *more))
@@ -170,7 +175,9 @@ def xclaim(
 
 def _sweep_options(words: Sequence[bytes]) -> tuple[int, bool]:
     """Return the COUNT of XAUTOCLAIM, and whether JUSTID is given."""
-    count, wants_ids, rest = _SWEPT_ENTRIES, False, iter(words)
+    count = _SWEPT_ENTRIES
+    wants_ids = False
+    rest = iter(words)
     for word in map(bytes.lower, rest):
         if word == b"justid":
             wants_ids = True
@@ -186,19 +193,24 @@ def xautoclaim(
     session: Session, key: bytes, group: bytes, consumer: bytes, idle: bytes, start: bytes, *options: bytes
 ) -> Plan:
     min_idle_ms = max(0, integer(idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM"))
-    first, (count, wants_ids) = packed(interval_bound(start, is_start=True)), _sweep_options(options)
+    first = packed(interval_bound(start, is_start=True))
+    (count, wants_ids) = _sweep_options(options)
     names = checked_name(group), checked_consumer(consumer)
 
     def sweep(verbs: Verbs) -> Procedure[Reply]:
-        claimed, dropped = list[Reply](), list[Reply]()
-        cursor, most, attempts = first, count, count * _ATTEMPTS_EACH
+        claimed = list[Reply]()
+        dropped = list[Reply]()
+        cursor = first
+        most = count
+        attempts = count * _ATTEMPTS_EACH
         while result := (
             yield from verbs.call("consumer.sweep", *names, cursor, most, attempts, min_idle_ms, wants_ids)
         ):
             ids, values, gone, cursor, examined = result
             claimed += _claimed(verbs, ids, values, wants_ids=wants_ids)
             dropped += _claimed(verbs, gone, (), wants_ids=True)
-            most, attempts = most - len(ids) - len(gone), attempts - examined
+            most = most - len(ids) - len(gone)
+            attempts = attempts - examined
             if cursor == ZERO_ID or not most or not attempts or verbs.budget.spent >= limits.POPPED_BYTES:
                 return [shown_id(cursor), claimed, dropped]
         return None

@@ -22,7 +22,9 @@ def xlen(session: Session, key: bytes) -> Plan:
 
 
 def _range(key: Name, start: bytes, end: bytes, options: Sequence[bytes], *, reverse: bool) -> Plan:
-    first, last, count = interval_bound(start, is_start=True), interval_bound(end, is_start=False), None
+    first = interval_bound(start, is_start=True)
+    last = interval_bound(end, is_start=False)
+    count = None
     for at in range(0, len(options), 2):
         if options[at].lower() != b"count" or at + 1 == len(options):
             raise CommandError(SYNTAX)
@@ -34,7 +36,8 @@ def _range(key: Name, start: bytes, end: bytes, options: Sequence[bytes], *, rev
 
     if count == 0:
         return TransactionCommand([key], read_nothing)
-    after, before = id_text(max(0, first - 1)), None if last == LAST_ID else id_text(last + 1)
+    after = id_text(max(0, first - 1))
+    before = None if last == LAST_ID else id_text(last + 1)
     return KeyCommand(
         key, lambda kv: kv.stream(key).read(after, count, before=before, reverse=reverse), shown_entries, writes=False
     )

@@ -41,7 +41,8 @@ class ReadArguments:
 
 def read_arguments(words: Sequence[bytes], *, has_group: bool) -> ReadArguments:
     """Parse the arguments of XREAD or XREADGROUP."""
-    at, arguments = 0, ReadArguments()
+    at = 0
+    arguments = ReadArguments()
     while (word := b"".join(words[at : at + 1]).lower()) != b"streams" or at + 1 == len(words):
         if word == b"noack" or (word == b"group" and at + 2 < len(words)):
             if not has_group:
@@ -49,20 +50,23 @@ def read_arguments(words: Sequence[bytes], *, has_group: bool) -> ReadArguments:
                     f"ERR The {word.decode().upper()} option is only supported by XREADGROUP. You called XREAD instead."
                 )
             if word == b"noack":
-                at, arguments.needs_no_ack = at + 1, True
+                at = at + 1
+                arguments.needs_no_ack = True
             else:
                 at, arguments.names = at + 3, words[at + 1 : at + 3]
         elif word not in (b"block", b"count") or at + 1 == len(words):
             raise CommandError(SYNTAX)
         elif word == b"block":
             timeout_ms = integer(words[at + 1], "ERR timeout is not an integer or out of range")
-            at, arguments.wait_s = at + 2, checked_wait_s(timeout_ms)
+            at = at + 2
+            arguments.wait_s = checked_wait_s(timeout_ms)
         else:
             at, arguments.count = at + 2, max(0, integer(words[at + 1])) or None
     number, is_odd = divmod(len(rest := words[at + 1 :]), 2)
     if is_odd:
         raise CommandError("ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
-    arguments.keys, arguments.positions = rest[:number], rest[number:]
+    arguments.keys = rest[:number]
+    arguments.positions = rest[number:]
     if arguments.wait_s is not None:
         check_keys(arguments.keys)
     return arguments
@@ -77,7 +81,9 @@ class _Read:
     """An XREAD. Its first successful read replaces each "$" with an id."""
 
     def __init__(self, arguments: ReadArguments) -> None:
-        self._arguments, self._keys, self._positions = arguments, all_stored(arguments.keys), list(arguments.positions)
+        self._arguments = arguments
+        self._keys = all_stored(arguments.keys)
+        self._positions = list(arguments.positions)
         self._ends: dict[int, int] = {}
         """The last id of each stream whose position is "$"."""
         self._is_blocked = False
@@ -159,7 +165,9 @@ class _Read:
         while not session.peer.ended.done():
             outcome = await session.database.execute(self.plan()) if is_due else NULL_ARRAY
             if outcome is NULL_ARRAY or self._is_ignored(outcome):
-                outcome, self._is_blocked, is_due = NULL_ARRAY, True, True
+                outcome = NULL_ARRAY
+                self._is_blocked = True
+                is_due = True
             elif not is_transient(outcome):
                 return outcome
             if now_s() >= until_s:

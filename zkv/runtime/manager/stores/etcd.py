@@ -57,7 +57,8 @@ class Etcd:
         version = int(named[HEAD]["mod_revision"]) if HEAD in named else 0
         pages = {name: b64decode(row.get("value", "")) for name, row in named.items()}
         if whole:
-            self._cluster, self._sizes = identity_of(pages), {}
+            self._cluster = identity_of(pages)
+            self._sizes = {}
             self._check_size(pages)
         return version, pages
 
@@ -112,7 +113,8 @@ class Etcd:
 
     def _check_history(self, revision: int) -> None:
         """Warn if etcd can still read the revision of the previous check (see `HISTORY_SWAPS`)."""
-        old, self._old_revision = self._old_revision, revision
+        old = self._old_revision
+        self._old_revision = revision
         if old:
             with suppress(StoreUnavailable):
                 self._client.get(self._prefix + HEAD, revision=old)

@@ -80,7 +80,8 @@ class EtcdClient:
         """Send a request to one member. After a failure, the next call uses the next member. Raises
         StoreUnavailable.
         """
-        (host, port), began_s = self._members[0], now_s()
+        (host, port) = self._members[0]
+        began_s = now_s()
         try:
             try:
                 if self._transport is None:

@@ -54,7 +54,8 @@ class Ownership:
     """The claim of the state store `name` to the cluster whose state it holds."""
 
     def __init__(self, client: EtcdClient, name: str) -> None:
-        self._client, self._name = client, name
+        self._client = client
+        self._name = name
         self._confirmed: dict[str, int] = {}
         """The owner key and its revision, if it held this store's name when it was last read."""
         self._observation: _Observation | None = None
@@ -78,7 +79,8 @@ class Ownership:
             revisions = {key: int(rows[0]["mod_revision"]) if rows else 0}
             owner = b64decode(rows[0].get("value", "")).decode(errors="replace") if rows else ""
             if owner == self._name:
-                self._confirmed, self._observation = revisions, None
+                self._confirmed = revisions
+                self._observation = None
                 return revisions, {}
         except PermissionDenied:
             self.disable()
@@ -107,16 +109,16 @@ class Ownership:
 
         Raises StoreUnavailable until then, and NameConflict if the page has changed.
         """
-        key, began_s = key_of(owner, HEAD), now_s()
+        key = key_of(owner, HEAD)
+        began_s = now_s()
         rows = self._client.get(key)
         if not rows:
             return {key: 0}
         wait_s = MARGIN_S + 2 * TAKEOVER_FACTOR * cluster.dead_ms / 1000
-        seen, earlier = (
-            _Observation(key, int(rows[0]["mod_revision"]), self._client.failures, now_s()),
-            self._observation,
-        )
-        is_recent, self._observed_s = began_s - self._observed_s < wait_s, began_s
+        seen = _Observation(key, int(rows[0]["mod_revision"]), self._client.failures, now_s())
+        earlier = self._observation
+        is_recent = began_s - self._observed_s < wait_s
+        self._observed_s = began_s
         if earlier is not None and is_recent and earlier.key == key and earlier.revision != seen.revision:
             raise NameConflict(
                 f"cluster {cluster.id:016x} is run by managers with the NAME {owner!r} in this etcd, but this manager "

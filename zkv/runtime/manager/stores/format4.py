@@ -47,7 +47,8 @@ def migrate(db: sqlite3.Connection) -> None:
 
 
 def _stored(db: sqlite3.Connection, meta: dict[str, str]) -> StoredState:
-    cluster, version = int(meta["cluster"], 16), int(meta["version"])
+    cluster = int(meta["cluster"], 16)
+    version = int(meta["version"])
     settings = ClusterSettings.from_wire(json.loads(meta["settings"]))
     rows = db.execute("SELECT boot, name, endpoint, zone, weight, state, draining FROM members")
     members = {row[0]: Member(*row)._replace(draining=bool(row[6])) for row in rows}

@@ -48,10 +48,15 @@ class CachedReadHandler(KeyHandler):
         stored = reply.entries or self.state.storage.store.entries(request.shards, request.keys)
         entries = list(map(unpack_entry, stored))
         if reply.entries is not None:
-            reply.values, reply.entries = [*all_bare([value for _, value, _ in entries])], None
-        (_, results), statuses, lease = reply.columns(), reply.statuses, self._grants.lease
+            reply.values = [*all_bare([value for _, value, _ in entries])]
+            reply.entries = None
+        (_, results) = reply.columns()
+        statuses = reply.statuses
+        lease = self._grants.lease
         renewed: set[str | None] = set()
         for at in chosen[:MAX_LEASED]:
             if statuses is None or not statuses[at]:
-                shard, key, since = request.shards[at], request.keys[at], request.operands[at]
+                shard = request.shards[at]
+                key = request.keys[at]
+                since = request.operands[at]
                 results[at] = lease(results[at], shard, key, entries[at], since, renewed)

@@ -30,7 +30,8 @@ class KeyHandler(PrimaryHandler):
 
     def validate(self, request: ClientRequest) -> ClientRequest:
         """Check the keys and values, and mark the writes that exceed the cluster's limits."""
-        settings, op = self.state.settings, request.op
+        settings = self.state.settings
+        op = request.op
         validation.check_routing(settings, request)
         validation.check_values(request)
         validation.check_ack(request)
@@ -65,7 +66,9 @@ class KeyHandler(PrimaryHandler):
 
     def waits_for_values(self, request: ClientRequest) -> bool:
         """Queue a request if it needs values that are spilled to disk. Return whether it was queued."""
-        storage, op, needed = self.state.storage, request.op, operations.NEEDS_VALUE
+        storage = self.state.storage
+        op = request.op
+        needed = operations.NEEDS_VALUE
         if not storage.store.spilled_bytes or (isinstance(op, int) and op not in needed):
             return False
         names = enumerate(zip(request.shards, request.keys, strict=True))

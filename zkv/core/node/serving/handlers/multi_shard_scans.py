@@ -63,8 +63,10 @@ class MultiScanReply(PendingReply):
 
     def demote(self, shards: set[int]) -> None:
         """Set every status to MAYBE, because the reply is valid only as a whole."""
-        self.shards, self.blocked = (), set()
-        self.statuses, self.values = bytearray((wire.MAYBE,)) * len(self.shard_lists), None
+        self.shards = ()
+        self.blocked = set()
+        self.statuses = bytearray((wire.MAYBE,)) * len(self.shard_lists)
+        self.values = None
 
     def result_shards(self) -> list[int]:
         """Return the shards whose leases must be checked before the reply is sent."""
@@ -89,7 +91,8 @@ class MultiScanHandler(RequestHandler):
         validation.check_shard_read(self.state.settings, request, "a multi-shard scan needs modes")
         validation.check_values(request)
         validation.check_ack(request)
-        shards, values = self.state.settings.shards, request.values or ()
+        shards = self.state.settings.shards
+        values = request.values or ()
         if max(map(len, values)) > shards * wire.ONE_U16.size:
             raise Malformed(f"invalid multi-shard scan: more than {shards} shards are listed")
         shard_lists = list(map(wire.unpack_u16, values))
@@ -160,13 +163,15 @@ class MultiScanHandler(RequestHandler):
         """Return the shards in which a scan may meet an expired entry, which must be deleted before it can pass."""
         if not self.expiration.is_behind:
             return set()
-        store, scans = self.state.storage.store, zip(request.values or (), request.keys, strict=True)
+        store = self.state.storage.store
+        scans = zip(request.values or (), request.keys, strict=True)
         shards = set(chain.from_iterable(shards_to_scan(store, listed, prefix) for listed, prefix in scans))
         return shards if shards and not self.expiration.catch_up(shards) else set()
 
     def _unserved(self, shards: Sequence[int], routed_by: int) -> set[int]:
         """Return those of `shards` that cannot be scanned now."""
-        state, primary = self.state, self.primary
+        state = self.state
+        primary = self.primary
         lacks_clock = not state.cluster_ms and state.storage.store.expiry.count > 0
         if lacks_clock or len(primary.waiting) >= REPLIES_LIMIT:
             return set(shards)
@@ -186,7 +191,8 @@ class MultiScanHandler(RequestHandler):
         store = self.state.storage.store
         if mode == wire.SCAN_COUNT and is_whole_namespace(prefix):
             return count_namespace(store, shards, prefix), [], 0
-        shards, selection = shards_to_scan(store, shards, prefix), Selection(store, namespace_of_scan(prefix))
+        shards = shards_to_scan(store, shards, prefix)
+        selection = Selection(store, namespace_of_scan(prefix))
         found: dict[int, list[Key]] = {}
         left: list[int] = []
         cost = 0
@@ -214,7 +220,9 @@ class MultiScanHandler(RequestHandler):
 
     def _fill_page(self, found: dict[int, list[Key]], mode: int) -> tuple[Page, list[int]]:
         """Return a page with the keys of each shard, and the shards that do not fit or have values on disk."""
-        store, room, with_values = self.state.storage.store, REPLY_BYTES, mode == wire.SCAN_ENTRIES
+        store = self.state.storage.store
+        room = REPLY_BYTES
+        with_values = mode == wire.SCAN_ENTRIES
         page_keys: list[Key] = []
         page_entries: list[StoredEntry] = []
         versions: list[int] = []

@@ -66,9 +66,11 @@ class QueueListHandler(RequestHandler):
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Reply with the number of entries and a page of queues for each shard."""
-        state, store = self.state, self.state.storage.store
+        state = self.state
+        store = self.state.storage.store
         versions, values = reply.columns()
-        room, kind = WORK_BYTES, _KINDS[request.op]
+        room = WORK_BYTES
+        kind = _KINDS[request.op]
         for at, (shard, cursor) in enumerate(zip(request.shards, request.operands or (), strict=True)):
             if shard not in self.primary.active:
                 is_primary = shard < len(state.map.shards) and state.map.shards[shard].primary == state.boot
@@ -97,13 +99,15 @@ class QueueListHandler(RequestHandler):
         self, kind: _Kind, shard: int, owners: frozenset[str] | None, cursor: int, room: int
     ) -> tuple[tuple[list[Any], int | None], int]:
         """Return (rows, the next cursor or None), and the room that is left."""
-        state, store = self.state, self.state.storage.store
+        state = self.state
+        store = self.state.storage.store
         rows: list[Any] = []
         while room > 0:
             if (found := kind.find_next(store.collections, shard, cursor, owners)) is None:
                 return (rows, None), room
             generation, key = found
-            cursor, room = generation + 1, room - QUEUE_WORK_BYTES - len(key)
+            cursor = generation + 1
+            room = room - QUEUE_WORK_BYTES - len(key)
             header = header_of(store.value(shard, key))
             if header is not None and is_live(store.entry(shard, key), state.cluster_ms):
                 collection = Collection(state, shard, header, key)

@@ -49,7 +49,8 @@ def select(store: Store, shard: int, request: ClientRequest, position: int) -> S
     assert request.values is not None and request.operands is not None
     low = request.keys[position]
     partition = partition_prefix(low)
-    high, (limit, reverse) = partition + request.values[position], divmod(request.operands[position], 2)
+    high = partition + request.values[position]
+    (limit, reverse) = divmod(request.operands[position], 2)
     limit = min(limit, PAGE_KEYS)
     keys = store.index.select(shard, low, high, limit, reverse=bool(reverse))
     entries = zip(keys, store.entries_in(shard, keys), strict=True)
@@ -97,7 +98,8 @@ class RangeHandler(PrimaryHandler):
         waits: dict[ReplicaGroup, int] = {}
         room = REPLY_BYTES
         for position in chosen:
-            shard, page = request.shards[position], None
+            shard = request.shards[position]
+            page = None
             if room > 0:
                 selection = select(self.state.storage.store, shard, request, position)
                 room -= selection.size
@@ -111,7 +113,8 @@ class RangeHandler(PrimaryHandler):
 
     def _read(self, shard: int, selection: Selection) -> Page | None:
         """Return the page of a selection, or None if a key is locked or values are being read from disk."""
-        store, keys = self.state.storage.store, selection.keys
+        store = self.state.storage.store
+        keys = selection.keys
         if store.locks.blocks_range(shard, selection.low, selection.high):
             return None
         if self._expiration.is_behind and not self._expiration.expire_on_access(repeat(shard, len(keys)), keys):

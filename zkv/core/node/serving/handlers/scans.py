@@ -60,7 +60,9 @@ class ScanHandler(PrimaryHandler):
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Read a page for each of the chosen scans."""
         budget = Budget()
-        prefixes, scan_ids, cursors = request.keys, request.values or (), request.operands or ()
+        prefixes = request.keys
+        scan_ids = request.values or ()
+        cursors = request.operands or ()
         versions, values = reply.columns()
         waits: dict[ReplicaGroup, int] = {}
         user = user_of(reply.route)
@@ -70,7 +72,8 @@ class ScanHandler(PrimaryHandler):
                 values[at] = Page([], next=cursors[at])
                 continue
             if page := self._scans.answer_from_counts(shard, prefixes[at], scan_ids[at]):
-                versions[at], values[at] = self.state.storage.store.positions[shard], page
+                versions[at] = self.state.storage.store.positions[shard]
+                values[at] = page
             else:
                 versions[at], values[at] = self._scans.scan(
                     request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, user=user

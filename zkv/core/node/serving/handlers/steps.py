@@ -35,7 +35,8 @@ class StepHandler(PrimaryHandler):
 
     def validate(self, request: ClientRequest) -> ClientRequest:
         """Check the transactions' ids, and unpack the steps."""
-        settings, shards = self.state.settings, request.shards
+        settings = self.state.settings
+        shards = request.shards
         validation.check_routing(settings, request)
         if not all(map(_names_transaction, request.keys, shards)):
             raise Malformed(

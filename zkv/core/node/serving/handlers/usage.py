@@ -43,7 +43,8 @@ class UsageHandler(RequestHandler):
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Reply at once, with one result for each shard of which this node is the primary."""
-        state, (_, values) = self.state, reply.columns()
+        state = self.state
+        (_, values) = reply.columns()
         census = self._reporter.latest_census() if request.op == operations.USAGE else None
         for at, (shard, key) in enumerate(zip(request.shards, request.keys, strict=True)):
             if shard not in self.primary.active or (not state.cluster_ms and state.storage.store.expiry.count):
@@ -66,7 +67,8 @@ class UsageHandler(RequestHandler):
         return store.sizes_of(shard, key)[0] if is_live(store.entry(shard, key), self.state.cluster_ms) else None
 
     def _room_for(self, key: Key, *, is_confined: bool) -> Room:
-        memory, storage = self.admission.memory, self.state.storage
+        memory = self.admission.memory
+        storage = self.state.storage
         quota = memory.policies.quota_of(key)
         return Room(
             quota_bytes=quota.quota_bytes if quota else 0,

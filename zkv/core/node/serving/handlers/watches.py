@@ -63,7 +63,8 @@ class WatchHandler(PrimaryHandler):
 
     def __init__(self, admission: Admission, watches: Watches, steps: StepExecutor) -> None:
         super().__init__(admission)
-        self._watches, self._steps = watches, steps
+        self._watches = watches
+        self._steps = steps
 
     def validate(self, request: ClientRequest) -> ClientRequest:
         """Check the prefixes and the tokens, and unpack the lists of shards."""
@@ -72,7 +73,8 @@ class WatchHandler(PrimaryHandler):
         validation.check_shard_read(self.state.settings, request, "a watch needs tokens")
         if request.values is None:
             return request
-        types, shards = set(map(type, request.values)), self.state.settings.shards
+        types = set(map(type, request.values))
+        shards = self.state.settings.shards
         if types == {int} and min(request.values) > 0:
             return request
         if set(request.operands or ()) != {wire.NOW} or not types <= {bytes, ExtType}:
@@ -97,7 +99,8 @@ class WatchHandler(PrimaryHandler):
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Let a request wait for events if all of its shards are served here, and otherwise say which are not."""
-        admission, is_immediate = self.admission, request.ack == wire.WATCH_NO_WAIT
+        admission = self.admission
+        is_immediate = request.ack == wire.WATCH_NO_WAIT
         if not self.ends_idle_mode(request):
             self._poll(request, reply, wire.WATCH_IDLE_POLL)
         elif admission.waits_for_takeover(request) or self._waits_for_writes(request, reply):
@@ -118,7 +121,8 @@ class WatchHandler(PrimaryHandler):
 
     def _find_acknowledged_writes(self, request: ClientRequest) -> Blocker:
         """Return the present writes that may be acknowledged but are not yet events (SAFETY 27, 45)."""
-        transactions, watches = self._steps.blocker_of_events(request.keys, request.shards), self._watches
+        transactions = self._steps.blocker_of_events(request.keys, request.shards)
+        watches = self._watches
         positions = watches.uncommitted(request.shards)
         return transactions._replace(is_blocking=lambda: transactions.is_blocking() or watches.awaits_commit(positions))
 
@@ -154,7 +158,8 @@ class WatchHandler(PrimaryHandler):
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Reply with the tokens of the chosen shards, and with no events."""
-        (versions, _), tokens = reply.columns(), request.operands or ()
+        (versions, _) = reply.columns()
+        tokens = request.operands or ()
         starts = [at for at in chosen if tokens[at] == wire.NOW]
         waits = self._watches.open.open_rows(_ids_of(request), request.keys, request.shards, starts)
         for at in chosen:
