@@ -221,7 +221,8 @@ class KeyCheck:
             before: list[tuple[Operation, Position]] = [
                 entry for entry in self._unread if entry[0].end_ms < write.start_ms
             ]
-            if place := bisect_left(versions, write.version):
+            place = bisect_left(versions, write.version)
+            if place:
                 before.append((self.writer_of[versions[place - 1]], versions[place - 1]))
             if not before:
                 continue

@@ -88,7 +88,8 @@ def check(transactions: Iterable[Transaction]) -> None:
     for key, found in history.lists.items():
         history.check_list(key, found, graph)
     graph.add_real_time()
-    if cycle := graph.find_cycle():
+    cycle = graph.find_cycle()
+    if cycle:
         raise _cycle_violation(cycle)
 
 
@@ -310,7 +311,8 @@ class _Graph:
             self._link(junction, following, REAL_TIME)
         ends_ms = [transaction.end_ms for transaction in acknowledged]
         for node, transaction in enumerate(self.transactions):
-            if ended := bisect.bisect_left(ends_ms, transaction.start_ms):
+            ended = bisect.bisect_left(ends_ms, transaction.start_ms)
+            if ended:
                 self._link(junctions[ended - 1], node, REAL_TIME)
 
     def _add_junction(self) -> int:

@@ -99,7 +99,8 @@ class _Operations(CommandGroup):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if (usage := REDIS_NAMES.get(args[0].lower())) and args[0] not in self.commands and not ctx.resilient_parsing:
+        usage = REDIS_NAMES.get(args[0].lower())
+        if usage and args[0] not in self.commands and not ctx.resilient_parsing:
             ctx.fail(f"no such command {args[0]!r}: use `zkv {usage}`")
         if args[0].partition("=")[0] in ("--put", "--val", "--get") and not ctx.resilient_parsing:
             ctx.fail(f"no such command {args[0]!r}")  # it follows `--`, and click 8.1 would parse it as an option again

@@ -279,7 +279,8 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     if not on and data_dir not in (None, str(resolve_run_dir(run_dir).path / "data")):
         start += f" --data-dir {shlex.quote(str(data_dir))}"
     state = f"is stopped except on {', '.join(unreached)}" if unreached else "is stopped"
-    if not_saved := outcome.get("not_saved"):
+    not_saved = outcome.get("not_saved")
+    if not_saved:
         reasons = "; ".join(not_saved.values())
         check = f"zkv admin verify {shlex.quote(str(data_dir))}"
         raise CommandFailure(

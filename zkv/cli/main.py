@@ -116,7 +116,8 @@ class _AllCommands(CommandGroup):
         }
         usages |= {subcommand: subcommand for subcommand in self.list_commands(ctx)} | REDIS_NAMES
         usages |= {"help": "--help", "version": "--version", "backup": "admin dump", "restore": "admin load"}
-        if close := get_close_matches(name.lower(), usages, n=1, cutoff=0.65):
+        close = get_close_matches(name.lower(), usages, n=1, cutoff=0.65)
+        if close:
             ctx.fail(f"no such command {name!r}: did you mean `{ctx.info_name} {usages[close[0]]}`?")
         ctx.fail(f"no such command {name!r}: `{ctx.info_name} --help` lists the commands")
 

@@ -82,7 +82,8 @@ def checked_keys(keys: Sequence[Key]) -> Sequence[StoredKey]:
     if isinstance(keys, str | bytes):
         raise UsageError(f"keys must be a sequence of keys, not a single key: write [{keys!r}]")
     copied = list(keys)  # the caller may modify the sequence during the call
-    if (kinds := types_in(copied)) <= {str, bytes} and are_plain(copied, MAX_KEY_BYTES, (MARKER_BYTES,)):
+    kinds = types_in(copied)
+    if kinds <= {str, bytes} and are_plain(copied, MAX_KEY_BYTES, (MARKER_BYTES,)):
         return cast("list[StoredKey]", copied)
     if kinds == {tuple}:
         return list(map(checked_key, copied))

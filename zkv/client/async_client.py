@@ -581,7 +581,8 @@ class AsyncClient(
 
     def _disconnect(self) -> None:
         super()._disconnect()
-        if (connection := self._connection) is not None and not connection.handles:
+        connection = self._connection
+        if connection is not None and not connection.handles:
             for handle in shared_state_of(connection).stand_ins:
                 handle.leave()
                 connection.detach(handle)

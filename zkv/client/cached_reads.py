@@ -74,7 +74,8 @@ def _read_through_cache(client: CachingClient, plan: Any) -> Procedure[Any]:
     keys = (plan.key,) if type(plan) is One else plan.keys
     if isinstance(client, Awaiting) and client._connection is not None and client._connection.must_yield():
         yield Invoke(_yield_to_loop)
-    if not any(found := _find_all(client, keys)):
+    found = _find_all(client, keys)
+    if not any(found):
         return (yield plan)
     if client._on_call is None:
         outcome = _apply_hits(plan, found, client._connection.map)
@@ -86,7 +87,8 @@ def _read_through_cache(client: CachingClient, plan: Any) -> Procedure[Any]:
 
 def _find_all(client: CachingClient, keys: Sequence[StoredKey]) -> Sequence[OpResult | None]:
     """Return the cached result or None for each checked key, or nothing if the cache cannot be used."""
-    if (cache := client._usable_cache()) is None:
+    cache = client._usable_cache()
+    if cache is None:
         return ()
     time_ms = now_ms()
     return [cache.find(stored_key(client.namespace, key), time_ms) for key in keys]
@@ -139,10 +141,12 @@ def _make_get(general: _Method, make_plan: _Method, is_awaiting: bool) -> _Metho
 
     async def get_awaiting(self: CachingClient, key: Key, checked: StoredKey, default: Any) -> Any:
         stored = stored_key(self.namespace, checked)
-        if (connection := self._connection) is not None and stored in connection.cache.entries:
+        connection = self._connection
+        if connection is not None and stored in connection.cache.entries:
             if connection.must_yield():
                 await _yield_to_loop()
-            if (cache := self._usable_cache()) is not None and (hit := cache.find(stored, now_ms())) is not None:
+            cache = self._usable_cache()
+            if cache is not None and (hit := cache.find(stored, now_ms())) is not None:
                 return self._codec.decode(hit.value, default)
         return await self._run(make_plan(self, key, default, read="cached"))
 
@@ -163,14 +167,16 @@ def _make_get(general: _Method, make_plan: _Method, is_awaiting: bool) -> _Metho
                 return general(self, key, default, read=read, timeout_s=timeout_s)
             if is_awaiting:
                 return get_awaiting(self, key, checked_key(key), default)  # an invalid key raises before the `await`
-            if (cache := self._usable_cache()) is not None:
+            cache = self._usable_cache()
+            if cache is not None:
                 # Such a key is not reserved, and the cache has no key that is invalid in another way.
                 if type(key) is str and key >= "\1":
                     stored: StoredKey = key if self.namespace is None else _prefix_of(self.namespace) + key
                 else:
                     stored = stored_key(self.namespace, checked_key(key))
                 # The time is `now_ms()`, without the cost of its call.
-                if (hit := cache.find(stored, clock_gettime(BOOT_CLOCK) * 1000.0)) is not None:
+                hit = cache.find(stored, clock_gettime(BOOT_CLOCK) * 1000.0)
+                if hit is not None:
                     return self._codec.decode(hit.value, default)
         return self._run(make_plan(self, key, default, read=read, timeout_s=timeout_s))
 

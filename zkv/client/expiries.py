@@ -82,7 +82,8 @@ class DateReader:
         client = _client_of(tx)
         if self.known_offset_ms(client) is None:
             await _measure_time(client, key)
-        if (offset_ms := self.known_offset_ms(client)) is not None:
+        offset_ms = self.known_offset_ms(client)
+        if offset_ms is not None:
             return date_of(await tx._expires_ms(key), offset_ms)
         left_s = await tx.ttl(key)
         return None if left_s is None else self._origin_ms + 1000 * (now_s() + left_s)
@@ -98,7 +99,8 @@ def date_of(expires_ms: int | None, offset_ms: int) -> float | None:
 async def copy_expiry(tx: AsyncTransaction, source: Key, target: Key, now_ms: Callable[[], int]) -> None:
     """Give `target`, which has no expiry, that of `source`. `now_ms` returns the present date."""
     if _client_of(tx)._knows_feature(features.GATEWAY_CALLS_2):
-        if (expires_ms := await tx._expires_ms(source)) != operations.NO_EXPIRY:
+        expires_ms = await tx._expires_ms(source)
+        if expires_ms != operations.NO_EXPIRY:
             await tx.touch(target, _fixed_ttl(SHORTEST_TTL_S, expires_ms or 0))  # without one, it has just expired
     elif (left_s := await tx.ttl(source)) != inf:
         left_s = left_s or SHORTEST_TTL_S

@@ -52,7 +52,8 @@ def only_shard(namespace: str | None, prefix: StoredKey, shards: int) -> int | N
     They have one shard if the prefix names a partition, or is in a one-shard namespace. Without a `namespace`, the
     prefix may be in stored form.
     """
-    if (shard := shard_of_namespace(namespace or owner_of(prefix), shards)) is not None:
+    shard = shard_of_namespace(namespace or owner_of(prefix), shards)
+    if shard is not None:
         return shard
     if isinstance(prefix, str) or not is_tuple(prefix) or not has_whole_partition(prefix):
         return None
@@ -80,7 +81,8 @@ def strip_namespace(prefix: StoredKey, keys: Sequence[Any], *columns: Sequence[A
             return [[without_partition_prefix(key, added) for key in keys], *columns]
         prefix_length = len(prefix) - len(rest)
         return [[key[prefix_length:] for key in keys], *columns]
-    if hidden := hidden_from(prefix):
+    hidden = hidden_from(prefix)
+    if hidden:
         indexes = [index for index, key in enumerate(keys) if not key.startswith(hidden)]
         if len(indexes) < len(keys):
             return [column and [column[index] for index in indexes] for column in (keys, *columns)]

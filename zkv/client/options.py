@@ -358,7 +358,8 @@ def _has_feature(handle: ClientHandle, feature: str) -> bool:
 def _checked_cache_bytes(cache_bytes: int | str) -> int:
     """Return the size of the cache in bytes. Raise SettingError if it is invalid."""
     with suppress(SettingError):
-        if size := as_bytes(cache_bytes):
+        size = as_bytes(cache_bytes)
+        if size:
             return size
     raise SettingError(f'cache_bytes must be a positive number of bytes or a size such as "64MiB", not {cache_bytes!r}')
 

@@ -43,7 +43,8 @@ def _steps_under(client: PingingClient, shard_map: ShardMap, deadline_ms: float)
     shards = _sample_keys(client.namespace, shard_map)
     yield _probe(client, operations.EXISTS, list(shards), deadline_ms)
     # The map may be out of date, so the primary decides whether a shard has too few replicas for a write.
-    if doubtful := [key for key, shard in shards.items() if len(shard.replicas) < client._min_in_sync()]:
+    doubtful = [key for key, shard in shards.items() if len(shard.replicas) < client._min_in_sync()]
+    if doubtful:
         with suppress(AccessDenied):  # a client that may only read is served
             yield _probe(client, operations.DELETE_IF_VERSION, doubtful, deadline_ms)
 

@@ -221,7 +221,8 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
         self.results = [handle._result if handle._error is None else handle._error for _, handle in queued]
         if not self._return_exceptions:
             for _, handle in queued:
-                if (error := handle._error) is not None:
+                error = handle._error
+                if error is not None:
                     if isinstance(error, ZkvError) and not error.outcome_unknown and _may_have_written(queued):
                         error.outcome_unknown = True  # it now stands for the whole pipeline (SAFETY 25)
                         error.add_note("Other writes of the pipeline may have taken effect.")

@@ -316,7 +316,8 @@ def _keys_page_steps(
     shard = first
     run = 1 + limit // 8
     while not offset and shard < stop and len(found) < limit:
-        groups = by_primary(shard_map, range(shard, end := min(shard + run, stop)))
+        end = min(shard + run, stop)
+        groups = by_primary(shard_map, range(shard, end))
         pages, left = yield multi_shard_plan(client.manager, wire.SCAN_KEYS, prefix, groups, timeout_s)
         listed = set(chain.from_iterable(groups)).difference(left)
         shard = next((number for number in range(shard, end) if number not in listed), end)

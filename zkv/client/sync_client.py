@@ -495,7 +495,8 @@ class Client(
         connection: Connection = self._waiting[1]
         aside = 0
         while connection.leader and connection.is_reentered():
-            connection = connect(aside := aside + 1)
+            aside = aside + 1
+            connection = connect(aside)
         return connection
 
     def _wait_shared(self, plan: Many[Any]) -> Any:

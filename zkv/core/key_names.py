@@ -34,9 +34,11 @@ class KeyName(NamedTuple):
     def recipe(self) -> str:
         """The queue or lock that has this key, as in `queue 'mail'`, or "" for any other key."""
         if isinstance(self.key, str):
-            if found := _QUEUE.fullmatch(self.key):
+            found = _QUEUE.fullmatch(self.key)
+            if found:
                 return f"queue {found[1].replace('%3A', ':').replace('%25', '%')!r}"
-            if found := _LOCK.fullmatch(self.key):
+            found = _LOCK.fullmatch(self.key)
+            if found:
                 return f"lock {found[2]!r}" + " (stamp)" * (found[1] == "held")
         return ""
 

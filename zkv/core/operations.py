@@ -91,7 +91,8 @@ def kind_of(value: Any) -> int | None:
     """Return the kind of collection that an encoded value is, `PLAIN_VALUE` for any other, or None if it is missing."""
     if value is None:
         return None
-    return header.kind if (header := header_of(value)) else PLAIN_VALUE
+    header = header_of(value)
+    return header.kind if header else PLAIN_VALUE
 
 
 def _kind(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
@@ -182,7 +183,8 @@ def _incr_integer(version: int, value: Any, expires_ms: int, args: Arguments) ->
     number = 0 if value is None else _integer_in(value)
     if number is None or type(args.value) is not int:
         return WRONG_TYPE
-    if (total := number + args.value) not in SIGNED_INTS:
+    total = number + args.value
+    if total not in SIGNED_INTS:
         return TOO_LARGE
     return Outcome(changes=True, value=total, result=total, expires_ms=expires_ms)
 
@@ -199,7 +201,8 @@ def _incr_decimal(version: int, value: Any, expires_ms: int, args: Arguments) ->
     number = 0 if value is None else value
     if type(number) not in (int, float) or type(args.value) not in (int, float):
         return WRONG_TYPE
-    if not isfinite(total := decimal_sum(number, args.value)):
+    total = decimal_sum(number, args.value)
+    if not isfinite(total):
         return TOO_LARGE
     return Outcome(changes=True, value=total, result=total, expires_ms=expires_ms)
 

@@ -103,7 +103,8 @@ class PrefixTree(Generic[Value]):
         for top in self._root.children.values():
             stem = top.prefix
             length = len(top.prefix)
-            if rows := [row for row, key in enumerate(keys) if key[:length] == stem]:
+            rows = [row for row, key in enumerate(keys) if key[:length] == stem]
+            if rows:
                 if not top.children:
                     assert top.value is not None
                     yield top.value, rows

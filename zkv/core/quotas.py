@@ -150,7 +150,8 @@ def check_policy(policy: Policy) -> None:
 
 def describe_quota(quota_bytes: int) -> str:
     """Return a quota as the operator may have written it."""
-    return f"{text} bytes" if (text := exact_size(quota_bytes)).isdigit() else text
+    text = exact_size(quota_bytes)
+    return f"{text} bytes" if text.isdigit() else text
 
 
 def describe_policy(policy: Policy) -> str:

@@ -161,7 +161,8 @@ def shards_of(keys: Sequence[Any], shards: int) -> list[int]:
     kind = type(keys[0]) if keys else None
     with suppress(TypeError):  # str and bytes keys are mixed
         if kind is str:
-            if "{" not in (text := "".join(keys)) or TAGGED not in text:  # the search for one character is much faster
+            text = "".join(keys)
+            if "{" not in text or TAGGED not in text:  # the search for one character is much faster
                 return hashes_modulo(map(str.encode, keys), shards)
             if _share_tag(keys, TAGGED, "}"):
                 return [shard_of(keys[0], shards)] * len(keys)

@@ -137,7 +137,8 @@ def check_limits(
         for batch in batches:
             put = prepare_put(batch, now_ms)
             for what, items in ("key", put.keys), ("value", put.values):
-                if sizes := list(map(stored_size, items)):
+                sizes = list(map(stored_size, items))
+                if sizes:
                     _check_size(settings, what, max(sizes), put.keys[sizes.index(max(sizes))])
             selected += len(batch.keys)
             show(selected + batches.skipped, contents.keys)
@@ -305,7 +306,8 @@ def write_batches(
             )
         except ZkvError as error:
             errors.append(error)
-    if failure := main_error(errors):
+    failure = main_error(errors)
+    if failure:
         failure.outcome_unknown = bool(tally.counts.done or tally.counts.unknown)  # as for any call with many writes
         raise failure
     return total
@@ -330,7 +332,9 @@ def _write_collections(
             else:
                 yield copy
 
-    if (first := next(others := unexpired(), None)) is None:
+    others = unexpired()
+    first = next(others, None)
+    if first is None:
         return
     copies = chain([first], others)
     if can_replace(kv, first.key):

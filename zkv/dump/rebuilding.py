@@ -122,7 +122,8 @@ class ItemLimits:
                 what = f"the stream {name_of(key).describe()} uses consumer groups"
                 raise Unsupported(f"{what}, which need zkv 0.4: {_UPGRADE}")
             return
-        if (name_bytes := len(item[0])) > NAME_BYTES:
+        name_bytes = len(item[0])
+        if name_bytes > NAME_BYTES:
             limit = NAME_BYTES
             advice = "shorten it"
         elif name_bytes > self._key_limit_bytes and not self._supports(key, _SETS):

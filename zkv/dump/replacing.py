@@ -115,7 +115,8 @@ class Replacer:
 
         self._tally.begin(1)
         try:
-            if failure := (yield Many(operations.DELETE, [copy.key], finish, timeout_s=self._timeout_s, stored=True)):
+            failure = yield Many(operations.DELETE, [copy.key], finish, timeout_s=self._timeout_s, stored=True)
+            if failure:
                 raise failure
             yield from uncounted.write([copy])
         except ZkvError as error:
@@ -161,7 +162,8 @@ class Replacer:
         unknown = sum(isinstance(result, ZkvError) and result.outcome_unknown for result in results[:swaps])
         self._tally.end(swaps, WriteCounts(done, unknown, kept))
         self._report(Loaded(done, 0, kept, 0))
-        if error := main_error(results):
+        error = main_error(results)
+        if error:
             raise error
         return results
 

@@ -101,7 +101,8 @@ class RoomCheck:
             except Unsupported:
                 break
             rooms |= {(name, node): room for node, room in found.items()}
-            if not (shards := {node: shard for node, shard in shards.items() if node in found}):
+            shards = {node: shard for node, shard in shards.items() if node in found}
+            if not shards:
                 break
         return shard_map, rooms
 
@@ -190,7 +191,8 @@ class RoomCheck:
     def _least_present_size(self, write: _Write) -> int:
         """Read a key to find out what its delete frees in a quota. SIZE tells its memory, which can be much more."""
         (value,) = self._read(operations.GET, [write])
-        if (header := header_of(value)) is None:
+        header = header_of(value)
+        if header is None:
             return least_size(write.key, value)
 
         def items() -> Iterator[Item]:

@@ -151,7 +151,8 @@ def delete_counted(
         errors = [error_of(failure, kv.manager) for failure in call.failures.values()]
         answered = [index for index in range(call.count) if index not in call.failures]
         for index in answered:
-            if (status := statuses[index]) not in (wire.OK, wire.UNMET, wire.CONFLICT):
+            status = statuses[index]
+            if status not in (wire.OK, wire.UNMET, wire.CONFLICT):
                 refusal = rejection_of(status, results[index], sources[index], call.keys[index], shard_map)
                 errors.append(refusal or ProtocolError(f"a delete has the status {status}", outcome_unknown=True))
         return sum(statuses[index] == wire.OK for index in answered), errors
@@ -160,5 +161,6 @@ def delete_counted(
         deleted, errors = kv._run(plan_of(batch, finish))
     unknown = sum(error.outcome_unknown for error in errors)
     tally.end(len(batch), WriteCounts(deleted, unknown, len(batch) - deleted - len(errors)))
-    if error := main_error(errors):
+    error = main_error(errors)
+    if error:
         raise error

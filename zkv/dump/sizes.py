@@ -85,7 +85,8 @@ def _most_members(kind: int, item: Item) -> list[_Member]:
         return [*members[:-1], (_TAG + 3 * _POSITION, name), *((_TAG + name, cause) for cause in item[JOB_LENGTH:])]
     if members:
         return members
-    if (group := GroupPart.of(item)) is None:
+    group = GroupPart.of(item)
+    if group is None:
         return [(_RECORD, _RECORD)] * _STREAM_RECORDS
     consumers = {*group.consumers, *(run.consumer for run in group.pending)}
     members = [(_RECORD + bytes(GROUP_NAME_BYTES), _RECORD)] * (1 + len(consumers))

@@ -105,7 +105,8 @@ class SortedCollections:
             delay_ms = 0 if line == READY_LINE else min(max(0, due_ms - self._now_ms()), TTL_LIMIT_MS)
             is_taken = line.upper() in (TAKEN_LINE, LAST_LINE) and due_ms > 0
             cause = EXPIRED_CAUSE if is_taken and not delay_ms else self._value(owner, JOB_CAUSE + name)
-            if (value := self._value(owner, JOB_VALUE + name)) is not None:
+            value = self._value(owner, JOB_VALUE + name)
+            if value is not None:
                 yield name, value, priority, delay_ms, tries, line == LAST_LINE, *[cause] * bool(cause)
 
 

@@ -175,7 +175,8 @@ class Accounts:
             await self._contact_manager("")
         except AccessDenied:
             self.has_secret = True
-            if (anonymous := self.anonymous) is not None:
+            anonymous = self.anonymous
+            if anonymous is not None:
                 self.anonymous = None
                 self._withdraw(anonymous)
         else:
@@ -295,7 +296,8 @@ class Accounts:
         for account in self._users.values():
             if account in used:
                 account.used_s = now_s()
-        if (unused := self._unused()) and await self._could_check(unused[0]):
+        unused = self._unused()
+        if unused and await self._could_check(unused[0]):
             self._withdrawn += [self._users.pop(secret) for secret in self._unused() if secret in unused]
 
     def _unused(self) -> list[SecretText]:

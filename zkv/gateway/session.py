@@ -251,7 +251,8 @@ class Session:
     def _next_plan(self) -> Plan:
         """Return the plan of the next request that has arrived, or `_NOTHING`."""
         self._is_next_held = False
-        if (request := self.peer.next_request()) is None:
+        request = self.peer.next_request()
+        if request is None:
             return _NOTHING
         self._unanswered.append(None)
         try:
@@ -366,7 +367,8 @@ class Session:
         try:
             if holder.writes.running:
                 await holder.wait_for_finishing()
-            if copies := [write for write in holder.writes.running if holder.writes.is_copy(write, is_worker=True)]:
+            copies = [write for write in holder.writes.running if holder.writes.is_copy(write, is_worker=True)]
+            if copies:
                 holder.begin_delay()
                 requests = (request for write in copies for request in write.requests)
                 await self.database.wait_for_writes(table.find(request).plan(self, request) for request in requests)

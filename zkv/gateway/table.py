@@ -75,7 +75,8 @@ def find(request: Sequence[bytes]) -> Command:
     """Return the command of a request. Raises CommandError if there is none, or if the arity is wrong."""
     name = request[0].lower()
     if name in CONTAINERS and len(request) > 1:
-        if (found := COMMANDS.get(name + b"|" + request[1].lower())) is None:
+        found = COMMANDS.get(name + b"|" + request[1].lower())
+        if found is None:
             names = f"'{quoted(request[1])}' of '{name.decode()}'"
             raise CommandError(f"ERR unknown subcommand {names}: the zkv gateway does not offer it")
     elif (found := COMMANDS.get(name)) is None or b"|" in name:

@@ -83,16 +83,19 @@ class ZkvCache(BaseCache):
 
     def set_many(self, mapping: Mapping[str, Any], timeout: Timeout = None) -> list[str]:
         items = {key: stored for key, value in mapping.items() if (stored := self._serialize(value)) is not None}
-        if (ttl_s := self._ttl_s(timeout)) is not None and ttl_s < 0:
+        ttl_s = self._ttl_s(timeout)
+        if ttl_s is not None and ttl_s < 0:
             self.delete_many(*items)
         else:
             self.kv.mput({self._key(key): stored for key, stored in items.items()}, ttl_s=ttl_s)
         return list(items)
 
     def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:
-        if (stored := self._serialize(value)) is None:
+        stored = self._serialize(value)
+        if stored is None:
             return False
-        if (ttl_s := self._ttl_s(timeout)) is not None and ttl_s < 0:
+        ttl_s = self._ttl_s(timeout)
+        if ttl_s is not None and ttl_s < 0:
             return not self.has(key)
         return self.kv.put(self._key(key), stored, if_absent=True, ttl_s=ttl_s) is not None
 

@@ -51,7 +51,8 @@ def _shared(kind: type[Client], managers: str | None, options: dict[str, Any]) -
 
 def client_arguments(location: str | list[str] | None, **options: Any) -> tuple[str | None, dict[str, Any]]:
     """Return the managers, and `options` merged with the options in `location`. Raise UsageError if they conflict."""
-    if unknown := options.keys() - OPTIONS:
+    unknown = options.keys() - OPTIONS
+    if unknown:
         raise UsageError(f"unknown zkv option {min(unknown)!r}: valid options are {', '.join(sorted(OPTIONS))}")
     if "timeout_s" in options:
         options["timeout_s"] = seconds(options["timeout_s"])

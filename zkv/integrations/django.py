@@ -113,7 +113,8 @@ class ZkvCache(BaseCache):
         self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[str] | None:
         with self._ignoring_errors:
-            if (ttl_s := self._ttl_s(timeout)) == 0:
+            ttl_s = self._ttl_s(timeout)
+            if ttl_s == 0:
                 self.delete_many(data, version)
             else:
                 self.kv.mput({self._key(key, version): _serialize(value) for key, value in data.items()}, ttl_s=ttl_s)
@@ -129,12 +130,14 @@ class ZkvCache(BaseCache):
         return None
 
     def _add(self, key: str, value: Any, timeout: Any, version: int | None) -> bool:
-        if (ttl_s := self._ttl_s(timeout)) == 0:
+        ttl_s = self._ttl_s(timeout)
+        if ttl_s == 0:
             return not self.kv.exists(self._key(key, version))
         return self.kv.put(self._key(key, version), _serialize(value), if_absent=True, ttl_s=ttl_s) is not None
 
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool | None:
-        if (ttl_s := self._ttl_s(timeout)) == 0:
+        ttl_s = self._ttl_s(timeout)
+        if ttl_s == 0:
             return self.delete(key, version)
         name = self._key(key, version)
         with self._ignoring_errors:
@@ -143,7 +146,8 @@ class ZkvCache(BaseCache):
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
         with self._ignoring_errors:
-            if (total := incr_existing(self.kv, self._key(key, version), delta)) is None:
+            total = incr_existing(self.kv, self._key(key, version), delta)
+            if total is None:
                 raise _not_found(key)
             return total
         return None
@@ -234,7 +238,8 @@ class SessionStore(SessionBase):
             raise CreateError if must_create else UpdateError
 
     def delete(self, session_key: str | None = None) -> None:
-        if key := session_key or self.session_key:
+        key = session_key or self.session_key
+        if key:
             self._kv.delete(self._key(key))
 
     @classmethod

@@ -47,7 +47,8 @@ def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
     from zkv.integrations.clients import client_arguments
     from zkv.integrations.torch import RendezvousBackend, Store
 
-    if unknown := parameters.config.keys() - SETTINGS:
+    unknown = parameters.config.keys() - SETTINGS
+    if unknown:
         raise UsageError(f"unsupported --rdzv-conf setting {min(unknown)!r}: use {', '.join(sorted(SETTINGS))}")
     # Otherwise, in all later rounds, torch's agents give their workers the TCPStore of the first round's rank 0, even
     # if that process has exited.

@@ -567,7 +567,8 @@ def _stop_cluster(
 
 def _describe_unsaved(outcome: dict[str, Any], data_dir: str) -> Iterator[str]:
     """Yield a message for each part of the data directory that a stop with this reply could not bring up to date."""
-    if not_saved := outcome.get("not_saved"):
+    not_saved = outcome.get("not_saved")
+    if not_saved:
         yield (
             f"not every node has saved its data ({'; '.join(not_saved.values())}): run "
             f"`zkv admin verify {shlex.quote(data_dir)}`. Data may be lost unless every shard has a complete replica"

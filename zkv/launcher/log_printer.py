@@ -81,7 +81,8 @@ class LogPrinter:
         while has_more:
             has_more = False
             for name, log in self._logs.items():
-                if lines := log.read():
+                lines = log.read()
+                if lines:
                     self._print(name, lines)
                     has_more = True
             while self._messages:

@@ -75,7 +75,8 @@ class Resize:
         if progress != self._progress:
             self._progress, self._progress_s = progress, time.monotonic()
         self._on_status(status)
-        if failed := self._failed_nodes():
+        failed = self._failed_nodes()
+        if failed:
             self._finish(f"{failed[0]} has exited")
         elif not is_settled:
             self._call_later(POLL_S, self._poll)

@@ -234,7 +234,8 @@ class Supervisor(ABC):
             self._reserve_service_ports(cleanup)
             previous = self._prepare(cleanup)
             self._previous_nodes = previous
-            if full := full_disk(self.spec.data_dir, self.spec.run_dir):
+            full = full_disk(self.spec.data_dir, self.spec.run_dir)
+            if full:
                 raise LaunchError(full)
             if self.spec.secure:
                 self._ensure_secret()
@@ -560,7 +561,8 @@ class Supervisor(ABC):
 
     def _fail(self, message: str, exit_status: int = 3) -> None:
         if self._failure is None:
-            if full := full_disk(self.spec.data_dir, self.spec.run_dir):  # a full disk may have left the logs empty
+            full = full_disk(self.spec.data_dir, self.spec.run_dir)
+            if full:  # a full disk may have left the logs empty
                 message = f"{full} ({message})"
             self._failure = LaunchError(f"{message}; the logs are in {self.run_dir}", exit_status=exit_status)
         self.stop(message, announce=False)

@@ -112,7 +112,8 @@ class RollingUpgrade:
 
     def _restart_backups(self) -> None:
         """Restart the backup process, if there is one, because an old release may not dump all data of a new one."""
-        if (old := self._launcher_status().get(BACKUP)) is not None:
+        old = self._launcher_status().get(BACKUP)
+        if old is not None:
             self._request(do="restart-backups")
             self._wait("a new backup process", lambda: self._launcher_status()[BACKUP]["pid"] not in (None, old["pid"]))
             self.restarted.append(BACKUP)
@@ -128,7 +129,8 @@ class RollingUpgrade:
 
     def _start_again(self, name: str, boot: str) -> None:
         self._wait(f"{name} to exit", lambda: not (node := self._node(name))["up"] or node["boot"] != boot)
-        if not (node := self._node(name))["up"] and node["state"] != "respawning":
+        node = self._node(name)
+        if not node["up"] and node["state"] != "respawning":
             self._request(do="restart", name=name, wait_s=self._timeout_s)
         self._wait(f"{name} to start", lambda: self._node(name)["up"])
         self._progress_file.unlink(missing_ok=True)
@@ -209,7 +211,8 @@ class RollingUpgrade:
         deadline_ms = now_ms() + 1000 * timeout_s
         while now_ms() < deadline_ms:
             with suppress(ManagerUnreachable):
-                if result := condition():
+                result = condition()
+                if result:
                     return result
             time.sleep(POLL_S)
         raise LaunchError(f"timed out after {timeout_s:g} s while waiting for {what}; the logs are in {self._run_dir}")

@@ -20,7 +20,8 @@ def fault_lock(kv: Client) -> Iterator[None]:
     Without the lock, two callers could each find the cluster healthy and then take down both replicas of a shard. The
     caller must check the cluster and inject the fault inside the block, within `LOCK_TTL_S`.
     """
-    if not (lock := kv.put(LOCK_KEY, "", if_absent=True, ttl_s=LOCK_TTL_S)):
+    lock = kv.put(LOCK_KEY, "", if_absent=True, ttl_s=LOCK_TTL_S)
+    if not lock:
         raise UsageError(f"another drill is in progress: wait for it to finish (at most {LOCK_TTL_S:g} s)")
     try:
         yield

@@ -65,7 +65,8 @@ def error_preview(job: JobInfo, chars: int) -> str:
 
 def error_report(job: JobInfo) -> str:
     """Return the type, message and traceback of a job's last error as printable lines, or ""."""
-    if (error := job.error) is None:
+    error = job.error
+    if error is None:
         return ""
     lines = error.traceback.rstrip("\n").split("\n") if error.traceback else []
     if not error.traceback.endswith(f"{error}\n"):  # the traceback has shortened it, or ends with something else

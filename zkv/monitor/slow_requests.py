@@ -18,7 +18,8 @@ def with_namespace(request: Mapping[str, Any]) -> Mapping[str, Any]:
         return request
     key = request["key"]
     namespace = None
-    if found := _NAMESPACED.fullmatch(key):
+    found = _NAMESPACED.fullmatch(key)
+    if found:
         namespace = found[2] or None
         key = found[1] + found[3] if namespace else ""  # the empty name holds the keys of transactions
     return {**request, "key": key, "namespace": namespace, "label": KeyName(namespace, key).recipe or key}

@@ -200,7 +200,8 @@ class Summarizer:
         parts += [f"{len(failed) - 2} more failed earlier"] * (len(failed) > 2)
         parts += [_describe_absent(node) for node in status.get("missing_nodes", ()) if "absence" in node][:2]
         stalled = [stall["text"] for stall in stalls_in(status)[:2]]
-        if unserved := lost + starting_shards(status) + status["withheld_shards"]:
+        unserved = lost + starting_shards(status) + status["withheld_shards"]
+        if unserved:
             parts.insert(0, f"{unserved} of {status['shards']} shards are NOT served")
         elif status["recovery"]:
             parts.append(status["recovery"])

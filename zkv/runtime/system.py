@@ -153,7 +153,8 @@ def boot_id() -> str:
 def clock_id() -> str:
     """Return a string that is equal in two processes only if they share the same BOOT_CLOCK; "" if unknown."""
     # A time namespace, as in a restored container, shifts the clock within one boot.
-    return (boot := boot_id()) and " ".join([boot, *(_read_proc("self/timens_offsets") or "").split()])
+    boot = boot_id()
+    return boot and " ".join([boot, *(_read_proc("self/timens_offsets") or "").split()])
 
 
 def wall_us() -> int:
@@ -184,7 +185,8 @@ def available_bytes() -> int:
 def network_id() -> str:
     """Return a string that is unique to this boot and to the network namespace of this thread; "" if unknown."""
     try:
-        return (boot := boot_id()) and f"{boot} {os.stat('/proc/thread-self/ns/net').st_ino}"
+        boot = boot_id()
+        return boot and f"{boot} {os.stat('/proc/thread-self/ns/net').st_ino}"
     except OSError:
         return ""
 
@@ -312,5 +314,6 @@ def open_files_named(name: str) -> Iterator[Path]:
         with suppress(OSError):
             for descriptor in os.listdir(f"/proc/{pid}/fd"):
                 with suppress(OSError):
-                    if (path := os.readlink(f"/proc/{pid}/fd/{descriptor}")).endswith(f"/{name}"):
+                    path = os.readlink(f"/proc/{pid}/fd/{descriptor}")
+                    if path.endswith(f"/{name}"):
                         yield Path(f"/proc/{pid}/root{path}")

@@ -103,7 +103,8 @@ def _work(queue: dict[str, Callable[[], None]], running: dict[str, object], slot
             if key is None:
                 return  # other threads are taking the remaining jobs
             try:
-                if (job := queue.pop(key, None)) is not None:
+                job = queue.pop(key, None)
+                if job is not None:
                     job()
             finally:
                 del running[key]

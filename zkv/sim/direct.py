@@ -144,7 +144,8 @@ class DirectNetwork:
 
     def reset(self, opener: Pid, node: Pid) -> None:
         """Break the connection from `opener` to `node`, if there is one."""
-        if (connection := self.connections.get((opener, node))) is not None:
+        connection = self.connections.get((opener, node))
+        if connection is not None:
             self._break(connection)
 
     def drop_requests(self, opener: Pid) -> None:

@@ -126,6 +126,7 @@ class Volume:
     def take(self, name: str, size: int) -> bool:
         """Return whether a node can append `size` bytes, and release as much of its reserve as that needs."""
         lacking_bytes = max(0, size - self.free_bytes())
-        if fits := lacking_bytes <= self._reserves[name]:
+        fits = lacking_bytes <= self._reserves[name]
+        if fits:
             self._reserves[name] -= lacking_bytes
         return fits

@@ -330,7 +330,8 @@ class SimRun:
 
     def _next_call(self, client: ClientProcess) -> None:
         """Start the client's next call after a short pause, unless the fault phase is over."""
-        if extra_ms := self.workload.extra_pause_ms:
+        extra_ms = self.workload.extra_pause_ms
+        if extra_ms:
             self.sim.clock.after(self.rng.expovariate(1 / extra_ms), lambda: self._call_soon(client))
         else:
             self._call_soon(client)

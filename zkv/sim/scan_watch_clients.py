@@ -324,7 +324,8 @@ class Watcher:
             self._record_position(watch)
         if not watch.lacks_answer:
             self.sim.counters["watches drained without a wait"] += 1
-            if left := [(shard, version) for shard, version in due if version > watch._tokens[shard]]:
+            left = [(shard, version) for shard, version in due if version > watch._tokens[shard]]
+            if left:
                 raise Violation("stale-read", f"poll(0) on {self.prefix!r} returned None before the commits {left}")
 
     def _unfetched(self, watch: _Watch) -> list[tuple[int, int]]:

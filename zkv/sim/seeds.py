@@ -128,5 +128,6 @@ def run_seeds(
 def _init_worker() -> None:
     """Make a worker process ignore Ctrl-C, which the parent handles, and exit when the parent does."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    if arm := die_with(os.getppid()):
+    arm = die_with(os.getppid())
+    if arm:
         arm()

@@ -147,7 +147,8 @@ class WalDriver:
     def _roll(self) -> bool:
         """Start a new segment if there is room for its header, and return whether there was."""
         header = self._port.segment_header()
-        if has_room := self._take_room(len(header)):
+        has_room = self._take_room(len(header))
+        if has_room:
             self._drive.roll(header)
         return has_room
 

@@ -158,7 +158,8 @@ def _gateways(status: Mapping[str, Any]) -> list[str]:
         f"{counted(gateway['connections'], 'connection')}"
         for gateway in gateways[:GATEWAYS_SHOWN]
     ]
-    if more := len(gateways) - len(lines):
+    more = len(gateways) - len(lines)
+    if more:
         lines.append(f"and {counted(more, 'further gateway')}, which --json lists")
     return lines
 
@@ -229,7 +230,8 @@ def _versions(status: Mapping[str, Any]) -> list[str]:
     if len(names) == 1:
         return []
     lines = ["versions: " + "; ".join(f"{as_text(version)} on {join_names(some)}" for version, some in names.items())]
-    if (features := status.get("features")) and features["blocked_by"]:
+    features = status.get("features")
+    if features and features["blocked_by"]:
         pending = ", ".join(features["pending"])
         blocking = join_names(features["blocked_by"])
         lines.append(f"features not enabled yet: {pending} (waiting for an upgrade of {blocking})")
@@ -322,7 +324,8 @@ def _disk(status: Mapping[str, Any]) -> list[str]:
     weakest = "process" if "process" in kept else "disk"
     usage = f"; {byte_count(size)} on disk"
     promise = _DURABILITY_TEXT[weakest]
-    if slow := nodes_with_slow_syncs(status):
+    slow = nodes_with_slow_syncs(status)
+    if slow:
         from zkv.core.manager.event_log import join_names
 
         promise = f"AT RISK: a power failure can lose all writes that {join_names(slow)} could not sync yet"
@@ -343,7 +346,8 @@ def _access(status: Mapping[str, Any]) -> list[str]:
         others = ", ".join(node["name"] for node in living if node["secrets"] != ours)
         lacking = f"secret {ours:08x} on the manager, NOT confirmed on {others}"
         lines.append(f"encryption: on ({lacking})" if others else f"encryption: on (secret {ours:08x} on all nodes)")
-    if (users := status.get("users")) and (users["count"] or not users["shared_secrets"]):
+    users = status.get("users")
+    if users and (users["count"] or not users["shared_secrets"]):
         line = f"users: {users['count']}; the shared client secrets are {'on' if users['shared_secrets'] else 'off'}"
         lines.append(
             f"{line} (this MAY BE STALE until the nodes have joined)" if may_have_stale_users(status) else line

@@ -52,7 +52,8 @@ def _escaped(character: str, encoding: str, highest_byte: int) -> str:
 
 def parse_key(line: str) -> str | bytes:
     """Return the key that a line of `key_text` stands for. Raises ValueError."""
-    if (found := _QUOTED.fullmatch(line)) is None:
+    found = _QUOTED.fullmatch(line)
+    if found is None:
         return line
     text = found[2].encode("ascii", "backslashreplace").decode("unicode_escape")
     return text.encode("latin-1") if found[1] == "b" else text

@@ -41,7 +41,8 @@ def _missing_node_steps(status: Mapping[str, Any]) -> Iterator[str]:
     """Yield what to do about missing nodes whose replicas the other nodes have taken over."""
     from zkv.core.manager.event_log import join_names
 
-    if names := sorted({node["name"] for node in status.get("missing_nodes", ())} - _returning(status)):
+    names = sorted({node["name"] for node in status.get("missing_nodes", ())} - _returning(status))
+    if names:
         yield (
             f"bring back {join_names(names)}{_restart_hint(status, _argument(names))}, {_add_node(status)}, "
             f"or run `zkv admin forget {_argument(names)}` to keep the cluster smaller"
@@ -77,7 +78,8 @@ def _repair_steps(status: Mapping[str, Any]) -> Iterator[str]:
     awaited = sorted({node["name"] for node in status.get("stopped_nodes", ())} - explained)
     explained.update(awaited)
     explained.update(node["name"] for node in status["nodes"] if "absence" in node)
-    if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")} - explained):
+    silent = sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")} - explained)
+    if silent:
         resume = f"run `zkv launch kill {' '.join(silent[:3])} --signal CONT`"
         resume = "send them SIGCONT" if status.get("started_by_hand") else resume
         yield f"check the machines and the network of the nodes that do not respond; if they are paused, {resume}"
@@ -136,7 +138,8 @@ def _lost_shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     elif offering := status.get("offering"):
         yield describe_offers(offering)
     elif status["awaited"]:
-        if awaited := {node["name"] for node in status["awaited"]} - _returning(status):
+        awaited = {node["name"] for node in status["awaited"]} - _returning(status)
+        if awaited:
             yield describe_awaited(awaited)
     elif stopped := [name for name in with_data if name not in up]:
         restart = f"restart {', '.join(stopped)}{_restart_hint(status, _argument(stopped))}"
@@ -147,7 +150,8 @@ def _lost_shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     else:
         reset = "`zkv admin reset-shards --all-lost` recreates the shards empty"
         yield f"all replicas of the lost shards are dead: {reset}, and `zkv admin load FILE` restores a dump"
-    if planned := status.get("reset_waits_for"):
+    planned = status.get("reset_waits_for")
+    if planned:
         yield (
             f"--on-loss reset spares the shards of nodes that were stopped with their disks: {', '.join(planned)}. If "
             "they will not return, `zkv admin reset-shards --all-lost` recreates the shards empty"
@@ -163,9 +167,11 @@ def _adoption_steps(status: Mapping[str, Any], stopped: list[str]) -> Iterator[s
     from zkv.core.manager.event_log import join_names
     from zkv.core.manager.shards.lost_shards import describe_awaited
 
-    if awaited := {node["name"] for node in status["awaited"]}:
+    awaited = {node["name"] for node in status["awaited"]}
+    if awaited:
         yield describe_awaited(awaited)
-    if stopped := [name for name in stopped if name not in awaited]:
+    stopped = [name for name in stopped if name not in awaited]
+    if stopped:
         yield f"restart {join_names(stopped)}{_restart_hint(status, _argument(stopped))}, whose data may be newer"
     yield (
         f"once every node that still has its data is running, {ADOPT_COMMAND} continues with the newest copies, and "
@@ -215,7 +221,8 @@ def _memory_steps(status: Mapping[str, Any]) -> Iterator[str]:
     refusing = status["memory"].get("refusing", ())
     remedies = dict.fromkeys(describe_remedy(full) for full in refusing if full["cause"] != "data")
     yield from list(remedies)[:_REMEDIES_SHOWN]
-    if names := [full["name"] for full in refusing if full["cause"] == "data"]:
+    names = [full["name"] for full in refusing if full["cause"] == "data"]
+    if names:
         moves = (
             f"give {join_names(names)} fewer shards in the shard map file"
             if status["layout"]
@@ -228,5 +235,6 @@ def _disk_steps(status: Mapping[str, Any]) -> Iterator[str]:
     from zkv.core.manager.event_log import join_names
 
     for trouble, step in _DISK_STEPS.items():
-        if names := [node["name"] for node in status["nodes"] if node.get("disk_trouble") == trouble]:
+        names = [node["name"] for node in status["nodes"] if node.get("disk_trouble") == trouble]
+        if names:
             yield step.format(names=join_names(names), free_mib=LEAVE_FREE.writes_bytes // MIB)

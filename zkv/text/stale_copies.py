@@ -23,7 +23,8 @@ def describe_copy(copy: Mapping[str, Any]) -> str:
     text = f"on {as_text(copy['node'])}, which {age}"
     if copy["incomplete"]:
         text += ", and whose WAL has GAPS, so that earlier writes may be missing too"
-    if other := copy["later_writes_on"]:
+    other = copy["later_writes_on"]
+    if other:
         text += f"; {as_text(other)} has later writes, but its copy may have gaps (--node chooses it)"
     return text
 

@@ -16,7 +16,8 @@ def describe_start(status: Mapping[str, Any]) -> str:
     """Return what a start is waiting for. The percentage is that of the slowest node."""
     from zkv.core.manager.event_log import join_names
 
-    if reading := status["reading"]:
+    reading = status["reading"]
+    if reading:
         who = "1 node is replaying its" if len(reading) == 1 else f"{len(reading)} nodes are replaying their"
         return f"{who} WAL ({100 * min(reading.values()):.0f} %)"
     up = {node["name"] for node in status["nodes"] if node["state"] == "up"}

@@ -52,7 +52,8 @@ def find_header(rows: list[CsvRow], options: ReadOptions) -> tuple[list[CsvRow],
     first, *others = rows[len(titles) :]
     if options.header and first.filled != first.cells[:1]:
         return titles, first
-    if later := next((row for row in others[:_TITLE_ROWS] if is_header(row, options)), None):
+    later = next((row for row in others[:_TITLE_ROWS] if is_header(row, options)), None)
+    if later:
         raise BadInput(
             f"the row {short(later.cells)} looks like a header, but there are rows above it: pass --skip-lines "
             f"{later.line - 1} to skip them, or --header or --no-header to say what line {first.line} is",
@@ -82,7 +83,8 @@ def _column_names(options: ReadOptions) -> set[str]:
 
 def is_header(row: CsvRow, options: ReadOptions) -> bool:
     """Return whether a row has the names that the options select, or else usual column names in its first two cells."""
-    if names := _column_names(options):
+    names = _column_names(options)
+    if names:
         return names <= set(map(normalized, row.cells))
     named = [cell for cell in row.cells if not is_unnamed(cell)]
     return len(named) > 1 and all(map(_is_column_name, named[:2]))

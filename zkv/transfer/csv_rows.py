@@ -74,7 +74,8 @@ def read_csv(text: TextInput, options: ReadOptions, notes: list[str]) -> Iterato
 def _after_preamble(lines: Iterator[Line], remarks: _Remarks) -> tuple[Iterator[Line], str]:
     """Skip empty lines and a `sep=` line. Return the other lines, and the delimiter that it declares or ""."""
     for number, line in lines:
-        if declared := re.fullmatch(r'\ufeff?"?sep=([^"\r\n])"?\1*\s*', line, re.IGNORECASE):
+        declared = re.fullmatch(r'\ufeff?"?sep=([^"\r\n])"?\1*\s*', line, re.IGNORECASE)
+        if declared:
             return lines, declared[1]
         if line.lstrip(BOM).strip():
             return chain([(number, line)], lines), ""
@@ -160,7 +161,8 @@ class _Remarks:
         if counts["padded"]:
             yield f"spaces at the start or the end were kept in {counted(counts['padded'], 'key')}"
         for kind, remark in _REMARKS.items():
-            if row := self._first.get(kind):
+            row = self._first.get(kind)
+            if row:
                 lines = f"lines {row.line} to {row.last_line}" if row.last_line > row.line else f"line {row.line}"
                 yield remark.format(f"{counted(counts[kind], 'row')}, the first in {lines}")
 
@@ -196,7 +198,8 @@ class _Columns:
         value = "the whole row" if self._value is None else self._describe(self._value)
         yield f"the key is {self._describe(self._key)}, and the value is {value}"
         candidates = range(self._first_in_dict if self._value is None else len(self._names))
-        if unused := [index for index in candidates if index not in (self._key, self._value, self._ttl)]:
+        unused = [index for index in candidates if index not in (self._key, self._value, self._ttl)]
+        if unused:
             listed = ", ".join(map(self._describe, unused[:10])) + ", …" * (len(unused) > 10)
             is_named = any(self._names[index] for index in unused)
             yield f"not imported: {listed}; --as-dict stores all columns" if is_named else f"not imported: {listed}"

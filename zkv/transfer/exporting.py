@@ -42,7 +42,8 @@ def scan_records(
                 expiries = page.expiries or [0] * len(page.keys)
                 for stored, value, expires_ms in zip(page.keys, page.values, expiries, strict=True):
                     record = Record(user_key(stored), value, split(stored)[0], expires_ms and to_date(expires_ms))
-                    if header := header_of(value):
+                    header = header_of(value)
+                    if header:
                         pages = ItemPages(kv, stored, header.kind, stored=everything)
                         yield from in_parts(record, header.kind, pages)
                         if pages.has_changed:

@@ -54,7 +54,8 @@ def item_from_json(kind: int, fields: Any) -> Item:
     if not isinstance(fields, dict) or not all(name in fields for name in required):
         raise UsageError(f"the item {short(fields)} is invalid: write an object with {' and '.join(required)}")
     known = (*required, *map(_type_field, required), *_JOB_FIELDS * (kind == QUEUE))
-    if unknown := [name for name in fields if name not in known]:
+    unknown = [name for name in fields if name not in known]
+    if unknown:
         raise UsageError(f"the field {short(unknown[0])} of an item is not one of {', '.join(known)}: remove it")
 
     def plain(name: str) -> Any:

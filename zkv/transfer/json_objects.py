@@ -168,7 +168,8 @@ class _Text:
         for number, piece in self._pieces:
             self.line = self.line or number
             parts.append(piece)
-            if (wanted := wanted - len(piece)) <= 0:
+            wanted = wanted - len(piece)
+            if wanted <= 0:
                 break
         self._buffer = "".join(parts)
         self._at = 0

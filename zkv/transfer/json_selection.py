@@ -103,7 +103,8 @@ class FieldSelection:
         if self._is_standard:
             self._note_export_fields(fields)
         expiry = NEVER
-        if source := self._expiry_field(fields):
+        source = self._expiry_field(fields)
+        if source:
             is_date = source == "expires_at" and not self._options.ttl_column
             expiry = self._expiries.read(fields[source], source, line, is_date=is_date)
             used.add(source)

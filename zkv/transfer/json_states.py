@@ -16,21 +16,24 @@ from zkv.values.codes import short
 
 def number_in(fields: dict[str, Any], name: str, owner: str, low: int = 0, high: int = 2**63 - 1) -> int:
     """Return an integer field."""
-    if type(value := fields.get(name, 0)) is not int or not low <= value <= high:
+    value = fields.get(name, 0)
+    if type(value) is not int or not low <= value <= high:
         raise UsageError(f"the field {name} of {owner} is {short(value)}: give an integer from {low} to {high}")
     return value
 
 
 def ms_in(fields: dict[str, Any], name: str, owner: str, most_ms: int = TTL_LIMIT_MS) -> int:
     """Return a field that has a number of seconds, in milliseconds."""
-    if type(value := fields.get(name, 0)) not in (int, float) or not 0 <= value <= most_ms // 1000:
+    value = fields.get(name, 0)
+    if type(value) not in (int, float) or not 0 <= value <= most_ms // 1000:
         raise UsageError(f"the field {name} of {owner} is {short(value)}: give a number from 0 to {most_ms // 1000}")
     return round(1000 * float(value))
 
 
 def flag_in(fields: dict[str, Any], name: str, owner: str) -> bool:
     """Return a boolean field."""
-    if type(value := fields.get(name, False)) is not bool:
+    value = fields.get(name, False)
+    if type(value) is not bool:
         raise UsageError(f"the field {name} of {owner} is {short(value)}: give true or false")
     return value
 
@@ -51,7 +54,8 @@ def cause_from_json(fields: Any) -> bytes:
             f"the error {short(fields)} is invalid: write an object with the string type, and optionally the strings "
             "message and traceback"
         )
-    if (error := JobError._make(fields.get(name, "") for name in JobError._fields)) == EXPIRED:
+    error = JobError._make(fields.get(name, "") for name in JobError._fields)
+    if error == EXPIRED:
         return EXPIRED_CAUSE
     text = "\0".join(part.replace("\0", "\\x00") for part in error)
     return text.encode(errors="backslashreplace")[:CAUSE_BYTES].decode(errors="ignore").encode()

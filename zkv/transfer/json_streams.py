@@ -159,6 +159,7 @@ def _object(value: Any, what: str, known: tuple[str, ...]) -> dict[str, Any]:
     """Return an object that has the first of the `known` fields, and no other fields than these."""
     if not isinstance(value, dict) or known[0] not in value:
         raise UsageError(f"the {what} {short(value)} is invalid: write an object with the field {known[0]}")
-    if unknown := [name for name in value if name not in known]:
+    unknown = [name for name in value if name not in known]
+    if unknown:
         raise UsageError(f"the field {short(unknown[0])} of a {what} is not one of {', '.join(known)}: remove it")
     return value

@@ -86,7 +86,8 @@ def _part_from_json(fields: dict[str, Any]) -> CollectionPart:
         raise UsageError(f"the collection {short(name)} is unknown: use one of {', '.join(_KINDS)}, or a newer zkv")
     is_stream = _KINDS[name] == STREAM
     known = COLLECTION_FIELDS + STREAM_FIELDS * is_stream
-    if unknown := [field for field in fields if field not in known]:
+    unknown = [field for field in fields if field not in known]
+    if unknown:
         raise UsageError(f"the field {short(unknown[0])} of a collection is not one of {', '.join(known)}: remove it")
     number = fields.get("part", 1)
     has_more = fields.get("more", False)
@@ -213,7 +214,8 @@ def _record(fields: dict[str, Any], expiry: Expiry, line: int, options: ReadOpti
 
 def _check_queue(key: Any, part: CollectionPart) -> None:
     """Raise UsageError if workers would not receive all of these jobs."""
-    if (its_key := QueueKeys(queue_name(str(key))).collection) != key:
+    its_key = QueueKeys(queue_name(str(key))).collection
+    if its_key != key:
         raise UsageError(f"no queue is stored under {short(key)}: write the queue's key, such as {short(its_key)}")
     ((name, count),) = Counter(item[0] for item in part.items).most_common(1)
     if count > 1:

@@ -199,7 +199,8 @@ class RedisSource:
                 yield items
 
         parts = self._parts(self._record(key, asked_ms, ttl_ms), key, () if ttl_ms == -2 else pages())
-        if (first := next(parts, None)) is None:
+        first = next(parts, None)
+        if first is None:
             self._skip_unread(key, ttl_ms)
             return
         yield first
@@ -275,7 +276,9 @@ class RedisSource:
         for entry_id, flat in reply:
             raw = flat.items() if isinstance(flat, dict) else zip(flat[::2], flat[1::2], strict=True)
             pairs = [(self._decode(field), self._decode(value)) for field, value in raw]
-            if has_repeats := len(fields := dict(pairs)) < len(pairs):
+            fields = dict(pairs)
+            has_repeats = len(fields) < len(pairs)
+            if has_repeats:
                 remarks.add("repeated fields")
             items.append((stream_id(entry_id), TYPED.encode(list(map(list, pairs)) if has_repeats else fields)))
         return items

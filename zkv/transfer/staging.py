@@ -211,7 +211,8 @@ class ImportStaging:
         else:
             sizes.append(("the value", "value", stored_size(record.value)))
         for subject, what, size in sizes:
-            if size > (limit := self._key_limit if what == "key" else self._value_limit):
+            limit = self._key_limit if what == "key" else self._value_limit
+            if size > limit:
                 raise BadInput(
                     f"{subject} of the entry {record.name} has {size:,} bytes, and the limit is {limit:,}: "
                     f"shorten it, or use a cluster with a higher --{what}-limit-bytes",

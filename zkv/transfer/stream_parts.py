@@ -84,7 +84,8 @@ class StreamParts:
         for item in items:
             if self._groups:
                 raise UsageError("entries or bounds follow a group: move the groups to the last lines of the stream")
-            if bounds := Bounds.of(item):
+            bounds = Bounds.of(item)
+            if bounds:
                 self._bounds = self._bounds.merged(bounds)
                 self._passed = max(self._passed, bounds.trimmed)
                 continue
@@ -103,10 +104,12 @@ class StreamParts:
             if part.name in self._groups:
                 raise UsageError(f"{title} has a position twice: remove one of them")
             self._groups[part.name] = _Group(part)
-        if (group := self._groups.get(part.name)) is None:
+        group = self._groups.get(part.name)
+        if group is None:
             raise UsageError(f'{title} has no position: give the id of its last delivered entry, or "0-0"')
         consumers = {*part.consumers, *(run.consumer for run in part.pending)}
-        if len(longest := max((part.name, *consumers), key=len)) > GROUP_NAME_BYTES:
+        longest = max((part.name, *consumers), key=len)
+        if len(longest) > GROUP_NAME_BYTES:
             name = short(longest.decode(errors="replace"))
             raise UsageError(f"the name {name} has {len(longest)} bytes: shorten it to {GROUP_NAME_BYTES}")
         rows = [(part.name, name) for name in consumers]

@@ -154,7 +154,8 @@ def _default_factory(kind: Any, name: str, earlier: dict[str, Any]) -> Callable[
     if issubclass(kind, tuple):
         defaults = getattr(kind, "_field_defaults", {})
         return (lambda: defaults[name]) if name in defaults else None
-    if field := getattr(kind, "__pydantic_fields__", {}).get(name):  # the dataclass's own default may be a `Field(…)`
+    field = getattr(kind, "__pydantic_fields__", {}).get(name)
+    if field:  # the dataclass's own default may be a `Field(…)`
         return None if field.is_required() else lambda: state.default_of(field, earlier)
     field = kind.__dataclass_fields__[name]
     if field.default is not dataclasses.MISSING:

@@ -62,7 +62,8 @@ def note_ignored(kind: type, ignored: Collection[str]) -> None:
 
 def warn_of_erasure(kind: type) -> None:
     """Warn that storing an object of this class may erase the fields that the class has ignored."""
-    if ignored := ", ".join(sorted(IGNORED_FIELDS.pop(kind, ()))):
+    ignored = ", ".join(sorted(IGNORED_FIELDS.pop(kind, ())))
+    if ignored:
         warn_once(
             kind,
             f"erasure of {ignored}",

@@ -63,7 +63,8 @@ def _look_up(name: str) -> Any:
 def _script_called(module: str) -> object:
     """Return the running script if other programs import it under this name, and otherwise None."""
     script = sys.modules.get(SCRIPT)
-    if spec := getattr(script, "__spec__", None):  # python -m
+    spec = getattr(script, "__spec__", None)
+    if spec:  # python -m
         return script if spec.name == module else None
     path = os.path.abspath(getattr(script, "__file__", None) or "")
     return script if path.endswith(os.path.join(os.sep, *module.split(".")) + ".py") else None

@@ -35,9 +35,11 @@ def unsupported(value: Any, container: Any = None, whole: Any = None) -> UsageEr
     elif kind.__module__ == "numpy" and hasattr(value, "dtype"):
         reason = f" and dtype {value.dtype}"
     sentences = [f"cannot store a value of type {name_of(kind)}{reason}"]
-    if owners := [type(outer) for outer in (container, whole) if _is_stored_by_name(type(outer))]:
+    owners = [type(outer) for outer in (container, whole) if _is_stored_by_name(type(outer))]
+    if owners:
         sentences.append(f"It is inside a {name_of(owners[0])}")
-    if path := _path_to(value, whole):
+    path = _path_to(value, whole)
+    if path:
         sentences.append(f"Its place is value{path}")
     sentences.append(_ADVICE_TO_AWAIT if issubclass(kind, Awaitable) else _ADVICE)
     return UsageError(". ".join(sentences))

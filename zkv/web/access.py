@@ -59,7 +59,8 @@ def with_access_control(app: App, token: str, *, any_name: bool) -> App:
             redirect = RedirectResponse(".")
             redirect.set_cookie(cookie, token, httponly=True)
             return await redirect(scope, receive, send)
-        if not (why := denial_reason(request)):
+        why = denial_reason(request)
+        if not why:
             return await app(scope, receive, send_denying_frames)
         if scope["type"] == "http":
             return await PlainTextResponse(why, 403)(scope, receive, send)

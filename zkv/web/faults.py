@@ -124,7 +124,8 @@ class FaultsSection:
         up = {node["name"] for node in view.status.get("nodes", ()) if node["state"] == "up"}
         set_choices(self._node, sorted(up, key=natural_order))
         self._load.text = "Stop the load" if self._injector.is_loading else "Start a load"
-        if (canary := self._injector.canary) is not None:
+        canary = self._injector.canary
+        if canary is not None:
             parts = [f"<b>{canary.lost} lost</b> of {canary.written:,} writes", f"{canary.errors} errors"]
             parts += [f"longest wait since the fault <b>{format_duration(canary.longest_ms)}</b>"]
             parts += [f"{canary.doubled} applied twice"] * bool(canary.doubled)

@@ -279,7 +279,8 @@ class KeysSection:
             self._previous.enabled = first > 0
             self._next.enabled = len(self._keys) > last
             for key in shown:  # one at a time, so that only one large value is in memory
-                if (details := await run_blocking(self._read, key)) is None:
+                details = await run_blocking(self._read, key)
+                if details is None:
                     break
                 self._table.update(key, details)
 
@@ -364,7 +365,8 @@ class KeysSection:
                 return how(kv, key)
 
         async def change(how: Callable[[Client, Key], bool]) -> None:
-            if done := await run_blocking(partial(perform, how)):
+            done = await run_blocking(partial(perform, how))
+            if done:
                 self._editor.close()
             elif done is not None:
                 ui.notify(

@@ -180,7 +180,8 @@ class Metrics(Collector):
         yield _family(
             "problem", "1 while the cluster has this problem, whatever its health.", ["kind"], [*found.items()]
         )
-        if (offset_s := status.get("time_offset_s")) is not None:
+        offset_s = status.get("time_offset_s")
+        if offset_s is not None:
             text = "How far cluster time is ahead of the date on the manager's machine; negative if it is behind."
             yield _family("time_offset_seconds", text, [], [[offset_s]])
         yield _family("takeovers_total", "Completed takeovers after node failures.", [], [[counts.get("takeover", 0)]])

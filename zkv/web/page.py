@@ -95,7 +95,8 @@ class DashboardPage:
             self._faults.show(view)
         if not status:
             return
-        if (health := shown_health(status) if view.is_fresh else "no manager") != self._health:
+        health = shown_health(status) if view.is_fresh else "no manager"
+        if health != self._health:
             self._health = health
             ui.page_title(f"{health} · zkv")
         up = sum(node["state"] == "up" for node in status["nodes"])

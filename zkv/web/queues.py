@@ -268,7 +268,8 @@ class QueuesSection:
                     action = ["Revive" * (state == "dead")] * self._allow_changes
                     rows[job.id] = (*cells, value_preview(job, VALUE_CHARS), error_preview(job, VALUE_CHARS), *action)
                     reports[job.id] = error_report(job)
-                    if (size := size + len(wire.pack(job.stored)) + len(job.cause)) > limit:
+                    size = size + len(wire.pack(job.stored)) + len(job.cause)
+                    if size > limit:
                         break
         counts = [getattr(summary, state) for state in states]
         note = f"{len(rows):,} of {sum(counts):,} jobs" if rows else "no such jobs" if summary.jobs else "no jobs"

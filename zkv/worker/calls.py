@@ -52,7 +52,8 @@ class Call:
     @staticmethod
     def interrupt_if_overdue(_: int, frame: FrameType | None) -> None:
         """Raise TimeLimitExceeded if the running code belongs to a job that is overdue. This is a signal handler."""
-        if (call := _current.get()) and call.is_interruptible and now_s() >= call._request.deadline_s:
+        call = _current.get()
+        if call and call.is_interruptible and now_s() >= call._request.deadline_s:
             call.time_out(extract_stack(frame))
             assert call._timeout is not None
             raise call._timeout

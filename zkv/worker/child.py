@@ -126,7 +126,8 @@ def main(channel_fd: int, stack_fd: int, protocol: int = 1) -> None:
     for descriptor in (channel_fd, stack_fd):
         os.set_inheritable(descriptor, False)
     channel = socket.socket(fileno=channel_fd)
-    if (options := receive_blocking(channel)) is None:
+    options = receive_blocking(channel)
+    if options is None:
         return
     faulthandler.enable(stack_fd, all_threads=False)  # an extension module may crash while it is imported
     sys.path.insert(0, os.getcwd())

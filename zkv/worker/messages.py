@@ -84,7 +84,8 @@ def receive_blocking(channel: socket.socket) -> Any:
 def _read_exactly(channel: socket.socket, length: int) -> bytearray:
     data = bytearray()
     while len(data) < length:
-        if not (part := channel.recv(length - len(data), socket.MSG_WAITALL)):
+        part = channel.recv(length - len(data), socket.MSG_WAITALL)
+        if not part:
             raise EOFError
         data += part
     return data

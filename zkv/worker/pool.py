@@ -199,7 +199,8 @@ class Pool:
         exit_s = now_s() - former.drained_s if former and former.failures and former.child.was_closed else None
         if former and not former.started_jobs:
             await asyncio.sleep(RESTART_S)
-        if (member := await self._start_member()) and exit_s is not None:
+        member = await self._start_member()
+        if member and exit_s is not None:
             self._budget.spend(exit_s + member.child.import_s, self._size, now_s())
         return member
 

@@ -89,7 +89,8 @@ class Child:
 
     async def wait_loaded(self) -> None:
         """Wait until the function is imported. Raises as `loading.load`, or LaunchError if the process fails."""
-        if isinstance(answer := await asyncio.shield(self._loaded), Exception):
+        answer = await asyncio.shield(self._loaded)
+        if isinstance(answer, Exception):
             raise answer
 
     async def run(self, job: Job) -> Finished | None:

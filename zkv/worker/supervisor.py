@@ -213,7 +213,8 @@ class Supervisor:
                     finished = await self._run_in_child(source, job)
                     slot.close()  # the next take need not wait until this outcome is stored
                     finished.claim.apply_to(job)
-                    if failure := error_of(finished.cause):
+                    failure = error_of(finished.cause)
+                    if failure:
                         self._log_failure(source, job, failure)
                         backoff_s = await record_failure(job, finished.cause)
                         retry_in_s = 0.0 if self._options.is_last_attempt(job) else backoff_s

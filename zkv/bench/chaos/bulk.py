@@ -43,7 +43,8 @@ class BulkLoader(Worker):
             return
         for name, result in zip(self.newest, results, strict=True):
             on_result(name, result, written)
-        if errors := [result for result in results if isinstance(result, ZkvError)]:
+        errors = [result for result in results if isinstance(result, ZkvError)]
+        if errors:
             self.record_error(what, errors[0])
         else:
             self.record_success(f"call: {what} of {KEYS}", began_ms)

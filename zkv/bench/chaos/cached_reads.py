@@ -172,7 +172,8 @@ class ReaderPauses:
             return
         now_ms = (time.monotonic_ns() - self.began_ns) / 1e6
         number = next_round(now_ms)
-        if (wait_ms := number * ROUND_MS - now_ms) <= MAX_WAIT_MS:
+        wait_ms = number * ROUND_MS - now_ms
+        if wait_ms <= MAX_WAIT_MS:
             time.sleep((wait_ms + self._rng.uniform(*WRITE_MS)) / 1000)
             self._paused = list(WORKERS)[number % 2]
             self.pool.send_signal(self._paused, signal.SIGSTOP)

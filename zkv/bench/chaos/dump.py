@@ -143,7 +143,8 @@ class Dumper(Worker):
         began_ms = self.recorder.now_ms()
         if by_command:
             done = self._run_dump(file)
-            if (took_s := (self.recorder.now_ms() - began_ms) / 1000) > COMMAND_S:
+            took_s = (self.recorder.now_ms() - began_ms) / 1000
+            if took_s > COMMAND_S:
                 text = f"zkv admin dump took {took_s:.0f} s: {done.stdout or done.stderr}"
                 self.recorder.note("noted", text=text, at_ms=began_ms)
                 self.report.counts["slow dumps"] += 1
@@ -193,7 +194,8 @@ class Dumper(Worker):
             balances = [held[key][1] if key in held else None for key in ACCOUNTS]
             if namespace == caller.NAMESPACE:  # SET stores a number as text
                 balances = [balance and int(balance) for balance in balances]
-            if wrong := describe_wrong_balances(balances):
+            wrong = describe_wrong_balances(balances)
+            if wrong:
                 self.recorder.violation("wrong-total", f"in the namespace {namespace} of a dump, {wrong}")
         held = dumped[None]
         for key, (version, value, _) in held.items():

@@ -197,7 +197,8 @@ class Loader(Worker):
         for outcome in result if isinstance(result, list) else ():
             if isinstance(outcome, ZkvError):
                 self.record_error(call.method, outcome)
-        if wrong := describe_mismatch(call, result):
+        wrong = describe_mismatch(call, result)
+        if wrong:
             self.recorder.violation("wrong-result", wrong)
 
 

@@ -191,7 +191,8 @@ class Recorder:
 
     def event(self, row: EventRow) -> None:
         """Record a watch event, unless its key is in no group."""
-        if group := group_of(row.key):
+        group = group_of(row.key)
+        if group:
             self._write(group, row)
 
     def record_call(self, call: Call, start_ms: float) -> None:
@@ -247,7 +248,8 @@ class Recorder:
         find = cache.find
 
         def find_and_record(key: Key, now_ms: float) -> OpResult | None:
-            if (hit := find(key, now_ms)) is not None:
+            hit = find(key, now_ms)
+            if hit is not None:
                 (start_ms, hits) = _current_read.get()
                 text = text_of(key)
                 hits[text] = hit

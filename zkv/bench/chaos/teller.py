@@ -95,7 +95,8 @@ class Teller(CrewMember):
                 balances = kv.mget(ACCOUNTS, atomic=True)
             else:
                 balances = self.transact(kv, lambda tx: tx.mget(ACCOUNTS), may_hurry=False)
-            if wrong := describe_wrong_balances(balances):
+            wrong = describe_wrong_balances(balances)
+            if wrong:
                 self.recorder.violation("wrong-total", f"in an audit, {wrong}")
 
         return self._record(AUDIT, read)

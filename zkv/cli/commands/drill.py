@@ -61,7 +61,8 @@ def choose_target(status: dict[str, Any], name: str | None, by: str | None) -> d
     if status["health"] != "healthy":
         raise Unavailable(f"cannot run a drill while the cluster is {status['health']}")
     check_spare_memory(status)
-    if unknown := re.search(r"(?<!\$)\{(?!name\}|host\})\w+\}", by or ""):
+    unknown = re.search(r"(?<!\$)\{(?!name\}|host\})\w+\}", by or "")
+    if unknown:
         raise UsageError(f"unknown placeholder {unknown[0]} in --by: use {{name}} or {{host}}")
     up = {node["name"]: node for node in status["nodes"] if node["state"] == "up"}
     if name is not None and name not in up:
@@ -95,7 +96,8 @@ def _inject_fault(node: dict[str, Any], fault: str, by: str | None, progress: Dr
     progress.struck = None
     if by is not None:
         command = by.replace("{name}", shlex.quote(name)).replace("{host}", shlex.quote(node["host"]))
-        if status := subprocess.call(command, shell=True, stdout=2):
+        status = subprocess.call(command, shell=True, stdout=2)
+        if status:
             raise UsageError(f"`{command}` exited with status {status}")
         progress.struck = True
         yield
@@ -158,7 +160,8 @@ def run_drill(
                 link, lambda status: status["health"] != "healing", HEAL_TIMEOUT_S, "the cluster has not healed"
             )
             healed_s = time.monotonic()
-        if needed_node := health_apart_from_memory(status) != "healthy":
+        needed_node = health_apart_from_memory(status) != "healthy"
+        if needed_node:
             _wait_for_status(
                 link,
                 lambda status: health_apart_from_memory(status) in ("healing", "healthy"),

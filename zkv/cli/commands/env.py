@@ -42,7 +42,8 @@ _ADVICE: Final = "# For an application, add a user with `zkv admin user add`, an
 def env(user: str | None, run_dir: Path | None) -> None:
     """Print the clients' environment variables as shell commands."""
     found = call_launcher(run_dir, do="status")["status"]
-    if not (manager := found["manager"]["endpoint"]):
+    manager = found["manager"]["endpoint"]
+    if not manager:
         raise CommandFailure("the cluster is still waiting for its machines", 3)
     if user is not None:
         echo("\n".join(export_lines(manager, _write_user_secret(manager, user, run_dir))))

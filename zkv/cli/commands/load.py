@@ -167,7 +167,8 @@ def load(
         warning = None
         if dry_run:
             try:
-                preview = compare(to := _responding(find_cluster(), timeout))
+                to = _responding(find_cluster(), timeout)
+                preview = compare(to)
                 done = preview.outcome
                 warning = _lack_of_room(dump, selection, to, timeout, if_absent=if_absent)
             except (ZkvError, CommandFailure) as error:  # a dry run needs no cluster
@@ -464,7 +465,8 @@ def _read_now(manager: str, timeout_s: float, contents: DumpSummary) -> _Now:
 
 def _warn_of_stream_ages(now: _Now) -> None:
     """Warn if the ids of the dump's streams stand for other dates in this cluster."""
-    if is_notable(offset_s := (now.cluster_ms - now.origin_ms) / 1000):
+    offset_s = (now.cluster_ms - now.origin_ms) / 1000
+    if is_notable(offset_s):
         offset = describe_offset(offset_s, "the time of the dumped cluster")
         effect = f"streams with max_age_s remove the loaded entries that much {'earlier' if offset_s > 0 else 'later'}"
         echo(f"Warning: {offset}, so {effect}: {SEE_TROUBLESHOOTING}", err=True)

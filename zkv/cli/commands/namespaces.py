@@ -67,7 +67,8 @@ def shared_shard_warnings(names: list[str], shards: int) -> list[str]:
 
     tags: dict[int, set[str]] = {}
     for name in names:
-        if (shard := shard_of_namespace(name, shards)) is not None:
+        shard = shard_of_namespace(name, shards)
+        if shard is not None:
             tags.setdefault(shard, set()).add(one_line(name.partition("}")[0] + "}"))
     return [
         f"{' and '.join(sorted(sharing))} are in the same shard ({shard}), so they always have the same nodes"
@@ -108,7 +109,8 @@ def set_(
     from zkv.runtime.client.admin_namespaces import NamespaceAdmin, policy_changes
 
     checked_namespace(name)
-    if not (changes := policy_changes(quota, eviction)):
+    changes = policy_changes(quota, eviction)
+    if not changes:
         raise click.UsageError("give --quota, --eviction or both")
     with open_admin_link(manager, timeout) as link:
         namespaces = NamespaceAdmin(link, timeout)

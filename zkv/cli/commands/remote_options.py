@@ -70,7 +70,8 @@ def build_remote(
 
     on = given["on"]
     state = given["state"] or (previous.state if previous else "")
-    if is_ssh := on.startswith("ssh:"):
+    is_ssh = on.startswith("ssh:")
+    if is_ssh:
         on = f"ssh:{Path(os.path.expanduser(on[4:])).absolute()}"
     if state:
         Etcd(state)

@@ -92,7 +92,8 @@ def adopt_shards(
         if not json_:
             echo("These shards will continue from older copies, and any later writes will be lost permanently:")
             echo("\n".join(f"  {spans(copy['shards'])}: {describe_copy(copy)}" for copy in copies))
-            if absent := absent_disks(link.status()):
+            absent = absent_disks(link.status())
+            if absent:
                 echo(f"These nodes are not running, and may have newer data: {', '.join(absent)}")
         if not yes and (json_ or not sys.stdin.isatty()):
             raise UsageError(

@@ -403,7 +403,8 @@ def start(
     kept = None if durability == "none" else local_dir
     if kept and not data_dir and not fresh:  # outside the run directory, --fresh deletes only what --data-dir names
         kept = data_dir_to_resume(last, directory, restore=restore)
-    if on := settings["on"]:
+    on = settings["on"]
+    if on:
         if secure is False or shard_map or manager_restart is False or respawn is False:
             raise click.UsageError(
                 "--no-secure, --shard-map, --no-respawn and --no-manager-restart cannot be used with --on"
@@ -481,7 +482,8 @@ def start(
         if detach:
             from zkv.launcher.detached import start_in_background
 
-            ready(status := start_in_background(spec, echo, show_progress).status)
+            status = start_in_background(spec, echo, show_progress).status
+            ready(status)
             if "lacks_data" in status:
                 raise CommandFailure("the cluster keeps running, but does not serve every shard: see `zkv status`", 3)
             if RESIZE in status.get("warnings", ()):

@@ -131,7 +131,8 @@ def print_ready(
             lines.append(as_typed(f"For Redis clients, grant `{granted}`; the password is: zkv admin secret text FILE"))
     if spec.is_exposed:
         lines += _describe_exposure(spec, manager)
-    if (backup := spec.backup) is not None:
+    backup = spec.backup
+    if backup is not None:
         every = exact_duration(backup.every_s or 0)
         kept = "one is" if backup.keep == 1 else f"{backup.keep} are"
         lines.append(f"A backup is written to {backup.directory} every {every}, and the last {kept} kept.")

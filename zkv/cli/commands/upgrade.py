@@ -79,6 +79,7 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
 
 def _summary(status: dict[str, Any], *, restarted: bool) -> str:
     text = f"The managers and nodes of this launcher {'now' if restarted else 'already'} run zkv {__version__}."
-    if blocking := status["features"]["blocked_by"]:
+    blocking = status["features"]["blocked_by"]
+    if blocking:
         text += f" New features stay disabled until these nodes are upgraded, too: {', '.join(blocking)}."
     return text

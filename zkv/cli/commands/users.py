@@ -179,7 +179,8 @@ def export(manager: str | None, timeout: float, json_: bool, name: str, output: 
     """
     from zkv.runtime.transport.secret import read_secrets, write_secrets
 
-    if (exists := os.path.exists(output)) and (existing := read_secrets(output)[0]).user != name:
+    exists = os.path.exists(output)
+    if exists and (existing := read_secrets(output)[0]).user != name:
         raise UsageError(f"{output} holds {existing.description}: choose another file")
     with _users(manager, timeout) as users:
         found = users.find(name)

@@ -327,7 +327,8 @@ class ClientContext:
     @property
     def timeout_s(self) -> float:
         """The value of --timeout, else that of the cluster's URL. Raises as `location`."""
-        if (timeout_s := self._timeout_s or self.location.timeout_s) is None:
+        timeout_s = self._timeout_s or self.location.timeout_s
+        if timeout_s is None:
             return 5.0
         return timeout_s
 
@@ -397,7 +398,8 @@ class ClientContext:
         with report_on_failure(report, json=False):
             totals = {name: value for name, value in report().fields.items() if name != "outcome_unknown"}
             self._show_each(keys, results, show, **totals)
-            if error := main_error(results):
+            error = main_error(results)
+            if error:
                 raise error
 
     def show(self, text: str, **fields: Any) -> None:
@@ -420,7 +422,8 @@ class ClientContext:
 
     def show_all(self, keys: Sequence[Any], results: Sequence[Any], show: Callable[[Any, Any], None]) -> None:
         """Print the results of several keys in order, then raise the first error among them, if any."""
-        if errors := self._show_each(keys, results, show):
+        errors = self._show_each(keys, results, show)
+        if errors:
             raise errors[0]
 
     def _show_each(

@@ -73,9 +73,11 @@ def process_table(status: dict[str, Any], *, with_state: bool) -> str:
     head = ("name", *where, "pid", *["state"] * with_state, "endpoint")
     labels = {"web": "Web page", "gateway": "Redis clients"}
     urls = "".join(f"\n{label}: {status[name]['address']}" for name, label in labels.items() if name in status)
-    if namespace := status.get("gateway", {}).get("namespace"):
+    namespace = status.get("gateway", {}).get("namespace")
+    if namespace:
         urls += f" (namespace {namespace})"
-    if backups := status.get(BACKUP):
+    backups = status.get(BACKUP)
+    if backups:
         process = f"pid {backups['pid']}" if backups["pid"] else "the process is being restarted"
         urls += f"\nBackups: {backups['directory']} ({process})"
     return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows]) + (urls and f"\n{urls}")

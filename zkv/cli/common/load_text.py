@@ -24,7 +24,8 @@ def describe_effect(preview: Preview) -> str:
 def warning_lines(preview: Preview, *, is_done: bool = False) -> list[str]:
     """Return a warning for each queue and stream that a load sets back, and for each collection that it skips."""
     lines = [_describe_rewound(each, "were" if is_done else "would be") for each in preview.rewound]
-    if others := preview.rewound_count - len(lines):
+    others = preview.rewound_count - len(lines)
+    if others:
         lines.append(f"the same applies to {counted(others, 'more queue or stream', 'more queues or streams')}")
     lines += _describe_kept(preview, "not restored" if is_done else "would not be restored")
     return [f"Warning: {line}" for line in lines]
@@ -62,7 +63,8 @@ def _describe_kept(preview: Preview, outcome: str) -> list[str]:
         f"{_title(each.key, each.kind)} already exists: {counted(each.dumped_length, *_nouns(each.kind))} {outcome}"
         for each in preview.kept_collections
     ]
-    if others := preview.kept_collections_count - len(lines):
+    others = preview.kept_collections_count - len(lines)
+    if others:
         items = preview.kept_items - sum(each.dumped_length for each in preview.kept_collections)
         lines.append(f"{counted(items, 'item')} of {counted(others, 'more collection')} {outcome}")
     advice = (

@@ -33,7 +33,8 @@ class ProgressTracker:
     def update(self, status: Mapping[str, Any]) -> list[Bar]:
         """Return the bars for this status. Call this with every status, in order."""
         left: dict[str, int] = {}
-        if (short := status["short_shards"] - status["lost_shards"] - starting_shards(status)) > 0:
+        short = status["short_shards"] - status["lost_shards"] - starting_shards(status)
+        if short > 0:
             left["re-replicating (shards)"] = short
         for node in status["nodes"]:
             if node["draining"]:

@@ -30,7 +30,8 @@ def counter(text: str, *, of_output: bool = False) -> Iterator[Callable[[int], N
 
     def show(number: int) -> None:
         nonlocal due_s, shown
-        if (now_s := time.monotonic()) >= due_s:
+        now_s = time.monotonic()
+        if now_s >= due_s:
             due_s = now_s + INTERVAL_S
             shown = True
             click.echo(f"\r{text.format(number)}\x1b[K", nl=False, err=True)

@@ -66,7 +66,8 @@ def log_unused_settings(*more: str, others_level: int = logging.DEBUG) -> None:
         own |= {SECRET_ENV, SECRET_TEXT_ENV}  # it finds the secret like a client
     for line in (*describe_unknown_variables(), *_describe_options(ctx, names), *more):
         logger.warning("%s", line)
-    if foreign := sorted((names & KNOWN) - own - GENERAL):
+    foreign = sorted((names & KNOWN) - own - GENERAL)
+    if foreign:
         logger.log(
             others_level, "this process does not use these variables of other zkv programs: %s", ", ".join(foreign)
         )
@@ -98,7 +99,8 @@ def _describe_options(ctx: click.Context, variables: set[str]) -> Iterator[str]:
         variable = str(option.envvar)
         flag = option.opts[0]
         if not was_given(ctx, name):
-            if (mistaken := _MISTAKEN_FOR.get(variable)) in variables:
+            mistaken = _MISTAKEN_FOR.get(variable)
+            if mistaken in variables:
                 yield f"{mistaken} is ignored, because this process does not read it: use {variable} or {flag}"
         elif variable in variables and _is_overridden(ctx, option):
             yield f"{variable} is ignored, because the command line has {flag}"

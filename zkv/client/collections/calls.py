@@ -93,7 +93,8 @@ def call_failure(reply: OpResult, key: StoredKey, shard_map: ShardMap, call: Seq
 def _exceeded_limit(key: StoredKey, call: Sequence[Any], key_limit: int, value_limit: int) -> str:
     """Describe the limit that a call has exceeded, or all limits if the call does not show which."""
     name = name_of(key).describe()
-    if (key_bytes := _largest_bytes(key)) > key_limit:
+    key_bytes = _largest_bytes(key)
+    if key_bytes > key_limit:
         return (
             f"the name of {name} is too large: its key has {key_bytes:,} bytes, but the cluster's limit "
             f"(--key-limit-bytes) is {key_limit:,}"

@@ -260,7 +260,8 @@ class DequeOperations(CollectionOperations, Generic[V]):
         return ValueError(f"{short(value)} is not in the deque {short(self.name)}")
 
     def _checked(self, index: Any) -> int:
-        if (at := checked_index(index, "index")) is None:
+        at = checked_index(index, "index")
+        if at is None:
             raise UsageError("index must be an integer, not None")
         return at
 
@@ -275,7 +276,8 @@ class DequeOperations(CollectionOperations, Generic[V]):
 
     def _pop_one(self, timeout_s: Duration | None, *, left: bool) -> Procedure[Any]:
         pop = partial(self._pop, "pop", left, undo=lambda value: self._put_back([value], left), is_required=True)
-        if (value := (yield from self._pop_within(timeout_s, pop))) is None:
+        value = yield from self._pop_within(timeout_s, pop)
+        if value is None:
             raise IndexError(f"the deque {short(self.name)} is empty")
         return self._decode_popped(value)
 

@@ -49,7 +49,8 @@ def checked_index(index: Any, name: str) -> int | None:
 
 def checked_count(number: Any, name: str, least: int = 0) -> int:
     """Return a number of items. Raise UsageError if it is invalid."""
-    if (count := checked_index(number, name)) is None or count < least:
+    count = checked_index(number, name)
+    if count is None or count < least:
         raise UsageError(f"{name} must be an integer of at least {least}, not {short(number)}")
     return count
 

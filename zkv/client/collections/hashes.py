@@ -63,7 +63,8 @@ class HashOperations(CollectionOperations, Generic[E, V]):
         """
         item = _field(field), self._codec.encode(value)
         call = self._call("add", *item, is_required=True) if if_absent else self._call("update", [item], is_blind=True)
-        return None if (new := (yield from call)) is None else bool(new)
+        new = yield from call
+        return None if new is None else bool(new)
 
     @operation
     def delete(self, *fields: E) -> Generator[Step, Any, int]:
@@ -144,7 +145,8 @@ class HashOperations(CollectionOperations, Generic[E, V]):
         >>> kv.hash("user:1").popitem()
         ('b', 2)
         """
-        if (found := (yield from self._pop("pop", None, undo=self._put_back, is_required=True))) is None:
+        found = yield from self._pop("pop", None, undo=self._put_back, is_required=True)
+        if found is None:
             raise KeyError("the hash is empty")
         return unpacked_element(found[0]), self._decode_popped(found[1])
 

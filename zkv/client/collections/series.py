@@ -54,7 +54,8 @@ class _Series:
         rows = list[Any]()
         size = 0
         for plan in map(self._plans.__getitem__, islice(self.places, self._length)):
-            if (size := size + size_on_wire(plan.value)) > PAGE_BYTES and rows:
+            size = size + size_on_wire(plan.value)
+            if size > PAGE_BYTES and rows:
                 break
             rows.append((plan.op, plan.value, plan.operand or 0, plan.ttl_ms))
         return wire.pack(rows)
@@ -95,7 +96,8 @@ def execute_series(
     while unfinished:
         values = [series.packed() for series in unfinished.values()]
         try:
-            if (left_ms := min(deadline_ms - clock(), limit_ms)) <= 0:
+            left_ms = min(deadline_ms - clock(), limit_ms)
+            if left_ms <= 0:
                 raise TimedOut(
                     f"the pipeline did not finish within {limit_ms / 1000:g} s, and this operation was not executed",
                     outcome_unknown=False,

@@ -68,7 +68,8 @@ class SortedSetOperations(CollectionOperations, Generic[E]):
         >>> kv.sorted_set("scores").add("ada", 30), kv.sorted_set("scores").add("ada", 20, if_greater=True)
         (True, False)
         """
-        if conditions := _conditions(if_absent, if_present, if_greater, if_less):
+        conditions = _conditions(if_absent, if_present, if_greater, if_less)
+        if conditions:
             *_, skipped = yield from self._call("add", [_item(member, score)], conditions, is_required=True)
             return not skipped
         new = yield from self._call("update", [_item(member, score)], is_blind=True)
@@ -95,7 +96,8 @@ class SortedSetOperations(CollectionOperations, Generic[E]):
         2
         """
         items = [_item(member, score) for member, score in pairs_of(scores)]
-        if (conditions := _conditions(if_absent, if_present, if_greater, if_less)) or count_changed:
+        conditions = _conditions(if_absent, if_present, if_greater, if_less)
+        if conditions or count_changed:
             counts = yield from self._call_in_parts("add", items, conditions, most=SCORED_ITEMS)
             return sum(new + moved * bool(count_changed) for new, moved, _ in counts)
         return total_of((yield from self._call_in_parts("update", items, is_blind=True)))

@@ -178,7 +178,8 @@ class KeyQueues:
         with self._mutex:
             if ticket.has_turn and (freed := self._end_turn(ticket)):
                 for key in freed:
-                    if (queue := self._queues.get(key)) is not None:
+                    queue = self._queues.get(key)
+                    if queue is not None:
                         queue.turn_ms = self.clock() - ticket.granted_ms
                 self._advance(freed, ticket)
             if ticket.queued_for:
@@ -247,7 +248,8 @@ class KeyQueues:
         wanted = ticket.reads | ticket.writes
         busy = (self._writers.keys() & wanted) | (self._readers.keys() & ticket.writes)
         for key in self._queues.keys() & wanted:
-            if (queue := self._queues.get(key)) and queue.is_ahead_of(ticket, writes=key in ticket.writes):
+            queue = self._queues.get(key)
+            if queue and queue.is_ahead_of(ticket, writes=key in ticket.writes):
                 busy.add(key)
         if COMMITTING in wanted and not self._has_room():
             busy.add(COMMITTING)
@@ -281,7 +283,8 @@ class KeyQueues:
         The readers of a key are visited only after a writer, because they may be many, and may wait for other keys.
         """
         for key in keys:
-            if (queue := self._queues.get(key)) is None or key in self._writers:
+            queue = self._queues.get(key)
+            if queue is None or key in self._writers:
                 continue
             if key is COMMITTING:
                 while queue.readers and self._has_room():

@@ -75,7 +75,8 @@ class SharedState:
     def silent_primaries(self) -> list[str]:
         """Return the names of the nodes that are the primary of a shard for which `is_silent` holds."""
         shard_map = self._state.map
-        if silent := set(filter(self._is_silent, shard_map.members)):
+        silent = set(filter(self._is_silent, shard_map.members))
+        if silent:
             silent.intersection_update(shard.primary for shard in shard_map.shards)
         return sorted(set(map(shard_map.name_of, silent)))
 
@@ -91,6 +92,7 @@ _STATES: WeakKeyDictionary[BaseConnection, SharedState] = WeakKeyDictionary()
 
 def shared_state_of(connection: BaseConnection) -> SharedState:
     """Return the state of a connection, which all its clients use."""
-    if (found := _STATES.get(connection)) is not None:
+    found = _STATES.get(connection)
+    if found is not None:
         return found
     return _STATES.setdefault(connection, SharedState(connection.core.state, now_ms))

@@ -70,7 +70,8 @@ class FirstOperations(CollectionCalls):
             for handle, (_, has_item) in zip(handles, found, strict=True):
                 if has_item:
                     return handle
-            if (left_s := until_s - now_s()) <= 0:
+            left_s = until_s - now_s()
+            if left_s <= 0:
                 return None
             interests = [
                 Item(handle._key) if handle._IS_POPPED else Change(handle._key, version, call)

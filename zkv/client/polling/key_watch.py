@@ -83,7 +83,8 @@ class KeyWatch(RowWatch):
         return [common_prefix(self._watched.get(shard, [NO_KEYS])) for shard in shards]
 
     def _events_of(self, shard: int, value: Any) -> Sequence[tuple[int, int, Any, Any]]:
-        if not (watched := self._watched.get(shard)):
+        watched = self._watched.get(shard)
+        if not watched:
             return ()
         events = events_of(value, stored_key(self._client.namespace, next(iter(watched))))
         return [event for event in events if event[2] in watched]

@@ -76,7 +76,8 @@ class PinnedPolls(WatchPolls):
 
     def _send_polls_steps(self, shard_map: ShardMap) -> Procedure[None]:
         """Also ask for a pin with ordinary polls if the cluster has been upgraded, or a shard has only new nodes."""
-        if (before := self._pinned_under) is not shard_map and self._pin_id():
+        before = self._pinned_under
+        if before is not shard_map and self._pin_id():
             shards = self._watched_shards(len(self._tokens))
             if before is not None:
                 shards = [shard for shard in _with_new_replicas(before, shard_map) if shard in shards]

@@ -168,7 +168,8 @@ class WatchPolls:
         return current_tokens(self._client.manager, self._prefix, layout, watches)
 
     def _check_position(self, since: Mapping[str, Any], shard_map: ShardMap) -> None:
-        if (other := since.get("namespace")) != self._client.namespace:
+        other = since.get("namespace")
+        if other != self._client.namespace:
             raise UsageError(
                 f"since= is a position in the namespace {other!r}, but this client's is "
                 f"{self._client.namespace!r}: keep a separate position for each namespace"
@@ -293,12 +294,14 @@ class WatchPolls:
         are in backoff, is cancelled and replaced instead.
         """
         now_s = now_ms() / 1000
-        if (layout := layout_of(shard_map)) is not self._tokens.layout:
+        layout = layout_of(shard_map)
+        if layout is not self._tokens.layout:
             self._tokens = Tokens.from_list(layout, self._tokens.to_list())
         for key, due in self._due_shards(now_s).items():
             (group, is_in_backoff) = key
             shards = due
-            if (previous := self._polls.get(key)) is not None and (previous.is_shared or is_in_backoff):
+            previous = self._polls.get(key)
+            if previous is not None and (previous.is_shared or is_in_backoff):
                 self._advance_silently(previous)
                 shards = [*due, *previous.shards]
                 del self._polls[key]
@@ -334,7 +337,8 @@ class WatchPolls:
 
     def _advance_silently(self, poll: _Poll) -> None:
         """Advance the tokens of a poll that is about to be given up, so that they stay within the history."""
-        if tokens := poll.silent_tokens():
+        tokens = poll.silent_tokens()
+        if tokens:
             self._tokens.advance(poll.shards, tokens)
 
     def _reached(self) -> list[int]:
@@ -364,7 +368,8 @@ class WatchPolls:
                 if call.done:
                     self._handle_shared_reply(poll, call)
                     del self._polls[group]
-                    if (failure := call.failure) is not None and failure.kind == REFUSED:
+                    failure = call.failure
+                    if failure is not None and failure.kind == REFUSED:
                         refusal = failure
                 continue
             if call.done and self._handle_empty_reply(poll, call):

@@ -105,7 +105,8 @@ class Tokens:
 
     def advance(self, shards: Sequence[int], versions: Sequence[int]) -> None:
         """Raise the token of each of these shards to its version, unless it is greater already."""
-        if (group := self.layout.group_of(shards)) is not None:
+        group = self.layout.group_of(shards)
+        if group is not None:
             self._columns[group] = later_of(versions, self._columns[group])
             return
         for shard, version in zip(shards, versions, strict=True):
@@ -152,9 +153,11 @@ def current_tokens(
         raise call_error(call, manager)
     columns: dict[Group, Sequence[int]] = {}
     for (group, shards), value in zip(groups.items(), call.columns()[1], strict=True):
-        if (column := unpacked_column(value, shards)) is not None:
+        column = unpacked_column(value, shards)
+        if column is not None:
             columns[group] = column
-    if lacking := [group for group in groups if group not in columns]:
+    lacking = [group for group in groups if group not in columns]
+    if lacking:
         rest = [shard for group in lacking for shard in groups[group]]
         for watch, own in (watches or {0: prefix}).items():  # the last tokens are valid for all
             versions = yield tokens_plan(manager, [own] * len(rest), rest, watch=watch)

@@ -227,7 +227,8 @@ def cached(
         def blocking(*arguments: Any, **named: Any) -> Any:
             call = call_of(*arguments, **named)
             try:
-                if (result := client._run(call.lookup_steps())) is _MISSING:
+                result = client._run(call.lookup_steps())
+                if result is _MISSING:
                     try:
                         with call.computing():
                             result = function(*arguments, **named)
@@ -239,7 +240,8 @@ def cached(
 
         async def awaiting(*arguments: Any, **named: Any) -> Any:
             call = call_of(*arguments, **named)
-            if (result := await client._run(call.lookup_steps())) is _MISSING:
+            result = await client._run(call.lookup_steps())
+            if result is _MISSING:
                 try:
                     with call.computing():
                         result = await function(*arguments, **named)

@@ -112,7 +112,8 @@ class Ephemeral(_EphemeralOperations):
 
     @tracked_exit
     def __exit__(self, *_: object) -> None:
-        if (block := self._block) is None or block.has_ended:
+        block = self._block
+        if block is None or block.has_ended:
             return
         block.has_ended = True
         try:
@@ -139,6 +140,7 @@ class AsyncEphemeral(_EphemeralOperations):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if (block := self._block) is not None and not block.has_ended:
+        block = self._block
+        if block is not None and not block.has_ended:
             block.has_ended = True
             await self._client._run(Protected(self._exit_steps(block)))

@@ -199,7 +199,8 @@ class LockLease:
     def _renew_steps(self, caller: Caller, exclusion: Failure | None) -> Generator[Step, Any, None]:
         token = self._taken_token(caller, exclusion)
         self._state.failures.pop(caller, None)
-        if owner := self._state.local_owner:
+        owner = self._state.local_owner
+        if owner:
             owner.knows_expiry = False
             if caller is not owner.caller:
                 owner.recipient = caller
@@ -316,7 +317,8 @@ class LockLease:
         if exclusion is not None and exclusion.is_takeover:
             self._state.note_failure(caller)
             raise self._displaced_error()
-        if (token := self._state.token) is None:
+        token = self._state.token
+        if token is None:
             self._notice_loss(caller)
             raise UsageError(f"the lock {self.name!r} is not held: acquire() it first")
         if exclusion is not None:

@@ -85,10 +85,12 @@ class LockState:
 
     def is_held_by(self, caller: Caller) -> bool:
         """Return whether the lock is valid, and the caller has acquired it or may have been handed it."""
-        if claim := self.claim_of(caller):
+        claim = self.claim_of(caller)
+        if claim:
             claim.knows_expiry = not self.is_valid
             return not claim.knows_expiry
-        if (failure := self.failures.get(caller)) and not failure.is_checked:
+        failure = self.failures.get(caller)
+        if failure and not failure.is_checked:
             failure.is_checked = True
             return False
         return self.is_valid and self.exclusion(caller) is None
@@ -138,7 +140,8 @@ class LockState:
     def claim_locally(self, claim: Claim) -> bool:
         """Make `claim` the local owner, unless another caller may still believe that it holds the lock."""
         with self.guard:
-            if (owner := self.local_owner) is not None:
+            owner = self.local_owner
+            if owner is not None:
                 is_abandoned = owner.is_abandoned and self.block is None and owner not in self.acquiring
                 if self.is_valid or not (claim.repeats(owner) or is_abandoned):
                     return False
@@ -150,7 +153,8 @@ class LockState:
     def hand_to(self, caller: Caller) -> None:
         """Treat the caller as the one that has acquired the lock."""
         self.failures.pop(caller, None)
-        if (owner := self.local_owner) is not None:
+        owner = self.local_owner
+        if owner is not None:
             owner.caller, owner.runner, owner.recipient = caller, caller.runner(), None
 
     def release_locally(self) -> None:
@@ -180,5 +184,6 @@ class LockState:
     def end_interrupted_block(self) -> None:
         """Leave a `with` block that an exception has ended before `__exit__` could do so."""
         with self.guard:
-            if (block := self.block) is not None and not block.is_running and self.block is block:
+            block = self.block
+            if block is not None and not block.is_running and self.block is block:
                 self.end_block()

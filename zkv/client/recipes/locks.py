@@ -164,7 +164,8 @@ class LockOperations(LockLease):
         state = self._state
         claim = Claim(caller, self._runner())
         state.end_interrupted_block()
-        if (owner := state.local_owner) is not None and claim.repeats(owner) and state.is_valid:
+        owner = state.local_owner
+        if owner is not None and claim.repeats(owner) and state.is_valid:
             raise UsageError(f"the lock {self.name!r} is already held by this thread or task: release() it first")
         ticket = self._client._shared_state().queues.new_ticket()
         line = LockLine(self._client, self.name, ticket, deadline)

@@ -92,7 +92,8 @@ class UpdateAttempts:
 
     def _run_locked(self, footprint: Footprint, attempt: TransactionAttempt) -> Generator[Step, Any, Any]:
         """Compute the value while `attempt` locks the key, and leave its write to the commit."""
-        if (current := (yield self._read())) is None:
+        current = yield self._read()
+        if current is None:
             raise Conflict
         value, encoded = self._compute(current.value)
         if size_on_wire(encoded) + 2 * size_on_wire(self._stored) > OLD_TRANSACTION_BYTES:

@@ -79,7 +79,8 @@ class GroupPart(NamedTuple):
 
 def needs_groups(item: Item) -> bool:
     """Return whether only a cluster with the feature `GROUPS` can store an item of a stream."""
-    return bounds.keeps_unhandled if (bounds := Bounds.of(item)) else not item[0]
+    bounds = Bounds.of(item)
+    return bounds.keeps_unhandled if bounds else not item[0]
 
 
 def id_beside(packed: bytes, distance: int) -> bytes:
@@ -99,13 +100,15 @@ def read_stream(*, always_counts_added: bool = True) -> Reading:
 
     Without `always_counts_added`, a stream that uses nothing newer than zkv 0.3 has no `Bounds.added`.
     """
-    if (result := (yield "stream.read", ZERO_ID, None, BRIEF_ITEMS, False)) is None:
+    result = yield "stream.read", ZERO_ID, None, BRIEF_ITEMS, False
+    if result is None:
         return
     page = first = StreamPage(*result)
     ends = (ZERO_ID, ZERO_ID, True) if first.origin == ZERO_ID else (first.last, first.trimmed, first.is_exact)
     bounds = Bounds(*ends, first.max_age_ms)
     has_groups = False
-    if result := (yield ("stream.info",)):
+    result = yield ("stream.info",)
+    if result:
         info = StreamInfo(*result)
         has_groups = info.groups > 0
         max_deleted = min(info.max_deleted, bounds.last)
@@ -156,7 +159,8 @@ def _read_group(counts: GroupCounts, last: bytes) -> Reading:
     while has_more and (result := (yield "consumer.page", name, low)):
         page = ConsumerPage(*result)
         part = part._replace(consumers=[row[0] for row in page.consumers])
-        if has_more := page.has_more:
+        has_more = page.has_more
+        if has_more:
             yield [part.item()]
             part, low = GroupPart(name), part.consumers[-1] + b"\0"
     low = b""
@@ -164,7 +168,8 @@ def _read_group(counts: GroupCounts, last: bytes) -> Reading:
     while has_more:
         rows, has_more = (yield "group.pending", name, low) or ((), False)
         part = part._replace(pending=[run for run in map(PendingRun._make, rows) if run.first <= last])
-        if has_more := has_more and len(part.pending) == len(rows):
+        has_more = has_more and len(part.pending) == len(rows)
+        if has_more:
             yield [part.item()]
             part, low = GroupPart(name), part.pending[-1].last + b"\0"
     if counts.pending and (result := (yield "group.counts", name)):  # some may have been dropped as trimmed meanwhile

@@ -154,7 +154,8 @@ class FollowerOperations(Generic[V]):
     def _locate_steps(self) -> Procedure[None]:
         """Fix the position of a follower without `after`."""
         if self._position is None:
-            if (error := self._start_error) is not None:
+            error = self._start_error
+            if error is not None:
                 self._start_error = None
                 raise error
             view = yield from self._read_steps(0, None)
@@ -300,7 +301,8 @@ class Follower(FollowerOperations[V], Blocking):
         return self
 
     def __next__(self) -> StreamEntry[V]:
-        if (entry := self._pop_entry() or self._next_entry()) is None:
+        entry = self._pop_entry() or self._next_entry()
+        if entry is None:
             raise StopIteration
         return entry
 
@@ -348,7 +350,8 @@ class AsyncFollower(FollowerOperations[V], Awaiting):
         return self
 
     async def __anext__(self) -> StreamEntry[V]:
-        if (entry := self._pop_entry() or await self._next_entry()) is None:
+        entry = self._pop_entry() or await self._next_entry()
+        if entry is None:
             raise StopAsyncIteration
         return entry
 

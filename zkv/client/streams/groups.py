@@ -148,13 +148,15 @@ class GroupOperations(WorkerOperations[V]):
 
     def _open_steps(self) -> Procedure[_Sighting]:
         """Create the group unless it exists, or this object has already done so."""
-        if (seen := self._seen) is None:
+        seen = self._seen
+        if seen is None:
             seen = yield from self._create_steps(ZERO_ID if self._from_start else None)
             yield from self._read_setting(seen)
         return seen
 
     def _read_setting(self, seen: _Sighting) -> Procedure[None]:
-        if (info := (yield from self._info_steps())) is not None and seen.covers(info.generation):
+        info = yield from self._info_steps()
+        if info is not None and seen.covers(info.generation):
             self._keeps_unhandled = info.keeps_unhandled
 
     def _recreate_steps(self) -> Procedure[_Sighting]:
@@ -176,11 +178,13 @@ class GroupOperations(WorkerOperations[V]):
         try:
             _, _, generation = yield self._plan("create", position, -1, True)
         except (OutOfMemory, AccessDenied):  # workers must be able to start on a full node, because they empty it
-            if (info := (yield from self._info_steps())) is None or not (yield self._plan("counts")):
+            info = yield from self._info_steps()
+            if info is None or not (yield self._plan("counts")):
                 raise
             generation = info.generation
         except TooLarge:
-            if (info := (yield from self._info_steps())) is None or info.groups < MAX_GROUPS:
+            info = yield from self._info_steps()
+            if info is None or info.groups < MAX_GROUPS:
                 raise
             text = f"cannot create the {self._source}, because the stream already has {MAX_GROUPS:,} groups"
             raise TooLarge(f"{text}: delete one, or use another stream") from None
@@ -212,7 +216,8 @@ class GroupOperations(WorkerOperations[V]):
             if result is not None:
                 self._seen = _Sighting(seen.first, max(seen.last, version))
                 return result
-            if (info := (yield from self._info_steps())) is not None and seen.covers(info.generation):
+            info = yield from self._info_steps()
+            if info is not None and seen.covers(info.generation):
                 raise GroupDeleted(f"the {self._source} was deleted: call group({self.name!r}) to create a new one")
             seen = yield from self._recreate_steps()
 

@@ -38,7 +38,8 @@ class GroupInspector:
         return self._kv._run(self._kv._call_collection(self._key, call))
 
     def _call(self, verb: str, *arguments: Any) -> Any:
-        if (result := self._call_stream(f"group.{verb}", self._name, *arguments)) is None:
+        result = self._call_stream(f"group.{verb}", self._name, *arguments)
+        if result is None:
             raise GroupDeleted(f"the {self.source._source} does not exist")
         return result
 
@@ -65,7 +66,8 @@ class GroupInspector:
         if wanted == ZERO_ID:
             return None
         previous = (int.from_bytes(wanted) - 1).to_bytes(STREAM_ID_BYTES)
-        if wanted not in (page := StreamPage(*self._call_stream("stream.read", previous, None, 1, False))).ids:
+        page = StreamPage(*self._call_stream("stream.read", previous, None, 1, False))
+        if wanted not in page.ids:
             return None
         job = JobInfo(str(id_text(wanted)), "ready", page.values[0], 0, 0, None)
         runs, _ = self._call("pending", wanted)
@@ -77,7 +79,8 @@ class GroupInspector:
         """Return the dead letters that have one of `ids`, or all. They have no values, and are only for `source`."""
         letters: list[Job] = []
         for entry_id, claim, *_ in self._dead_rows(PAGE_JOBS):
-            if (job_id := str(id_text(entry_id))) in (ids or (job_id,)):
+            job_id = str(id_text(entry_id))
+            if job_id in (ids or (job_id,)):
                 letters.append(Job(self.source, job_id, claim, 0, None, -inf, stored_id=entry_id))
             if ids and len(letters) == len(ids):
                 break

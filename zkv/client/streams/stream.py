@@ -95,10 +95,12 @@ class StreamOperations(CollectionOperations, Generic[V]):
         is_blind = not any(wanted for wanted, _ in rows)
         ids: list[StreamId] = []
         for reference in UNAWAITED.copy():
-            if (group := reference()) and group._is_of(self._owner, self._key):
+            group = reference()
+            if group and group._is_of(self._owner, self._key):
                 yield from group._open_steps()
         for starting in STARTING.copy():
-            if (follower := starting()) and follower._is_of(self._owner, self._key):
+            follower = starting()
+            if follower and follower._is_of(self._owner, self._key):
                 yield from follower._start_steps()
         for part in self._parts(rows, BRIEF_ITEMS // 2):
             steps = self._add_part(part, is_blind=is_blind)
@@ -139,7 +141,8 @@ class StreamOperations(CollectionOperations, Generic[V]):
         low = ZERO_ID if after is None else packed_id(after, "after")
         high = None if before is None else packed_id(before, "before")
         most = _NO_LIMIT if limit is None else checked_count(limit, "limit")
-        if (wait_s := checked_wait_s(timeout_s)) and not isinstance(self._owner, CollectionCalls):
+        wait_s = checked_wait_s(timeout_s)
+        if wait_s and not isinstance(self._owner, CollectionCalls):
             raise UsageError("a transaction or a pipeline cannot wait for an entry: omit timeout_s")
         return self._read(low, high, most, bool(reverse), wait_s)
 

@@ -72,7 +72,8 @@ class BoundFunction:
         return self._function(*self._before, tx, *self._after, **self._kwargs)
 
     def _add(self, argument: Any, name: str) -> Any:
-        if (file := _input_file(argument)) is not None:
+        file = _input_file(argument)
+        if file is not None:
             self._files.append(file)
             return argument
         argument, consumption = watched(argument, name)

@@ -37,7 +37,8 @@ class AsyncCalls:
     def create(self, plan: Procedure[Any]) -> Coroutine[Any, Any, Any]:
         """Return the coroutine of a call."""
         with suppress(RuntimeError):  # another thread has no task, and its call is refused
-            if (task := asyncio.current_task()) is not None and task is not self._own_task:
+            task = asyncio.current_task()
+            if task is not None and task is not self._own_task:
                 self._other_tasks.add(task)
         coroutine = self._unstarted[plan] = self._transaction_call(plan)
         return coroutine

@@ -92,7 +92,8 @@ class CollectionWrites:
     def _evaluate(self, op: Op) -> Generator[Step, Any, Any]:
         while self._has_drafts and self._bytes >= DRAFT_FROM_BYTES:
             start, end = self._drafted, self._end_of_part()
-            wanted = op if (is_last := end == len(self.rows)) else Op(operations.EXISTS, op.key)
+            is_last = end == len(self.rows)
+            wanted = op if is_last else Op(operations.EXISTS, op.key)
             try:
                 reply, shard_map = yield self._plan(
                     operations.DRAFT, op, (self._attempt.transaction, start, [*self.rows[start:end], _row(wanted)])

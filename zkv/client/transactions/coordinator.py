@@ -365,7 +365,8 @@ class Coordinator:
         contender = self.contender
         if self.pending.reads or (contender.ticket.has_turn and self._shared.groups.recent) or contender.is_awaited:
             membership = Membership(self._shared, contender, attempt, self._new_id)
-            if (shared := (yield from membership.commit(footprint, ops, self.pending, self.left_s))) is not None:
+            shared = yield from membership.commit(footprint, ops, self.pending, self.left_s)
+            if shared is not None:
                 return dict(enumerate(shared))
         if footprint.is_stale:
             raise Conflict

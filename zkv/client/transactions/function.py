@@ -30,7 +30,8 @@ def check_call(client: object, function: Any) -> None:
         raise UsageError(
             f"function must be a callable that takes the transaction and does not yield, not {short(function)}"
         )
-    if (enclosing := _ENCLOSING.get()) and any(tx._client is client and tx._is_open for tx in enclosing):
+    enclosing = _ENCLOSING.get()
+    if enclosing and any(tx._client is client and tx._is_open for tx in enclosing):
         warnings.warn(
             "transact() inside a transaction starts a separate one, which commits by itself and again whenever the "
             "outer function runs again: call the inner function with the outer `tx` instead",
@@ -77,7 +78,8 @@ def _check_result(result: Any, tx: TransactionOperations) -> None:
     if inspect.iscoroutine(result) and isinstance(tx, Transaction):
         result.close()
         raise UsageError("the function of the transaction returned a coroutine: use AsyncClient.transact instead")
-    if (deferred := find_deferred(result, tx)) is None:
+    deferred = find_deferred(result, tx)
+    if deferred is None:
         return
     if inspect.iscoroutine(deferred):
         deferred.close()

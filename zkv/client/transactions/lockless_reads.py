@@ -57,7 +57,8 @@ def read_without_locks(
         yield from _confirm_existing_keys(attempt, plain)
         others = {shard: others[shard] for shard in positions}
     second = yield from attempt.read(others)
-    if written := [shard for shard in whole if _has_moved(second[shard], positions[shard])]:
+    written = [shard for shard in whole if _has_moved(second[shard], positions[shard])]
+    if written:
         attempt.contended += written
         raise Conflict
     return results

@@ -33,7 +33,8 @@ def next_part(ops: Sequence[Op], staged: int) -> list[Op]:
     part: list[Op] = []
     size = 0
     for step_op in ops[staged : staged + PART_OPS]:
-        if (size := size + size_on_wire(step_op.value)) > PART_BYTES and part:
+        size = size + size_on_wire(step_op.value)
+        if size > PART_BYTES and part:
             break
         part.append(step_op)
     return part

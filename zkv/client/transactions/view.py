@@ -214,7 +214,8 @@ class TransactionView:
         return nullcontext()
 
     def _writes_to(self, key: StoredKey) -> CollectionWrites:
-        if (stored := self._stored(key)) in self._calls:
+        stored = self._stored(key)
+        if stored in self._calls:
             return self._calls[stored]
         writes = CollectionWrites(key, self._footprint, self._attempt, self._coordinator.left_s)
         if stored in self._written:
@@ -243,7 +244,8 @@ class TransactionView:
             is_unknown = name not in self._seen and name not in self._calls
             if is_unknown and (value := self._pending.value(name)) is not NOT_PENDING:
                 self._seen[name] = value
-        if rest := [name for name in stored if name not in self._seen]:
+        rest = [name for name in stored if name not in self._seen]
+        if rest:
             yield from self._pending.await_commits(rest)
         return rest
 
@@ -283,7 +285,8 @@ class TransactionView:
         self._check_open()
         stored = list(map(self._stored, keys))
         named = zip(stored, keys, strict=True)
-        if lacking := {name: key for name, key in named if name not in self._seen and name not in self._calls}:
+        lacking = {name: key for name, key in named if name not in self._seen and name not in self._calls}
+        if lacking:
             self._footprint.check_room(len(set(lacking).difference(self._footprint.reads)))
             names = list(lacking)
             for start in range(0, len(names), YIELD_OPS):
@@ -330,7 +333,8 @@ class TransactionView:
             return [version if exists else 0 for version, exists in zip(versions, found, strict=True)]
 
         named = {self._stored(key): key for key in keys}
-        if unknown := [name for name in named if name not in self._footprint.reads and name not in self._written]:
+        unknown = [name for name in named if name not in self._footprint.reads and name not in self._written]
+        if unknown:
             yield from self._before_read(unknown)
             unknown = self._pending.without_pending(unknown)
         if unknown:
@@ -357,7 +361,8 @@ class TransactionView:
         A row of an evaluation has no operand, so it carries that of TTL as its value.
         """
         self._check_open()
-        if (stored := self._stored(key)) not in self._written:
+        stored = self._stored(key)
+        if stored not in self._written:
             return (yield from self._read_metadata(operations.TTL, key, operand))
         last = self._footprint.ops[self._written[stored]]
         if last.op == operations.DELETE:

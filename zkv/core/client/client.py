@@ -246,7 +246,8 @@ class ClientCore:
         state.tick_due = False
         if should_tick:
             self.sender.tick()
-        if has_waits := self.waits.is_active:
+        has_waits = self.waits.is_active
+        if has_waits:
             self.waits.step()
         if self._open.unrouted:
             if self.fit_early_call is not None and state.map.version:

@@ -36,7 +36,8 @@ def _overwrites_read(attempt: BatchAttempt) -> bool:
     batch = attempt.batch
     read = set()
     for index in attempt.indices:
-        if (op := batch.op_at(index)) == operations.GET:
+        op = batch.op_at(index)
+        if op == operations.GET:
             read.add(batch.keys[index])
         elif op in operations.WRITES and batch.keys[index] in read:
             return True

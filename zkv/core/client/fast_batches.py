@@ -79,7 +79,8 @@ class FastBatches:
             groups.setdefault(primaries[shard], []).append(position)
         parts, out, watermark = {}, [], self.router.next_number  # no other call is open
         for boot, positions in groups.items():
-            if (part := self._part(call, boot, positions, shards, watermark)) is None:
+            part = self._part(call, boot, positions, shards, watermark)
+            if part is None:
                 return False
             parts[boot] = part
             out.append((state.direct[boot], part.frame))

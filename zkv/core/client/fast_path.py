@@ -230,7 +230,8 @@ class FastPath:
 
     def receive_call(self, frame: bytes) -> Call | None:
         """Do what `receive` does after `send_call`. Return the call if the frame has completed it."""
-        if (result := self.receive(frame)) is None:
+        result = self.receive(frame)
+        if result is None:
             return None
         call, _ = self.calls.popitem()
         call.results[0] = result

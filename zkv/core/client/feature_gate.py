@@ -60,7 +60,8 @@ class FeatureGate:
             if operations.FEATURE_OF[op] not in self.enabled:
                 return operations.FEATURE_OF[op]
             for packed, ttl_ms in zip(call.values or (), call.ttls or repeat(0), strict=False):
-                if lacking := features_within(op, packed, ttl_ms) - self.enabled:
+                lacking = features_within(op, packed, ttl_ms) - self.enabled
+                if lacking:
                     return min(lacking)
         feature = self.missing_for_keys(call.keys) if self.holds_keys else None
         # A scan or watch names its shards, and may use a tuple prefix in any cluster: an older one has no such keys.

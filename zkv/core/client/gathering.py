@@ -83,7 +83,8 @@ class GatheredCall(Call):
         index = -1
         for _ in range(calls.count(self)):
             index = calls.index(self, index + 1)
-            if (part := self.parts.get(positions[index])) is not None:  # otherwise its result has been delivered
+            part = self.parts.get(positions[index])
+            if part is not None:  # otherwise its result has been delivered
                 calls[index] = part
                 positions[index] = 0
                 parts.append(part)

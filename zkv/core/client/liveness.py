@@ -175,7 +175,8 @@ class Liveness:
         """Record that a frame arrived from `source`."""
         if self.pending_peers.awaited:
             self.pending_peers.on_frame(MANAGER if source == PUBLISH else source)
-        if (link := self.state.links.get(source)) is not None:
+        link = self.state.links.get(source)
+        if link is not None:
             link.pinged_ms = None
 
     def on_foreign_cluster(self, source: int) -> None:

@@ -171,7 +171,8 @@ class ReadCache:
         return lease
 
     def _end_lease(self, name: tuple[int, str | None]) -> None:
-        if (lease := self._leases.get(name)) is not None:
+        lease = self._leases.get(name)
+        if lease is not None:
             lease.until_ms = -inf  # a later `discard` could not reach it
             del self._leases[name]
 
@@ -185,7 +186,8 @@ class ReadCache:
         self.bytes += entry.size
 
     def _remove(self, key: Key) -> None:
-        if (entry := self.entries.get(key)) is not None:
+        entry = self.entries.get(key)
+        if entry is not None:
             entry.until_ms = -inf
             del self.entries[key]
             self.bytes -= entry.size

@@ -299,7 +299,8 @@ class Router:
             others = [boot for boot in readers if boot != first_replica]
             if others:
                 boot = self.selector.choose(shard, others, links)
-                if (link := links.get(boot)) is None or not link.broken:  # on a broken link the read would only wait
+                link = links.get(boot)
+                if link is None or not link.broken:  # on a broken link the read would only wait
                     by_target[boot, self._read_op_for(boot, shard, batch.op)].append(index)
         for (boot, op), chosen in by_target.items():
             self._queue(batch, boot, op, chosen).hedged = True

@@ -313,7 +313,8 @@ class Sender:
         """Send the unconfirmed direct requests again on the DEALER, so that later requests follow them."""
         for number, request in link.unconfirmed.items():
             self.state.out.append((boot, request.frame))
-            if (attempt := link.in_flight.get(number)) is not None:
+            attempt = link.in_flight.get(number)
+            if attempt is not None:
                 attempt.is_direct = False
                 self.state.record_setback(boot, attempt, "has not replied in time on the direct connection")
         link.unconfirmed.clear()
@@ -334,14 +335,16 @@ class Sender:
         """Let the next step send everything again whose reply would have come on the direct connection."""
         self.state.direct.pop(boot, None)
         self.state.tick_due = True
-        if (link := self.state.links.get(boot)) is not None:
+        link = self.state.links.get(boot)
+        if link is not None:
             for request in [request for request in link.in_flight if request not in link.unconfirmed]:
                 self._retry_confirmed(boot, link, request)
             self.repeat_direct(boot, link)
 
     def _retry_confirmed(self, boot: int, link: Link, request: int) -> None:
         """Retry a direct request whose reply is lost. Its frame may hold writes that have been abandoned since."""
-        if (attempt := link.in_flight.get(request)) is not None and attempt.is_direct:
+        attempt = link.in_flight.get(request)
+        if attempt is not None and attempt.is_direct:
             link.mark_late(request).mark_in_doubt()
             self.state.record_setback(boot, attempt, "could not reply on the direct connection")
             self._retries.append((self.state.now_ms, attempt.batch, attempt.still_open(), True))

@@ -62,7 +62,8 @@ class ClientState:
 
     def record_setback(self, node: int, attempt: BatchAttempt, cause: str | bytes) -> None:
         """Record why the unfinished operations of an attempt are sent again."""
-        if count := len(attempt.still_open()):
+        count = len(attempt.still_open())
+        if count:
             self.setbacks.append(Setback(node, attempt.op, count, attempt.number, cause))
 
     def send(self, to: Address, message: tuple[Any, ...]) -> None:

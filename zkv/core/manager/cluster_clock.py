@@ -146,7 +146,8 @@ class ClusterClock:
             return None
         if not living and now_ms - self._since_ms < self._settings.dead_ms:
             return None  # no node needs the time yet, and a member that was wrongly declared dead may know it
-        if (cluster_ms := self.anchor.by_boot_clock(now_ms, self._clock_id)) is not None:
+        cluster_ms = self.anchor.by_boot_clock(now_ms, self._clock_id)
+        if cluster_ms is not None:
             self._offset_ms = cluster_ms - now_ms
             return "from this host's boot clock, because no member knows it"
         self._offset_ms = max(self.anchor.by_wall_clock(wall_ms), self.anchor.cluster_ms) - now_ms

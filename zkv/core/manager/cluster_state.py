@@ -125,7 +125,8 @@ class ClusterState:
 
     def record_active(self, boot: int, report: Active) -> None:
         """Record that `boot` serves the shards in `report`."""
-        if served := self.reports.record_active(self.map, boot, report):
+        served = self.reports.record_active(self.map, boot, report)
+        if served:
             self._health = None
             self.graceful_moves.end(served)
             self.durations.record_activation(served, self.now_ms)

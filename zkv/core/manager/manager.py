@@ -155,7 +155,8 @@ class Manager:
 
     def _log_amendment(self, before: ClusterSettings) -> None:
         old = before.to_wire()
-        if changed := {name: value for name, value in self.settings.to_wire().items() if value != old[name]}:
+        changed = {name: value for name, value in self.settings.to_wire().items() if value != old[name]}
+        if changed:
             text = ", ".join(f"{name} from {old[name]} to {value}" for name, value in changed.items())
             self.log.add("settings", f"the manager's options changed {text}", settings=changed)
 
@@ -309,7 +310,8 @@ class Manager:
         effects += self.log.take()
         effects += state.roster.probes.take()
         if delta is not None:
-            if broadcast := outbox.publish_delta(delta, state.map):
+            broadcast = outbox.publish_delta(delta, state.map)
+            if broadcast:
                 effects += self.broadcast(broadcast.frame)
             else:
                 self._beacons.send_now()  # its header shows the new version
@@ -322,7 +324,8 @@ class Manager:
                 outbox.reply_deferred(route, boot, Welcome)
         self._queue_quota_messages(persist)
         has_changed = any(change is not None for change in (delta, persist.layout, persist.users, persist.policies))
-        if beacon := self._beacons.end_step(changed=has_changed):
+        beacon = self._beacons.end_step(changed=has_changed)
+        if beacon:
             effects += self.broadcast(outbox.encode(beacon, state.map))
         effects += self._frames.take_acks(state.now_ms)
         effects += self._foreign.take_requests()
@@ -355,7 +358,8 @@ class Manager:
         settings = self.settings.to_wire() | features.as_setting(self._features.enabled)
         if self.state.map.version and self._features.is_undecided(self.state.roster.members):
             settings[features.UNDECIDED] = True
-        if digest := self.state.users.published_digest:
+        digest = self.state.users.published_digest
+        if digest:
             settings[users.SETTING] = digest
         if self._has_local_nodes:
             settings[LOCAL_NODES] = True

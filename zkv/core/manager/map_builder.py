@@ -179,7 +179,8 @@ class MapBuilder:
         if restored:
             state.lost_shards.is_current = False
             text = f"restored {len(restored)} shards from disk"
-            if warning := self._describe_staleness(restored):
+            warning = self._describe_staleness(restored)
+            if warning:
                 self.stale_data_warning = warning
                 text += f"; {warning}"
             state.log.add("regained", text, shards=len(restored), first=min(restored))
@@ -305,9 +306,11 @@ class MapBuilder:
             state.scheduler.update_target(view)
         changes = state.scheduler.next_changes(view)
         state.durations.record_promotions(state.map, changes.promoted, state.now_ms)
-        if moves := changes.kinds[MoveKind.MOVE]:
+        moves = changes.kinds[MoveKind.MOVE]
+        if moves:
             state.log.add("move", f"started moving replicas of {moves} shards", shards=moves)
-        if handovers := changes.kinds[MoveKind.HANDOVER]:
+        handovers = changes.kinds[MoveKind.HANDOVER]
+        if handovers:
             state.log.add("handover", f"handed over {handovers} shards to a new primary", shards=handovers)
         state.graceful_moves.begin(changes.graceful, state.now_ms)
         return changes.shards

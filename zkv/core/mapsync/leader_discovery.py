@@ -142,7 +142,8 @@ class LeaderDiscovery:
         is_current_silent = now_ms - self._current_heard_ms >= SILENT_MS
         if self.is_searching(now_ms) and (reply.leads or (reply.store_error and is_current_silent)):
             self.current = endpoint
-        if listed := reply.managers[:MAX_MANAGERS]:
+        listed = reply.managers[:MAX_MANAGERS]
+        if listed:
             if is_own_cluster:
                 self._own_managers = listed
             else:

@@ -58,7 +58,8 @@ class RelayTree:
         """Return the nearest ancestor that is up, or an empty `Relay` if that is the manager."""
         position = self._positions[boot]
         while (position := position // FAN_OUT - 1) >= 0:
-            if (member := members[self._boots[position]]).state == UP:
+            member = members[self._boots[position]]
+            if member.state == UP:
                 return Relay(member.boot, member.endpoint)
         return Relay()
 

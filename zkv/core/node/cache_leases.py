@@ -135,7 +135,8 @@ class CacheLeases:
 
     def renew(self, namespace: str | None, since: int, duration_ms: float) -> NodeLease | None:
         """Grant a node lease to a client at position `since`. Return None if the namespace has no log."""
-        if (log := self.logs.get(namespace)) is None:
+        log = self.logs.get(namespace)
+        if log is None:
             return None
         while log.entries and log.entries[0][1] < self._context.now_ms - KEY_LEASE_MS:
             self._forget_oldest(log)  # a client that has missed it has no key lease left
@@ -158,7 +159,8 @@ class CacheLeases:
 
     def _add(self, namespace: str | None, key: Key) -> None:
         """Count a key that is in neither `held` nor `_recalled`, and is about to enter one of them."""
-        if (log := self.logs.get(namespace)) is None:
+        log = self.logs.get(namespace)
+        if log is None:
             log = self.logs[namespace] = RecallLog(self._next_position())
             self._grow(log, LOG_OVERHEAD)
         log.keys += 1

@@ -116,7 +116,8 @@ class CopyKeeper:
         is_recovered = shard in recovered.shards
         is_inherited = shard in recovered.inherited
         boots = recovered.writers_of(shard) if is_recovered else {state.boot}
-        if own := boots.intersection(entry.replicas):
+        own = boots.intersection(entry.replicas)
+        if own:
             holder = min(own)
         elif shard in self._stale.sealed:
             holder = entry.primary
@@ -226,7 +227,8 @@ class CopyKeeper:
         self._disk_review_ms = state.now_ms + state.settings.heartbeat_ms
         on_disk = {shard: copy.segments for shard, copy in stale.copies.items() if copy.segments}
         needed = {segments for shard, segments in on_disk.items() if not self.is_logged_elsewhere(shard)}
-        if spare := [shard for shard, segments in on_disk.items() if segments not in needed]:
+        spare = [shard for shard, segments in on_disk.items() if segments not in needed]
+        if spare:
             for shard in spare:
                 state.storage.drop_stale(shard)
             state.counters["stale copies discarded for disk space"] += len(spare)

@@ -111,7 +111,8 @@ def pack_entries(versions: Sequence[int], values: Sequence[Any], expiries: Seque
     until = repeat(0) if expiries is None else expiries
     if values and not is_large(values[0]):
         if type(values[0]) is bytes:
-            if (entries := _pack_equal_lengths(versions, values, until)) is not None:
+            entries = _pack_equal_lengths(versions, values, until)
+            if entries is not None:
                 return entries
             return [
                 _PACK_BYTES[len(value)](version, expires_ms, _BIN, value)
@@ -287,7 +288,8 @@ def _join_parts(entries: Sequence[StoredEntry], part: slice) -> bytes:
         headers = rows[VALUE_OFFSET::width] + rows[VALUE_OFFSET + 1 :: width]
         if headers == bytes((_BIN,)) * count + bytes((width - VALUE_OFFSET - 2,)) * count:
             offsets = range(width)[part]
-            parts = bytearray(count * (step := len(offsets)))
+            step = len(offsets)
+            parts = bytearray(count * step)
             for at, offset in enumerate(offsets):
                 parts[at::step] = rows[offset::width]
             return bytes(parts)
@@ -342,7 +344,8 @@ def surplus_of(entry: StoredEntry) -> int:
     if isinstance(entry, bytes):
         return 0
     value = entry[1]
-    if is_extension := type(value) is ExtType:
+    is_extension = type(value) is ExtType
+    if is_extension:
         value = value.data
     length = len(value.encode() if type(value) is str and not value.isascii() else value)
     head_bytes = is_extension + (2 if length < 2**8 else 3 if length < 2**16 else 5)  # of MessagePack

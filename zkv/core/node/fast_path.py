@@ -214,7 +214,8 @@ class FastPath:
         assert group is not None, "an active shard has a group"
         if version_of(entry) > primary.bases[shard] + group.committed:
             return False
-        if (body := single_get_body(request, entry, state.now_ms)) is None:
+        body = single_get_body(request, entry, state.now_ms)
+        if body is None:
             return False
         state.outbox.send_packed(source, wire.REPLY, body)
         state.stats.latency.replied.append((GET, 1, key, state.now_ms, state.now_ms, None, source))
@@ -263,7 +264,8 @@ class FastPath:
             entry = store.tables[shard].get(key, ABSENT)
             group = primary.group_of[shard]
             assert group is not None, "an active shard has a group"
-            if (version := version_of(entry)) > primary.bases[shard] + group.committed:
+            version = version_of(entry)
+            if version > primary.bases[shard] + group.committed:
                 return False
             entries.append(entry)
             versions.append(version)

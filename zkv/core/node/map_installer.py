@@ -196,9 +196,11 @@ class MapInstaller:
 
     def _release(self, old: ShardMap, shards: set[int]) -> None:
         """End this node's copies of shards. Their entries stay if they may shorten a backfill (SAFETY 20)."""
-        if kept := {shard for shard in shards if old.shards and self._may_keep_entries(shard, old.shards[shard])}:
+        kept = {shard for shard in shards if old.shards and self._may_keep_entries(shard, old.shards[shard])}
+        if kept:
             self.state.storage.keep_entries(kept)
-        if cleared := shards - kept:
+        cleared = shards - kept
+        if cleared:
             self.state.storage.clear_shards(cleared)
 
     def _may_keep_entries(self, shard: int, before: Shard) -> bool:

@@ -63,8 +63,10 @@ class ClientLoad:
 
     def tick(self) -> None:
         """Begin a new window if the present one is over."""
-        if (windows := (self._context.now_ms - self._since_ms) / WINDOW_MS) >= 1:
-            if (requests := self.requests / windows) > QUIET_REQUESTS:
+        windows = (self._context.now_ms - self._since_ms) / WINDOW_MS
+        if windows >= 1:
+            requests = self.requests / windows
+            if requests > QUIET_REQUESTS:
                 requests = max(requests, DECAY * min(self._previous_requests, FULL_LOAD_REQUESTS))
             self._previous_requests, self._since_ms, self.requests = requests, self._context.now_ms, 0
 

@@ -67,7 +67,8 @@ def sizes_of_keys(keys: Sequence[Any]) -> tuple[int, list[int]]:
 
 def add_to(totals: dict[Any, int], name: Any, amount: int) -> None:
     """Add `amount` to the total of `name`. A total of 0 is not listed."""
-    if total := totals.get(name, 0) + amount:
+    total = totals.get(name, 0) + amount
+    if total:
         totals[name] = total
     else:
         totals.pop(name, None)

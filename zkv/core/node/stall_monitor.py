@@ -109,7 +109,8 @@ class StallMonitor:
         primary = self.primary
         if primary.fenced:
             yield Wait(stalls.FENCED, shards=len(primary.fenced), position=state.map.version)
-        if not (shards := len(primary.active)):
+        shards = len(primary.active)
+        if not shards:
             return
         if primary.is_out_of_versions:
             yield Wait(stalls.EPOCHS, shards=shards)

@@ -161,7 +161,8 @@ def _trim(copies: Copies) -> Iterator[None]:
 def _surplus(copies: Copies, members: tuple[int, ...]) -> list[int]:
     """Return the replicas of a shard of which one must be dropped, or an empty list if all can stay."""
     hosts = [copies.host[member] for member in members]
-    if crowded := [member for member in members if hosts.count(copies.host[member]) > copies.host_limit]:
+    crowded = [member for member in members if hosts.count(copies.host[member]) > copies.host_limit]
+    if crowded:
         return crowded
     if not copies.zoned:
         return list(members) if len(members) > copies.replicas else []

@@ -102,7 +102,8 @@ class Rejections:
             self.offenders.add(source)
 
     def _kind_of(self, frame: bytes) -> str:
-        if (protocol := wire.other_protocol(frame)) is not None:
+        protocol = wire.other_protocol(frame)
+        if protocol is not None:
             kind = f"{PROTOCOL_KIND}{protocol}"
             has_room = sum(kind.startswith(PROTOCOL_KIND) for kind in self.counts) < PROTOCOLS_COUNTED
             return kind if has_room or kind in self.counts else NOISE

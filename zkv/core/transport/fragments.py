@@ -206,7 +206,8 @@ class Fragments:
 
     def withdraw(self, to: Address, is_withdrawn: Callable[[bytes], bool]) -> list[bytes]:
         """Stop sending the chosen frames to `to`, unless they have been sent entirely. Return those frames."""
-        if (outbox := self._outboxes.get(to)) is None:
+        outbox = self._outboxes.get(to)
+        if outbox is None:
             return []
         withdrawn = [frame for frame in outbox.frames if is_withdrawn(frame)]
         if withdrawn:
@@ -362,7 +363,8 @@ class Fragments:
     def is_progressing(self, peer: Address, now_ms: float) -> bool:
         """Return whether a transfer to or from `peer` has made progress recently."""
         progress_ms = self._reassembler.progress_ms(peer)
-        if (outbox := self._outboxes.get(peer)) is not None:
+        outbox = self._outboxes.get(peer)
+        if outbox is not None:
             for transfer in outbox.transfers.values():
                 progress_ms = max(progress_ms, transfer.progress_ms)
         return now_ms - progress_ms < CLIENT_STALLED_MS

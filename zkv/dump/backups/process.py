@@ -169,7 +169,8 @@ class BackupProcess:
         if good is None or good.file != own[-1].name or self.report.error:
             return False
         # A backup seems to be from the future if the whole cluster was restarted under a clock that was set back.
-        if not 0 <= (age_s := (cluster_ms - good.started_ms) / 1000) < self._every_s:
+        age_s = (cluster_ms - good.started_ms) / 1000
+        if not 0 <= age_s < self._every_s:
             return False
         self._due_s = then_s + self._every_s - age_s
         return True
@@ -187,14 +188,16 @@ class BackupProcess:
 
     def _dump(self, manager: str, link: AdminLink, now: TimeAndDate, sink: Sink) -> int:
         """Write a dump of all namespaces, and return the cluster's lineage after it. Raises ZkvError."""
-        if lost := link.status()["lost_shards"]:
+        lost = link.status()["lost_shards"]
+        if lost:
             raise Unavailable(f"a backup would lack {counted(lost, 'lost shard')}: see `zkv status`")
         if is_notable(now.offset_s):
             log.warning(describe_saved_offset(now.offset_s))
         with Client(manager, timeout_s=self._timeout_s) as kv:
             if not dump(kv, sink, cluster_ms=now.cluster_ms, date_ms=now.date_ms).is_one_moment:
                 log.warning(SEVERAL_MOMENTS)
-        if (shard_map := link.map()).cluster != self._cluster:
+        shard_map = link.map()
+        if shard_map.cluster != self._cluster:
             raise Unavailable("another cluster has replaced the one that was being dumped")
         return _lineage_of(shard_map, link.status().get("adopted_ms", 0))
 
@@ -261,7 +264,8 @@ class BackupProcess:
 
     def _inspect_directory(self) -> None:
         """Update the report from the files, which an operator may have deleted, and replace a backup that is gone."""
-        if (good := self.report.good) is None:
+        good = self.report.good
+        if good is None:
             return
         try:
             backups = self._directory.backups()

@@ -68,7 +68,8 @@ def name_of(number: int, utc: str, cluster: int, lineage: int, keys: int, data_b
 
 def parse_name(name: str) -> Backup | None:
     """Return the backup in a file, or None if `name_of` has not produced its name."""
-    if not (found := _NAME.fullmatch(name)):
+    found = _NAME.fullmatch(name)
+    if not found:
         return None
     number, cluster, lineage, schedule, keys, size, manual = found.groups("")
     return Backup(int(number), name, int(cluster, 16), int(lineage, 16), int(keys), int(size), bool(manual), schedule)

@@ -65,11 +65,13 @@ def _summarize(path: Path, db: sqlite3.Connection, table: str, now_ms: int, show
             total += sum(xxh3_64_intdigest(wire.pack(row)) for row in rows if not row[2])
             expiring = ((wire.pack(key), xxh3_64_digest(wire.pack(value)), at) for key, value, at in rows if at)
             db.executemany(insert, expiring)
-            show(keys := keys + len(rows))
+            keys = keys + len(rows)
+            show(keys)
         for copy in collections:
             if not is_pubsub(copy.key) and (digest := _digest(copy, now_ms)):
                 db.execute(insert, (wire.pack(copy.key), digest, copy.expires_ms))
-            show(keys := keys + 1)
+            keys = keys + 1
+            show(keys)
     return total
 
 
@@ -96,7 +98,8 @@ def _lasting_parts(items: Iterator[Item], now_ms: int) -> Iterator[tuple[Any, ..
     if bounds.last >= oldest:
         yield bounds.last, bounds.max_age_ms, bounds.keeps_unhandled
     for item in items:
-        if (group := GroupPart.of(item)) is None:
+        group = GroupPart.of(item)
+        if group is None:
             if item[0] >= oldest:
                 yield item
             continue

@@ -87,6 +87,7 @@ def _verify(kv: Client, link: AdminLink, directory: Path, say: Say, timeout_s: f
         file.commit()
     now_ms = wait_for(link.cluster_ms, "the cluster time", timeout_s)
     stage = Stage(say, "comparing the two clusters")
-    if what := find_difference(directory / DUMP_FILE, file.path, now_ms, round(1000 * timeout_s), stage.show):
+    what = find_difference(directory / DUMP_FILE, file.path, now_ms, round(1000 * timeout_s), stage.show)
+    if what:
         raise ZkvError(f"the new cluster differs from the old one in {what}")
     file.path.unlink()

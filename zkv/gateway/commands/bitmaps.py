@@ -87,7 +87,8 @@ def _ones(count: int) -> int:
 @command("bitcount")
 def bitcount(session: Session, key: bytes, *span: bytes) -> Plan:
     def count(value: Any) -> Reply:
-        if (text := bulk(value)) is None:
+        text = bulk(value)
+        if text is None:
             return 0  # Redis 7.0 does not look at the arguments then
         if len(span) not in (0, 2, 3):
             raise CommandError(SYNTAX)
@@ -107,7 +108,8 @@ def bitpos(session: Session, key: bytes, bit: bytes, *span: bytes) -> Plan:
         raise CommandError("ERR The bit argument must be 1 or 0.")
 
     def find(value: Any) -> Reply:
-        if (text := bulk(value)) is None:
+        text = bulk(value)
+        if text is None:
             return -1 if wanted else 0  # Redis 7.0 does not look at the range then
         if len(span) > 3:
             raise CommandError(SYNTAX)

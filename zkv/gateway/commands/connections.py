@@ -30,7 +30,8 @@ def echo(session: Session, message: bytes) -> Plan:
 
 @command("select", "noscript", "no_multi", keys=NO_KEYS)
 def select(session: Session, index: bytes) -> Plan:
-    if not 0 <= (number := integer(index)) < limits.DATABASES:
+    number = integer(index)
+    if not 0 <= number < limits.DATABASES:
         raise CommandError("ERR DB index is out of range")
 
     async def run() -> Reply:

@@ -104,7 +104,8 @@ def _stream_items(tx: AsyncTransaction, key: StoredKey) -> Procedure[list[Copied
 
 def _members_of(item: CopiedItem) -> int:
     """Return about how many entries of the store an item of a stream needs. A run is also in three indexes."""
-    if part := GroupPart.of(item):
+    part = GroupPart.of(item)
+    if part:
         return 1 + len(part.consumers) + 4 * len(part.pending)
     return bool(item[0])
 

@@ -141,7 +141,8 @@ def hincrbyfloat(session: Session, key: bytes, field: bytes, increment: bytes) -
 
     async def body(tx: AsyncTransaction) -> Reply:
         text = bulk(await tx.hash(name).get(stored(field), 0)) or b""
-        if not isfinite(total := decimal_sum(real(text, "ERR hash value is not a float"), by)):
+        total = decimal_sum(real(text, "ERR hash value is not a float"), by)
+        if not isfinite(total):
             raise CommandError("ERR increment would produce NaN or Infinity")
         await tx.hash(name).put(stored(field), total)
         return bulk(total)

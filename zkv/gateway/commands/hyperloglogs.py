@@ -42,7 +42,8 @@ def pfadd(session: Session, key: bytes, *elements: bytes) -> Plan:
     async def run(tx: AsyncTransaction) -> Reply:
         if not ranks:  # a transaction may be run several times
             ranks.update(await _ranks_of(elements))
-        if (new := with_ranks(bulk(await tx.get(name)), ranks)) is not None:
+        new = with_ranks(bulk(await tx.get(name)), ranks)
+        if new is not None:
             await tx.put(name, stored(new), keep_ttl=True)
         return int(new is not None)
 

@@ -47,7 +47,8 @@ def _exists(name: bytes) -> bool:
 
 def _info(name: bytes) -> Reply:
     subcommands = [_info(subcommand) for subcommand in _families().get(name, ())]
-    if (row := COMMANDS.get(name)) is None:
+    row = COMMANDS.get(name)
+    if row is None:
         return [name, -2, Members(), *NO_KEYS, Members(), Members(), Members(), subcommands]
     flags: list[str] = [flag for flag in _REDIS_FLAGS if flag in row.flags]
     has_movable_keys = row.name in _KEY_COUNT_AT or row.name in ("xread", "xreadgroup", "sort", "sort_ro")
@@ -69,8 +70,10 @@ def _documentation(name: bytes) -> Reply:
 def _keys(row: table.Command, request: Sequence[bytes]) -> list[bytes]:
     first, last, step = row.keys
     keys = list(request[first : last % len(request) + 1 : step]) if first else []
-    if (place := _KEY_COUNT_AT.get(row.name)) is not None:
-        if not 0 <= (count := integer(request[place], _INVALID)) < len(request) - place:
+    place = _KEY_COUNT_AT.get(row.name)
+    if place is not None:
+        count = integer(request[place], _INVALID)
+        if not 0 <= count < len(request) - place:
             raise CommandError(_INVALID)
         return [*request[1 : 1 + row.name.endswith("store")], *request[place + 1 : place + 1 + count]]
     if row.name in ("xread", "xreadgroup"):

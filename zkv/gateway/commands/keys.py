@@ -43,7 +43,8 @@ def _counted(calls: Sequence[KeyCommand]) -> KeyCommand | KeyCommands:
 
 def _delete(key: Name) -> KeyCommand:
     async def run(tx: AsyncTransaction) -> Reply:
-        if existed := await tx.exists(key):
+        existed = await tx.exists(key)
+        if existed:
             await tx.delete(key)
         return int(existed)
 
@@ -63,7 +64,8 @@ def delete(session: Session, key: bytes, *keys: bytes) -> Plan:
         return _counted(calls)
 
     async def alone(database: Database) -> Reply:
-        if (replies := await database.execute_as_batch(calls)) is not None:
+        replies = await database.execute_as_batch(calls)
+        if replies is not None:
             return _total(replies)
         total = 0
         with after_first_step():  # even the first part is not atomic
@@ -170,7 +172,8 @@ def _date(session: Session, key: Name, unit: Unit) -> Plan:
     async def run(tx: AsyncTransaction) -> Reply:
         return _time_reply(unit, await dates.read(tx, key))
 
-    if (offset_ms := dates.known_offset_ms(session.database.client)) is None:
+    offset_ms = dates.known_offset_ms(session.database.client)
+    if offset_ms is None:
         return TransactionCommand([key], run)
 
     def convert(found: int | None) -> Reply:
@@ -211,9 +214,11 @@ def persist(session: Session, key: bytes) -> Plan:
 
 def _rename(source: Name, target: Name, *, replaces: bool) -> TransactionCommand:
     async def run(tx: AsyncTransaction) -> Reply:
-        if (kind := await tx.kind(source)) is None:
+        kind = await tx.kind(source)
+        if kind is None:
             raise CommandError("ERR no such key")
-        if moves := source != target and (replaces or not await tx.exists(target)):
+        moves = source != target and (replaces or not await tx.exists(target))
+        if moves:
             with moving_to(tx, target):
                 await copy_key(tx, kind, source, target, "RENAME")
             await tx.delete(source)
@@ -251,7 +256,8 @@ def copy(session: Session, key: bytes, new_key: bytes, *options: bytes) -> Plan:
         raise CommandError("ERR source and destination objects are the same")
 
     async def run(tx: AsyncTransaction) -> Reply:
-        if (kind := await tx.kind(source)) is None or (not replaces and await tx.exists(target)):
+        kind = await tx.kind(source)
+        if kind is None or (not replaces and await tx.exists(target)):
             return 0
         await copy_key(tx, kind, source, target, "COPY")
         return 1

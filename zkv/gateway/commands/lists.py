@@ -99,7 +99,8 @@ def lset(session: Session, key: bytes, index: bytes, value: bytes) -> Plan:
     name = stored(key)
 
     async def run(tx: AsyncTransaction) -> Reply:
-        if not (length := await tx.deque(name).length()):
+        length = await tx.deque(name).length()
+        if not length:
             raise CommandError("ERR no such key")
         if not -length <= (at := integer(index)) < length:
             raise CommandError("ERR index out of range")
@@ -147,7 +148,8 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
     most = 0
     for word, argument in zip(map(bytes.lower, options[::2]), options[1::2], strict=False):
         if word == b"rank":
-            if not (rank := integer(argument)):
+            rank = integer(argument)
+            if not rank:
                 raise CommandError(
                     "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use "
                     "negative to start from the end of the list"
@@ -209,7 +211,8 @@ def _pop(session: Session, name: str, key: Name, rest: Sequence[bytes], *, left:
         raise wrong_arity(name)
     if not rest:
         return ListPop(session.database, left, 1, lambda _, values: values[0], None).plan(key)
-    if count := at_least(0, rest[0], "ERR value is out of range, must be positive"):
+    count = at_least(0, rest[0], "ERR value is out of range, must be positive")
+    if count:
         return ListPop(session.database, left, count, lambda _, values: values).plan(key)
     return _length(key, lambda length: [] if length else NULL_ARRAY)
 
@@ -243,7 +246,8 @@ def move(session: Session, source: Name, target: Name, from_left: bool, to_left:
         def pop(kv: Any) -> Any:
             return for_gateway.pop_text(kv.deque(source), left=from_left)
 
-        if (reply := _only(values)) is not None and not session.quick_runs.buffer(tx, push, pop):
+        reply = _only(values)
+        if reply is not None and not session.quick_runs.buffer(tx, push, pop):
             await push(tx)
             await (origin.popleft_many if from_left else origin.pop_many)(1)
         return reply

@@ -24,7 +24,8 @@ def scored(items: Iterable[tuple[Any, float]]) -> Pairs:
 
 def at_least(least: int, text: bytes, error: str = "ERR value is out of range, must be positive") -> int:
     """Return the integer that `text` spells. Raises `error` if it is none, or less than `least`."""
-    if (number := integer(text, error)) < least:
+    number = integer(text, error)
+    if number < least:
         raise CommandError(error)
     return number
 
@@ -55,7 +56,8 @@ class Choice(NamedTuple):
             return cls(None)
         if option is None and len(arguments) > 1:
             raise CommandError(SYNTAX)
-        if (count := integer(arguments[0])) < -INT_MAX:
+        count = integer(arguments[0])
+        if count < -INT_MAX:
             raise CommandError(f"ERR value is out of range, value must between {-INT_MAX} and {INT_MAX}")
         if [word.lower() for word in arguments[1:]] not in ([], [option]):
             raise CommandError(SYNTAX)

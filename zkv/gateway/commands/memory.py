@@ -45,12 +45,14 @@ def _length_of(item: Any) -> int:
 
 async def _estimate(tx: AsyncTransaction, key: Name) -> Reply:
     """Estimate the size of a key that no node can measure, because it is not committed or the nodes are of zkv 0.3."""
-    if (kind := await tx.kind(key)) is None:
+    kind = await tx.kind(key)
+    if kind is None:
         return None
     size = _ENTRY_BYTES + len(key)
     if kind == "value":
         return size + _length_of(await tx.get(key))
-    if items := await _sample(tx, kind, key):
+    items = await _sample(tx, kind, key)
+    if items:
         length = await opened(tx, kind, key).length()
         size += length * (_ENTRY_BYTES + sum(map(_length_of, items)) // len(items))
     return size

@@ -30,7 +30,8 @@ from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
 
 def item(value: Any) -> bytes:
     """Return a value that exists as bytes. Python's None must not look like a missing item."""
-    if (text := bulk(value)) is None:
+    text = bulk(value)
+    if text is None:
         raise unreadable(value)
     return text
 
@@ -107,7 +108,8 @@ class Pop(ABC):
 
         async def entries(client: AsyncClient) -> int:
             for key in plan.keys:
-                if length := await getattr(client, self.kind)(key).length():
+                length = await getattr(client, self.kind)(key).length()
+                if length:
                     return self.entries_each * min(self.count, int(length))
             return 0
 
@@ -115,7 +117,8 @@ class Pop(ABC):
             for key in plan.keys:
                 take = partial(self._take_page, key)
                 put_back = partial(self.put_back, key)
-                if taken := await pop_in_steps(self.count, take, put_back):
+                taken = await pop_in_steps(self.count, take, put_back)
+                if taken:
                     return self._convert(key, taken)
             return self.nothing
 
@@ -221,7 +224,8 @@ def first_of(keys: Sequence[Name], pop: Pop) -> KeyCommand | TransactionCommand:
 
 def at_least(least: int, text: bytes, error: str) -> int:
     """Return an integer argument, or raise `error` if it is invalid or too small."""
-    if (number := integer(text, error)) < least:
+    number = integer(text, error)
+    if number < least:
         raise CommandError(error)
     return number
 
@@ -230,7 +234,8 @@ def keys_and_count(
     number: bytes, rest: Sequence[bytes], is_first: Callable[[bytes], bool]
 ) -> tuple[list[Name], bool, int]:
     """Parse `numkeys key… end [COUNT count]`. Return the distinct keys, `is_first` of the end, and the count."""
-    if (at := at_least(1, number, "ERR numkeys should be greater than 0")) >= len(rest):
+    at = at_least(1, number, "ERR numkeys should be greater than 0")
+    if at >= len(rest):
         raise CommandError(SYNTAX)
     if at > TRANSACTION_KEYS:  # the transaction would refuse them only after starting a read for each
         raise CommandError(f"ERR a command may pop from at most {TRANSACTION_KEYS:,} keys")

@@ -109,7 +109,8 @@ async def _all_pages(kv: AsyncClient, *prefixes: Name) -> AsyncIterator[list[byt
         progress = Scan(SCAN_KEYS, prefix)
         while not progress.done:
             for page in await for_gateway.next_pages(kv, progress):
-                if names := _visible(page.keys):
+                names = _visible(page.keys)
+                if names:
                     yield names
 
 

@@ -126,7 +126,8 @@ def _parse(source: bytes) -> tuple[bytes, set[bytes] | None]:
         if not option.startswith(b"flags="):
             raise CommandError(f"ERR Unknown lua shebang option: {quoted(option)}")
         flags.update(filter(None, option.removeprefix(b"flags=").split(b",")))
-    if unknown := flags - _FLAGS:
+    unknown = flags - _FLAGS
+    if unknown:
         raise CommandError(f"ERR Unexpected flag in script shebang: {quoted(min(unknown))}")
     return newline + code, flags
 
@@ -136,7 +137,8 @@ def _plan(
 ) -> Plan:
     if len(digest) != len(digest_of(b"")):
         raise CommandError(_NO_SCRIPT)
-    if (count := integer(key_count)) > len(rest):
+    count = integer(key_count)
+    if count > len(rest):
         raise CommandError("ERR Number of keys can't be greater than number of args")
     if count < 0:
         raise CommandError("ERR Number of keys can't be negative")
@@ -144,7 +146,8 @@ def _plan(
     async def body(tx: AsyncTransaction) -> Reply:
         if given is not None and not session.host.scripts.is_recent(_account(session), digest):
             await _load(session, given, is_eval=True)
-        if (source := await _find(session, digest, trusts_cache=True) if given is None else given) is None:
+        source = await _find(session, digest, trusts_cache=True) if given is None else given
+        if source is None:
             raise CommandError(_NO_SCRIPT)
         code, flags = _parse(source)
         if flags is not None and b"no-writes" not in flags and not may_write:
@@ -214,7 +217,8 @@ class _Run:
             # These read outside the transaction. A scan that has begun need not see later writes.
             if self._has_written and "all_keys" in found.flags and (found.name != "scan" or request[1] == b"0"):
                 raise CommandError(f"ERR the zkv gateway lets a script begin '{found.name}' only before its writes")
-            if type(plan := found.plan(self._session, request)) is not Action:
+            plan = found.plan(self._session, request)
+            if type(plan) is not Action:
                 return plan
             if plan.inside is not None:
                 return plan.inside

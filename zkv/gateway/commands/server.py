@@ -79,7 +79,8 @@ def _clients(session: Session) -> _Fields:
 
 
 def _memory(session: Session) -> _Fields:
-    if (figures := _usage(session).figures(session.database_number)) is None:
+    figures = _usage(session).figures(session.database_number)
+    if figures is None:
         return {}
     used = _size("used_memory", figures.used_bytes) | _size("used_memory_peak", figures.peak_bytes)
     return used | _size("maxmemory", figures.limit_bytes) | {"maxmemory_policy": figures.policy}
@@ -114,7 +115,8 @@ def _stats(session: Session) -> _Fields:
     }
     if figures is not None and figures.expired is not None:
         fields |= {"expired_keys": figures.expired, "evicted_keys": figures.evicted}
-    if (keyspaces := _usage(session).keyspaces) is not None:
+    keyspaces = _usage(session).keyspaces
+    if keyspaces is not None:
         fields["zkv_keyspace_exact"] = int(keyspaces.is_exact)
         fields["zkv_keyspace_age_seconds"] = int(now_s() - keyspaces.counted_s)
     return fields
@@ -208,7 +210,8 @@ def config_get(session: Session, pattern: bytes, *patterns: bytes) -> Plan:
             await asyncio.sleep(0)  # compiling is slow
         if any(name in _MEMORY_SETTINGS for name in names):
             await _refresh_usage(session, limits.UNNAMED_KEYSPACE_AGE_S)
-            if (memory := _usage(session).figures(session.database_number)) is not None:
+            memory = _usage(session).figures(session.database_number)
+            if memory is not None:
                 settings.update({b"maxmemory": b"%d" % memory.limit_bytes, b"maxmemory-policy": memory.policy.encode()})
         return {name: settings[name] for name in names if name in settings}
 

@@ -135,7 +135,8 @@ def smove(session: Session, source: bytes, destination: bytes, member: bytes) ->
         await tx.set(new).length()  # checks its type before anything is written
         if old == new:
             return int(await tx.set(old).contains(name))
-        if moved := await tx.set(old).discard(name):
+        moved = await tx.set(old).discard(name)
+        if moved:
             with for_gateway.moving_to(tx, new):
                 await tx.set(new).add(name)
         return moved
@@ -169,7 +170,8 @@ async def _difference(tx: AsyncTransaction, keys: Sequence[Name]) -> set[Any]:
     """Read the first set. Read each other set if it is smaller, and otherwise look for the members in it."""
     members = await tx.set(keys[0]).copy()
     for other in map(tx.set, dict.fromkeys(keys[1:])):
-        if (length := await other.length()) > len(members):
+        length = await other.length()
+        if length > len(members):
             candidates = list(members)
             members.difference_update(compress(candidates, await other.contains_many(candidates)))
         elif length:

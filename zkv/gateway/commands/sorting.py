@@ -98,16 +98,19 @@ async def _converted(convert: Callable[[Any], Any], values: Sequence[Any]) -> li
 
 
 def _text_of(item: Any) -> bytes:
-    if (text := bulk(item)) is None:
+    text = bulk(item)
+    if text is None:
         raise unreadable(item)
     return text
 
 
 def _score_of(text: bytes | None) -> float:
     """Return the number by which an item is sorted. As in C, the text ends at a zero byte."""
-    if not (text := (text or b"").partition(b"\0")[0]):
+    text = (text or b"").partition(b"\0")[0]
+    if not text:
         return 0.0
-    if match := _NUMBER.fullmatch(text):
+    match = _NUMBER.fullmatch(text)
+    if match:
         with suppress(OverflowError):
             score = float.fromhex(text.decode()) if match["hexadecimal"] else float(text)
             digits = match["decimal"] or match["hexadecimal"] or b""
@@ -197,7 +200,8 @@ async def _sorted(tx: AsyncTransaction, items: list[bytes], options: _Options) -
 
 async def _select(tx: AsyncTransaction, key: Name, options: _Options) -> list[bytes]:
     """Return the items within the limit, in their order. If they need not be sorted, only those are read."""
-    if (kind := await tx.kind(key)) is None:
+    kind = await tx.kind(key)
+    if kind is None:
         return []
     if kind not in _KINDS:
         raise CommandError(WRONG_TYPE)
@@ -223,7 +227,8 @@ def _plan(key: Name, options: _Options) -> TransactionCommand:
 
     async def run_alone(database: Database) -> Reply:
         is_long = False
-        if (kind := await database.client.kind(key)) in _KINDS:
+        kind = await database.client.kind(key)
+        if kind in _KINDS:
             with suppress(WrongType):  # the key has just been replaced
                 is_long = await opened(database.client, kind, key).length() > _QUICK_ITEMS
         return await database.transact([key], run, now_s() + limits.SNAPSHOT_S if is_long else None)

@@ -85,7 +85,8 @@ def put(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
     if not options:
         return _put(name, new)
     chosen, when = _options(options, _SET_OPTIONS)
-    if (unit := UNITS.get(chosen.get("expiry", b""))) is None:
+    unit = UNITS.get(chosen.get("expiry", b""))
+    if unit is None:
         return _put_with(name, new, chosen, None)
     expiry = expiry_of(when, unit, "set")
     plan_for = partial(_put_with, name, new, chosen)
@@ -105,7 +106,8 @@ def _put_with(name: Name, new: Name, chosen: dict[str, bytes], ttl_s: float | No
 
     async def run(tx: AsyncTransaction) -> Reply:
         old = bulk(await tx.get(name)) if "get" in chosen else None
-        if is_met := not condition or await tx.exists(name) == (condition == b"xx"):
+        is_met = not condition or await tx.exists(name) == (condition == b"xx")
+        if is_met:
             await (tx.delete(name) if has_passed else tx.put(name, new, **how))
         return OK if is_met and "get" not in chosen else old
 
@@ -160,7 +162,8 @@ def getdel(session: Session, key: bytes) -> Plan:
     name = stored(key)
 
     async def run(tx: AsyncTransaction) -> Reply:
-        if (old := bulk(await tx.get(name))) is not None:
+        old = bulk(await tx.get(name))
+        if old is not None:
             await tx.delete(name)
         return old
 
@@ -173,7 +176,8 @@ def getex(session: Session, key: bytes, *options: bytes) -> Plan:
     (chosen, when) = _options(options, _GETEX_OPTIONS)
 
     async def run(tx: AsyncTransaction) -> Reply:
-        if (value := bulk(await tx.get(name))) is None:
+        value = bulk(await tx.get(name))
+        if value is None:
             return None
         if chosen["expiry"] in UNITS:
             await expiry_of(when, UNITS[chosen["expiry"]], "getex").apply(tx, name)
@@ -215,7 +219,8 @@ def incrby(session: Session, key: bytes, increment: bytes) -> Plan:
 
 @command("decrby", "write")
 def decrby(session: Session, key: bytes, decrement: bytes) -> Plan:
-    if (by := integer(decrement)) == INT_MIN:
+    by = integer(decrement)
+    if by == INT_MIN:
         raise CommandError("ERR decrement would overflow")
     return _increment(key, -by)
 
@@ -225,7 +230,8 @@ def incrbyfloat(session: Session, key: bytes, increment: bytes) -> Plan:
     name = stored(key)
 
     async def run(tx: AsyncTransaction) -> Reply:
-        if not isfinite(total := decimal_sum(real(bulk(await tx.get(name, 0)) or b""), real(increment))):
+        total = decimal_sum(real(bulk(await tx.get(name, 0)) or b""), real(increment))
+        if not isfinite(total):
             raise CommandError("ERR increment would produce NaN or Infinity")
         await tx.put(name, total, keep_ttl=True)
         return decimal_text(total)
@@ -266,13 +272,15 @@ def append(session: Session, key: bytes, value: bytes) -> Plan:
 
 @command("setrange", "write")
 def setrange(session: Session, key: bytes, offset: bytes, value: bytes) -> Plan:
-    if (start := integer(offset)) < 0:
+    start = integer(offset)
+    if start < 0:
         raise CommandError("ERR offset is out of range")
 
     def change(old: bytes | None) -> tuple[bytes | None, Reply]:
         if not value:
             return None, len(old or b"")
-        text = padded(old, stop := start + len(value))
+        stop = start + len(value)
+        text = padded(old, stop)
         return text[:start] + value + text[stop:], len(text)
 
     return rewrite(key, change)

@@ -68,7 +68,8 @@ def execute(session: Session, *unexpected: bytes) -> Plan:
 
     if unexpected:  # a client assumes that any reply to EXEC has ended the transaction
         return Action(abort)
-    if (queued := session.queued) is None:
+    queued = session.queued
+    if queued is None:
         raise CommandError("ERR EXEC without MULTI")
 
     async def run() -> Reply:
@@ -145,7 +146,8 @@ async def _execute_steps(session: Session, queued: Queued, observed: WatchedKeys
 def _partly_executed(failure: Reply, commands: int) -> CommandError:
     """Return the reply to an EXEC that has failed after a write. Neither a hold nor a client may repeat it."""
     reply = CommandError(f"UNKNOWN the EXEC has executed its first {commands:,} commands, and then failed: {failure}")
-    if (outage := outage_of(failure)) is not None:
+    outage = outage_of(failure)
+    if outage is not None:
         outage.outcome_unknown = True
         reply.__cause__ = outage
     return reply
@@ -166,7 +168,8 @@ async def _execute_on_all_keys(session: Session, step: Queued, observed: Watched
 
 async def _commit(session: Session, queued: Queued, observed: WatchedKeys) -> Reply:
     """Execute commands as one transaction. Return their replies, nil if a watched key has changed, or an error."""
-    if messages := sum(_publishes(kind) for kind, _ in queued.requests):
+    messages = sum(_publishes(kind) for kind, _ in queued.requests)
+    if messages:
         with suppress(ZkvError):  # PUBLISH then checks again, which turns a batch into a slower transaction
             await check_right_to_publish(session, limits.PUBLISH_CHECK_S)
     budget, plans = ReplyBudget(), list[Plan]()

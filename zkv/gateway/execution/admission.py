@@ -147,7 +147,8 @@ async def _moving_timeout(end_s: Callable[[], float]) -> AsyncIterator[None]:
 
     def check() -> None:
         nonlocal timer
-        if (left_s := end_s() - now_s()) > 0:
+        left_s = end_s() - now_s()
+        if left_s > 0:
             timer = loop.call_later(left_s, check)
         else:
             timeout.reschedule(loop.time())
@@ -162,7 +163,8 @@ async def _moving_timeout(end_s: Callable[[], float]) -> AsyncIterator[None]:
 
 def timeout_without_progress(seconds: float) -> AbstractAsyncContextManager[object]:
     """Like `asyncio.timeout`, but the time begins again whenever a command ahead of the current one finishes."""
-    if (place := _PLACE.get()) is None:
+    place = _PLACE.get()
+    if place is None:
         return asyncio.timeout(seconds)
     began_s = now_s()
     return _moving_timeout(lambda: max(began_s, place.arrived_s + place.delay_s()) + seconds)
@@ -223,7 +225,8 @@ class Admission:
         await self._enter(place, (primaries,), limits.RUNNING_TRANSACTIONS)
 
     async def _enter(self, place: Place, name: Hashable, width: int) -> None:
-        if (lane := self._lanes.get(name)) is None:
+        lane = self._lanes.get(name)
+        if lane is None:
             lane = self._lanes[name] = _Lane(name, width)
         lane.users += 1
         place.lanes.append(lane)

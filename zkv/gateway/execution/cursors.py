@@ -67,7 +67,8 @@ class Cursors:
         latest = self._recall((collection, 0))
         if known is None and latest is not None:  # a pool of connections may let several gateways take turns
             for _ in range(_NEARBY_PAGES):
-                if (latest := await _search_page(read, latest.after, cursor)) is None:
+                latest = await _search_page(read, latest.after, cursor)
+                if latest is None:
                     break
                 if latest.is_found:
                     return latest
@@ -94,7 +95,8 @@ class Cursors:
             self._forget(next(iter(self._positions)))
 
     def _forget(self, name: Hashable) -> None:
-        if (known := self._positions.pop(name, None)) is not None:
+        known = self._positions.pop(name, None)
+        if known is not None:
             self._bytes -= _size_of(known[0])
 
 

@@ -60,7 +60,8 @@ async def _until(
 
     def check() -> None:
         nonlocal timer
-        if (left_s := until_s + for_gateway.extend_deadline(tx) / 1000 - now_s()) > 0:
+        left_s = until_s + for_gateway.extend_deadline(tx) / 1000 - now_s()
+        if left_s > 0:
             timer = loop.call_later(min(left_s, limits.DEADLINE_S), check)
         else:
             on_timeout()
@@ -262,7 +263,8 @@ class Database:
         is_batch = TransactionCommand not in map(type, plans)
         is_batch &= bool(calls) or not watched  # an empty batch is not sent
         if is_batch and len(calls) == 1 and calls[0].is_direct and not watched:
-            if (replies := await self._try_single(calls[0])) is not None:
+            replies = await self._try_single(calls[0])
+            if replies is not None:
                 return _all_combined(plans, replies)
             is_batch = False
 

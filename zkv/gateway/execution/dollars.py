@@ -51,7 +51,8 @@ class Dollars:
 
     def begin(self, place: Place, connection: int, command: int) -> Dollar:
         """Return the "$" of an XREAD that arrives now. The caller must `end` it."""
-        if (paused := self._by_place.get(place, {}).get(connection)) is not None:
+        paused = self._by_place.get(place, {}).get(connection)
+        if paused is not None:
             self.end(place, connection, paused)
             if paused.next_command == command and paused.at_most != _UNBOUNDED:
                 return Dollar(paused.at_most)  # every new entry is above that, so no XADD needs to report
@@ -65,7 +66,8 @@ class Dollars:
 
     def end(self, place: Place, connection: int, dollar: Dollar) -> None:
         """Forget a "$", unless that has been done."""
-        if (readers := self._by_place.get(place, {})).get(connection) is dollar:
+        readers = self._by_place.get(place, {})
+        if readers.get(connection) is dollar:
             del readers[connection]
             if not readers:
                 del self._by_place[place]

@@ -39,14 +39,16 @@ def expiry_of(text: bytes, unit: Unit, command: str, *, least_ms: int = 1) -> Ex
     invalid = f"ERR invalid expire time in '{command}' command"
     if not least_ms <= given_ms <= INT_MAX - (0 if unit.is_absolute else PXAT.start_ms()):
         raise CommandError(invalid)
-    if (ttl_s := (given_ms - unit.start_ms()) / 1000) > limits.TTL_S:
+    ttl_s = (given_ms - unit.start_ms()) / 1000
+    if ttl_s > limits.TTL_S:
         return Expiry(limits.TTL_S)  # such a time stands for "never"
     return Expiry(ttl_s, given_ms if unit.is_absolute else None)
 
 
 def plan_with(database: Database, key: Name, expiry: Expiry, plan_for: Callable[[float], DataPlan]) -> DataPlan:
     """Return the plan for the TTL of an expiry, or a transaction that first asks the cluster for its time."""
-    if (ttl_s := expiry.known_ttl_s(database.client)) is not None:
+    ttl_s = expiry.known_ttl_s(database.client)
+    if ttl_s is not None:
         return plan_for(ttl_s)
 
     async def inside(tx: AsyncTransaction) -> Reply:

@@ -77,7 +77,8 @@ class WatchRetries:
 
     async def take_turn(self, watched: Iterable[StoredKey]) -> Ticket | None:
         """Wait for a turn if a WATCH of these keys counts as a retry. Return the ticket that can end the turn early."""
-        if not (keys := self._count_retry(watched)):
+        keys = self._count_retry(watched)
+        if not keys:
             return None
         ticket = self._queues.new_ticket()
         granted = asyncio.Event()
@@ -103,11 +104,13 @@ class WatchRetries:
     ) -> WatchedKeys:
         """Return the state of the keys of a WATCH that arrived at `arrived_s`. `observe` reads from the cluster."""
         reads = self._latest_reads(keys, arrived_s) if _is_overdue(ticket) else {}
-        if unread := [key for key in keys if key not in reads]:
+        unread = [key for key in keys if key not in reads]
+        if unread:
             began_s = now_s()
             for read in await observe(unread):
                 reads[read.key] = read
-                if (contention := self._contended.get(read.key)) and began_s >= contention.read_began_s:
+                contention = self._contended.get(read.key)
+                if contention and began_s >= contention.read_began_s:
                     contention.read = read
                     contention.read_began_s = began_s
         return reads

@@ -86,7 +86,8 @@ class Operation(NamedTuple):
             wanted = old + self.operand
         else:  # for Redis, a negative value is too high for an unsigned field
             wanted = self.operand if self.field.is_signed else self.operand % 2**64
-        if (new := self.field.fitted(wanted, self.overflow)) is None:
+        new = self.field.fitted(wanted, self.overflow)
+        if new is None:
             return None
         self.field.write(text, new)
         return new if self.verb == b"incrby" else old
@@ -126,6 +127,7 @@ def _field(kind: bytes, offset: bytes) -> Field:
 
 
 def _offset(text: bytes, unit_bits: int = 1) -> int:
-    if not 0 <= (offset := integer(text, _BAD_OFFSET) * unit_bits) < _STRING_BITS:
+    offset = integer(text, _BAD_OFFSET) * unit_bits
+    if not 0 <= offset < _STRING_BITS:
         raise CommandError(_BAD_OFFSET)
     return offset

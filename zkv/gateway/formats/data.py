@@ -69,14 +69,16 @@ def integer(text: bytes, error: str = NOT_INTEGER) -> int:
 def incremented(value: Any, by: int, error: str = NOT_INTEGER) -> int:
     """Return the sum that `incr(as_integer=True)` would store in place of `value`, or raise the error of Redis."""
     text = bulk(int(value) if type(value) is float and value.is_integer() else value)
-    if not INT_MIN <= (total := integer(text or b"", error) + by) <= INT_MAX:
+    total = integer(text or b"", error) + by
+    if not INT_MIN <= total <= INT_MAX:
         raise CommandError("ERR increment or decrement would overflow")
     return total
 
 
 def real(text: bytes, error: str = NOT_FLOAT) -> float:
     """Return the number that `text` spells, or raise `error`. It may be infinite, but must not overflow."""
-    if match := _FLOAT.fullmatch(text):
+    match = _FLOAT.fullmatch(text)
+    if match:
         number = float(text)
         digits = match["digits"]
         if digits is None or not (isinf(number) or (number == 0 and digits.strip(b"0."))):

@@ -65,7 +65,8 @@ class Pattern:
         for name in names:
             if self.matches(name):
                 found.append(name)
-            if (steps := steps + (len(name) + 100) * len(self.text)) > _STEPS_AT_ONCE:
+            steps = steps + (len(name) + 100) * len(self.text)
+            if steps > _STEPS_AT_ONCE:
                 steps = 0
                 await asyncio.sleep(0)
         return found

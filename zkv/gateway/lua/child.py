@@ -23,7 +23,8 @@ _SOCKET: Final = 0
 
 
 def _source_of(name: str) -> bytes:
-    if source := os.environb.get(f"SOURCE_{name}".encode()):  # a gateway of 0.5 passes none
+    source = os.environb.get(f"SOURCE_{name}".encode())
+    if source:  # a gateway of 0.5 passes none
         return source
     with open(os.path.join(os.path.dirname(__file__), f"{name}.lua"), "rb") as file:
         return file.read()
@@ -47,7 +48,8 @@ def main(lupa_folder: str, memory_bytes: int) -> None:
     outgoing = os.fdopen(_SOCKET, "wb")
 
     def receive() -> bytes:
-        if len(header := incoming.read(HEADER.size)) < HEADER.size:
+        header = incoming.read(HEADER.size)
+        if len(header) < HEADER.size:
             os._exit(0)
         length, limit_s = HEADER.unpack(header)
         if limit_s:

@@ -44,7 +44,8 @@ class ScriptStopped(ZkvError):
 
 
 def _start_child(connection: socket.socket) -> subprocess.Popen[bytes]:
-    if (lupa := find_spec("lupa")) is None or lupa.origin is None:
+    lupa = find_spec("lupa")
+    if lupa is None or lupa.origin is None:
         raise CommandError("ERR scripts need the package lupa: install zkv[gateway] where the gateway runs")
     try:
         python = python_executable()
@@ -93,7 +94,8 @@ class Interpreter:
         if digest in self._compiled:
             return
         size = len(code) + limits.SCRIPT_OVERHEAD_BYTES
-        if is_full := self._compiled_bytes + size > limits.COMPILED_SCRIPTS_BYTES:
+        is_full = self._compiled_bytes + size > limits.COMPILED_SCRIPTS_BYTES
+        if is_full:
             self._compiled = set()
             self._compiled_bytes = 0
         _, (_, problem) = await self._exchange(["compile", digest, code, is_full], limits.SCRIPT_S)
@@ -209,7 +211,8 @@ class Pool:
 
     async def _take(self) -> Interpreter:
         while self.idle:
-            if (interpreter := self.idle.pop()).process.poll() is None:
+            interpreter = self.idle.pop()
+            if interpreter.process.poll() is None:
                 return interpreter
             interpreter.kill()
         try:

@@ -38,7 +38,8 @@ class FailedScripts:
 
     def count_run(self, digest: bytes) -> bool:
         """Note that a script is about to run, and return whether the run must be ordinary."""
-        if (left := self._runs_left.pop(digest, 0)) > 1:
+        left = self._runs_left.pop(digest, 0)
+        if left > 1:
             self._runs_left[digest] = left - 1
         return left > 0
 
@@ -71,7 +72,8 @@ class QuickRuns:
 
     def begin(self, digest: bytes) -> bool:
         """Note that a script is about to run, and return whether the run is quick."""
-        if is_quick := self._are_allowed and not self._failed.count_run(digest):
+        is_quick = self._are_allowed and not self._failed.count_run(digest)
+        if is_quick:
             self._digests.add(digest)
         return is_quick
 

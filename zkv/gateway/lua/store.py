@@ -89,7 +89,8 @@ class _Cache:
         self.size += len(cached.source) + limits.SCRIPT_OVERHEAD_BYTES
 
     def forget(self, digest: bytes) -> None:
-        if (cached := self.by_digest.pop(digest, None)) is not None:
+        cached = self.by_digest.pop(digest, None)
+        if cached is not None:
             self.size -= len(cached.source) + limits.SCRIPT_OVERHEAD_BYTES
 
 

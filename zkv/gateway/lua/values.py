@@ -10,7 +10,8 @@ from zkv.gateway.resp.replies import NULL_ARRAY, ByProtocol, CommandError, Membe
 
 def to_lua(reply: Reply, protocol: int) -> Any:
     """Return what `redis.call` returns to a script that has chosen this version of RESP."""
-    kind = type(reply := simplified(reply) if protocol == 2 else reply)
+    reply = simplified(reply) if protocol == 2 else reply
+    kind = type(reply)
     if kind is bytes or kind is int or kind is bool:
         return reply
     if reply is None or reply is NULL_ARRAY:

@@ -50,7 +50,8 @@ class Traffic:
     def count(self, calls: Sequence[Call | None], replies: Sequence[Reply], each_s: float = 0.0) -> None:
         """Count the replies to the first calls. None stands for a request that was queued or refused."""
         for call, reply in zip(calls, replies, strict=False):
-            if has_failed := isinstance(reply, CommandError):
+            has_failed = isinstance(reply, CommandError)
+            if has_failed:
                 self.errors += 1
             if call is None:
                 continue

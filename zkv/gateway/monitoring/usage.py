@@ -82,12 +82,14 @@ class UsageReader:
 
     def figures(self, selected: int) -> Figures | None:
         """Return the figures of a database's quota, or those of the cluster if it has none."""
-        if (memory := self.memory) is None:
+        memory = self.memory
+        if memory is None:
             return None
         number = self._described(selected)
         rooms = [] if number is None else self._rooms.get(number, [])
         policy = _POLICIES[rooms[0].eviction] if rooms else memory.policy
-        if quota_bytes := min((room.quota_bytes for room in rooms), default=0):
+        quota_bytes = min((room.quota_bytes for room in rooms), default=0)
+        if quota_bytes:
             return Figures(
                 quota_bytes,
                 policy,

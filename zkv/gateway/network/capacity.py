@@ -67,7 +67,8 @@ class Connections(Generic[C]):
 
     def admit(self, connection: C) -> bool:
         """Add a connection if there is room, and return whether there was."""
-        if has_room := len(self._held) < most_connections() or self._abort_oldest_anonymous():
+        has_room = len(self._held) < most_connections() or self._abort_oldest_anonymous()
+        if has_room:
             self._held[connection] = 0
             self._anonymous[connection] = None
         else:
@@ -117,7 +118,8 @@ class Connections(Generic[C]):
 
     def measure(self, connection: C) -> None:
         """Note that the memory of a connection may have grown. This may abort any connection."""
-        if (before := self._held.get(connection)) is not None:
+        before = self._held.get(connection)
+        if before is not None:
             self._held[connection] = held = connection.held_bytes()
             self._total += held - before
             if self._total > limits.CONNECTIONS_BYTES:

@@ -166,7 +166,8 @@ class Connection(asyncio.Protocol):
             self._flush()
             self.abort()  # its secret is no longer valid. A client logs in again after a lost connection
             return
-        if not (start := len(self._output)):
+        start = len(self._output)
+        if not start:
             self._loop.call_soon(self._flush)
         encode(reply, self.session.protocol, self._output)
         self._output_bytes += sum(map(len, self._output[start:]))
@@ -308,7 +309,8 @@ class Connection(asyncio.Protocol):
         return plain
 
     def _write_encrypted(self, tls: TlsStream) -> None:
-        if (output := tls.take_output()) and not self._is_lost and not self._transport.is_closing():
+        output = tls.take_output()
+        if output and not self._is_lost and not self._transport.is_closing():
             self._transport.write(output)
 
     def _refuse(self, reason: str) -> None:

@@ -101,6 +101,7 @@ class TlsStream:
             self.has_ended = True
 
     def _collect_output(self) -> None:
-        if output := self._outgoing.read():
+        output = self._outgoing.read()
+        if output:
             self._largest_output = max(self._largest_output, len(output))
             self._output.append(output)

@@ -104,7 +104,8 @@ class Holder:
     async def wait_for_finishing(self) -> None:
         """Let clients that may have timed out finish first. Each waits only for older ones, so there is no cycle."""
         older = takewhile(lambda task: task is not self.task, self._holds.finishing)
-        if tasks := [task for task in older if not task.done() and self._holds.finishing[task] is self._database()]:
+        tasks = [task for task in older if not task.done() and self._holds.finishing[task] is self._database()]
+        if tasks:
             self.begin_delay()
             with self.writes.without_effect():
                 await asyncio.wait(tasks, timeout=limits.DEADLINE_S)
@@ -116,7 +117,8 @@ class Holder:
         while True:
             run_from_s = now_s()
             reply = await execute()
-            if (outage := outage_of(reply)) is None:
+            outage = outage_of(reply)
+            if outage is None:
                 return reply
             if outage.outcome_unknown:
                 return self.fail(reply, is_blocking)
@@ -204,7 +206,8 @@ class Holder:
         # A lost result does not show that the command is too slow, but on a slow link it can recur in every run.
         if is_lost_result(error) and now_s() < self._began_s + limits.HELD_TIMEOUTS * limits.DEADLINE_S:
             return False
-        if (database := self._database()) is None or now_s() >= run_from_s + limits.HELD_CALL_S:
+        database = self._database()
+        if database is None or now_s() >= run_from_s + limits.HELD_CALL_S:
             return False
         return not database.check_stall() and database.stalled_s < run_from_s
 

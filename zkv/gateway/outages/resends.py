@@ -51,7 +51,8 @@ class AbandonedWrites:
 
     def take(self, write: Hashable) -> bool:
         """Return whether a copy of this write is expected, and expect one fewer."""
-        if (timers := self.expiries.get(write)) is None:
+        timers = self.expiries.get(write)
+        if timers is None:
             return False
         timers.pop(0).cancel()
         if not timers:

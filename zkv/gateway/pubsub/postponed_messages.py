@@ -80,7 +80,8 @@ class PostponedMessages:
         The sending outlasts that time, and also the caller's cancellation. Nobody would repeat a committed transaction,
         and a subscriber may wait for its message without a limit, as Celery does for a result.
         """
-        if not (entries := self._entries):
+        entries = self._entries
+        if not entries:
             return {}
         client = account.database().client
         sending = asyncio.create_task(_send(message_stream(client), entries))

@@ -61,7 +61,8 @@ class SubscriberCounts:
 
     async def wait_until_stored(self) -> None:
         """Return when the changes so far are stored, or when an attempt to store them has failed."""
-        if (write := self._next_write if self._has_changes.is_set() else self._write_in_progress) is not None:
+        write = self._next_write if self._has_changes.is_set() else self._write_in_progress
+        if write is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.DEADLINE_S):
                     await write.wait()

@@ -224,7 +224,8 @@ class Subscriptions:
 
     def end(self, session: Listener) -> None:
         """Remove all subscriptions of a session at once, without acknowledgements."""
-        if (subscriber := self._subscribers.pop(session, None)) is not None:
+        subscriber = self._subscribers.pop(session, None)
+        if subscriber is not None:
             session.peer.ended.remove_done_callback(subscriber.on_end)
             for kind, names in subscriber.names.items():
                 for name in list(names):
@@ -241,7 +242,8 @@ class Subscriptions:
         added_bytes = sum(len(name) for name in new if name not in self._patterns) if kind == PATTERN else 0
         if self._pattern_bytes + added_bytes > limits.SUBSCRIBED_PATTERN_BYTES:
             raise CommandError(f"ERR a gateway's patterns may have {limits.SUBSCRIBED_PATTERN_BYTES:,} bytes in all")
-        if (account := session.account) is not None and self._has_several_users():
+        account = session.account
+        if account is not None and self._has_several_users():
             if new and self._count_shares.lacks_room(account.user, limits.SUBSCRIPTIONS, len(new)):
                 raise CommandError(f"ERR {account.describe_share('subscriptions')}")
             if added_bytes and self._pattern_shares.lacks_room(
@@ -331,7 +333,8 @@ class Subscriptions:
 
     def _deliveries(self, kind: Kind, channel: bytes) -> Iterator[tuple[list[bytes], _Audience]]:
         """Yield how a message on a channel begins, and who gets it in that form."""
-        if audience := self._audiences[kind].get(channel):
+        audience = self._audiences[kind].get(channel)
+        if audience:
             yield [kind.letter + b"message", channel], audience
         for pattern in chain.from_iterable(self._by_prefix.matches(channel) if kind == CHANNEL else ()):
             if pattern.matches(channel):

@@ -100,7 +100,8 @@ def encode(reply: Reply, protocol: int, output: list[bytes]) -> None:
     """Append the encoding of a reply in RESP2 or RESP3 to `output`."""
     kind = type(reply)
     if protocol == 2 and kind in _SIMPLIFIED:
-        kind = type(reply := simplified(reply))
+        reply = simplified(reply)
+        kind = type(reply)
     if kind is bytes:
         if len(reply) < _COPIED_BYTES:
             output.append(b"$%d\r\n%b\r\n" % (len(reply), reply))

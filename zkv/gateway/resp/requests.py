@@ -134,7 +134,8 @@ class RequestParser:
     def _split_short_array(self) -> Request | None:
         """Do what `_parse_array` does, but faster, if the request is short and complete and no argument has a CRLF."""
         window = self._data[self._start : self._start + _SHORT_BYTES]
-        if (count := _SHORT_COUNTS.get(window[:4])) is None:
+        count = _SHORT_COUNTS.get(window[:4])
+        if count is None:
             return None
         lines = window.split(b"\r\n", 2 * count + 1)
         rest = lines.pop()
@@ -150,7 +151,8 @@ class RequestParser:
         data = self._data
         start = self._start
         if not self._lacking:
-            if (end := data.find(b"\r\n", start, start + _HEADER_BYTES)) < 0:
+            end = data.find(b"\r\n", start, start + _HEADER_BYTES)
+            if end < 0:
                 self._await_line(_HEADER_BYTES, "invalid multibulk length")
                 return None
             digits = data[start + 1 : end]
@@ -171,13 +173,16 @@ class RequestParser:
         while lacking > later and start < len(data):
             if data[start] != _BULK:
                 raise BadRequest(f"expected '$', got '{chr(data[start])}'")
-            if (end := data.find(b"\r\n", start, start + _HEADER_BYTES)) < 0:
+            end = data.find(b"\r\n", start, start + _HEADER_BYTES)
+            if end < 0:
                 self._start = start
                 self._await_line(_HEADER_BYTES, "invalid bulk length")
                 break
-            if not (digits := data[start + 1 : end]).isdigit() or size + (length := int(digits)) > most:
+            digits = data[start + 1 : end]
+            if not digits.isdigit() or size + (length := int(digits)) > most:
                 raise BadRequest("invalid bulk length" if is_trusted else "unauthenticated bulk length")
-            if (stop := end + length + 4) > len(data):
+            stop = end + length + 4
+            if stop > len(data):
                 self._needed = stop - start
                 break
             if data[stop - 2 : stop] != b"\r\n":
@@ -196,7 +201,8 @@ class RequestParser:
 
     def _parse_line(self, is_trusted: bool) -> Request | None:
         most = limits.LINE_BYTES if is_trusted else limits.UNAUTHENTICATED_BYTES
-        if (end := self._data.find(b"\n", self._start, self._start + most)) < 0:
+        end = self._data.find(b"\n", self._start, self._start + most)
+        if end < 0:
             self._await_line(most, "too big inline request")
             return None
         line = self._data[self._start : end].strip()
@@ -208,7 +214,8 @@ class RequestParser:
         return _split_words(line)
 
     def _await_line(self, most_bytes: int, problem: str) -> None:
-        if (present := len(self._data) - self._start) >= most_bytes:
+        present = len(self._data) - self._start
+        if present >= most_bytes:
             raise BadRequest(problem)
         self._needed = present + 1
 
@@ -218,7 +225,8 @@ def _split_words(line: bytes) -> Request:
     words = []
     start = 0
     while start < len(line):
-        if (word := _WORD.match(line, start)) is None:
+        word = _WORD.match(line, start)
+        if word is None:
             raise BadRequest("unbalanced quotes in request")
         plain, double, single = word.groups(b"")
         words.append(plain + _ESCAPE.sub(_unescaped, double) + single.replace(b"\\'", b"'"))

@@ -276,7 +276,8 @@ class ZkvBackend(KeyValueStoreBackend):
             values.append(self.exception_to_python(value) if state in states.EXCEPTION_STATES else value)
             if state in states.PROPAGATE_STATES:
                 raise _chord_error(f"Dependency {task_id} raised", values[-1])
-        if (structure := self._with_retries(chord.structure)) is None:
+        structure = self._with_retries(chord.structure)
+        if structure is None:
             return values
         with allow_join_result():
             header = result_from_tuple(self.decode(structure), self.app)

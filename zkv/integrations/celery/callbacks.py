@@ -64,7 +64,8 @@ class Callbacks:
 
     def take_back(self, result: Any) -> None:
         """Undo one `add`."""
-        if record := self._pending.get(id(result)):
+        record = self._pending.get(id(result))
+        if record:
             record.additions -= 1
             if not record.additions:
                 self.discard(result)
@@ -92,7 +93,8 @@ class Callbacks:
         known = self._pending.copy()
         by_key: dict[str, list[int]] = {}
         for identity, record in known.items():
-            if (key := self._key_of(record)) is None:
+            key = self._key_of(record)
+            if key is None:
                 self._pending.pop(identity, None)
             else:
                 by_key.setdefault(key, []).append(identity)
@@ -111,6 +113,7 @@ class Callbacks:
         return None if result is None else self._backend.get_key_for_task(result.id)
 
     def _resolve(self, record: _Pending, meta: Meta) -> None:
-        if (result := record.get_result()) is not None and self._pending.get(id(result)) is record:
+        result = record.get_result()
+        if result is not None and self._pending.get(id(result)) is record:
             self.discard(result)
             result._maybe_set_cache(meta)

@@ -15,7 +15,8 @@ def enable_mingle_and_gossip(driver_type: str) -> None:
     Each step creates a transport and then looks up its driver, so it is enough to call this in the constructor.
     """
     for module, name in _STEPS.items():
-        if step := getattr(sys.modules.get(module), name, None):
+        step = getattr(sys.modules.get(module), name, None)
+        if step:
             step.compatible_transports.add(driver_type)
 
 

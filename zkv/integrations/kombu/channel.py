@@ -71,7 +71,8 @@ class Channel(virtual.Channel):
         with suppress(ZkvError):  # the subscriptions expire
             self._session.send_acknowledgements()
             for queue in self._subscriptions:
-                if (declared := self._topology.get(queue)).is_subscription and not declared.is_consumed:
+                declared = self._topology.get(queue)
+                if declared.is_subscription and not declared.is_consumed:
                     self._topology.delete(queue)
 
     # --- publishing ---------------------------------------------------------------------------------------------------
@@ -104,7 +105,8 @@ class Channel(virtual.Channel):
 
     def _get(self, queue: str, timeout: float | None = None, *, no_ack: bool = False) -> RawMessage:
         source = Source(self._topology, queue, self, no_ack=no_ack)
-        if (message := self._session.receiver.get(source)) is None:
+        message = self._session.receiver.get(source)
+        if message is None:
             raise Empty
         return message
 
@@ -134,7 +136,8 @@ class Channel(virtual.Channel):
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Stop a consumer. The messages that it has received stay unacknowledged."""
-        if (queue := self._tag_to_queue.get(consumer_tag)) is not None:
+        queue = self._tag_to_queue.get(consumer_tag)
+        if queue is not None:
             self._session.receiver.remove(queue)
         super().basic_cancel(consumer_tag)
 

@@ -118,7 +118,8 @@ class Keeper:
             with suppress(ZkvError):
                 self.with_retries(partial(queue.extend, *jobs))
                 lost = [tag for tag, job in overdue.items() if job._queue.name == queue.name and job._due_s < due_s]
-                if count := sum(self._jobs.pop(tag, None) is not None for tag in lost):
+                count = sum(self._jobs.pop(tag, None) is not None for tag in lost)
+                if count:
                     logger.warning(
                         "%d unacknowledged messages of %r have gone to another consumer, because this process was "
                         "paused, busy or disconnected for too long. Raise the transport option hide_s.",

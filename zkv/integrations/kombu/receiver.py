@@ -108,7 +108,8 @@ class Receiver:
 
     def remove(self, name: str) -> None:
         """Stop consuming from a queue, and put back the messages that have not been delivered."""
-        if source := self.sources.pop(name, None):
+        source = self.sources.pop(name, None)
+        if source:
             source.declaration.is_consumed = False
             tags = [message["properties"]["delivery_tag"] for message in source.taken]
             source.taken.clear()
@@ -186,7 +187,8 @@ class Receiver:
         completed = []
         fresh = []
         for job in jobs:
-            if (message := self._message_of(job, source)) is None:
+            message = self._message_of(job, source)
+            if message is None:
                 continue
             tag = message["properties"]["delivery_tag"] = uuid()  # the copies of a message share the stored tag
             self._keeper.hold(tag, job)

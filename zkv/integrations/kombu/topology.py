@@ -187,7 +187,8 @@ class Topology:
 
     def _read_table(self, exchange: str) -> set[Binding]:
         key = self._exchange_key(exchange)
-        if (entry := self.kv.entry(key)) is None:
+        entry = self.kv.entry(key)
+        if entry is None:
             return set()
         with self.kv.pipeline() as pipeline:
             found = {name: pipeline.ttl(self._queue_key(name)) for *_, name in entry.value}

@@ -92,7 +92,8 @@ async def _caller(who: Callable[[HTTPConnection], object], request: HTTPConnecti
     caller = who(request)
     if isawaitable(caller):
         caller = await caller
-    if (text := str(caller)) == object.__repr__(caller):  # a memory address, which differs between requests
+    text = str(caller)
+    if text == object.__repr__(caller):  # a memory address, which differs between requests
         raise UsageError(f"who returned {text}, which does not identify a caller: return a name or an id")
     return text
 

@@ -162,7 +162,8 @@ def call(
                 if until_gone and line:
                     lines.read()  # returns when the launcher exits, which closes the connection
         except (FileNotFoundError, NotADirectoryError, ConnectionError):
-            if (on := run_dir.read().get("on") or "").startswith("ssh:"):
+            on = run_dir.read().get("on") or ""
+            if on.startswith("ssh:"):
                 advice = f"reattach with `zkv start --detach --on {on}`"
                 raise NotRunning(
                     f"the launcher in {run_dir} has exited, but its cluster is running: {advice}"

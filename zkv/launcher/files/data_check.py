@@ -57,10 +57,12 @@ def check_data(spec: ClusterSpec, data_dir: Path, *, had_cluster: bool) -> None:
     copies = [] if spec.restore else [node for node in stored if node_directory.is_copy(node)]
     problems = []
     for node in (directory for directory in stored if directory not in copies):
-        if not (problem := _problem(node)):
+        problem = _problem(node)
+        if not problem:
             return
         problems.append(f"{node.name}: {problem}")
-    if dangling := dangling_link(data_dir):
+    dangling = dangling_link(data_dir)
+    if dangling:
         why = dangling
     elif copies:
         why = (

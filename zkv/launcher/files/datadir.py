@@ -292,9 +292,11 @@ def _used_nodes(data_dir: Path) -> list[Path]:
 
 def _check_deletable(data_dir: Path) -> None:
     """Raise UsageError if `delete` would meet a linked node, whose data may belong to another cluster."""
-    if dangling := dangling_link(data_dir):
+    dangling = dangling_link(data_dir)
+    if dangling:
         raise UsageError(f"{dangling}. Nothing was deleted")
-    if links := [f"{path} is a link to {path.resolve()}" for path in _used_nodes(data_dir) if path.is_symlink()]:
+    links = [f"{path} is a link to {path.resolve()}" for path in _used_nodes(data_dir) if path.is_symlink()]
+    if links:
         raise UsageError(
             f"--fresh does not delete data through a link, and {', '.join(links)}: remove each link, or choose "
             "another directory with --data-dir. Nothing was deleted"

@@ -226,7 +226,8 @@ def _gateway(given: Options, last: Mapping[str, Any], result: Resumed, *, is_cop
 def _gateway_setting(name: str, given: Options, last: Mapping[str, Any], result: Resumed) -> str | None:
     value: str | None = getattr(given, name)
     if value is None:
-        if (value := last.get(name)) is not None and result.fields.get("gateway"):
+        value = last.get(name)
+        if value is not None and result.fields.get("gateway"):
             result.kept.append(f"--{name.replace('_', '-')} {shlex.quote(value)}")
     elif given.gateway is False:
         raise SettingError(f"{name} was given, but the gateway was turned off: omit one of the two options")

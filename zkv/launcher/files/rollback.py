@@ -46,7 +46,8 @@ class Rollback:
         if self._state is not None:
             with closing(Sqlite(self._state_dir)) as store:
                 version, pages = store.read()
-                if changed := StatePages(pages).amend(self._state.settings.to_wire()):
+                changed = StatePages(pages).amend(self._state.settings.to_wire())
+                if changed:
                     store.swap(version, changed)
 
     def _has_formed(self) -> bool:

@@ -29,7 +29,8 @@ def check_shrink(spec: ClusterSpec, members: Mapping[str, NodeTraits], data_dir:
             f"--nodes is {spec.nodes}, but --autoscale keeps at least {spec.autoscale.low} nodes: lower that minimum, "
             "or add --no-autoscale"
         )
-    if short := _find_shortage(spec, members, data_dir):
+    short = _find_shortage(spec, members, data_dir)
+    if short:
         raise _no_room(spec, short)
 
 
@@ -71,7 +72,8 @@ def _find_shortage(spec: ClusterSpec, members: Mapping[str, NodeTraits], data_di
             remaining.append(Member(boot, name, "", traits.zone, traits.weight or spec.weight(index), UP))
     if not any(load.limit_bytes for load in loads.values()) or spec.remote is not None or settings.overflow == "disk":
         return None
-    if not (held := _replay_all(data_dir, members)):
+    held = _replay_all(data_dir, members)
+    if not held:
         return None
     shard_map = max((data.map for data in held.values()), key=lambda found: found.version)
     replicas = {boot for shard in shard_map.shards for boot in shard.replicas}

@@ -41,7 +41,8 @@ def rebuild_spec_fields(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
     fields: dict[str, Any] = {"settings": {name: special[name] for name in special.keys() - {"nodes", "replicas"}}}
     if known:
         fields["replicas"] = known["replicas"]
-    if options := list(filter(None, map(read_options, nodes))):
+    options = list(filter(None, map(read_options, nodes)))
+    if options:
         secret = next((node_options.secret for node_options in options if node_options.secret), "")
         weights = tuple(node_options.weight for node_options in options)
         fields |= {
@@ -57,7 +58,8 @@ def rebuild_spec_fields(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
 def _settings(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
     from zkv.runtime.wal.verify import stored_state
 
-    if (stored := stored_state(data_dir / MANAGER)) is not None and stored.map.version:
+    stored = stored_state(data_dir / MANAGER)
+    if stored is not None and stored.map.version:
         return dict(stored.settings.to_wire())
     for node in nodes:
         with suppress(ZkvError, OSError, ValueError):

@@ -318,10 +318,12 @@ def _is_usable(endpoint: str | None, wanted: str) -> bool:
 
 def _own_address(hosts: Sequence[str]) -> str:
     """Return the address to listen on, normally the one by which ssh or Slurm reaches this machine. Raises OSError."""
-    if node := os.environ.get("SLURMD_NODENAME"):
+    node = os.environ.get("SLURMD_NODENAME")
+    if node:
         name = _slurm_address(node)
         return own_address(route_to(name).other, [name])
-    if connection := os.environ.get("SSH_CONNECTION"):
+    connection = os.environ.get("SSH_CONNECTION")
+    if connection:
         return own_address(connection.split()[2], hosts)
     return own_address("127.0.0.1", hosts, is_exposed=True)
 
@@ -330,7 +332,8 @@ def _slurm_address(node: str) -> str:
     """Return the name or address by which Slurm reaches one of its nodes."""
     command = ["scontrol", "show", "node", node]
     shown = subprocess.run(command, env=local_environment(), capture_output=True, text=True, check=False).stdout
-    return found[1] if (found := re.search(r"NodeAddr=(\S+)", shown)) else node
+    found = re.search(r"NodeAddr=(\S+)", shown)
+    return found[1] if found else node
 
 
 def main() -> None:

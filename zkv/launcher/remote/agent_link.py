@@ -147,7 +147,8 @@ class AgentLink:
         self._launcher.on_ports_closed(self.stack, closed)
 
     def on_ready(self, name: str, pid: int, endpoint: str, boot: int) -> None:
-        if (process := self.processes.get(name)) is not None:
+        process = self.processes.get(name)
+        if process is not None:
             process.pid = pid
             process.endpoint = endpoint
             process.boot_id = boot
@@ -156,7 +157,8 @@ class AgentLink:
     def on_ended(self, name: str, status: int | None, last: bool) -> None:
         """Handle the exit of a process. `status` is None if unknown. `last` means the agent is stopping or lost."""
         self.is_closing |= last
-        if (process := self.processes.pop(name, None)) is not None:
+        process = self.processes.pop(name, None)
+        if process is not None:
             process.up = False
             process.exit_status = status
             process.exit_reason = process.exit_reason or "has exited" * (status is None)

@@ -80,7 +80,8 @@ class Backend(ABC):
         """Release the machines."""
 
     def _agent_command(self, host: Host) -> list[str]:
-        if python := host.python or self._remote.python:
+        python = host.python or self._remote.python
+        if python:
             candidates = f"~/{shlex.quote(python[2:])}" if python.startswith("~/") else shlex.quote(python)
             problem = f"{python} is not a Python with this version of zkv"
         else:
@@ -107,7 +108,8 @@ class Ssh(Backend):
         return len(read_hosts(self._file))
 
     def check(self, previous: Collection[str], copies: int) -> None:
-        if len(gone := sorted({*previous} - {*read_hosts(self._file)})) >= copies:
+        gone = sorted({*previous} - {*read_hosts(self._file)})
+        if len(gone) >= copies:
             raise SettingError(f"the cluster has data on {', '.join(gone)}: list these hosts in {self._file}")
 
     def place(self, name: str, previous: str, taken: Counter[str]) -> tuple[Host, list[str]]:
@@ -230,7 +232,8 @@ class Slurm(Allocation):
         output = salloc.stdout
 
         def read_allocation() -> None:
-            if words := output.readline().decode().split():
+            words = output.readline().decode().split()
+            if words:
                 self._job, _, cluster = words[0].partition(":")
                 self._hosts = words[1:]
                 self._cluster_flags = slurm.cluster_flags(self._remote.options, cluster)

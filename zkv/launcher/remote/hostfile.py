@@ -44,7 +44,8 @@ def read_hosts(path: str) -> dict[str, Host]:
     hosts: dict[str, Host] = {}
     for number, line in enumerate(decode_text(data, errors="replace").splitlines(), 1):
         try:
-            if words := shlex.split(line, comments=True):
+            words = shlex.split(line, comments=True)
+            if words:
                 host = _host(*words)
                 if hosts.setdefault(host.name, host) is not host:
                     raise ValueError(f"{host.name} is listed twice; to run several nodes on a host, increase --nodes")

@@ -38,7 +38,8 @@ def environment() -> dict[str, str]:
     }
     for option in _JOB_OPTIONS:
         names = f"SALLOC_{option}", f"SLURM_{option}"
-        if value := next(filter(None, map(os.environ.get, names)), None):
+        value = next(filter(None, map(os.environ.get, names)), None)
+        if value:
             kept |= dict.fromkeys(names, value)
     return kept
 

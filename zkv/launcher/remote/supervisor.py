@@ -389,7 +389,8 @@ class RemoteSupervisor(Supervisor):
     def on_ports_closed(self, stack: int, ports: Sequence[int]) -> None:
         """Report the deaths of the lost nodes whose ports an agent has found closed."""
         for port in ports:
-            if (node := self._unconfirmed_deaths.pop((stack, port), None)) is not None:
+            node = self._unconfirmed_deaths.pop((stack, port), None)
+            if node is not None:
                 node.was_reaped = True
                 self._report_death(node)
 
@@ -444,7 +445,8 @@ class RemoteSupervisor(Supervisor):
         ):
             return
         for machine in ready:
-            if (node := machine.processes.get(machine.name)) is not None and not node.start_requested:
+            node = machine.processes.get(machine.name)
+            if node is not None and not node.start_requested:
                 where = ["--bind", join_endpoint(machine.address, 0), "--host", machine.host.name]
                 node.start("zkv.cli.node", ["--manager", self._manager_endpoint, *where], self.spec.logs.environment())
 

@@ -136,7 +136,8 @@ def _serving(spec: ClusterSpec) -> Iterator[tuple[Client, AdminLink]]:
     launcher = start_in_background(replace(spec, ports=ports))
     try:
         problems = [f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items()]
-        if problems := ["the data of some shards is missing"] * ("lacks_data" in launcher.status) + problems:
+        problems = ["the data of some shards is missing"] * ("lacks_data" in launcher.status) + problems
+        if problems:
             raise LaunchError(f"{'; '.join(problems)}: start without --shards, and see `zkv status`")
         manager = launcher.status["manager"]["endpoint"]
         timeout_s = min(_TIMEOUT_S, spec.cluster_settings().timeout_limit_ms / 1000)
@@ -145,7 +146,8 @@ def _serving(spec: ClusterSpec) -> Iterator[tuple[Client, AdminLink]]:
             Client(manager, secret=spec.secret, timeout_s=timeout_s, ack="all") as kv,
         ):
             yield kv, link
-        if unsaved := call(RunDir(Path(spec.run_dir)), {"do": "stop"}, timeout_s=_TIMEOUT_S)["not_saved"]:
+        unsaved = call(RunDir(Path(spec.run_dir)), {"do": "stop"}, timeout_s=_TIMEOUT_S)["not_saved"]
+        if unsaved:
             raise LaunchError("; ".join(unsaved.values()))
     except BaseException:
         launcher.process.terminate()

@@ -35,7 +35,8 @@ def check_start(spec: ClusterSpec, previous: Mapping[str, Any], data_dir: Path) 
     for directory in (data_dir / name for name in (MANAGER, *previous["members"])):
         if directory.is_symlink() or os.path.ismount(directory):
             raise UsageError(f"{directory} is a link or a mount point, which the launcher cannot replace: {_BY_HAND}")
-        if others := sorted(path for path in directory.glob("*") if not _REPLACEABLE.fullmatch(path.name)):
+        others = sorted(path for path in directory.glob("*") if not _REPLACEABLE.fullmatch(path.name))
+        if others:
             raise UsageError(f"{others[0]} would be deleted with the old cluster: move it elsewhere")
 
 

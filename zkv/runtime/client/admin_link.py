@@ -231,7 +231,8 @@ class AdminLink:
         offset_ms = float("-inf")
         for _ in range(_TIME_EXCHANGES):
             sent_ms = 1000 * now_s()
-            if not (cluster_ms := self._request(Hello(None), Welcome).cluster_ms):
+            cluster_ms = self._request(Hello(None), Welcome).cluster_ms
+            if not cluster_ms:
                 return 0
             replied_ms = 1000 * now_s()
             offset_ms = max(offset_ms, cluster_ms - replied_ms)
@@ -478,7 +479,8 @@ class AdminLink:
             while (now := now_s()) < deadline:
                 links = self._current_links()
                 if now >= probe_at and MANAGER in dict(links.unconnected()):
-                    if (absent := self._diagnose()) is not None and now_s() >= absent_at:
+                    absent = self._diagnose()
+                    if absent is not None and now_s() >= absent_at:
                         trouble = trouble or self._links.leaders.no_leader_reason or absent
                         break
                     resend_s, resend_at, probe_at = _RESEND_S, 0.0, now_s() + _PROBE_S

@@ -43,7 +43,8 @@ class UserAdmin(TableAdmin):
 
     def find(self, name: str) -> User:
         """Return a user. Raises AdminRefused if there is none of this name."""
-        if (user := self.table().users.get(name)) is None:
+        user = self.table().users.get(name)
+        if user is None:
             raise AdminRefused(f"there is no user {name!r}: `zkv admin user list` shows the users")
         return user
 

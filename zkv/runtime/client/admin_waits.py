@@ -81,7 +81,8 @@ def has_settled(link: AdminLink, status: Mapping[str, Any], processes: Iterable[
 def check_rebalanced(settled: Mapping[str, Any], names: Iterable[str]) -> None:
     """Raise Unavailable if a cluster has settled without giving the new nodes `names` their share."""
     up = {node["name"] for node in settled["nodes"] if node["state"] == "up"}
-    if absent := [name for name in names if name not in up]:
+    absent = [name for name in names if name not in up]
+    if absent:
         raise Unavailable(f"no longer up: {', '.join(absent)}")
     if settled["lost_shards"]:
         raise Unavailable("some shards are lost, and cannot move")

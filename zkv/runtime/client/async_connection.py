@@ -124,7 +124,8 @@ class AsyncConnection(BaseConnection):
         try:
             result = await waiter
         except asyncio.CancelledError:
-            if (cancelled := core.gatherer.call_of(gathered, position)) is not None:
+            cancelled = core.gatherer.call_of(gathered, position)
+            if cancelled is not None:
                 self._abandon(cancelled)
             raise
         if result is not None:

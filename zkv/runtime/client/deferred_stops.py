@@ -86,7 +86,8 @@ class _Deferral:
         """Restore the application's handlers, and run those whose signals have arrived. It may be repeated."""
         self._is_active = False
         for number, handler in self._handlers.items():
-            if (current := _signal.signal(number, handler)) is not self:
+            current = _signal.signal(number, handler)
+            if current is not self:
                 _signal.signal(number, current)  # another greenlet has installed it meanwhile
         timer = self._timer
         self._timer = None

@@ -110,7 +110,8 @@ class Isolation:
 
     def note_environment(self) -> None:
         """Remember the cluster in ZKV_MANAGER for `check_named`, if it is forbidden."""
-        if words := self._words():
+        words = self._words()
+        if words:
             self._leaked.update(set(_endpoints_in_environment()).intersection(words))
 
     def _words(self) -> list[str]:
@@ -136,7 +137,8 @@ def _developers_endpoints() -> list[str]:
     """Return the endpoints of every cluster that a search can find, whichever variables are removed."""
     endpoints = _endpoints_in_environment()
     for run_dir in (default_run_dir(), os.path.expanduser(DEFAULT_RUN_DIR)):
-        if managers := _manager_in(run_dir):
+        managers = _manager_in(run_dir)
+        if managers:
             endpoints += _endpoints_of(managers)
     # If the default port is free, the tests may use it for a cluster of their own.
     if _is_in_use(DEFAULT_MANAGER):
@@ -214,7 +216,8 @@ def find_secret(manager: str, previous: SecretSource = "") -> SecretSource:
     """
     if holds_secret(os.environ.get(SECRET_ENV, "")):
         raise SettingError(f"{SECRET_ENV} must be a path, not the secret itself: put that into {SECRET_TEXT_ENV}")
-    if named := os.environ.get(SECRET_ENV):
+    named = os.environ.get(SECRET_ENV)
+    if named:
         return os.path.abspath(os.path.expanduser(named))
     if os.environ.get(SECRET_TEXT_ENV) and not _is_path(os.environ[SECRET_TEXT_ENV]):
         from zkv.runtime.transport.secret import EnvironmentSecret

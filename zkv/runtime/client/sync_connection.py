@@ -399,7 +399,8 @@ class Connection(BaseConnection):
 
     def _submit(self, pending_call: PendingCall) -> None:
         """Pass a call from the inbox to the core, or remove it from the core if it was abandoned."""
-        if (call := pending_call.call) is None:
+        call = pending_call.call
+        if call is None:
             return
         if pending_call.abandoned:
             if pending_call.submitted:

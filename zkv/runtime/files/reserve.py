@@ -76,7 +76,8 @@ class Reserve:
     def release(self, size: int) -> bool:
         """Give `size` bytes back to the file system, or all that are left. Return whether there were any."""
         with self._lock:
-            if released := min(self.bytes, _round_up(size)):
+            released = min(self.bytes, _round_up(size))
+            if released:
                 self.bytes -= released
                 self._truncate()
         return released > 0

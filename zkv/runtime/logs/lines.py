@@ -44,7 +44,8 @@ class JsonFormatter(logging.Formatter):
             "pid": record.process,
             "message": _field(_message(record)),
         }
-        if traceback := _traceback(record):
+        traceback = _traceback(record)
+        if traceback:
             fields["exception"] = _field(traceback)
         return json.dumps(fields)
 

@@ -87,7 +87,8 @@ class SoleOwnership:
         """Step the core, store its changes, and return its effects. Raises StateUnwritable."""
         self.core.slow_disk_ms = self._watchdog.slow_ms
         effects = self.core.step(*inputs)
-        if pages := self._pages.write(effects):
+        pages = self._pages.write(effects)
+        if pages:
             try:
                 self._write(pages)
             except StateUnwritable as error:

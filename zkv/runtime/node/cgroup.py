@@ -59,7 +59,8 @@ def _levels(process: Path) -> Iterator[tuple[Path, _Files]]:
     """Yield the directories of the process's memory cgroup and of its visible ancestors."""
     groups: dict[_Files, PurePosixPath] = {}
     for line in _read(process / "cgroup").splitlines():
-        if found := re.fullmatch(r"\d+:([^:]*):(/.*)", line):
+        found = re.fullmatch(r"\d+:([^:]*):(/.*)", line)
+        if found:
             if not found[1]:
                 groups[_V2] = PurePosixPath(found[2])
             elif "memory" in found[1].split(","):

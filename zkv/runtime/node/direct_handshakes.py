@@ -114,7 +114,8 @@ class Handshakes:
         self._turns_left -= 1
         handshake = self.by_fd[fd]
         try:
-            if (token := self._read_token(handshake.channel)) is None:
+            token = self._read_token(handshake.channel)
+            if token is None:
                 return None
             if token and (route := self.tokens.redeem(token, now_ms)) is not None:
                 return self._remove(fd), route

@@ -137,7 +137,8 @@ class DirectListener:
     def continue_handshake(self, fd: int, now_ms: float) -> None:
         """Read from a readable connection that is not authenticated yet."""
         assert self._handshakes is not None
-        if (finished := self._handshakes.advance(fd, now_ms)) is not None:
+        finished = self._handshakes.advance(fd, now_ms)
+        if finished is not None:
             handshake, origin = finished
             if self._lacks_share(origin) or not self._add(handshake.socket, handshake.channel, origin):
                 handshake.socket.close()

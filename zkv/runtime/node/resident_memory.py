@@ -115,7 +115,8 @@ class Reclaimer:
             return
         began_ms = self._clock()
         for _ in self._pass:
-            if (took_ms := self._clock() - began_ms) >= step_ms:
+            took_ms = self._clock() - began_ms
+            if took_ms >= step_ms:
                 self._spent_ms += took_ms
                 heap.pace.end(took_ms)
                 return

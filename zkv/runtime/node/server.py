@@ -112,7 +112,8 @@ class NodeServer:
         self.endpoint = address.endpoint(bound)
         self.wal = None
         if config.data_dir is not None:
-            if dangling := link_problem(Path(config.data_dir)):
+            dangling = link_problem(Path(config.data_dir))
+            if dangling:
                 raise SettingError(dangling)
             read_users(Path(config.data_dir))  # refuse a damaged or newer file before anything is written
             self.wal = WalWriter(
@@ -423,7 +424,8 @@ class NodeServer:
 
     def _read_values(self, wal: WalWriter) -> None:
         """Start reading the spilled values that the core has requested. Raises ZkvError if one was unreadable."""
-        if (wanted := self.core.wal.take_reads()) and self.reader is not None:
+        wanted = self.core.wal.take_reads()
+        if wanted and self.reader is not None:
             self.reader.submit(wanted)
         if self.core.wal.damage is not None:
             raise ZkvError(f"a value stored in the data directory {wal.path} was lost: {self.core.wal.damage}")
@@ -498,7 +500,8 @@ class NodeServer:
         if wal is None or maintenance is None:
             return
         wal.check()
-        if must_rewrite := not maintenance.is_up_to_date:
+        must_rewrite = not maintenance.is_up_to_date
+        if must_rewrite:
             self._rewrite(wal, maintenance)
         self._await_disk_in_map(with_peers=must_rewrite)
 

@@ -51,7 +51,8 @@ def read_users(directory: Path) -> tuple[int, UserTable]:
 
 
 def _parsed(content: bytes) -> tuple[int, UserTable]:
-    if (line := _FIRST_LINE.match(content)) is None or (number := int(line[1])) < FORMAT:
+    line = _FIRST_LINE.match(content)
+    if line is None or (number := int(line[1])) < FORMAT:
         raise wire.Malformed("it does not start with its format")
     if number > FORMAT:
         raise NewerFormat(f"it has format {number}, but this version reads format {FORMAT}")

@@ -20,7 +20,8 @@ def stack_id() -> int:
     The number is a hash of the machine's boot id and the network namespace. Each container has its own stack, unless it
     uses the host's network.
     """
-    if not (name := network_id()):
+    name = network_id()
+    if not name:
         return 0
     return int.from_bytes(hashlib.blake2b(name.encode(), digest_size=8).digest()) >> 1
 

@@ -222,7 +222,8 @@ class Listeners:
         if self._trouble not in (None, before):
             logger.error("%s; continuing with the previously loaded secret", self._trouble)
         self.fingerprint = keyring.fingerprint()
-        if (first := keyring.secrets[0]) != self._secret:
+        first = keyring.secrets[0]
+        if first != self._secret:
             self._secret = first
             assert self.identities is not None
             self.identities.use_secret(first)

@@ -177,7 +177,8 @@ class ConnectionLimits:
             with suppress(OSError, IndexError), _borrowed(descriptor) as connection:
                 if connection.getsockname()[1] in self.ports and (why := self._violation(connection)):
                     connection.shutdown(socket.SHUT_RDWR)
-                    if (account := self.accounts.pop(descriptor, None)) is not None and account.route:
+                    account = self.accounts.pop(descriptor, None)
+                    if account is not None and account.route:
                         routes.append(account.route)
                     closed[why] += 1
                     self._alert_until_ms = now_ms + ALERT_MS

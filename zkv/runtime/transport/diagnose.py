@@ -85,7 +85,8 @@ def diagnose(endpoint: str, keyring: Keyring | None) -> Diagnosis:
     A user must be accepted by all that reply, because only the leader knows the users.
     """
     for manager in managers_in(endpoint):
-        if (name := address_selection.name_in(manager)) is not None:
+        name = address_selection.name_in(manager)
+        if name is not None:
             resolver.refresh(name)  # start all lookups first, so that the waits for a slow DNS server overlap
     diagnoses = []
     for manager in managers_in(endpoint):

@@ -131,7 +131,8 @@ class Identities:
         return f"{self._rotations} {key.hex()}"
 
     def _factory_of(self, user_id: object) -> RouteFactory | None:
-        if (factory := self._factories.get(user_id)) is not None:
+        factory = self._factories.get(user_id)
+        if factory is not None:
             return factory
         may_be_user = not self._is_complete or self._underived
         is_new = str(user_id).startswith(f"{self._rotations} ") and user_id not in self._role_ids.values()

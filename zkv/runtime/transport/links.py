@@ -154,7 +154,8 @@ class Links:
             self._open(address, endpoint, self.keyring.candidates()[0] if self.keyring else None)
 
     def _open(self, address: int, endpoint: str, keys: CurveKeys | None, *, refresh: bool = True) -> None:
-        if (name := address_selection.name_in(endpoint)) is not None:
+        name = address_selection.name_in(endpoint)
+        if name is not None:
             self._watch_names()  # before the addresses are read, so that no change is missed
             if refresh:
                 resolver.refresh(name)
@@ -284,7 +285,8 @@ class Links:
         if not requests:
             return
         keys = self.keyring.candidates()[0] if self.keyring else None
-        if renews := time_ms >= self._candidates_until_ms:
+        renews = time_ms >= self._candidates_until_ms
+        if renews:
             self._candidates_until_ms = time_ms + self._candidate_ms
             self._candidate_ms = min(2 * self._candidate_ms, HANDSHAKE_MAX_MS)
         for endpoint, request in requests:
@@ -438,7 +440,8 @@ class Links:
             self.send(address, request)
 
     def _connect_direct(self, address: int, reply: bytes) -> None:
-        if (target := self._links[address].target) is not None:
+        target = self._links[address].target
+        if target is not None:
             self.direct.connect(address, split_endpoint(target)[0], reply)
 
     def send_and_wait(self, address: int, frame: bytes) -> bytes | None:
@@ -450,7 +453,8 @@ class Links:
             if direct.send(frame):
                 if not direct.wait(FAST_PATH_WAIT_MS):
                     return None
-                if (arrived := direct.read()) is not None:
+                arrived = direct.read()
+                if arrived is not None:
                     # Any earlier frame is the reply to a request that has been answered on the DEALER.
                     direct.owes_reply = not (arrived and arrived[-1].startswith(wire.MAGIC))
                     return arrived[-1] if arrived else None

@@ -94,7 +94,8 @@ class Receiver:
             for route, frame in frames
             if isinstance(route, ClientRoute) and frame[KIND_SLICE] not in _FRAGMENT_KINDS
         )
-        if floods := {route for route, count in requests.items() if count > CLIENT_BACKLOG_FRAMES}:
+        floods = {route for route, count in requests.items() if count > CLIENT_BACKLOG_FRAMES}
+        if floods:
             self.ban(floods)
             self.dropped["flood"] += len(floods)
             frames[:] = [received for received in frames if received[0] not in floods]

@@ -148,7 +148,8 @@ def wait_for_addresses(host: str, wait_s: float) -> tuple[str, ...]:
     entry = _entries.get(host, _Entry())
     while _lookups.has_job(host) and now_ms() < entry.started_ms + 1000 * wait_s:
         time.sleep(_POLL_S)
-    if found := addresses(host):
+    found = addresses(host)
+    if found:
         return found
     if entry.error is not None:
         raise socket.gaierror(socket.EAI_NONAME, entry.error)
@@ -158,7 +159,8 @@ def wait_for_addresses(host: str, wait_s: float) -> tuple[str, ...]:
 def announce_change() -> None:
     """Set every `Wakeup` of this process."""
     for reference in list(_wakeups):
-        if (wakeup := reference()) is not None:
+        wakeup = reference()
+        if wakeup is not None:
             wakeup.set()
 
 

@@ -77,7 +77,8 @@ class TlsChannel:
             if not self._is_established:
                 self._continue_handshake()
             while self._incoming.pending:  # OpenSSL takes one record at a time from this buffer
-                if not (record := self._decrypt(held)):  # a small buffer is faster than one for the largest record
+                record = self._decrypt(held)
+                if not record:  # a small buffer is faster than one for the largest record
                     return record
                 content += record
             if content:
@@ -105,7 +106,8 @@ class TlsChannel:
         """Called before the last message of the handshake is sent."""
 
     def _flush(self) -> None:
-        if (records := self._outgoing.read()) and self._send(records, NO_SIGNAL) != len(records):
+        records = self._outgoing.read()
+        if records and self._send(records, NO_SIGNAL) != len(records):
             raise BrokenPipeError(errno.EPIPE, "the peer does not read the handshake")
 
 

@@ -128,7 +128,8 @@ class Compactor:
         most_owed_bytes = self._owed_bytes if self.is_behind else inf
         self._owed_bytes = max(0, self._owed_bytes) + PACE * written_bytes
         pace = self._node.compaction_pace
-        if not (step_s := STEP_S if self._is_urgent else pace.allowed_ms(1000 * STEP_S) / 1000):
+        step_s = STEP_S if self._is_urgent else pace.allowed_ms(1000 * STEP_S) / 1000
+        if not step_s:
             return
         began_s = now_s = time.monotonic()
         until_s = began_s + step_s

@@ -207,7 +207,8 @@ def _count_stale_keys(port: WalPort, wal: WalReader) -> tuple[dict[int, int], st
     """Load the stale copies in place of the node's other data. Return their numbers of keys, and any problem."""
     storage = port.state.storage
     port.check_held_segments(wal.files)
-    if not (shards := set(storage.stale.copies)):
+    shards = set(storage.stale.copies)
+    if not shards:
         return {}, ""
     port.state.wal.is_recording = False
     storage.clear_shards(port.recovered.shards.keys())
@@ -232,7 +233,8 @@ def recover(directory: Path) -> list[str]:
     read_format(directory)
     done = []
     with _locked(directory) as lock:
-        if aside := _restorable(directory):
+        aside = _restorable(directory)
+        if aside:
             if has_segments(directory):
                 set_aside(directory)
             (directory / "extent").unlink(missing_ok=True)
@@ -259,7 +261,8 @@ def _problem(directory: Path) -> str:
 
 def _restorable(directory: Path) -> Path | None:
     """Return the newest set-aside WAL with data, if the current WAL has no data and belongs to no other cluster."""
-    if not (asides := _set_asides(directory)):
+    asides = _set_asides(directory)
+    if not asides:
         return None
     try:
         present = replay(directory)

@@ -462,7 +462,8 @@ def move_aside(directory: Path, files: Iterable[Path]) -> Path:
 def set_aside(directory: Path) -> Path:
     """Move the whole WAL into a new `damagedN` directory, and return its path."""
     live = segment_files(directory).values()
-    if others := set(all_segment_files(directory)).difference(live):
+    others = set(all_segment_files(directory)).difference(live)
+    if others:
         move_aside(directory, others)
     aside = move_aside(directory, live)
     for name in ("extent", INCOMPLETE):

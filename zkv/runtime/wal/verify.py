@@ -76,9 +76,11 @@ def node_directories(path: Path) -> list[Path]:
             found := [directory for directory in parent.glob("*/") if _is_readable_node(directory)]
         ):
             return sorted(found, key=lambda directory: natural_order(directory.name))
-    if dangling := link_problem(*sorted([*path.glob("server*"), *path.glob("data/server*")])):
+    dangling = link_problem(*sorted([*path.glob("server*"), *path.glob("data/server*")]))
+    if dangling:
         raise UsageError(dangling)
-    if dumps := sorted(path.glob("*.zkv")):
+    dumps = sorted(path.glob("*.zkv"))
+    if dumps:
         raise UsageError(f"{path} holds dumps and no node's data: specify one of the dumps, such as {dumps[-1]}")
     raise UsageError(
         f"{path} holds no zkv data: specify a run directory, a data directory or the directory of one node"
@@ -129,7 +131,8 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
     """Determine what a restart would serve for each shard, using the newest map that was found (SAFETY 35)."""
     opened = [(node.held, node.may_lack_writes) for node in nodes if node.held and node.held.map.version]
     maps = [held.map for held, _ in opened]
-    if (stored := stored_state(state_dir)) is not None and stored.map.version:
+    stored = stored_state(state_dir)
+    if stored is not None and stored.map.version:
         cluster = stored.map.cluster
         maps.append(stored.map)
     elif maps:

@@ -40,7 +40,8 @@ class CacheChecker:
 
     def check_client(self, client: ClientProcess) -> None:
         """Check all entries of a client that has taken a step."""
-        if not (entries := client.core.cache.entries):
+        entries = client.core.cache.entries
+        if not entries:
             return
         self._until_ms[client] = max(entry.lease.until_ms for entry in entries.values())
         if client.now_ms() < self._until_ms[client]:
@@ -54,7 +55,8 @@ class CacheChecker:
         step_ms = state.now_ms
         state.now_ms = node.now_ms()
         for key, entry in served_entries(client):
-            if (shard := self._shards.get(key)) is None:
+            shard = self._shards.get(key)
+            if shard is None:
                 shard = self._shards[key] = shard_of(key, len(self._commits.writes))
             if shard in primary.active:
                 self._check_committed(client, shard, key, entry)

@@ -267,7 +267,8 @@ class CommitChecker:
 
     def check_logged(self, core: Node, shard: int, version: int) -> None:
         """Check that a write which `core` acknowledges is in the WAL of an in-sync replica (SAFETY 70)."""
-        if (own := self._processes[core.boot].wal) is None or not own.trouble:
+        own = self._processes[core.boot].wal
+        if own is None or not own.trouble:
             return  # it has no WAL, or has appended all its records
         wals = (self._processes[boot].wal for boot in core.map.shards[shard].replicas)
         if not any(wal is not None and wal.logged.get(shard, 0) >= version for wal in wals):

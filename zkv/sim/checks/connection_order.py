@@ -65,7 +65,8 @@ class OrderChecker:
         else:
             requests.direct = {sent: kept for sent, kept in requests.direct.items() if sent > requests.answered}
             ahead = [requests.sent] if is_direct else list(requests.direct)
-        if (earlier := max(ahead, default=0)) > requests.answered:
+        earlier = max(ahead, default=0)
+        if earlier > requests.answered:
             raise Violation(
                 "out-of-order",
                 f"request {number} of {pid} can overtake the unconfirmed request {earlier}, "

@@ -89,7 +89,8 @@ class RandomFastPath(FastPath):
             client = self.guard.client_id(source, header.sender) if isinstance(source, ClientRoute) else header.sender
             for key in request.keys:
                 self.node.execution_order.record_fast(client, key, self.node.arrivals)
-            if counter := FAST_CALL_COUNTERS.get(request.op):
+            counter = FAST_CALL_COUNTERS.get(request.op)
+            if counter:
                 self.state.counters[counter] += 1
         return True
 
@@ -223,7 +224,8 @@ class CheckedNode(MeteredNode):
             self._frame_order[id(frame)] = None if waits or id(frame) in self._frame_order else place
         sent = super().step(frames, now_ms, clock, events)
         self.state.counters[NODE_STEPS] += 1
-        if 0 < (corrected_ms := self.state.clock.at(now_ms)) < self.step_start_ms:
+        corrected_ms = self.state.clock.at(now_ms)
+        if 0 < corrected_ms < self.step_start_ms:
             self.setbacks.append((self.step_start_ms, corrected_ms))
         return sent
 
@@ -235,7 +237,8 @@ class CheckedNode(MeteredNode):
     def record_request(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Record a request, and check that it does not overtake an earlier one on the same connection (SAFETY 24)."""
         self.on_request_seen(source, self, header.sender, read(Request, frame))
-        if (place := self._frame_order.get(id(frame))) is not None:
+        place = self._frame_order.get(id(frame))
+        if place is not None:
             if place < self._last_handled.get(source, 0):
                 raise Violation("out-of-order", f"{self.name} handled two requests from one connection out of order")
             self._last_handled[source] = place

@@ -65,7 +65,8 @@ class CopyChecker:
 
     def contents(self, core: Node, shard: int) -> dict[Any, int]:
         """Return the version of each key in the complete copy that a node has of a shard."""
-        if (copy := core.state.storage.stale.copies.get(shard)) is not None:
+        copy = core.state.storage.stale.copies.get(shard)
+        if copy is not None:
             return self._contents[shard, copy.report.position]
         return _versions(core.state.storage.store.tables[shard])
 
@@ -77,7 +78,8 @@ class CopyChecker:
         in_memory = {shard for shard, copy in previous.core.state.storage.stale.copies.items() if copy.memory}
         # A node that could log no map takes its shards for empty when it gets one (`RecoveredShards.on_first_map`).
         empty = set() if process.core.map.version else {shard for shard, position in had.items() if not position}
-        if missing := had.keys() - has.keys() - in_memory - empty:
+        missing = had.keys() - has.keys() - in_memory - empty
+        if missing:
             raise Violation("discarded-copy", f"{process.pid} starts without its copies of shards {sorted(missing)}")
 
     def check_node(self, process: NodeProcess) -> None:
@@ -125,7 +127,9 @@ class CopyChecker:
         writes = self._commits.writes[shard]
         if store.positions[shard] != position:
             return
-        if (found := _versions(store.tables[shard])) != (kept := self._contents[shard, position]):
+        found = _versions(store.tables[shard])
+        kept = self._contents[shard, position]
+        if found != kept:
             raise Violation("discarded-copy", f"{process.pid} set shard {shard} aside with {kept}, and loaded {found}")
         for key, version in found.items():
             write = writes[version]

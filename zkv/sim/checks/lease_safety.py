@@ -83,7 +83,8 @@ class LeaseChecker:
 
     def _ending_version(self, shard: int, epoch: int) -> int:
         """Return the map version that ended an epoch. A node with that map grants no more for the epoch (SAFETY 12)."""
-        if versions := [version for later, version in self._changes[shard] if later > epoch]:
+        versions = [version for later, version in self._changes[shard] if later > epoch]
+        if versions:
             return min(versions)  # an abandoned timeline may have come first, with higher epochs and versions
         raise Violation("invalid-map", f"a node uses an epoch of shard {shard} after {epoch}, and none is durable")
 

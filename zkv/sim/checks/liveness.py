@@ -209,7 +209,8 @@ class Liveness:
         # If too few nodes are left, a shard cannot have the `min_in_sync` replicas that a write needs.
         shards = sim.map.shards
         needed = sim.settings.min_in_sync
-        if writable := [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed]:
+        writable = [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed]
+        if writable:
             self._write_all(client, writable)
 
     def _wait_until_settled(self) -> None:

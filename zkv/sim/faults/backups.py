@@ -58,7 +58,8 @@ class Backups:
         if sim.manager.alive:
             return
         formed = [state for state in sim.state_history if state.map.version]
-        if abandoned := [state for state in formed if not sim.map.descends_from(state.map.version)]:
+        abandoned = [state for state in formed if not sim.map.descends_from(state.map.version)]
+        if abandoned:
             sim.counters["managers restored from an abandoned timeline"] += 1
         sim.restart_manager_on(rng.choice(abandoned or formed) if abandoned or rng.random() < 0.8 else None)
 

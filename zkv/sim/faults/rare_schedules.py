@@ -281,7 +281,8 @@ SCHEDULES: Final[dict[int, Callable[[Run], None]]] = {
 
 def start_schedule(run: Run) -> None:
     """Start the schedule of this run, if it has one."""
-    if (schedule := SCHEDULES.get(run.sim.seed % 24)) is not None:
+    schedule = SCHEDULES.get(run.sim.seed % 24)
+    if schedule is not None:
         run.sim.counters["rare schedules started"] += 1
         schedule(run)
 

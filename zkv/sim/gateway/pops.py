@@ -45,7 +45,8 @@ class Pops:
             await redis("PING")
             began_ms = part.now_ms
             warnings = len(redis.server.warnings)
-            if leaves := self._rng.random() < 0.4:
+            leaves = self._rng.random() < 0.4
+            if leaves:
                 redis.leave_after(part.moment_s())
             (reply,) = await redis.pipeline(f"{command} {wait_s}")
         taken_s = part.seconds_since(redis.server, began_ms)

@@ -71,7 +71,8 @@ class Accounts:
         if not is_complete:
             return
         for stream, entry_id, value in self.deliveries:
-            if (added := self._values.get((stream, entry_id))) != value:
+            added = self._values.get((stream, entry_id))
+            if added != value:
                 raise Violation("wrong-group", f"{id_text(entry_id)} was delivered as {value!r}, but is {added!r}")
         for stream, generation in self._live.items():
             for name, owed in generation.owed.items():
@@ -80,10 +81,12 @@ class Accounts:
     def _balance(self, name: GroupName, group: StoredGroup, owed: set[bytes], present: Collection[bytes]) -> None:
         handled = self._handled[name] & owed
         waiting = {*group.pending, *group.undelivered}
-        if both := handled & waiting:
+        both = handled & waiting
+        if both:
             raise Violation("wrong-group", f"{name} has handled {_texts(both)}, but has not completed them")
         lost = owed - handled - waiting
-        if skipped := lost.intersection(present):
+        skipped = lost.intersection(present)
+        if skipped:
             raise Violation("wrong-group", f"{name} will never handle {_texts(skipped)}")
         if len(lost) != group.record.trimmed:
             raise Violation("uncounted-loss", f"{name} has lost {_texts(lost)}, but counts {group.record.trimmed}")
@@ -100,7 +103,8 @@ class Accounts:
             elif isinstance(write.value, str) and write.value in self.receipts:
                 self._record_receipt(*self.receipts[write.value])
         for write in {write.key: write for write in step if write.key in streams}.values():
-            if (header := header_of(write.value)) is not None:
+            header = header_of(write.value)
+            if header is not None:
                 self._live[write.key] = self._generations[member_prefix(write.shard, header.generation)]
                 self._advance(write.key, write.version)
             elif self._live.pop(write.key, _Generation()).stored.groups and write.key not in self.cleared:
@@ -116,7 +120,8 @@ class Accounts:
             members[name] = write.value
 
     def _record_receipt(self, name: GroupName, ids: Sequence[bytes]) -> None:
-        if twice := self._handled[name].intersection(ids):
+        twice = self._handled[name].intersection(ids)
+        if twice:
             raise Violation("wrong-group", f"a second transaction has handled {_texts(twice)} for {name}")
         self._handled[name].update(ids)
         self._counters["entries handled by groups"] += len(ids)
@@ -147,7 +152,8 @@ class Accounts:
 
     def _check_kept(self, stream: bytes, before: StoredStream, trimmed: Sequence[bytes]) -> None:
         for name, group in before.groups.items():
-            if owed := [key for key in trimmed if key > group.record.position or key in group.pending]:
+            owed = [key for key in trimmed if key > group.record.position or key in group.pending]
+            if owed:
                 raise Violation("uncounted-loss", f"{stream!r} has not kept {_texts(owed)} for the group {name!r}")
         self._counters["entries trimmed once they were handled"] += len(trimmed)
 

@@ -95,7 +95,8 @@ class StoredGroup:
             if run.claim > self.record.last_claim:
                 yield f"{run} has a claim that {self.record} has not issued"
         found = {suffix for suffix in self._members if not suffix.startswith(CONSUMER)}
-        if found != (implied := {suffix for run in self.runs for suffix in _members_of(run)}):
+        implied = {suffix for run in self.runs for suffix in _members_of(run)}
+        if found != implied:
             yield f"the runs lack the members {sorted(implied - found)}, and do not imply {sorted(found - implied)}"
         yield from self._faults_of_counters()
 
@@ -142,7 +143,8 @@ class StoredStream:
             faults.append(f"{summary} describes the groups {[*self.groups]} and the deleted ones {self._deleted}")
         if len(set(numbers)) < len(numbers) or max(numbers, default=0) > summary.last_number:
             faults.append(f"the groups have the numbers {numbers} in spite of {summary}")
-        if orphans := self._scopes.keys() - numbers:
+        orphans = self._scopes.keys() - numbers
+        if orphans:
             faults.append(f"members belong to the unknown groups {orphans}")
         if faults:
             raise Violation("invariant", f"{where}: {faults[0]}")

@@ -71,7 +71,8 @@ class TcpConnection(asyncio.Transport):
     def _read(self, *arrived: bytes) -> None:
         self._unread += arrived
         while self._unread and not (self._is_closed or self._is_paused or self._has_read_eof):
-            if data := self._unread.popleft():
+            data = self._unread.popleft()
+            if data:
                 self._protocol.data_received(data)
             else:
                 self._has_read_eof = True

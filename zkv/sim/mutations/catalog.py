@@ -719,7 +719,8 @@ def watch_history_sent_with_wrong_epoch(patch: Patch) -> None:
         batches = original(self, shards, epochs)
         while True:
             epochs[:] = [self.state.map.shards[shard].epoch for shard in shards]
-            if (batch := next(batches, None)) is None:
+            batch = next(batches, None)
+            if batch is None:
                 return
             yield batch
 

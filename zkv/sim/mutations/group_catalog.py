@@ -90,7 +90,8 @@ def rule_61_numbers_reused(patch: Patch) -> None:
     """A new group gets the number of a deleted one, and with it the members that have not been removed yet."""
 
     def create(stream: Collection, *arguments: Any) -> Any:
-        if (summary := summary_of(stream)).last_number != summary.groups:
+        summary = summary_of(stream)
+        if summary.last_number != summary.groups:
             stream.put(SUMMARY, summary._replace(last_number=summary.groups).packed())
         return groups.create(stream, *arguments)
 

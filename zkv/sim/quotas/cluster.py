@@ -111,7 +111,8 @@ class QuotaCluster(OperatedCluster):
         """Raise `Violation` unless the manager has each policy that was confirmed, or the one that replaces it."""
         policies = self.manager.core.state.policies.table.policies
         for name in sorted(self._requested) if self.keeps_policies else ():
-            if (found := policies.get(name, NO_POLICY)) not in self._expected_policies(name):
+            found = policies.get(name, NO_POLICY)
+            if found not in self._expected_policies(name):
                 raise Violation("lost-policy", f"{name} has {found}, but {self._confirmed.get(name)} was confirmed")
 
     def _record_result(self, operation: Operation, op: int, operand: int | None, status: int, value: Any) -> None:

@@ -107,5 +107,6 @@ class KeepingTrial(QuotaTrial):
         before = self.sizes()
         yield
         self._pause()
-        if lost := sorted(before.keys() - self.sizes().keys()):
+        lost = sorted(before.keys() - self.sizes().keys())
+        if lost:
             raise Violation("wrong-eviction", f"{cause} has evicted {lost}, when {self._describe(before)}")

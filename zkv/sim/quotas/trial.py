@@ -86,7 +86,8 @@ class QuotaTrial:
 
     def empty(self) -> None:
         """Delete all keys of the namespace."""
-        if keys := list(self.sizes()):
+        keys = list(self.sizes())
+        if keys:
             self._call(operations.DELETE, keys)
 
     def _let_primaries_report(self) -> None:

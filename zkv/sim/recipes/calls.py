@@ -119,7 +119,8 @@ class Calls:
         """Cancel a write. It must take effect before the next call on its key, or never (SAFETY 24)."""
         part = self._part
         key = self._part.unique()
-        if is_dropped := self._rng.random() < 0.5:
+        is_dropped = self._rng.random() < 0.5
+        if is_dropped:
             part.block(current_host(), "requests", 0.0001, drops=True)  # only a retry could then deliver the write
         await part.cancel_soon(part.kv.put(key, 1) if self._rng.random() < 0.6 else part.kv.mput({key: 1}))
         if is_dropped and not part.run.in_fault_phase:

@@ -167,14 +167,16 @@ class CollectionActions:
 
     def _run_job(self, client: ClientProcess) -> Procedure[None]:
         """Put jobs, take one and complete it, as a worker does. Random calls rarely complete a job in time."""
-        if queues := [name for name in self.names if name.kind == QUEUE]:
+        queues = [name for name in self.names if name.kind == QUEUE]
+        if queues:
             name = self._rng.choice(queues)
             methods = ("put", "put", "put", "take", "done")  # half of the jobs have a delay
             yield from self._plain(client, (self._draw(name, [method]) for method in methods))
 
     def _wait(self, client: ClientProcess) -> Procedure[None]:
         """Wait for an item of a deque, a sorted set or a queue, and take it."""
-        if names := [name for name in self.names if name.kind in TAKING]:
+        names = [name for name in self.names if name.kind in TAKING]
+        if names:
             name = self._rng.choice(names)
             owner = self._rng.choice((CLIENT, SHARING_CLIENT))
             try:
@@ -206,7 +208,8 @@ class CollectionActions:
 
     def read_all(self, client: ClientProcess) -> Procedure[None]:
         """Read all that the keys hold in the end."""
-        if error := (yield from self._plain(client, [call for name in self.names for call in self._whole_reads(name)])):
+        error = yield from self._plain(client, [call for name in self.names for call in self._whole_reads(name)])
+        if error:
             raise Violation("unavailable", f"cannot read a collection after healing: {error}") from error
 
     # --- In pipelines -------------------------------------------------------------------------------------------------

@@ -97,7 +97,8 @@ def _check_lists(process: NodeProcess) -> None:
     streams = []
     for shard, names in registry.anchors.items():
         for name in names:
-            if header := header_of(unpack_entry(store.tables[shard].get(name, ABSENT))[1]):
+            header = header_of(unpack_entry(store.tables[shard].get(name, ABSENT))[1])
+            if header:
                 prefix = member_prefix(shard, header.generation)
                 if store.value(shard, prefix) is None and process.boot not in process.core.map.shards[shard].replicas:
                     continue  # a learner can have a header and an earlier generation before it gets this anchor
@@ -173,7 +174,9 @@ def _check_inline(process: NodeProcess, shard: int, present: list[bytes]) -> Non
     """Require that each inline header holds all members of its generation, and that none is an entry (SAFETY 50)."""
     store = process.core.state.storage.store
     for key in present:
-        if (header := header_of(value := store.value(shard, key))) and header.cursor == INLINE:
+        value = store.value(shard, key)
+        header = header_of(value)
+        if header and header.cursor == INLINE:
             prefix = member_prefix(shard, header.generation)
             _compare(process, f"length of {key!r}", header.length, len(members_of(value)))
             entries = store.collections.members.select(shard, prefix, prefix + END, 1)
@@ -185,7 +188,8 @@ def _check_deques(process: NodeProcess, shard: int, present: list[bytes]) -> Non
     """Compare the header of each deque with its items. Their positions may have gaps and fractions."""
     table = process.core.state.storage.store.tables[shard]
     for key in present:
-        if (header := header_of(unpack_entry(table[key])[1])) and header.kind == DEQUE:
+        header = header_of(unpack_entry(table[key])[1])
+        if header and header.kind == DEQUE:
             prefix = member_prefix(shard, header.generation)
             positions = [name[len(prefix) :] for name in present if name.startswith(prefix) and name != prefix]
             _compare(process, f"length of {key!r}", header.length, len(positions))

@@ -139,7 +139,8 @@ class StreamFollowers:
                     self._headers[member_prefix(shard, header.generation)].add(version)
                 elif isinstance(key, bytes) and type(value) is str and value in self._stream_of and is_member(key):
                     entry = _Entry(version, key[-STREAM_ID_BYTES:], value, key)
-                    if entry not in (entries := self._stream_of[value].applied):
+                    entries = self._stream_of[value].applied
+                    if entry not in entries:
                         insort(entries, entry)
 
     def _committed(self, stream: _Stream, after: bytes = b"") -> list[_Entry]:

@@ -324,7 +324,8 @@ class Actions:
         accounts = set(self.accounts)
         if accounts <= seen.reads.keys() and accounts.isdisjoint(self.timeline.evicted) and seen.lists.outcome == OK:
             self.sim.counters["bank totals checked"] += 1
-            if total := sum(balance_of(seen.reads[key]) for key in accounts):
+            total = sum(balance_of(seen.reads[key]) for key in accounts)
+            if total:
                 raise Violation("partial-transaction", f"the balances add up to {total} instead of 0: {seen}")
 
     def _append(self, tx: RecordingTransaction) -> Procedure[None]:
@@ -477,7 +478,8 @@ class Actions:
         """Read keys one after the other, so that a transaction that is visible only in part would show."""
         for key in self._any_keys() if op == operations.GET else self._some(self._lists()):
             seen = self.begin(client)
-            if reply := (yield from self._send(seen, One(op, key, _checked_reply, timeout_s=self._timeout_s()))):
+            reply = yield from self._send(seen, One(op, key, _checked_reply, timeout_s=self._timeout_s()))
+            if reply:
                 seen.record_read(key, reply.value)
                 if op == operations.GET_ANY:
                     seen.reads.clear()  # a backup shows a write when it commits, which is after its moment
@@ -541,10 +543,12 @@ class Actions:
         lists = [key for key in self._lists() if self.shard_of(key) == shard]
         found: dict[Any, Any] = {}
         cursor: int | None = 0
-        if (watch := (yield from _read_shard(operations.WATCH, shard, None, wire.NOW))) is None:
+        watch = yield from _read_shard(operations.WATCH, shard, None, wire.NOW)
+        if watch is None:
             return
         while cursor is not None:
-            if (reply := (yield from _read_shard(operations.SCAN, shard, mode, cursor))) is None:
+            reply = yield from _read_shard(operations.SCAN, shard, mode, cursor)
+            if reply is None:
                 return
             page = Page(*reply.value)
             found.update(zip(map(as_named, page.keys or ()), page.values or (), strict=True))
@@ -578,7 +582,8 @@ def _read_shard(op: int, shard: int, value: int | None, operand: int) -> Procedu
 
 
 def _check_hidden(kind: str, keys: Iterable[bytes]) -> None:
-    if internal := list(filter(is_internal, keys)):
+    internal = list(filter(is_internal, keys))
+    if internal:
         raise Violation(kind, f"a scan or watch returned internal keys: {internal}")
 
 

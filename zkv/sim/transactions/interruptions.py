@@ -135,7 +135,8 @@ class ProcedureSupervisor:
                 resume = partial(procedure.send, result)
                 if is_waiting or result is UNFINISHED:
                     self._counters["exceptions while waiting for a step"] += 1
-                    if isinstance(interruption := self._new_error(), Cancelled):
+                    interruption = self._new_error()
+                    if isinstance(interruption, Cancelled):
                         raise interruption
                     resume = partial(procedure.throw, interruption)
         finally:
@@ -164,7 +165,8 @@ class ProcedureSupervisor:
         assert isinstance(core, CheckedClient)
         self._calls[call] = seen
         self._cores[core] = None
-        if (sent := core.fast_path.in_flight) is not None and sent.batch and call in core.calls:
+        sent = core.fast_path.in_flight
+        if sent is not None and sent.batch and call in core.calls:
             self._fast[core.client, sent.batch, 0] = seen
 
     def authors(self) -> dict[Identity, Observation]:

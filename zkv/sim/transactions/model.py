@@ -146,7 +146,8 @@ class ModelQueue(ModelCollection):
         ][:most]
 
     def get(self, name: bytes) -> list[Any] | None:
-        if (job := self.items.get(name)) is None:
+        job = self.items.get(name)
+        if job is None:
             return None
         due_in_ms = job.due_ms - self.context.now_ms if job.due_ms else None
         return [STATES.index(self._status(job)), job.claim, job.value, job.priority, job.tries, due_in_ms]
@@ -159,7 +160,8 @@ class ModelQueue(ModelCollection):
     def cancel(self, name: bytes) -> int | None:
         if name not in self.items:
             return None
-        if (status := self._status(self.items[name])) != "taken":
+        status = self._status(self.items[name])
+        if status != "taken":
             del self.items[name]
         return STATES.index(status)
 

@@ -154,13 +154,15 @@ class ModelCheck:
                     f"{call} should give {expected!r} on {before} at moment {effect.moment}, time {now_ms}: {seen}",
                 )
             self.results += call.result is not NO_RESULT
-        if repeated := {claim for claim in claims if self._claims.setdefault(claim, effect) is not effect}:
+        repeated = {claim for claim in claims if self._claims.setdefault(claim, effect) is not effect}
+        if repeated:
             raise Violation("wrong-lock", f"the claims {repeated} were given out before: {seen}")
 
     def _compare_stored(self, entries: dict[Key, ModelEntry], stored: Mapping[Key, Any], seen: Observation) -> None:
         for key, entry in entries.items():
             before = self._states[-1][key]
-            if (write := stored.get(key)) is None:
+            write = stored.get(key)
+            if write is None:
                 if entry != before and self._is_complete:
                     raise Violation("partial-transaction", f"{key!r} did not become {entry}: {seen}")
                 continue
@@ -180,7 +182,8 @@ class ModelCheck:
             prefix = member_prefix(self._shard_of(key), header.generation) + ENTRY
             written = (write for write in effect.writes if is_member(write.key) and write.value is not None)
             for entry_id in sorted(write.key[len(prefix) :] for write in written if write.key.startswith(prefix)):
-                if entry_id <= (last := self._last_ids.get(key, b"")):
+                last = self._last_ids.get(key, b"")
+                if entry_id <= last:
                     raise Violation("wrong-result", f"{key!r} got the id {entry_id.hex()} after {last.hex()}")
                 self._last_ids[key] = entry_id
                 self.ids += 1
@@ -195,7 +198,8 @@ class ModelCheck:
         differences = []
         for state in self._states_during(seen):
             for now_ms in seen.cluster_times or (0,):
-                if not (difference := self._difference(seen, state, now_ms)):
+                difference = self._difference(seen, state, now_ms)
+                if not difference:
                     self.results += len(seen.calls)
                     return
             differences.append(difference)
@@ -245,7 +249,8 @@ def _uncaught(calls: Iterable[ModelCall], state: dict[Key, ModelEntry]) -> list[
     entries = state.copy()
     errors = []
     for call in calls:
-        if (expected := evaluate(entries, call, CallContext(0))) == call.result:
+        expected = evaluate(entries, call, CallContext(0))
+        if expected == call.result:
             continue
         if expected in ERRORS and (call.result is NO_RESULT or _is_blind(call)):
             errors.append(expected)

@@ -250,7 +250,8 @@ class ModelSortedSet(ModelCollection):
         if_greater: bool = False,
         if_less: bool = False,
     ) -> bool:
-        if (before := self.items.get(member)) is None:
+        before = self.items.get(member)
+        if before is None:
             return not if_present
         return not (if_absent or (if_greater and score <= before) or (if_less and score >= before))
 

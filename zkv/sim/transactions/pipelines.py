@@ -134,7 +134,8 @@ def run_plain_pipeline(actions: Actions, client: ClientProcess, calls: Sequence[
             actions.fail(seen, error)
         return
     for seen, last_moment in answered:
-        if failure := errors.get(id(seen.calls[0])):  # only the first operation of a series can meet a fault
+        failure = errors.get(id(seen.calls[0]))
+        if failure:  # only the first operation of a series can meet a fault
             actions.fail(seen, failure)
         else:
             actions.end(seen, OK)

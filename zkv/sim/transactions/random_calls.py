@@ -159,7 +159,8 @@ class RandomCalls:
             return self._rng.choice((0, f"{self._padding}0".encode()))
 
         def value() -> int | bytes | tuple[int]:
-            chosen = common() if (chance := self._rng.random()) < 0.4 else self._value()
+            chance = self._rng.random()
+            chosen = common() if chance < 0.4 else self._value()
             return (chosen,) if chance > 0.8 and isinstance(chosen, int) else chosen  # `_pop_text` refuses a tuple
 
         match method:

@@ -102,7 +102,8 @@ def _flush(actions: Actions, rng: random.Random) -> Procedure[SeenFlush]:
     flush = Flush(prefix)
     yield from flush.begin(_CLIENT)
     begun_moment = actions.timeline.moment
-    if pause_s := rng.choice((0, 0.02, 0.1, 0.3)):
+    pause_s = rng.choice((0, 0.02, 0.1, 0.3))
+    if pause_s:
         yield Pause(pause_s)
     while not flush.done:
         for batch in (yield from flush.next_batches(_CLIENT)):
@@ -123,7 +124,8 @@ def _entries(rng: random.Random) -> Procedure[SeenScan]:
         try:
             entries += [entry for page in (yield from scan.steps(_CLIENT)) for entry in _CLIENT._entries(page)]
         except ZkvError:
-            if (failures := failures + 1) > 2:
+            failures = failures + 1
+            if failures > 2:
                 raise
         if scan.done:
             keys = _stored(entry.key for entry in entries)

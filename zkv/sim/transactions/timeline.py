@@ -130,7 +130,8 @@ class Timeline:
             if earlier and write.moment < earlier[-1].moment:
                 raise Violation("dependency-cycle", f"a locked key changed: {earlier[-1]} was applied before {write}")
             earlier.append(write)
-            if (token := token_of(write.value)) and self._by_token.setdefault(token, write) is not write:
+            token = token_of(write.value)
+            if token and self._by_token.setdefault(token, write) is not write:
                 raise Violation("duplicate-write", f"{self._by_token[token]} was applied again as {write}")
         for transaction in filter(self.members.__contains__, self._decided):
             self._check_group(transaction, is_complete=is_complete)
@@ -294,7 +295,8 @@ class Timeline:
         if scan.keys is None:
             is_right = len(lasting) <= scan.total <= len(possible)
         else:
-            is_right = len(found := set(scan.keys)) == len(scan.keys) and lasting <= found <= possible
+            found = set(scan.keys)
+            is_right = len(found) == len(scan.keys) and lasting <= found <= possible
             rows = zip(scan.keys, scan.values or (), strict=False)
             is_right = is_right and all(value in held[key] for key, value in rows)
         if not is_right:
@@ -314,15 +316,18 @@ class Timeline:
     def _difference(self, observation: Observation, moment: int, pending: Mapping[bytes, Any]) -> str:
         """Describe a read of an attempt that differs from the state at `moment` with `pending`, or return ""."""
         for key, value in observation.reads.items():
-            if (actual := pending.get(key, self._value_at(key, moment))) != value:
+            actual = pending.get(key, self._value_at(key, moment))
+            if actual != value:
                 return f"{key!r} was {actual!r}"
         for key, since in observation.watched.items():
             if key in pending:
                 return f"an earlier member had written the watched key {key!r}"
-            if written := [write for write in self._by_key.get(key, ()) if since < write.moment <= moment]:
+            written = [write for write in self._by_key.get(key, ()) if since < write.moment <= moment]
+            if written:
                 return f"a key that was watched from moment {since} had had {written[0]}"
         for seen in observation.ranges:
-            if (rows := self._range_at(seen._replace(own={**pending, **seen.own}), moment)) != seen.rows:
+            rows = self._range_at(seen._replace(own={**pending, **seen.own}), moment)
+            if rows != seen.rows:
                 return f"a range was {rows}"
         return ""
 

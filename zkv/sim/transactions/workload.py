@@ -108,7 +108,8 @@ class TransactionWorkload(ClientWorkload):
     def _on_hesitation(self) -> None:
         """Let other clients read, and so meet the prepared writes."""
         running = [process for process in self._clients if process.alive and not process.paused]
-        if running := [process for process in running if not self.streams.follows(process)]:
+        running = [process for process in running if not self.streams.follows(process)]
+        if running:
             for read in self.actions.reads:
                 self._run(reader := self.rng.choice(running), read(reader))
 

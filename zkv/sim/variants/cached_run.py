@@ -120,7 +120,8 @@ class CachedPart(Part):
         sim = self.sim
         missed = []
         for key in keys:
-            if (result := client.core.cache.find(key, client.now_ms())) is None:
+            result = client.core.cache.find(key, client.now_ms())
+            if result is None:
                 missed.append(key)
             elif is_recorded:
                 self._record_hit(client, key, result)

@@ -54,7 +54,8 @@ class DisasterCluster(SimCluster):
         """Check the copy from which a lost shard continues, and forget the commits that it lacks."""
         core = self.by_boot[entry.primary].core
         recovered = core.wal.recovered_positions()
-        if (position := (recovered | complete_copies(core)).get(shard)) is None:
+        position = (recovered | complete_copies(core)).get(shard)
+        if position is None:
             raise Violation("missing-commit", f"shard {shard} continues on {core.name}, which has no copy of it")
         self._check_newest(shard, position)
         self.commit_checker.adopted.add((shard, core.boot))
@@ -102,7 +103,8 @@ class DisasterRun:
         for name in self._shuffled():
             self._write(rng.choice((0, 0, 6)))
             self._stop(name)
-        if with_manager := rng.random() < 0.5:
+        with_manager = rng.random() < 0.5
+        if with_manager:
             sim.crash_manager()
         self._damage(rng.sample(sorted(sim.nodes), rng.randrange(len(sim.nodes))))
         if with_manager:

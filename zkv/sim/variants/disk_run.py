@@ -112,7 +112,8 @@ class DiskCluster(SimCluster):
 
     def persist(self, effect: Persist) -> None:
         for shard, entry in effect.delta.shards.items() if effect.delta and self.volumes else ():
-            if copy := self.by_boot[entry.primary].core.state.storage.stale.copies.get(shard):
+            copy = self.by_boot[entry.primary].core.state.storage.stale.copies.get(shard)
+            if copy:
                 self.commit_checker.resume_from(shard, entry.primary, copy.report.position)
         super().persist(effect)
         if self.on_new_timeline and effect.delta is not None and effect.delta.version != effect.delta.base + 1:
@@ -149,7 +150,8 @@ class DiskCluster(SimCluster):
         manager.wall_ms = max(manager.wall_ms, int(self.clock.now_ms) + WALL_MS)
         # Clients ignore lower versions, so the clock must not be behind that of a manager whose map they have.
         seen = (process.core.map.version for process in self.processes.values() if isinstance(process, ClientProcess))
-        if (version := max(seen, default=0)) > manager.core.map.version:
+        version = max(seen, default=0)
+        if version > manager.core.map.version:
             manager.wall_ms = max(manager.wall_ms, ORIGIN_MS + (version >> MAPS_PER_MS_BITS) + 1)
         return manager
 
@@ -202,7 +204,8 @@ class DiskPart(Part):
     def start(self) -> None:
         if self.restore_share:
             self.backups.begin()
-        if (rng := random.Random(f"{self.run.seed} full")).random() < FILL_SHARE:
+        rng = random.Random(f"{self.run.seed} full")
+        if rng.random() < FILL_SHARE:
             self.sim.copy_checker.expects_adoptions = True
             FullDisks(self.sim, rng, lambda: self.run.in_fault_phase).begin()
         rng = random.Random(f"{self.run.seed} stops")

@@ -168,7 +168,8 @@ class DumpPart(Part):
             return
         held = {key: value for key, (value, _) in entries_of(dump.data).items() if as_named(key) in accounts}
         self.sim.counters["bank totals checked in dumps"] += bool(held)
-        if total := sum(map(balance_of, held.values())):
+        total = sum(map(balance_of, held.values()))
+        if total:
             raise Violation("wrong-dump", f"the balances in a dump add up to {total} instead of 0: {held}")
 
     def _load(self, dump: bytes, *, if_absent: bool = False) -> SimulatedLoad:
@@ -263,7 +264,8 @@ class DumpPart(Part):
         ledger = self.sim.ledger
         assert ledger is not None
         for dump in self.dumps:
-            if (complete := dump.snapshots()) and dump.names_rounds:
+            complete = dump.snapshots()
+            if complete and dump.names_rounds:
                 check_one_moment(complete, sim.history, ledger)
                 sim.counters["dump moments checked"] += 1
             for snapshot in complete:

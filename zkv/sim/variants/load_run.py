@@ -233,7 +233,8 @@ class LoadWorkload(ClientWorkload):
         tally.begin(len(keys))
         results = yield Many(operations.PUT, keys, finish, values=values, ttls=ttls, stored=True)
         tally.end_each(results)
-        if error := main_error(results):
+        error = main_error(results)
+        if error:
             raise error
 
     def check_healed(self, wait: Wait) -> None:

@@ -94,7 +94,8 @@ class QuotaPart(Part):
         self._call_pause_ms = rng.choice((20.0, 50.0))
         self._command_pause_ms = rng.choice((100.0, 400.0, 1500.0))
         self.sim.node_observers.append(ShardChecker(self.sim.counters).check_writes)
-        if tenants := [part for part in self.run.parts_of(ClientPart) if part.workload.has_namespace]:
+        tenants = [part for part in self.run.parts_of(ClientPart) if part.workload.has_namespace]
+        if tenants:
             namespace = rng.choice(TRANSACTION_NAMES)
             self.sim.quota_checker.with_moves.add(namespace)
             for part in tenants:

@@ -125,7 +125,8 @@ class StandbyProcess(ManagerProcess):
             case Probe(boot):
                 sim.probe(self, boot)
             case Swap(_, pages) if len(pages) > 1:
-                if (serial := head_of(pages).serial) not in self._sent:
+                serial = head_of(pages).serial
+                if serial not in self._sent:
                     self._sent = {serial: self._decided}
                     self._decided = []
                 sim.send_to_store(self, effect, self._sent[serial])

@@ -43,7 +43,8 @@ class UserCluster(OperatedCluster):
         super().from_node(process, address, frame)
 
     def _deliver(self, sender: str, receiver: str, message: Any) -> bool:
-        if (identify := self.identities.get(sender)) is not None:
+        identify = self.identities.get(sender)
+        if identify is not None:
             route, frame = message
             message = direct_route(route, identify(b"")) if isinstance(route, DirectRoute) else identify(route), frame
         return super()._deliver(sender, receiver, message)

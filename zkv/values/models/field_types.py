@@ -60,7 +60,8 @@ _SCALARS: Final = frozenset((str, bytes, int, float, bool, type(None)))
 @lru_cache(maxsize=1024)
 def field_type_of(kind: type) -> FieldType | None:
     """Return how values of `kind` are stored, or None if this module does not store them."""
-    if (listed := _TYPES.get(_public_name(kind))) is not None:
+    listed = _TYPES.get(_public_name(kind))
+    if listed is not None:
         return listed
     for base in kind.__mro__:
         if stored_name(base) in _URL_BASES + _SECRET_BASES and is_findable(kind):

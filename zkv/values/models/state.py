@@ -108,7 +108,8 @@ def model_from(kind: Any, stored: dict[str, Any]) -> Any:
     unset = stored.pop(UNSET, ())
     extra = stored.pop(EXTRA, {})
     private = stored.pop(PRIVATE, {})
-    if arguments := stored.pop(ARGUMENTS, None):
+    arguments = stored.pop(ARGUMENTS, None)
+    if arguments:
         kind = next((known for known in kind.__subclasses__() if _arguments(known) == arguments), kind)
     validators_of(kind)  # completes the fields of a class with forward references
     if stored.keys() != kind.model_fields.keys():

@@ -90,7 +90,8 @@ class CrowdWorker(Worker):
                 failed = self.report.counts[FAILED]
                 for _ in range(2):
                     burst(is_calm=True)
-                if late := self.report.counts[FAILED] - failed:
+                late = self.report.counts[FAILED] - failed
+                if late:
                     self.recorder.violation("unavailable", f"{late} of {2 * CALLERS} calls failed after the faults")
             finally:
                 for client in async_clients:

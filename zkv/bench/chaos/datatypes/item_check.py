@@ -36,7 +36,8 @@ def _check_origins(calls: Sequence[RecordedCall]) -> Iterator[Violation]:
     adders = {added: call for call in calls for added in call.added()}
     for call in calls:
         for target, item in sorted(call.seen()) if call.outcome == OK else ():
-            if (adder := adders.get((target, item))) is None:
+            adder = adders.get((target, item))
+            if adder is None:
                 yield Violation("phantom-read", with_calls(f"{item} was never added to the {target}", call))
             elif adder.outcome == NOT_DONE:
                 problem = f"{item} is in the {target}, although the call that adds it has failed"

@@ -93,7 +93,8 @@ def _after_acknowledgement(
             after = _apply(call, contents)
             if after is None or (after == contents and call.outcome != OK):
                 continue
-            if (configuration := (after, done | {call})) not in visited:
+            configuration = (after, done | {call})
+            if configuration not in visited:
                 visited.add(configuration)
                 unexplored.append(configuration)
         if len(visited) > MAX_CONFIGURATIONS:

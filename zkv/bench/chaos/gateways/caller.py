@@ -91,7 +91,8 @@ class RedisCaller(Worker):
     def _exec(self, redis: RedisConnection, commands: Sequence[Command]) -> list[Any]:
         """Send the writes of a call between MULTI and EXEC, and return their replies."""
         self._before_commit()
-        if (replies := redis.transact(commands)) is None:
+        replies = redis.transact(commands)
+        if replies is None:
             raise NotExecuted(CONFLICT)
         return replies
 
@@ -124,7 +125,8 @@ class RedisCaller(Worker):
             error = reply.code
             if error not in (*_NOT_EXECUTED, "UNKNOWN"):
                 self.recorder.violation("unexpected-error", f"{kind} through gateway {self.gateway}: {reply}")
-        if (redis := self._connections.pop((self.gateway, as_reader), None)) is not None:
+        redis = self._connections.pop((self.gateway, as_reader), None)
+        if redis is not None:
             redis.close()  # it is broken, or may still watch keys
         return CallOutcome(UNKNOWN if self._has_sent_commit and error not in _NOT_EXECUTED else NOT_DONE, error)
 

@@ -155,7 +155,8 @@ def _check_container(calls: Sequence[RecordedCall]) -> list[Violation]:
         for call in calls
         if call.start_ms < until_ms
     ]
-    if violations := check_items(earlier):
+    violations = check_items(earlier)
+    if violations:
         return violations
     raise Undecided
 
@@ -214,7 +215,8 @@ def _check_register(calls: Calls) -> None:
         elif word is not None and ended.outcome != NOT_DONE:
             done_ms = ended.end_ms if ended.outcome == OK else register_check.NEVER
             puts.append(register_check.Put(key, word, started.start_ms, done_ms, REGISTER_TTLS_MS[started.kind]))
-    if stories := register_check.judge(puts, gets, margin_ms=EXPIRY_MARGIN_MS).stories:
+    stories = register_check.judge(puts, gets, margin_ms=EXPIRY_MARGIN_MS).stories
+    if stories:
         raise Violation("wrong-result", "\n  ".join(stories))
 
 

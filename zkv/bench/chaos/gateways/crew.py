@@ -142,7 +142,8 @@ class GatewayCrew(Crew):
 
     def kill_gateway(self, index: int) -> None:
         """Kill a gateway just after a client has sent a write through one of the gateways, and start it again."""
-        if running := self._running():
+        running = self._running()
+        if running:
             self._await_commit(self.rng.choice(running))
         self.gateways[index].restart()
         self._record_fault(GATEWAY_KILLS, str(index))
@@ -191,7 +192,8 @@ class GatewayCrew(Crew):
 
     def _replace_crashed_gateways(self) -> None:
         for index, gateway in enumerate(self.gateways):
-            if (status := gateway.exit_status()) is not None:
+            status = gateway.exit_status()
+            if status is not None:
                 text = f"gateway {index} exited with status {status}; its log is {gateway.log}"
                 self._crashes.append(Violation("crash", text))
                 gateway.restart()

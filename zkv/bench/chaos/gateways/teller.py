@@ -103,7 +103,8 @@ class RedisTeller(RedisCaller):
 
         def read(redis: RedisConnection) -> None:
             balances = [text and int(text) for text in redis.call("MGET", *ACCOUNTS)]
-            if wrong := describe_wrong_balances(balances):
+            wrong = describe_wrong_balances(balances)
+            if wrong:
                 self.recorder.violation("wrong-total", f"in an audit through gateway {self.gateway}, {wrong}")
 
         return self._record(AUDIT, read, as_reader=True)

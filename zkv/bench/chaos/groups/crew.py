@@ -132,10 +132,12 @@ def _drain(auditor: GroupWorker, kv: Client, name: str) -> list[Violation]:
         if time.monotonic() > deadline_s:
             text = f"the group {name} has completed nothing for {DRAIN_S:g} s: {counts}"
             return [Violation("no-convergence", text)]
-        if not (jobs := group.take_many(DRAINED_AT_ONCE, timeout_s=0)):
+        jobs = group.take_many(DRAINED_AT_ONCE, timeout_s=0)
+        if not jobs:
             time.sleep(0.1)
         elif auditor.complete(kv, name, jobs) == OK:
             deadline_s = time.monotonic() + DRAIN_S
-    if trimmed := counts["trimmed"]:
+    trimmed = counts["trimmed"]
+    if trimmed:
         return [Violation("lost-write", f"{trimmed} entries were trimmed before the group {name} had handled them")]
     return []

@@ -117,7 +117,8 @@ class GroupWorker(CrewMember):
         pace = RateLimiter(self.job.per_s / batch)
         total = 0
         while total < self.job.entries and not self.stopped.wait(pace.delay_s()):
-            if (ended := self.outcome_of("stream add", partial(self.transact, kv, add))).outcome == OK:
+            ended = self.outcome_of("stream add", partial(self.transact, kv, add))
+            if ended.outcome == OK:
                 self.recorder.write_now(ADDS, total := ended.result)
 
     def _work(self, kv: Client, number: int) -> None:
@@ -131,7 +132,8 @@ class GroupWorker(CrewMember):
                 self.complete(kv, name, late.popleft()[1])
             try:
                 group = group or group_of(kv, name)
-                if not (jobs := group.take_many(rng.randint(1, self.job.batch), timeout_s=TAKE_WAIT_S)):
+                jobs = group.take_many(rng.randint(1, self.job.batch), timeout_s=TAKE_WAIT_S)
+                if not jobs:
                     continue
                 if rng.random() < LATE_SHARE:
                     late.append((time.monotonic() + rng.uniform(HIDE_S, 1.5 * HIDE_S), jobs))

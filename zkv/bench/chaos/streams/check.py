@@ -56,7 +56,8 @@ def _check_entries(stream: str, entries: Sequence[StreamEntry], adds: Mapping[st
     started_ms = 0.0
     """The latest start of the calls whose entries came so far."""
     for entry in entries:
-        if (add := adds.get(entry.value)) is None or stream not in add.streams:
+        add = adds.get(entry.value)
+        if add is None or stream not in add.streams:
             yield Violation("phantom-read", f"nobody has added {entry} to {stream}")
             continue
         if entry.value in seen:

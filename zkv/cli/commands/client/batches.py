@@ -121,7 +121,8 @@ Do not pass keys through xargs: it splits them at spaces and removes quotes and 
 @ack_option
 def mdelete(ctx: click.Context, /, ack: AckLevel | None, **options: Any) -> None:
     """Delete several keys, and print a line for each key."""
-    if quoted := next(filter(is_quoted, options["keys"]), None):  # taken literally, it would name another key
+    quoted = next(filter(is_quoted, options["keys"]), None)
+    if quoted:  # taken literally, it would name another key
         raise click.UsageError(f"{quoted} is a quoted key from a listing: pipe the listing into `mdelete --stdin`")
     context = ClientContext(ctx, options)
     names = _collect_keys(context, options)

@@ -55,7 +55,8 @@ _CONTAINS: Final = Row(
 
 
 def _get_field(hash_: Any, call: ItemCall) -> None:
-    if (value := hash_.get(call["field"], _ABSENT)) is _ABSENT:
+    value = hash_.get(call["field"], _ABSENT)
+    if value is _ABSENT:
         call.missing()
     call.show("found", value=value)
 

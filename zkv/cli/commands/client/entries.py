@@ -45,7 +45,8 @@ def _with_items(kv: Client, key: Key, result: Any, decode: Callable[[Any], Any])
     """If a result is an entry with a `Header`, return it with a `_Collection` instead, or the error of reading that."""
     from zkv.client.collections.previews import first_items
 
-    if not isinstance(header := getattr(result, "value", None), Header):
+    header = getattr(result, "value", None)
+    if not isinstance(header, Header):
         return result
     try:
         items = first_items(kv, key, header.kind, decode)

@@ -80,7 +80,8 @@ def _leading_options(ctx: click.Context, args: Sequence[str]) -> _LeadingOptions
             break
         typed = [word]
         if takes_value[name] and not equals:
-            if (following := next(words, None)) is None:
+            following = next(words, None)
+            if following is None:
                 ctx.fail(f"option {name} needs a value")
             value = following
             typed.append(value)

@@ -180,7 +180,8 @@ class ItemCall:
 
     def removed(self, count: int, names: Sequence[Any]) -> None:
         """Report how many of the named items existed and were removed. Exit unless all did."""
-        if count < (wanted := len(set(names))):
+        wanted = len(set(names))
+        if count < wanted:
             self.missing(f"{wanted - count} of the {wanted} items did not exist" if wanted > 1 else "", removed=count)
         self.done(removed=count)
 
@@ -225,7 +226,8 @@ class ItemCall:
 
         def take() -> Procedure[Any]:
             with deferring_signals():
-                if (found := (yield from collection._call(*call))) not in (None, []):
+                found = yield from collection._call(*call)
+                if found not in (None, []):
                     taken.append(found)
             return found
 

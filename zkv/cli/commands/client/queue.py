@@ -160,7 +160,8 @@ def _note_no_jobs(context: ClientContext, kv: Client, name: str) -> None:
         is_stream = found is not None and any(group[:2] == (kv.namespace or "", name) for group in found.groups)
         for namespace, other in found.queues if found else ():
             spellings = {other.lower(), other.lower().rpartition("kombu.")[2]}
-            if (ratio := max(SequenceMatcher(None, wanted, spelling).ratio() for spelling in spellings)) >= 0.7:
+            ratio = max(SequenceMatcher(None, wanted, spelling).ratio() for spelling in spellings)
+            if ratio >= 0.7:
                 where = f" --namespace {shlex.quote(namespace)}" if namespace else " without a namespace"
                 similar.append((-ratio, key_text(other) + where * (namespace != (context.location.namespace or ""))))
     hint = " or ".join(text for _, text in sorted(similar)[:SUGGESTIONS])
@@ -213,7 +214,8 @@ class _Source:
 
     def note_if_empty(self, kv: Client, inspector: QueueInspector | GroupInspector) -> bool:
         """If it is a queue without jobs, report that on stderr and return True."""
-        if is_empty := self.group is None and not inspector.summary().jobs:
+        is_empty = self.group is None and not inspector.summary().jobs
+        if is_empty:
             _note_no_jobs(self.context, kv, self.name)
         return is_empty
 

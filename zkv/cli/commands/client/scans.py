@@ -81,7 +81,8 @@ def _print_keys(context: ClientContext, kv: Client, start: Key) -> None:
         while not cursor.done:
             for found in [page.user_keys for page in kv._next_pages(cursor) if page.keys]:
                 echo("\n".join(as_json({"key": key_to_json(key)}) if context.json else key_text(key) for key in found))
-                show(printed := printed + len(found))
+                printed = printed + len(found)
+                show(printed)
     _note_other_keys(kv, start)
 
 

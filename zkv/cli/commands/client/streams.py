@@ -85,7 +85,8 @@ def _follow(stream: Any, call: ItemCall) -> None:
         echo(f"following {key_text(call.key)} after {printed}; press Ctrl-C to stop", err=True)
         try:
             while count != call["limit"]:
-                if (entry := follower.poll(_PIPE_CHECK_S)) is None:
+                entry = follower.poll(_PIPE_CHECK_S)
+                if entry is None:
                     _check_pipe()
                 else:
                     _print(call, [entry])

@@ -73,7 +73,8 @@ def export(ctx: click.Context, /, file: str, prefix: str, **options: Any) -> Non
         with context.open() as kv, counter("{:,} keys exported", of_output=not target) as show:
             for record in scan_records(kv, start, _warn_of_change, _date_converter(context)):
                 sink.write(format_line(record))
-                show(keys := keys + starts_key(record))
+                keys = keys + starts_key(record)
+                show(keys)
         if target:
             target.commit()
         sys.stdout.flush()

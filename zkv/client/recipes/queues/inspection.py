@@ -105,7 +105,8 @@ class QueueInspector:
 
     def job(self, job_id: str) -> JobInfo | None:
         """Return the job that has an id, or None."""
-        if (found := self._call_for_causes("get_with_cause", "get", checked_id(job_id))) is None:
+        found = self._call_for_causes("get_with_cause", "get", checked_id(job_id))
+        if found is None:
             return None
         index, _, *others = found
         return JobInfo(job_id, STATES[index], *others)

@@ -260,6 +260,7 @@ def checked_jobs(jobs: Sequence[Job], source: JobSource, namespace: str | None) 
         checked = job._queue
         if checked._source != source:
             raise UsageError(f"{job} was not taken from the {source}: pass it to the {checked._source}")
-        if (its := checked._client.namespace) != namespace:
+        its = checked._client.namespace
+        if its != namespace:
             raise UsageError(f"{job} is in the namespace {its!r}: pass it to the {source} that it came from")
     return list(dict.fromkeys(jobs))

@@ -126,14 +126,16 @@ def read_snapshots(client: ClientIdentity, keys: Iterable[str]) -> Procedure[dic
     owners: dict[str, tuple[str, str]] = {}
     for key in keys:
         namespace, rest = split(key)
-        if name := queue_of_old_job(str(rest)):
+        name = queue_of_old_job(str(rest))
+        if name:
             owners[key] = namespace or "", name
     if not owners:
         return {}
     jobs: dict[tuple[str, str], list[OldJob]] = {}
     replies = raise_errors((yield raw_plan(client, operations.GET, list(owners), stored=True)))
     for (key, queue), reply in zip(owners.items(), replies, strict=True):
-        if job := parse_job(key, reply.version, reply.value):
+        job = parse_job(key, reply.version, reply.value)
+        if job:
             jobs.setdefault(queue, []).append(job)
     clocks_ms = {}
     for namespace in {queue[0] for queue in jobs}:
@@ -154,7 +156,8 @@ class OldJobs:
 
     def now_ms(self) -> Generator[Step, Any, int]:
         """Return the time to which `due_ms` refers, and start the clock if necessary."""
-        if (time_ms := (yield from self.read_clock())) is None:
+        time_ms = yield from self.read_clock()
+        if time_ms is None:
             time_ms = wall_us() // 1000
             first = {"values": [time_ms + CLOCK_TTL_MS], "ttls": [CLOCK_TTL_MS], "operands": [0]}
             with suppress(OutOfMemory):
@@ -220,7 +223,8 @@ class OldJobs:
             return job._replace(due_ms=now_ms + hide_ms, tries=job.tries + 1, is_last_attempt=is_last, holder=holder)
 
         for start in range(0, len(ready), most):
-            if taken := (yield from self._swap(ready[start : start + most], claimed)):
+            taken = yield from self._swap(ready[start : start + most], claimed)
+            if taken:
                 return taken
         return []
 

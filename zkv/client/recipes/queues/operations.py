@@ -247,7 +247,8 @@ class QueueOperations(WorkerOperations[V]):
             if self._legacy.needs_polling:
                 yield Pause(min(left_s, RETRY_S))
                 return True
-            if (left_s := min(left_s, self._legacy.wake_up_s - now_s())) <= 0:
+            left_s = min(left_s, self._legacy.wake_up_s - now_s())
+            if left_s <= 0:
                 return True
             try:
                 if any((yield from wait_for(self._client, [Item(self._keys.collection)], left_s))):
@@ -258,13 +259,15 @@ class QueueOperations(WorkerOperations[V]):
 
     def _change_part(self, jobs: Sequence[Job], verb: str, *arguments: Any) -> Generator[Step, Any, list[Job]]:
         changed: list[Job] = []
-        if current := [job for job in jobs if type(job._claim) is int]:
+        current = [job for job in jobs if type(job._claim) is int]
+        if current:
             claims = [(job._stored_id, job._claim) for job in current]
             call = (
                 self._release_claims(claims, *arguments) if verb == "release" else self._call(verb, claims, *arguments)
             )
             changed += compress(current, (yield from call) or ())
-        if old := [job for job in jobs if type(job._claim) is not int]:
+        old = [job for job in jobs if type(job._claim) is not int]
+        if old:
             results = yield from self._legacy.change(verb, [job._claim for job in old], *arguments[:2])  # no cause
             changed += compress(old, results)
         return changed

@@ -25,7 +25,8 @@ def shortened(parts: Sequence[bytes], most_bytes: int) -> bytes:
     kept = set()
     left_bytes = most_bytes - len(GAP)
     for index in _by_usefulness(parts):
-        if (size := len(parts[index]) + len(GAP)) <= left_bytes:
+        size = len(parts[index]) + len(GAP)
+        if size <= left_bytes:
             kept.add(index)
             left_bytes -= size
     runs = groupby(range(len(parts)), key=kept.__contains__)
@@ -53,6 +54,7 @@ def _by_usefulness(parts: Sequence[bytes]) -> list[int]:
 
 
 def _package_of(path: bytes) -> bytes:
-    if installed := _INSTALLED.search(path):
+    installed = _INSTALLED.search(path)
+    if installed:
         return installed[1]
     return _STANDARD_LIBRARY if path.startswith((_STANDARD_LIBRARY, b"<")) else _APPLICATION

@@ -114,7 +114,8 @@ class GroupCommitter:
         """Return the timeout of the next step. Raises `Conflict` if it must not be sent."""
         group = self.group
         until_ms = max(member.deadline_ms for member in group.members) if self._is_deciding else group.prepare_by_ms
-        if (left_ms := until_ms - self._shared.clock()) <= 0 or group.is_abandoned:
+        left_ms = until_ms - self._shared.clock()
+        if left_ms <= 0 or group.is_abandoned:
             raise Conflict
         return left_ms / 1000
 

@@ -92,12 +92,14 @@ class Membership:
         attempt = self._attempt
         try:
             may_open = self._is_worth_a_group(member)
-            if new := groups.join(member, pending.reads, may_open=may_open, has_locks=attempt.has_locks):
+            new = groups.join(member, pending.reads, may_open=may_open, has_locks=attempt.has_locks)
+            if new:
                 committer = GroupCommitter(new, shared, attempt, self._new_id)
                 if not (yield Detach(committer.run(self._contender.shards))):
                     self._contender.may_join = False
                     groups.leave(member)
-            if (group := member.group) is None:
+            group = member.group
+            if group is None:
                 return None
             self._contender.ticket.release()
             if not shared.queues.any_busy(list(group.writes)):

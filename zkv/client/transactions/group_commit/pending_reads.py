@@ -47,11 +47,13 @@ class PendingReads:
 
     def value(self, key: StoredKey) -> Any:
         """Return the encoded value that an open group has given to a key, None for a delete, or `NOT_PENDING`."""
-        if (writes := self._open_writes(key)) is not None:
+        writes = self._open_writes(key)
+        if writes is not None:
             length = at = len(writes.ops)
             while at > 1 and writes.ops[at - 1].op == operations.TOUCH:
                 at -= 1
-            if (last := writes.ops[at - 1]).op in _WHOLE_VALUES:
+            last = writes.ops[at - 1]
+            if last.op in _WHOLE_VALUES:
                 self._record(PendingRead(writes, length, None))
                 return last.value
         return NOT_PENDING
@@ -63,7 +65,8 @@ class PendingReads:
 
         `key` is the key of `op` without its namespace. The members pass a draft on, so each sends only the new writes.
         """
-        if (writes := self._open_writes(op.key)) is not None and all(map(is_predictable, earlier := writes.ops[:])):
+        writes = self._open_writes(op.key)
+        if writes is not None and all(map(is_predictable, earlier := writes.ops[:])):
             rows = [*map(_row, earlier), *own]
             name, drafted = _take_draft(writes, rows) or (new_id(), 0)
             value = wire.pack((name, drafted, [*rows[drafted:], _row(op)]))

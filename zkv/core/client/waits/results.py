@@ -146,5 +146,6 @@ class RecentResults:
             self._drop(name)
 
     def _drop(self, identity: Hashable) -> None:
-        if (result := self._by_identity.pop(identity, None)) is not None:
+        result = self._by_identity.pop(identity, None)
+        if result is not None:
             self._size -= RESULT_BYTES + len(result.packed or b"")

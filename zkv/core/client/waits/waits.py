@@ -98,7 +98,8 @@ class Waits:
 
     def tokens_of(self, call: Call) -> Sequence[int] | None:
         """Return how far a WATCH has no events. Any thread may call this."""
-        if not (shares := self.calls.get(call)):
+        shares = self.calls.get(call)
+        if not shares:
             return call.operands
         tokens = silent_tokens(call, shares)
         is_silent = all(interest.result is UNFIRED for interest, _ in shares) and self.calls.get(call) is shares
@@ -112,7 +113,8 @@ class Waits:
 
     def _detach(self, call: Call) -> None:
         """Store the results of a call, and remove the interests that no other call has."""
-        if not (shares := self.calls[call]):
+        shares = self.calls[call]
+        if not shares:
             return
         store_results(call, shares)
         self.calls[call] = []
@@ -237,7 +239,8 @@ class Waits:
             self._read_replies(subscription)
         self._start_new_calls()
         while self._deadlines and self._deadlines[0][0] <= now_ms:
-            if (call := heappop(self._deadlines)[2]) in self.calls:
+            call = heappop(self._deadlines)[2]
+            if call in self.calls:
                 self._on_due(call)
         for subscription in list(self._subscriptions.values()):
             if subscription.needs_poll:
@@ -301,7 +304,8 @@ class Waits:
                 self._end(subscription)
                 return
             self._on_answered(ending)
-        if (failed := subscription.failed_replacement) is not None or self.state.now_ms >= subscription.overdue_ms:
+        failed = subscription.failed_replacement
+        if failed is not None or self.state.now_ms >= subscription.overdue_ms:
             self._end(subscription, failed)
 
     def _on_fired(self, subscription: Subscription, number: int, fired: Fired) -> None:
@@ -310,7 +314,8 @@ class Waits:
             marks = Marks(number, marks.tokens | dict(fired.marks) if fired.marks else marks.tokens)
         interests = []
         for name, result in fired.results:
-            if (interest := subscription.interests.pop(name, None)) is None:
+            interest = subscription.interests.pop(name, None)
+            if interest is None:
                 continue
             interests.append(interest)
             interest.result = result

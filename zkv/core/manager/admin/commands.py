@@ -242,7 +242,8 @@ def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
 def _set(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Change `LIVE` settings, and return all of those. A node gets them in the reply to its next HELLO."""
     _require_formed(state)
-    if fixed := [name for name in args if name not in LIVE]:
+    fixed = [name for name in args if name not in LIVE]
+    if fixed:
         raise CommandRefused(f"{str(fixed[0])[:40]!r} cannot be set while the cluster runs; {', '.join(LIVE)} can")
     old = state.settings
     try:
@@ -251,7 +252,8 @@ def _set(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
         raise CommandRefused(str(error)) from None
     if new.memory_limit_bytes != old.memory_limit_bytes:
         _check_memory_limit(new)
-    if changed := {name: getattr(new, name) for name in LIVE if getattr(new, name) != getattr(old, name)}:
+    changed = {name: getattr(new, name) for name in LIVE if getattr(new, name) != getattr(old, name)}
+    if changed:
         state.settings = new
         state.idle_mode.record_activity(state.now_ms)  # an idle node rarely sends a HELLO
         text = ", ".join(f"{name} from {getattr(old, name)} to {value}" for name, value in changed.items())

@@ -24,9 +24,11 @@ def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Re-create lost shards empty, provided that no in-sync replica can still have their data."""
     requested = _lost_shards(state, args, "reset")
     for number in requested:
-        if offering := state.offers_for(number):
+        offering = state.offers_for(number)
+        if offering:
             raise CommandRefused(f"cannot reset shard {number}: {describe_offers(offering)}")
-        if holders := state.restored_holders(number):
+        holders = state.restored_holders(number)
+        if holders:
             raise CommandRefused(
                 f"cannot reset shard {number}: its data is in a copied directory or a backup on {join_names(holders)}; "
                 "run zkv admin adopt-shards --all-lost"
@@ -59,9 +61,11 @@ def _adopt(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     requested = _lost_shards(state, args, "adopt")
     name = args.get("name")
     roster = state.roster
-    if waiting := state.recovery.describe_wait(roster.members):
+    waiting = state.recovery.describe_wait(roster.members)
+    if waiting:
         raise CommandRefused(f"cannot adopt shards yet: {waiting}")
-    if reading := sorted(state.disk_rejoin.reading(roster.awake_ms)):
+    reading = sorted(state.disk_rejoin.reading(roster.awake_ms))
+    if reading:
         raise CommandRefused(f"cannot adopt shards yet: wait for {join_names(reading)}, whose data may be newer")
     if not all(map(state.knows_copies_of, requested)):
         return {"waiting": True}
@@ -127,7 +131,8 @@ def _lost_shards(state: ClusterState, args: Mapping[str, Any], verb: str) -> lis
             raise CommandRefused(f"no shard is lost{starting}")
     if not isinstance(requested, list) or not all(type(shard) is int and 0 <= shard < count for shard in requested):
         raise CommandRefused(f"invalid shard number: shards are numbered from 0 to {count - 1}")
-    if diverged := state.diverged.names(state.roster.awake_ms):
+    diverged = state.diverged.names(state.roster.awake_ms)
+    if diverged:
         raise CommandRefused(f"cannot {verb} shards while a node may have their data; {describe_diverged(diverged)}")
     for number in requested:
         if number in state.starting.shards:
@@ -146,7 +151,8 @@ def _require_dead(state: ClusterState, shards: Iterable[int], verb: str) -> set[
         if verb == "adopt":  # a learner holds no lease, and may be the node that has the copy
             held = [boot for boot in held if boot in state.map.shards[number].replicas]
         replaced.update(boot for boot in held if boot in replaced or state.roster.is_replaced(boot))
-        if names := [state.map.name_of(boot) for boot in held if boot not in replaced]:
+        names = [state.map.name_of(boot) for boot in held if boot not in replaced]
+        if names:
             held_it = f"{join_names(names)} held it and {'is' if len(names) == 1 else 'are'} not proven dead"
             raise CommandRefused(f"cannot {verb} shard {number}: {held_it}; {remedy(names)}")
     return replaced

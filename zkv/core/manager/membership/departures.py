@@ -63,7 +63,8 @@ class Departures:
 
     def _replace_one(self, new: Member) -> None:
         """Let `new` replace the node that has been missing longest, preferably one of its host or its zone."""
-        if candidates := [departure.member for departure in self.missing()]:
+        candidates = [departure.member for departure in self.missing()]
+        if candidates:
             old = min(candidates, key=lambda member: (member.host != new.host, member.zone != new.zone))
             self._dismiss(old.name, f"{new.name} replaces it")
 

@@ -101,7 +101,8 @@ class DiskReports:
         paused = {boot for boot, trouble in troubles.items() if trouble == PAUSED}
         logging = {boot for boot, member in members.items() if member.disk and troubles.get(boot) not in NOT_DURABLE}
         # A replica on a full disk may be the next to pause, and could then not even take over the reads.
-        if (settled := paused & logging & self._short) and may_excuse(map, (logging & fresh) - troubles.keys()):
+        settled = paused & logging & self._short
+        if settled and may_excuse(map, (logging & fresh) - troubles.keys()):
             for boot in sorted(settled):
                 roster.set_disk(boot, False)
         ranks = dict.fromkeys(self._short, _IS_FULL) | dict.fromkeys(members.keys() - logging, _CANNOT_LOG)

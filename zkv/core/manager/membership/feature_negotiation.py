@@ -54,7 +54,8 @@ class FeatureNegotiation:
         A manager that has lost its state may recover the users or the policies before it enables their feature again.
         """
         used = self.enabled.union([features.USERS] * has_users, [features.QUOTAS] * has_policies)
-        if missing := used - release.features:
+        missing = used - release.features
+        if missing:
             raise FrameRefused(
                 wire.UNSUPPORTED,
                 f"this node runs zkv {release.version}, which lacks features that the cluster uses "

@@ -113,7 +113,8 @@ class Allocator:
 
     def _follow_table(self) -> None:
         """Start over if the policies have changed. Every primary reports again when it has the new table."""
-        if (table := self._current_table()).digest != self._table.digest:
+        table = self._current_table()
+        if table.digest != self._table.digest:
             self._table = table
             self._primaries = {}
             self._changed = {}
@@ -127,7 +128,8 @@ class Allocator:
     def on_delta(self, delta: Delta) -> None:
         """Discard the reports of the nodes that gain or lose a shard in a change of the map."""
         for number, shard in delta.shards.items():
-            if (former := self._primary_of.get(number)) != shard.primary:
+            former = self._primary_of.get(number)
+            if former != shard.primary:
                 self._primary_of[number] = shard.primary
                 self._count_shard(shard.primary, 1, delta.version)
                 if former is not None:

@@ -160,7 +160,8 @@ class DiskRejoin:
         """Return the copies of a lost shard's replicas that running nodes have, and that `restore` has not used."""
         offers = []
         for boot, claim in self._claims_of(number, members):
-            if own := claim.formers.intersection(shard.replicas):
+            own = claim.formers.intersection(shard.replicas)
+            if own:
                 changed = min(shard.changed, claim.disk_version) if claim.is_restored else shard.changed
                 flaws = claim.is_restored, not self._is_complete(boot, own, members)
                 copy = CopyReport(number, claim.positions[number], shard.epoch, changed, min(own), 0, *flaws)
@@ -271,7 +272,8 @@ class DiskRejoin:
                     behind = (boot for boot in logged if claim.disk_version < disks.last_logged.get(boot, map.version))
                     known.update(dict.fromkeys(behind, claim.disk_version))
         for boot, claim in self._claims.items() if known else ():
-            if versions := [known[former] for former in claim.formers if former in known]:
+            versions = [known[former] for former in claim.formers if former in known]
+            if versions:
                 self._claims[boot] = claim._replace(is_restored=True, disk_version=min(versions))
 
     def may_be_outdone(
@@ -334,7 +336,8 @@ class DiskRejoin:
             return None
         own = self.waiting(number, shard, members)
         stale = self._stale.of(number, members)
-        if (best := newest(stale)) is None or best.copy.is_incomplete or len(own) < len(shard.replicas):
+        best = newest(stale)
+        if best is None or best.copy.is_incomplete or len(own) < len(shard.replicas):
             return None
         if any(copy.is_restored or copy.position > best.copy.position for _, copy in (*own, *stale)):
             return None

@@ -175,7 +175,8 @@ def _find_chain(
             if destination in chains:
                 continue
             fitting = (shard for holders, shard in copysets.items() if can_replace(holders, source, destination, nodes))
-            if (shard := next(fitting, None)) is not None:
+            shard = next(fitting, None)
+            if shard is not None:
                 chains[destination] = [*chains[source], Relocation(shard, source, destination)]
                 if destination in receivers:
                     return chains[destination]

@@ -66,10 +66,12 @@ class LostShards:
         before = self._logged
         self._logged = {number: number in self._starting.shards for number in self.since_ms}
         changed = [number for number, is_starting in self._logged.items() if before.get(number) != is_starting]
-        if starting := [number for number in changed if self._logged[number]]:
+        starting = [number for number in changed if self._logged[number]]
+        if starting:
             text = f"{len(starting)} shards are starting from the disks of {join_names(self._starting.names)}"
             self._log.add("starting", text, shards=len(starting), first=starting[0])
-        if found := [number for number in changed if not self._logged[number]]:
+        found = [number for number in changed if not self._logged[number]]
+        if found:
             text = f"{len(found)} shards are UNAVAILABLE: none of their replicas is up"
             awaited = self.awaited(map, members, backfilled)
             on_disk = {members[boot] for number in found for boot in map.shards[number].replicas if members[boot].disk}

@@ -51,13 +51,15 @@ class MoveBudget:
         )
 
     def _limit_bytes(self, learner: int) -> float:
-        if (load := self._load.get(learner)) is None:
+        load = self._load.get(learner)
+        if load is None:
             return 0
         return min(BACKFILL_S * self._fill_bytes_per_s, (load.limit_bytes or inf) / MEMORY_DIVISOR)
 
     def _size_bytes(self, shard: int) -> float:
         primary = self._map.shards[shard].primary
-        if (load := self._load.get(primary)) is None:
+        load = self._load.get(primary)
+        if load is None:
             return inf
         return (load.bytes + load.away_bytes) / (1 if shard in self._heavy else self._copies[primary])
 

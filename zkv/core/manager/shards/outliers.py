@@ -108,7 +108,8 @@ class _Figures:
         nodes = cluster.nodes
         carried = self.by_node(cluster.map, self.current)
         piles = {boot: sum(held.values()) / nodes[boot].weight for boot, held in carried.items() if boot in nodes}
-        if not (donors := [boot for boot in piles if len(carried[boot]) > 1]):
+        donors = [boot for boot in piles if len(carried[boot]) > 1]
+        if not donors:
             return
         recent = self.by_node(cluster.map, self.remembered)
         loads = {boot: sum(recent[boot].values()) / node.weight for boot, node in nodes.items()}
@@ -174,7 +175,8 @@ class Outliers:
             self.move = None
         moves = self._find_moves(cluster, now_ms) if is_settled and self.move is None else {}
         self._piled_ms = {pile: self._piled_ms.get(pile, now_ms) for pile in moves}
-        if due := [pile for pile, since_ms in self._piled_ms.items() if now_ms - since_ms >= HOLD_MS]:
+        due = [pile for pile, since_ms in self._piled_ms.items() if now_ms - since_ms >= HOLD_MS]
+        if due:
             self._begin(cluster, moves[due[0]], now_ms, is_busy=due[0][1])
 
     def _read_reports(self, map: ShardMap, now_ms: float) -> None:

@@ -208,7 +208,8 @@ class PlannedStops:
             boot = self._successor(former) or former
             for number, place in stop.stored.places:
                 shard = shards[number]
-                if boot not in (held := (*shard.replicas, *shard.learners)) and len(held) < wanted(number):
+                held = (*shard.replicas, *shard.learners)
+                if boot not in held and len(held) < wanted(number):
                     shards[number] = shard._replace(replicas=(*shard.replicas[:place], boot, *shard.replicas[place:]))
         return ShardMap(map.cluster, map.version, map.members, tuple(shards))
 

@@ -214,7 +214,8 @@ class Scheduler:
             if view.is_unconfirmed and up.isdisjoint(shard.replicas):
                 continue
             if shard.withheld or not self.wanted(number):
-                if (entry := self._toggle_withheld(number, view)) is not None:
+                entry = self._toggle_withheld(number, view)
+                if entry is not None:
                     changes.shards[number] = entry
                 elif shard.withheld:
                     self._pending.discard(number)

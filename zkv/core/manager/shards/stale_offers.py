@@ -53,7 +53,8 @@ class StaleOffers:
         if boot in self._reports and map_version < self._reports[boot].map_version:
             return
         self._reports.pop(boot, None)
-        if by_shard := {copy.shard: copy for copy in copies}:
+        by_shard = {copy.shard: copy for copy in copies}
+        if by_shard:
             self._reports[boot] = _Report(map_version, by_shard)
 
     def forget(self, boots: Iterable[int]) -> None:

@@ -62,7 +62,8 @@ class GivenSettings:
             label = f"{setting.flag} ({setting.env})"
             actual = getattr(stored.intended, name)
             if name in self._values:
-                if (value := self._values[name]) != actual:
+                value = self._values[name]
+                if value != actual:
                     lines.append(f"{label} is {value}, but the cluster has {actual}: {self._reason(name, stored)}")
             elif self._was_removed(name, stored) and actual != setting.default:
                 advice = f"give the default, {setting.default}, to return to it"
@@ -74,7 +75,8 @@ class GivenSettings:
         return self._config.amends_changes_only and name not in self._config.given and bool(was_given)
 
     def _reason(self, name: str, stored: StoredState) -> str:
-        if obstacle := self._obstacle(name, stored):
+        obstacle = self._obstacle(name, stored)
+        if obstacle:
             return obstacle
         if name in self._pending:
             return "the new value applies when this manager becomes the leader, so restart the other managers too"

@@ -113,7 +113,8 @@ class Leadership:
         election.on_reply(reply, now_ms)
         if election.pages is not known:
             self._pages = StatePages(election.pages)
-            if (stored := self._pages.stored) is not None:
+            stored = self._pages.stored
+            if stored is not None:
                 self._map, self._settings = stored.map, stored.settings
                 election.takeover_ms = TAKEOVER_FACTOR * stored.settings.dead_ms
                 self.durable = stored
@@ -130,7 +131,8 @@ class Leadership:
 
     def _hold(self, manager: Manager, effects: list[Effect]) -> None:
         self.election.is_sure = bool(manager.map.version) and (manager.recovery.is_done or manager.recovery.is_sure)
-        if pages := self._pages.write(effects):
+        pages = self._pages.write(effects)
+        if pages:
             self.election.write(pages)
             # The standbys take changed timers from these pages, and expect renewals at that rate.
             self.election.takeover_ms = TAKEOVER_FACTOR * manager.settings.dead_ms

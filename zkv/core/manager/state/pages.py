@@ -129,7 +129,8 @@ def _apply_checked(before: StoredState | None, persist: Persist) -> StoredState:
         raise ZkvError(f"{refusal}: {error}") from error
     if persist.delta and before and before.map.shards:
         for number, new in persist.delta.shards.items():
-            if violation := subset_violation(before.map.shards[number], new, after.map.members):
+            violation = subset_violation(before.map.shards[number], new, after.map.members)
+            if violation:
                 raise ZkvError(f"{refusal}: shard {number}: {violation}")
     return after
 
@@ -203,7 +204,8 @@ def _read(pages: Pages) -> StoredState:
         )
     enabled = frozenset(about.get("features", ()))
     anchor = about.get("anchor")
-    if unknown := enabled - features.SUPPORTED:
+    unknown = enabled - features.SUPPORTED
+    if unknown:
         raise UsageError(
             f"the cluster uses features that this version of zkv lacks ({', '.join(sorted(unknown))}): "
             "start the manager with the version that the other members run"

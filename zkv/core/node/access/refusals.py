@@ -37,7 +37,8 @@ class Refusals:
             f"refused {count} request{'s' * (count > 1)} of {user}; the last: {self._last_reasons[user]}"
             for user, count in ranked[:LOGGED_USERS]
         ]
-        if others := ranked[LOGGED_USERS:]:
+        others = ranked[LOGGED_USERS:]
+        if others:
             lines.append(f"refused {sum(count for _, count in others)} requests of {len(others)} further users")
         self._unlogged.clear()
         self._last_reasons.clear()

@@ -78,7 +78,8 @@ class Rights:
 
     def client_id(self, claimed: int) -> int:
         """Return `client_id_of` for this user, from a cache."""
-        if (own := self._client_ids.get(claimed)) is None:
+        own = self._client_ids.get(claimed)
+        if own is None:
             if len(self._client_ids) >= CACHED_CLIENTS:
                 self._client_ids.clear()
             own = self._client_ids[claimed] = client_id_of(int.from_bytes(self.tag), claimed)

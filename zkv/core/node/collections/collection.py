@@ -54,7 +54,8 @@ def leading_page(suffixes: Iterable[bytes]) -> list[bytes]:
     size = 0
     for suffix in suffixes:
         found.append(suffix)
-        if (size := size + len(suffix)) >= PAGE_BYTES:
+        size = size + len(suffix)
+        if size >= PAGE_BYTES:
             break
     return found
 
@@ -137,7 +138,8 @@ class Collection:
     @property
     def now_ms(self) -> int:
         """The cluster time. Raises `CallFailed` if this node has only just started and does not know it yet."""
-        if not (cluster_ms := self.fixed_ms or self.state.cluster_ms):
+        cluster_ms = self.fixed_ms or self.state.cluster_ms
+        if not cluster_ms:
             raise CallFailed(wire.NOT_READY)
         return cluster_ms
 
@@ -231,7 +233,8 @@ class Collection:
             staged = suffix in self._staged
             entry = (0, self._staged[suffix], 0) if staged else self._store.entry(self.shard, self.prefix + suffix)
             entries.append(entry)
-            if (size := size + size_of_stored(entry) + spilled_length(entry)) >= PAGE_BYTES:
+            size = size + size_of_stored(entry) + spilled_length(entry)
+            if size >= PAGE_BYTES:
                 break
         self.copied_bytes += size
         self._work_bytes += ITEM_WORK_BYTES * len(suffixes)

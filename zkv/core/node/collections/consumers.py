@@ -94,7 +94,8 @@ def pending(
         if examined >= BRIEF_ITEMS:
             group.stream.is_partial = True
             return rows, entry_id
-        if (idle_ms := _idle_ms(group, run)) >= min_idle_ms:
+        idle_ms = _idle_ms(group, run)
+        if idle_ms >= min_idle_ms:
             rows.append((entry_id, run.consumer, idle_ms, run.tries))
     return rows, None
 

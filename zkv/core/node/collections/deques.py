@@ -212,7 +212,8 @@ def replace(deque: Collection, index: int, value: Any) -> bool:
 
 def pop(deque: Collection, left: bool) -> Any:
     """Remove and return the item at one end, or return None."""
-    if not (ends := deque.select(FIRST, END, 1 + left, reverse=not left)):
+    ends = deque.select(FIRST, END, 1 + left, reverse=not left)
+    if not ends:
         deque.is_unmet = True
         return None
     value = deque.get(ends[0])
@@ -318,7 +319,8 @@ def _free_position(deque: Collection, place: Place) -> bytes | None:
     """Return the position for the item of a place, or None. If a push has taken it, the item goes just inside that."""
     _, left, generation, position = place
     if generation != deque.generation:
-        if abs(cursor := _cursor(position)) > _ZERO // 2:
+        cursor = _cursor(position)
+        if abs(cursor) > _ZERO // 2:
             return None
         position = _position(cursor - _FAR if left else cursor + _FAR) + position[_NUMBER_BYTES:]
     if position in deque:

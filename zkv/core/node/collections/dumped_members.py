@@ -48,7 +48,8 @@ def with_inline_members(page: Page, shard: int, entries: Iterable[StoredEntry]) 
     keys = [*page.keys]
     values = [*page.values]
     for entry in entries:
-        if (header := header_in(entry)) and header.cursor == INLINE:
+        header = header_in(entry)
+        if header and header.cursor == INLINE:
             members = members_of(value_of(entry))
             keys += map(member_prefix(shard, header.generation).__add__, members)
             values += members.values()
@@ -92,7 +93,8 @@ class DumpedMembers:
         if isinstance(key, str):
             return False
         anchor = anchor_of(key)
-        if (starts := self._starts.get(anchor)) is None:
+        starts = self._starts.get(anchor)
+        if starts is None:
             if len(self._starts) >= REMEMBERED_ANCHORS:
                 self._starts.clear()
             starts = self._starts[anchor] = self._needed_starts(anchor)

@@ -40,7 +40,8 @@ def end_of(state: NodeState, shard: int, name: Key) -> tuple[bytes, bool]:
     """Return the id at which the earlier streams of this name have ended, and True; or an upper bound, and False."""
     store = state.storage.store
     noted, is_exact = _read(state, shard).find(name)
-    if ends := _ends(store, shard, store.collections.anchors_of(shard, name)):
+    ends = _ends(store, shard, store.collections.anchors_of(shard, name))
+    if ends:
         return max(*ends.values(), noted if is_exact else ZERO_ID), True
     return noted, is_exact
 

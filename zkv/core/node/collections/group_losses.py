@@ -78,7 +78,8 @@ def _affordable(group: ConsumerGroup, ids: Sequence[bytes], most: int) -> Sequen
     if len(ids) <= most:
         return ids
     for selection in _pending(group, ids):
-        if len(chosen := selection.chosen_ids) > most:
+        chosen = selection.chosen_ids
+        if len(chosen) > most:
             return ids[: bisect_left(ids, chosen[most])]
         most -= len(chosen)
     return ids
@@ -101,7 +102,8 @@ def _record_loss(group: ConsumerGroup, ids: Sequence[bytes]) -> None:
 
 def collect_garbage(stream: Collection, most: int) -> None:
     """Delete up to `most` members of one deleted group, and note in the summary whether any remain."""
-    if markers := stream.select(DELETED, DELETED + END, 2):
+    markers = stream.select(DELETED, DELETED + END, 2)
+    if markers:
         scope = SCOPE + markers[0][len(DELETED) :]
         suffixes = stream.select(scope, scope + END, most + 1)
         for suffix in suffixes[:most]:

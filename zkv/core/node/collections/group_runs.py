@@ -154,7 +154,8 @@ class ConsumerGroup:
 
     def update_consumer(self, name: bytes, **fields: int) -> None:
         """Change some fields of a consumer, which is created if it is missing."""
-        if (consumer := self.consumer(name)) is None:
+        consumer = self.consumer(name)
+        if consumer is None:
             if self.record.consumers >= MAX_CONSUMERS:
                 raise CallFailed(wire.TOO_LARGE)
             if self.record.consumers >= FEW_CONSUMERS and name != WORKERS and self._lacks_room:
@@ -207,9 +208,11 @@ class ConsumerGroup:
             begin = bisect_left(ids, run.first, at)
             at = bisect_right(ids, run.last, at)
             accepted = None, run.claim
-            if named := {entry_id for entry_id in ids[begin:at] if wanted[entry_id] in accepted}:
+            named = {entry_id for entry_id in ids[begin:at] if wanted[entry_id] in accepted}
+            if named:
                 members = self.ids_of(run)
-                if chosen := named.intersection(members):
+                chosen = named.intersection(members)
+                if chosen:
                     yield Selection(run, members, chosen)
 
     def cause_of(self, run: Run) -> bytes:
@@ -220,7 +223,8 @@ class ConsumerGroup:
 
     def load_causes(self, runs: Sequence[Run]) -> None:
         """Have the stored causes of some runs read from disk together, if they are spilled."""
-        if suffixes := [self.scope + CAUSE + run.first for run in runs if run.cause == CAUSE_IS_STORED]:
+        suffixes = [self.scope + CAUSE + run.first for run in runs if run.cause == CAUSE_IS_STORED]
+        if suffixes:
             self.stream.values(suffixes)
 
     # --- lines --------------------------------------------------------------------------------------------------------

@@ -67,7 +67,8 @@ def verb(function: Callable[Concatenate[ConsumerGroup, P], R]) -> Callable[Conca
 
     @wraps(function)
     def evaluate(stream: Collection, name: bytes, /, *arguments: P.args, **keywords: P.kwargs) -> R | None:
-        if (group := ConsumerGroup.find(stream, name)) is None:
+        group = ConsumerGroup.find(stream, name)
+        if group is None:
             return None
         result = function(group, *arguments, **keywords)
         group.save()
@@ -173,11 +174,13 @@ def create(
     Return whether it is new, its position, and the stream's generation. Return None if the stream does not exist and
     must not be made.
     """
-    if (group := ConsumerGroup.find(stream, name)) is not None:
+    group = ConsumerGroup.find(stream, name)
+    if group is not None:
         return False, group.record.position, streams.first_version(stream)
     if not (makes_stream or stream.exists):
         return None
-    if (summary := summary_of(stream)).groups >= MAX_GROUPS:
+    summary = summary_of(stream)
+    if summary.groups >= MAX_GROUPS:
         raise CallFailed(wire.TOO_LARGE)
     state = streams.state_of(stream)
     record = GroupRecord(summary.last_number + 1, state.own_last if position is None else position, entries_read)
@@ -232,7 +235,8 @@ def put(group: ConsumerGroup, rows: Sequence[Sequence[Any]], trimmed: int) -> bo
 def set_claims(group: ConsumerGroup, named: Claims) -> bool:
     """Give the runs of a copy the claims of their originals. Each run is named by its last id."""
     for last, claim in named:
-        if (run := next(group.runs(last), None)) is not None and run.last == last:
+        run = next(group.runs(last), None)
+        if run is not None and run.last == last:
             group.set_claim(run, claim)
     return True
 
@@ -277,9 +281,11 @@ def deliver_new(group: ConsumerGroup, most: int, state: Callable[[], Run] | None
     ids = entry_ids(stream, group.record.position + FIRST, None, min(most, BRIEF_ITEMS))
     if state and ids and group.is_full:
         raise CallFailed(wire.NO_ROOM)
-    if is_rewound := bool(state and ids and group.record.pending and group.overlaps(ids[0], ids[-1])):
+    is_rewound = bool(state and ids and group.record.pending and group.overlaps(ids[0], ids[-1]))
+    if is_rewound:
         del ids[CLAIMS_AT_ONCE:]
-    if not (values := values_of(stream, ids)):
+    values = values_of(stream, ids)
+    if not values:
         return [], []
     del ids[len(values) :]
     behind = stream.count(ENTRY + ids[-1] + FIRST, END)
@@ -307,10 +313,12 @@ def _due_batch(group: ConsumerGroup, most: int, max_tries: int | None) -> tuple[
     limit = min(most, CLAIMS_AT_ONCE)
     bounds = due(group.stream.now_ms)
     for place in islice(merge(*(group.places(line, bounds, limit) for line in TIMED)), limit):
-        if is_delivered_alone((run := group.run_at(place)).tries + 1, max_tries):
+        run = group.run_at(place)
+        if is_delivered_alone(run.tries + 1, max_tries):
             return batch or [(run, group.ids_of(run))], False
         batch.append((run, group.ids_of(run)))
-        if (most := most - run.size) <= 0:
+        most = most - run.size
+        if most <= 0:
             break
     return batch, most > 0 and len(batch) < CLAIMS_AT_ONCE
 
@@ -334,7 +342,9 @@ def _take_again(group: ConsumerGroup, most: int, due_ms: int, max_tries: int | N
         return claims.taken(run, due_ms, max_tries, claim)._replace(delivered_ms=stream.now_ms, consumer=WORKERS)
 
     for run, members in batch:
-        if chosen := (selection := Selection(run, members, values)).chosen_ids:
+        selection = Selection(run, members, values)
+        chosen = selection.chosen_ids
+        if chosen:
             cause = EXPIRED_CAUSE if run.line == TAKEN else group.cause_of(run)
             taken += [(entry_id, claim, run.tries + 1, values[entry_id], cause) for entry_id in chosen]
             group.change(selection, take_run)
@@ -390,7 +400,8 @@ def extend(group: ConsumerGroup, named: Claims, hide_ms: int, at_least: bool) ->
     def extend_run(run: Run) -> Run:
         return claims.extended(run, now_ms + hide_ms, at_least=at_least)._replace(delivered_ms=now_ms)
 
-    if any(held := _change(group, named, extend_run)) and not at_least:
+    held = _change(group, named, extend_run)
+    if any(held) and not at_least:
         group.stream.put(GROUP + group.name, group.record.packed())  # so that `ItemWaits` notices an earlier due time
     return held
 

@@ -158,7 +158,8 @@ def select(queue: Collection, low: bytes, high: bytes, limit: int) -> list[bytes
             yield from run
             start = run[-1] + b"\0"
 
-    if len(lanes := _in_lanes(queue, low, high)) == 1:
+    lanes = _in_lanes(queue, low, high)
+    if len(lanes) == 1:
         return queue.select(low, high, limit)
     return list(islice(merge(*(places(*bounds) for bounds in lanes), key=lambda place: place[-_ORDER_BYTES:]), limit))
 

@@ -152,7 +152,8 @@ def _ready_times(queue: Collection) -> list[int]:
 
 def get(queue: Collection, name: bytes, *, with_causes: bool = False) -> list[Any] | None:
     """Return [index in `STATES`, claim, value, priority, tries, time until due as for `jobs`] of a job, or None."""
-    if (job := job_lines.find(queue, name)) is None:
+    job = job_lines.find(queue, name)
+    if job is None:
         return None
     now_ms = queue.now_ms
     _, _, value, cause = _load(queue, [(name, job)], with_causes)[0]
@@ -266,7 +267,8 @@ def add(queue: Collection, name: bytes, value: Any, priority: int, delay_ms: int
 def set_claims(queue: Collection, named: Claims, are_taken: bool) -> None:
     """Give the jobs of a copy the claims of their originals. `put` has stored those that `are_taken` as delayed."""
     for name, claim in named:
-        if job := job_lines.find(queue, name):
+        job = job_lines.find(queue, name)
+        if job:
             line = TAKEN if are_taken and job.line.upper() == DELAYED else job.line
             store(queue, name, job, job._replace(line=line, claim=claim))
 
@@ -277,7 +279,8 @@ def _may_cancel(state: str) -> bool:
 
 def cancel(queue: Collection, name: bytes) -> int | None:
     """Remove a job unless it is taken. Return the index in `STATES` that it had, or None if it does not exist."""
-    if (job := job_lines.find(queue, name)) is None:
+    job = job_lines.find(queue, name)
+    if job is None:
         return None
     state = claims.state_of(job, queue.now_ms)
     if _may_cancel(state):
@@ -307,14 +310,16 @@ def take(
     """Claim a page of up to `most` ready jobs, and hide them for `hide_ms`."""
     now_ms = queue.now_ms
     taken = []
-    if moving := job_lines.most_urgent(queue, now_ms, DUE_JOBS):
+    moving = job_lines.most_urgent(queue, now_ms, DUE_JOBS)
+    if moving:
         most = min(most, DUE_JOBS)  # a further job might be less urgent than one that has not been moved
     for place in moving:
         name, job = job_at(queue, place)
         _keep_expiry(queue, name, job)
         store(queue, name, job, _made_ready(job))
     for name, job, value, cause in _load(queue, _next_batch(queue, most, max_tries), with_causes):
-        store(queue, name, job, held := claims.taken(job, now_ms + hide_ms, max_tries, _next_claim(queue)))
+        held = claims.taken(job, now_ms + hide_ms, max_tries, _next_claim(queue))
+        store(queue, name, job, held)
         taken.append((name, held.claim, held.tries, value, *cause))
     return taken
 
@@ -328,7 +333,8 @@ def extend(queue: Collection, named: Claims, hide_ms: int, at_least: bool) -> li
     """Hide claimed jobs for `hide_ms` from now, or with `at_least` not for less than before. Return which were."""
     held = []
     for name, claim in named:
-        if job := _claimed(queue, name, claim):
+        job = _claimed(queue, name, claim)
+        if job:
             store(queue, name, job, claims.extended(job, queue.now_ms + hide_ms, at_least=at_least))
         held.append(job is not None)
     return held
@@ -343,7 +349,8 @@ def release(
     """
     held = []
     for name, claim, delay_ms in named:
-        if job := _claimed(queue, name, claim):
+        job = _claimed(queue, name, claim)
+        if job:
             store(queue, name, job, claims.released(queue, job, delay_ms, _next_claim(queue), is_unused=is_unused))
             if not is_unused:
                 job_lines.set_cause(queue, name, cause)
@@ -360,7 +367,8 @@ def revive(queue: Collection, named: Claims) -> list[bool]:
     """Make claimed jobs ready with a fresh set of attempts, and return which were."""
     held = []
     for name, claim in named:
-        if job := _claimed(queue, name, claim):
+        job = _claimed(queue, name, claim)
+        if job:
             _keep_expiry(queue, name, job)
             store(queue, name, job, claims.revived(queue, job, _next_claim(queue)))
         held.append(job is not None)
@@ -371,7 +379,8 @@ def done(queue: Collection, named: Claims, is_required: bool) -> list[bool]:
     """Remove claimed jobs, and return which were. If `is_required`, a lost claim fails the call with UNMET."""
     held = []
     for name, claim in named:
-        if job := _claimed(queue, name, claim):
+        job = _claimed(queue, name, claim)
+        if job:
             job_lines.remove(queue, name, job)
         elif is_required:
             raise CallFailed(wire.UNMET)

@@ -33,7 +33,8 @@ def score(scores: Collection, member: bytes) -> Any:
 
 def rank(scores: Collection, member: bytes, reverse: bool) -> int | None:
     """Return the rank of a member, or None."""
-    if (number := score(scores, member)) is None:
+    number = score(scores, member)
+    if number is None:
         return None
     below = scores.count(_ORDER, _order_suffix(member, number))
     return scores.length - 1 - below if reverse else below
@@ -129,7 +130,8 @@ def remove(scores: Collection, names: Sequence[bytes]) -> int:
     """Remove members, and return how many existed."""
     before = scores.length
     for member in names:
-        if (number := score(scores, member)) is not None:
+        number = score(scores, member)
+        if number is not None:
             _remove_places(scores, [pack_number(number) + member])
     return before - scores.length
 

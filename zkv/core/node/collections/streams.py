@@ -42,7 +42,8 @@ _NEVER_MS: Final = 2**62
 
 def state_of(stream: Collection) -> StreamState:
     """Return the state of a stream, which may be missing."""
-    if (packed := stream.get(STATE)) is not None:
+    packed = stream.get(STATE)
+    if packed is not None:
         return StreamState.unpacked(packed)
     end, is_exact = ended_streams.end_of(stream.state, stream.shard, stream.name)
     if stream.earlier is not None and (packed := stream.earlier.get(STATE)) is not None:
@@ -126,7 +127,8 @@ def _end_of_surplus(stream: Collection, most: int) -> bytes:
         return end
     for suffix in stream.select(ENTRY, ENTRY + young, most):
         end = suffix[len(ENTRY) :] + FIRST
-        if (surplus := surplus - ENTRY_BYTES - stream.stored_bytes(suffix)) <= 0:
+        surplus = surplus - ENTRY_BYTES - stream.stored_bytes(suffix)
+        if surplus <= 0:
             break
     return end
 
@@ -204,7 +206,8 @@ def add(stream: Collection, rows: Sequence[Sequence[Any]], maxlen: int | None, m
     if not rows:
         return []
     state = state_of(stream)
-    if (ids := _assign(state, [row[0] for row in rows], stream.now_ms)) is None:
+    ids = _assign(state, [row[0] for row in rows], stream.now_ms)
+    if ids is None:
         stream.is_unmet = True
         return None
     for entry_id, (_, value) in zip(ids, rows, strict=True):
@@ -241,7 +244,8 @@ def trim(stream: Collection, maxlen: int | None, before: bytes, most: int = BRIE
         return 0, False
     length = stream.length
     state, is_kept = _remove_oldest(stream, state_of(stream), min(excess, most))
-    if count := length - stream.length:
+    count = length - stream.length
+    if count:
         save(stream, state)
     stream.is_partial = excess > count and not is_kept
     return count, stream.is_partial
@@ -259,7 +263,8 @@ def delete(stream: Collection, ids: Sequence[bytes]) -> tuple[int, bool]:
 
 def keep(stream: Collection, keeps_unhandled: bool) -> None:
     """Say whether trimming stops at the first entry that some group has not handled. This may create the stream."""
-    if (summary := summary_of(stream)).keeps_unhandled != keeps_unhandled:
+    summary = summary_of(stream)
+    if summary.keeps_unhandled != keeps_unhandled:
         state = state_of(stream)
         stream.put(SUMMARY, summary._replace(keeps_unhandled=keeps_unhandled).packed())
         save(stream, state)
@@ -306,7 +311,8 @@ def expire(stream: Collection, most: int) -> bool:
     if state.last < young and not _outlasts_entries(stream):
         save(stream, state)
         return True
-    if has_garbage := summary_of(stream).has_garbage:
+    has_garbage = summary_of(stream).has_garbage
+    if has_garbage:
         group_losses.collect_garbage(stream, most)
     if not trim(stream, None, max(young, _end_of_surplus(stream, most)), most)[0]:
         save(stream, state)

@@ -56,7 +56,8 @@ class Drafts:
 
     def take(self, owner: Owner, base: tuple[int, ...]) -> Draft | None:
         """Remove a draft, and return it if it was evaluated on `base`."""
-        if (draft := self._by_owner.pop(owner, None)) is None:
+        draft = self._by_owner.pop(owner, None)
+        if draft is None:
             return None
         self._size -= draft.size
         return draft if draft.base == base else None

@@ -309,10 +309,12 @@ class DumpBarrier:
 
     def _copy_for(self, candidates: Iterable[_Dump], shard: int) -> None:
         """Give a copy of a shard to the dumps that need one, or drop their pins if too many copies are waiting."""
-        if not (dumps := [dump for dump in candidates if shard in dump.pinned and dump.pinned[shard] is None]):
+        dumps = [dump for dump in candidates if shard in dump.pinned and dump.pinned[shard] is None]
+        if not dumps:
             return
         namespaces = {dump.namespace for dump in dumps}
-        if (copy := self._begin_copy(shard, namespaces.pop() if len(namespaces) == 1 else None)) is None:
+        copy = self._begin_copy(shard, namespaces.pop() if len(namespaces) == 1 else None)
+        if copy is None:
             for dump in dumps:
                 del dump.pinned[shard]
             return

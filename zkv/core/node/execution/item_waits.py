@@ -131,7 +131,8 @@ class ItemWaits:
 
     def join(self, shard: int, topic: Topic, waiter: Waiter, most: int = 1) -> None:
         """Put a waiter that will take up to `most` items at the end of a line."""
-        if (line := self._lines.get(topic)) is None:
+        line = self._lines.get(topic)
+        if line is None:
             line = self._lines[topic] = _Line(shard)
             self._listen(topic.key, topic)
             self._group_lines += topic.group is not None
@@ -141,7 +142,8 @@ class ItemWaits:
 
     def leave(self, topic: Topic, waiter: Waiter) -> bool:
         """Take a waiter out of its line, and return whether it was still there."""
-        if (line := self._lines.get(topic)) is None or waiter not in line.waiters:
+        line = self._lines.get(topic)
+        if line is None or waiter not in line.waiters:
             return False
         del line.waiters[waiter]
         if not line.waiters:
@@ -270,7 +272,8 @@ class ItemWaits:
 
     def _entries(self, topic: Topic, line: _Line, group: ConsumerGroup) -> tuple[int, float]:
         """Do what `_items` does for a group, and make its line depend on its record."""
-        if (record_key := group.stream.prefix + GROUP + group.name) != line.record_key:
+        record_key = group.stream.prefix + GROUP + group.name
+        if record_key != line.record_key:
             self._stop_listening(line.record_key, topic)
             self._listen(record_key, topic)
             line.record_key = record_key

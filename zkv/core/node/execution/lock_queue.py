@@ -200,7 +200,8 @@ class LockQueue:
 
     def _use_kept_places(self, request: ClientRequest) -> None:
         """Give up the places that were kept for this write of their client."""
-        if kept := [place for place in self._by_client[request.client] if place.is_for_next_write]:
+        kept = [place for place in self._by_client[request.client] if place.is_for_next_write]
+        if kept:
             keys = set(named_keys(request))
             for place in kept:
                 if any(not keys.isdisjoint(claim.writes) for _, claim in place.claims):
@@ -224,7 +225,8 @@ class LockQueue:
         if request.writes:
             self._order.hold(request.arrival, request).end_wait = partial(self._release, place)
         self._set_claims(place, blocker.claims)
-        if limit_ms := wait_limit_ms(request.op, request.operands):
+        limit_ms = wait_limit_ms(request.op, request.operands)
+        if limit_ms:
             place.until_ms = state.now_ms + min(blocker.wait_ms, limit_ms)
         else:
             place.until_ms = min(state.now_ms + blocker.wait_ms, reply.deadline_ms - MARGIN_MS)
@@ -302,7 +304,8 @@ class LockQueue:
         is_done = self.serve(work_queue, is_first=True)
         is_first = True
         for place in list(self.places.values()):
-            if (waiter := place.waiter) is None or (place.claims and state.now_ms < place.until_ms):
+            waiter = place.waiter
+            if waiter is None or (place.claims and state.now_ms < place.until_ms):
                 continue
             if not work_queue.may_resume(is_first=is_first):
                 state.timer.request()

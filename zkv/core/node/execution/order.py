@@ -52,7 +52,8 @@ class RequestOrder:
     def hold(self, arrival: QueuedFrame, request: ClientRequest | None = None) -> HeldRequest:
         """Record that a request is held. If `request` is not given, the frame is read only if a later one passes it."""
         requests = self.by_client.setdefault(arrival.header.sender, {})
-        if (held := requests.get(arrival.number)) is None:
+        held = requests.get(arrival.number)
+        if held is None:
             held = requests[arrival.number] = HeldRequest(arrival)
         if request is not None:
             held.keys, held.only_locks = _keys_to_protect(request), request.op == operations.LOCK
@@ -60,7 +61,8 @@ class RequestOrder:
 
     def remove(self, arrival: QueuedFrame) -> None:
         """Record that a request has been executed, refused or dropped, or has turned out not to write."""
-        if (requests := self.by_client.get(arrival.header.sender)) is not None:
+        requests = self.by_client.get(arrival.header.sender)
+        if requests is not None:
             requests.pop(arrival.number, None)
             if not requests:
                 del self.by_client[arrival.header.sender]

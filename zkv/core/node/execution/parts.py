@@ -129,7 +129,8 @@ class Parts(Draft):
                 self._new_members.pop(earlier, None)
             else:
                 self._kept += 1
-            if collection := self.staging.may_write_ahead(key):
+            collection = self.staging.may_write_ahead(key)
+            if collection:
                 self._new_members[at] = collection
             self._is_kept.append(True)
             self._bytes += len(key) + size_of(value)

@@ -75,7 +75,8 @@ def admit_writes(
         if not (quota.has_room(size, holder) or _admit_for_worker(quota, staging, size, holder))
     }
     for quota, size in lacking.items():
-        if status := memory.veto(quota, size, growth, used.kept):
+        status = memory.veto(quota, size, growth, used.kept)
+        if status:
             raise Failed(status, [0, memory.limit_details], WAITS_FOR_ROOM)
     # The quotas that evict come last, because any other may refuse the step.
     for quota in sorted(lacking, key=lambda quota: quota.plan(lacking[quota], used.kept, holder) in EVICTING):
@@ -110,7 +111,8 @@ def admit_aside(memory: MemoryLimit, staging: Staging, rows: Sequence[Row], key:
 
     `aside_bytes` is the size of such members in its namespace. They have a separate room of the size of the quota.
     """
-    if (quota := memory.policies.quota_of(key)) and aside_bytes > max(quota.quota_bytes, quota.evictor.own_bytes):
+    quota = memory.policies.quota_of(key)
+    if quota and aside_bytes > max(quota.quota_bytes, quota.evictor.own_bytes):
         raise Failed(quota.refuse(), [0, quota.details])
     growth, transient = staging.growth(rows)
     if not memory.may_evict_later(growth, growth, {key}):
@@ -159,7 +161,8 @@ def _evicts_later(quota: Quota, growth: int, used: Used, holder: bytes) -> bool:
     """Return whether a transaction needs evictions, which can follow its commit. Raises `Failed` if it must wait."""
     if quota.evictor.policy == "none" or quota.has_room(growth, holder):
         return False
-    if (plan := quota.plan(growth, used.kept, holder)) in (Plan.ASK, Plan.REFUSE):
+    plan = quota.plan(growth, used.kept, holder)
+    if plan in (Plan.ASK, Plan.REFUSE):
         return False
     if plan is not Plan.WAIT and (others := quota.reservations.postponed_by_others(holder)):
         plan = quota.plan(growth + others, used.kept, holder)
@@ -178,7 +181,8 @@ def _admit_to_quota(quota: Quota, growth: int, used: Used, holder: bytes | None)
     if quota.has_room(growth, holder):
         return
     quota.evict_for([growth], used.spared, holder)
-    if not (status := quota.admit(growth, used.kept, holder=holder)):
+    status = quota.admit(growth, used.kept, holder=holder)
+    if not status:
         return
     if status == wire.BUSY and holder is not None:
         # Transactions that hold locks or reservations must not wait for each other, and none for itself.
@@ -306,5 +310,6 @@ def _intents_of(state: NodeState, key: bytes) -> Iterator[OpenTransaction]:
 def _admit(memory: MemoryLimit, growth: int, used: Used, *, transient: int = 0, own_intents: int = 0) -> None:
     if memory.limited:
         memory.evict_for([growth], used.spared)
-        if status := memory.admit(growth, used.kept, transient=transient, own_intents=own_intents):
+        status = memory.admit(growth, used.kept, transient=transient, own_intents=own_intents)
+        if status:
             raise Failed(status, [0, memory.limit_details], WAITS_FOR_ROOM)

@@ -251,7 +251,8 @@ class Staging:
         if not (changed or ttl_ms) or (header is None and not exists):
             return Outcome(result=result)
         if verb.effect == collections.GROWS and is_pubsub(step_op.key) and not self.state.wal.disk.is_full:
-            if status := self._admit_pubsub(step_op.key, [*changed, (collection.prefix, step_op.key, 0)]):
+            status = self._admit_pubsub(step_op.key, [*changed, (collection.prefix, step_op.key, 0)])
+            if status:
                 return Outcome(status)
         else:
             self._adds_data |= verb.effect == collections.GROWS
@@ -317,10 +318,12 @@ class Staging:
         growths = {member: self._memory.growth(self._shard, member, self._stored(member), new) for member, *new in rows}
         self._pubsub_growth += (growth := sum(growths.values()))
         status = wire.OK
-        if quota := self._memory.policies.quota_of(key):
+        quota = self._memory.policies.quota_of(key)
+        if quota:
             whole = sum(quota_growth(self._store, self._shard, name, self._stored(name), new) for name, *new in rows)
             status = quota.admit_pubsub(self._shard, key, self._pubsub_growth - growth + whole)
-        if status := status or pubsub_room.admit(self.state, self._shard, key, self._pubsub_growth):
+        status = status or pubsub_room.admit(self.state, self._shard, key, self._pubsub_growth)
+        if status:
             self._pubsub_growth -= growth
         else:
             self._pubsub.update(growths, (key,))

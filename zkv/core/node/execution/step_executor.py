@@ -138,7 +138,8 @@ class StepExecutor:
         return waits
 
     def _grant_grace(self, shard: int, key: bytes, grace_ms: int) -> None:
-        if (own := self.state.storage.store.locks.find(shard, key)) is not None:
+        own = self.state.storage.store.locks.find(shard, key)
+        if own is not None:
             own.grace_ms = grace_ms
 
     def _execute(self, writer: Writer, shard: int, request: ClientRequest, at: int) -> Any:
@@ -193,7 +194,8 @@ class StepExecutor:
             result = self.apply(
                 writer, shard, [*self.dumps.before_prepare(shard, rows), stored], wire.pack(StepResult(0, results))
             )
-            if prepared := self.state.storage.store.locks.find(shard, key):
+            prepared = self.state.storage.store.locks.find(shard, key)
+            if prepared:
                 prepared.growth = growth
                 prepared.is_postponed = is_postponed
                 prepared.dependencies = staging.dependencies
@@ -351,7 +353,8 @@ class StepExecutor:
             raise Failed(wire.CONFLICT)
         self._handled_bytes += MAX_REPLY_BYTES + 1
         try:
-            if ahead := parts.due_rows():
+            ahead = parts.due_rows()
+            if ahead:
                 parts.staging.is_move = bool(step.is_move)
                 room.check_fits_cluster(self.memory, step.put_bytes or 0)
                 room.admit_ahead(self.memory, parts.staging, ahead, [*own.claim.reads, *own.claim.writes], key)
@@ -421,7 +424,8 @@ class StepExecutor:
     def finish(self, writer: Writer, shard: int, key: bytes) -> int | None:
         """Apply and delete an intent, or delete a committed record. Return the version of the first write, if any."""
         locks = self.state.storage.store.locks
-        if (own := locks.find(shard, key)) is None:
+        own = locks.find(shard, key)
+        if own is None:
             return locks.finished.first_version(shard, key)
         if own.intent.home != shard:
             self.unreported[shard, key] = own.intent.home

@@ -110,7 +110,8 @@ class StreamTrimmer:
         schedule = store.collections.trims
         header = self._header(shard, name)
         expires_ms = store.expires_ms(shard, name)
-        if is_locked := self._is_locked(shard, name):
+        is_locked = self._is_locked(shard, name)
+        if is_locked:
             schedule.locked.setdefault(anchor, header.length)
         else:
             schedule.locked.pop(anchor, None)

@@ -131,7 +131,8 @@ def check_keys_and_sizes(settings: ClusterSettings, request: ClientRequest) -> f
     Only those writes are refused; the rest of the request is executed. Values are measured only if the whole request is
     larger than the value limit. A read or delete of an oversized key simply finds nothing.
     """
-    if not (keys_fit := are_plain(request.keys, settings.key_limit_bytes, (PREFIX, TAGGED_BYTES))):
+    keys_fit = are_plain(request.keys, settings.key_limit_bytes, (PREFIX, TAGGED_BYTES))
+    if not keys_fit:
         check_user_keys(request)
         check_tagged_keys(settings, request)
         keys_fit = check_key_lengths(settings, request)

@@ -98,7 +98,8 @@ class ManagerFrames:
         if header.cluster != self.state.map.cluster:
             return
         self.dispatcher.guard.keep_refusals()  # also for a user that is new to this node
-        if changed := own.merge(received):
+        changed = own.merge(received)
+        if changed:
             self.dispatcher.end_waits(changed)
         if own.table.digest != received.digest:
             self.state.outbox.send(MANAGER, Users(own.table.packed))

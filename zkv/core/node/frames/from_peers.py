@@ -133,7 +133,8 @@ class PeerFrames:
 
     def _on_tally_pull(self, source: Address, header: wire.Header, frame: bytes) -> None:
         pull = read(TallyPull, frame)
-        if quota := self.memory.policies.quotas.get(pull.namespace):
+        quota = self.memory.policies.quotas.get(pull.namespace)
+        if quota:
             self.state.outbox.send(source, quota.answer(pull))
 
     def _on_tally(self, source: Address, header: wire.Header, frame: bytes) -> None:

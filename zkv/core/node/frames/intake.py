@@ -53,7 +53,8 @@ class Intake:
                 return
             header, frame = received
             if isinstance(source, ClientRoute):
-                if (checked := self._check_client(source, header)) is None:
+                checked = self._check_client(source, header)
+                if checked is None:
                     return
                 header = checked
             if not self._check_addressee(source, header):

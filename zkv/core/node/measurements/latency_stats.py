@@ -96,7 +96,8 @@ class LatencyStats:
 
     def exclude_wait(self, frame: bytes, since_ms: float, now_ms: float) -> None:
         """Leave an intended wait out of the time of a request. The time before and after that wait still counts."""
-        if (request_id := frame[:REQUEST_ID_BYTES]) in self.arrivals:
+        request_id = frame[:REQUEST_ID_BYTES]
+        if request_id in self.arrivals:
             self.arrivals[request_id] = min(now_ms, self.arrivals[request_id] + now_ms - since_ms)
 
     def exclude(self, reply: PendingReply) -> None:
@@ -132,7 +133,8 @@ class LatencyStats:
 
     def _count(self, now_ms: float, replied: list[Replied]) -> None:
         minute = int(now_ms // 60_000)
-        if (slowest := self._slowest.get(minute)) is None:
+        slowest = self._slowest.get(minute)
+        if slowest is None:
             self._slowest = {
                 heap_minute: heap for heap_minute, heap in self._slowest.items() if heap_minute >= minute - MINUTES
             }

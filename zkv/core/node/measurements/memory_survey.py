@@ -138,6 +138,7 @@ def _probe_collections(store: Store, shard: int) -> list[Key]:
     names = []
     for probe in range(PROBES):
         generation, _ = split_member(members.at(shard, members.count_in(shard) * probe // PROBES))
-        if (name := store.value(shard, member_prefix(shard, generation))) is not None:
+        name = store.value(shard, member_prefix(shard, generation))
+        if name is not None:
             names.append(name)
     return names

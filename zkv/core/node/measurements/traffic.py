@@ -115,7 +115,8 @@ class Traffic:
 
     def rotate(self, now_ms: float) -> None:
         """Begin a new slot, and drop those that have left the window."""
-        if samples := self.singles.rotate() + self._batches.rotate():
+        samples = self.singles.rotate() + self._batches.rotate()
+        if samples:
             self._slots.append((now_ms if self._began_ms is None else self._began_ms, now_ms, samples))
         self._began_ms = now_ms
         while self._slots and self._slots[0][1] <= now_ms - WINDOW_MS:
@@ -139,7 +140,8 @@ class Traffic:
             if op in operations.SHARD_READS:
                 continue  # the key of a scan is only a prefix
             name = partition_prefix(key) if op == operations.RANGE and is_tuple(key) else key  # type: ignore[arg-type]
-            if (counts := by_key.get(name)) is None:
+            counts = by_key.get(name)
+            if counts is None:
                 counts = by_key[name] = [0, 0, 0]
             counts[op in operations.WRITES] += weight
             counts[2] += 1

@@ -212,7 +212,8 @@ class Evictor:
         return self._is_responsible_for(key) and not self.protected.includes(shard, key)
 
     def _is_responsible_for(self, key: Key) -> bool:
-        if not (policies := self.state.quotas.policies):
+        policies = self.state.quotas.policies
+        if not policies:
             return True
         return owner_of(key) not in policies if self.namespace is None else owner_of(key) == self.namespace
 

@@ -194,12 +194,14 @@ class Expiration:
         state = self.state
         expiries = expiries_of(state.storage.store.entries([row[0] for row in rows], [row[1] for row in rows]))
         are_due = [0 < expires_ms <= cluster_ms for expires_ms in expiries]
-        if not (rows := list(compress(rows, are_due))):
+        rows = list(compress(rows, are_due))
+        if not rows:
             return
         self._lags.update(map(cluster_ms.__sub__, compress(expiries, are_due)))
         self.primary.remove(rows, wire.EXPIRE_EVENT)
         state.stats.expired += len(rows)
-        if quotas := state.quotas.table.quotas:
+        quotas = state.quotas.table.quotas
+        if quotas:
             state.quotas.expired.update(name for _, key in rows if (name := owner_of(key) or "") in quotas)
         self._tombstones.drop(now=True)  # drop earlier tombstones in the same batch
         state.counters["entries expired"] += len(rows)

@@ -53,7 +53,8 @@ class GarbageCollector:
     def tick(self) -> float:
         """Delete some garbage, if that is due. Return the time of the next tick."""
         garbage = self.state.storage.store.collections.garbage
-        if unfinished := self.state.storage.store.collections.unfinished:
+        unfinished = self.state.storage.store.collections.unfinished
+        if unfinished:
             unfinished.drop_stale(self.state.map, self.state.now_ms)
         if not garbage or not self._has_garbage():
             self._debt.cancel()
@@ -106,11 +107,13 @@ class GarbageCollector:
         unused = ((shard, anchor) for shard in filter(self._may_write, own) for anchor in self._unused(shard))
         for shard, anchor in islice(unused, generations):
             members = self._last_members(shard, anchor, limit - count)
-            if (size := size + sum(map(len, members))) > PAGE_BYTES:  # members can be long
+            size = size + sum(map(len, members))
+            if size > PAGE_BYTES:  # members can be long
                 members = [] if count else leading_page(members)
             if members:
                 yield shard, anchor, members
-            if (count := count + len(members)) >= limit or size > PAGE_BYTES:
+            count = count + len(members)
+            if count >= limit or size > PAGE_BYTES:
                 break
 
     def _unused(self, shard: int) -> Iterator[bytes]:
@@ -124,7 +127,8 @@ class GarbageCollector:
 
     def _record_ended_streams(self, anchors: dict[int, list[bytes]]) -> None:
         """Note these streams of each shard, before their states are deleted (SAFETY 54)."""
-        if shards := list(anchors):
+        shards = list(anchors)
+        if shards:
             values = [ended_streams.record_with(self.state, shard, anchors[shard]) for shard in shards]
             old_versions = {shard: ended_streams.record_version(self.state, shard) for shard in shards}
             self._write(shards, list(map(ended_streams_key, shards)), values)

@@ -77,7 +77,8 @@ def leading_sums(growths: Sequence[int], most_bytes: float) -> Iterator[int]:
 
 def ends_collection(old: Any, new: Any) -> bool:
     """Return whether the value `old` is the header of a generation that the value `new` does not name."""
-    if (before := header_of(old)) is None:
+    before = header_of(old)
+    if before is None:
         return False
     after = header_of(new)
     return after is None or after.generation != before.generation

@@ -195,7 +195,8 @@ class MemoryLimit:
 
         The data must cause no eviction, and must leave room for other writes.
         """
-        if (quota := self.policies.quota_of(key)) and (
+        quota = self.policies.quota_of(key)
+        if quota and (
             quota.total_bytes + growth > SPARE_THRESHOLD * quota.quota_bytes
             or quota.evictor.own_bytes + quota.reservations.bytes + growth > quota.allowed_bytes
         ):
@@ -369,7 +370,8 @@ class MemoryLimit:
         possible = [growth for growth in growths if growth > 0 and self._may_evict_for(growth)]
         # One request must not evict much at once. The client retries the writes that do not fit.
         for need in leading_sums(possible, self.reserve_bytes):
-            if (excess := self._lasting_excess(self.max_bytes - need)) <= 0:
+            excess = self._lasting_excess(self.max_bytes - need)
+            if excess <= 0:
                 return
             if self.policies.can_free(excess, spared):
                 self._evict(excess, EVICTED_AT_ONCE, spared, include_recent=True)

@@ -70,7 +70,8 @@ class Policies:
 
     def _reserved_bytes(self, namespace: str) -> int:
         """Return the room of the transactions that are still open. That of an applied one would be counted twice."""
-        if (quota := self.quotas.get(namespace)) is None or not quota.reservations:
+        quota = self.quotas.get(namespace)
+        if quota is None or not quota.reservations:
             return 0
         quota.reservations.update()
         return quota.reservations.bytes
@@ -82,11 +83,13 @@ class Policies:
 
     def by_quota(self, keys: Sequence[Key], positions: Sequence[int]) -> dict[Quota, Sequence[int]]:
         """Group some positions in `keys` by the quota of their key. Keys without a quota are left out."""
-        if (name := common_owner(keys)) is not None:
+        name = common_owner(keys)
+        if name is not None:
             return {self.quotas[name]: positions} if name in self.quotas else {}
         groups: defaultdict[Quota, list[int]] = defaultdict(list)
         for at in positions:
-            if quota := self.quotas.get(owner_of(keys[at])):
+            quota = self.quotas.get(owner_of(keys[at]))
+            if quota:
                 groups[quota].append(at)
         return dict(groups)
 
@@ -96,7 +99,8 @@ class Policies:
         due_ms = inf
         for _ in quotas:
             self._turn = (self._turn + 1) % len(quotas)
-            if (due_ms := quotas[self._turn].tick()) < inf:
+            due_ms = quotas[self._turn].tick()
+            if due_ms < inf:
                 break
         return due_ms
 
@@ -138,7 +142,8 @@ class Policies:
     def _by_evictor(self, keys: Sequence[Key]) -> Iterable[tuple[str | None, Sequence[Key]]]:
         if not keys:
             return ()
-        if (name := owner_of(keys[0]) if len(keys) == 1 else common_owner(keys)) is not None:
+        name = owner_of(keys[0]) if len(keys) == 1 else common_owner(keys)
+        if name is not None:
             return ((name, keys),)
         groups: defaultdict[str | None, list[Key]] = defaultdict(list)
         for key in keys:

@@ -348,10 +348,12 @@ class Quota:
             return
         possible = [growth for growth in growths if 0 < growth <= self.quota_bytes]
         for need in leading_sums(possible, REQUEST_SHARE * self.allowed_bytes):
-            if (lacking := self._lacking_bytes(need, holder)) <= 0:
+            lacking = self._lacking_bytes(need, holder)
+            if lacking <= 0:
                 return
             self._spared = spared
-            if (plan := self.plan(need, spared, holder)) is Plan.REFUSE:
+            plan = self.plan(need, spared, holder)
+            if plan is Plan.REFUSE:
                 continue
             if plan is not Plan.WAIT:
                 self._ask(need)
@@ -383,7 +385,8 @@ class Quota:
         lacking = self._lacking_bytes(growth)
         if growth > REQUEST_SHARE * self.allowed_bytes or self.is_exceeded or lacking <= 0:
             return False
-        if (plan := self._planner.choose(growth, lacking, frozenset(), None, None)) is Plan.EVICT_HERE:
+        plan = self._planner.choose(growth, lacking, frozenset(), None, None)
+        if plan is Plan.EVICT_HERE:
             self._want(growth, None)
             self._approved_bytes = max(self._approved_bytes, growth)
         return plan in (Plan.EVICT_HERE, Plan.WAIT)

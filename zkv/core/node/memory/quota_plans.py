@@ -71,7 +71,8 @@ class Planner:
         if evictable >= lacking and self._beyond_nearly_full(own + reserved + tallies.backup_bytes()) > 0:
             return Plan.EVICT_HERE
         is_small = evictable >= lacking and growth <= SMALL_WRITE * quota_bytes
-        if (others := tallies.get(None if is_small else writer)) is None:
+        others = tallies.get(None if is_small else writer)
+        if others is None:
             return Plan.WAIT
         if self._beyond_nearly_full(own + reserved + others.stored_bytes + others.reserved_bytes) <= 0:
             return Plan.ASK
@@ -100,9 +101,11 @@ class Planner:
         """
         own = self._evictor.own_bytes + wanted
         reserved = self._reservations.bytes
-        if (surplus := self._beyond_nearly_full(own + self._tallies.backup_bytes(), kept_share)) > 0:
+        surplus = self._beyond_nearly_full(own + self._tallies.backup_bytes(), kept_share)
+        if surplus > 0:
             return surplus
-        if (others := self._tallies.get(occasion)) is None:
+        others = self._tallies.get(occasion)
+        if others is None:
             return 0
         if features.QUOTA_TALLIES not in self._evictor.state.used_features:
             return own  # only the manager knows of the writes that wait at the other primaries

@@ -65,7 +65,8 @@ class Sweep:
             under_hand = next(self._hand, None)
             if under_hand is None:
                 self.is_exhausted = self._is_complete and not self._has_found
-                if (begun := begun + 1) > MAX_NEW_SWEEPS:
+                begun = begun + 1
+                if begun > MAX_NEW_SWEEPS:
                     return
                 self._on_begin()
                 self._hand = self._sweep(may_skip=self._has_found)

@@ -66,7 +66,8 @@ class Leases:
 
         A shorter one also applies to earlier grants, which would otherwise keep those under newer maps from counting.
         """
-        if (excess_ms := self.lease_ms - lease_ms) > 0:
+        excess_ms = self.lease_ms - lease_ms
+        if excess_ms > 0:
             for lease in self._peers.values():
                 lease.expiry_ms -= excess_ms
                 lease.future_grants = [(granted, expiry_ms - excess_ms) for granted, expiry_ms in lease.future_grants]

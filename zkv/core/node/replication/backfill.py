@@ -286,9 +286,11 @@ class Backfills:
     def _next_chunk(self, backfill: Backfill) -> bytes | None:
         """Return the next batch of a backfill, empty bytes if it is not ready yet, or None if all have been sent."""
         while self._has_time:
-            if sessions := self._next_sessions_batch(backfill):
+            sessions = self._next_sessions_batch(backfill)
+            if sessions:
                 return sessions
-            if (past := next(backfill.history_batches, None)) is not None:
+            past = next(backfill.history_batches, None)
+            if past is not None:
                 if past:
                     return past
             elif backfill.shard in backfill.group.shards and (chunk := self._next_of_shard(backfill)) is not None:
@@ -348,7 +350,8 @@ class Backfills:
         if not backfill.copy.is_complete:
             self._due_ms = self.state.now_ms
             return b""
-        if (difference := backfill.difference) is None:
+        difference = backfill.difference
+        if difference is None:
             return self._next_entries_batch(backfill)
         for cost in difference.work:
             self._slice_cost += cost
@@ -357,7 +360,8 @@ class Backfills:
         indices = difference.unwanted[-self._chunk_entries :]
         del difference.unwanted[-self._chunk_entries :]
         self._slice_cost += len(indices)
-        if is_last := not difference.unwanted:
+        is_last = not difference.unwanted
+        if is_last:
             backfill.difference, backfill.keys = None, iter(difference.lacking)
             backfill.remaining_keys -= backfill.copy.count - len(difference.lacking)
             self.state.counters["offers compared"] += 1

@@ -133,14 +133,16 @@ class Backup:
         expanded = self._expand(header, parts) if SuffixesPart in map(type, parts) else []
         for part in parts:
             if type(part) is WritesPart:
-                if (writes := self._apply_writes(stream, header, seq, part)) is not None:
+                writes = self._apply_writes(stream, header, seq, part)
+                if writes is not None:
                     kept.append(writes)
                 continue
             if type(part) is not DropPart:  # drops follow every transaction, and leave nothing to do
                 state.timer.request()
             match part:
                 case SuffixesPart():
-                    if (writes := self._apply_appends(stream, header, seq, expanded.pop(), part)) is not None:
+                    writes = self._apply_appends(stream, header, seq, expanded.pop(), part)
+                    if writes is not None:
                         kept.append(writes)
                 case AdoptPart():
                     self._adopt(stream, header, seq, part)
@@ -413,7 +415,8 @@ class Backup:
         state.outbox.send(
             route, Tails([Tail(shard, entries[shard].epoch, positions[shard], tails[shard]) for shard in mine])
         )
-        if (rows := sum(map(len, tails.values()))) >= LONG_TAIL_ROWS:
+        rows = sum(map(len, tails.values()))
+        if rows >= LONG_TAIL_ROWS:
             for shard in mine:
                 self._pause_tail(shard, entries[shard].epoch, rows * TAIL_PAUSE_MS_PER_ROW)
 

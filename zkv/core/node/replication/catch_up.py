@@ -48,7 +48,8 @@ class CatchUp:
 
     def on_unwanted(self, part: UnwantedPart) -> None:
         """Remove the offered entries that the shard's current primary has named."""
-        if (kept := self.state.storage.kept.get(part.shard)) is not None:
+        kept = self.state.storage.kept.get(part.shard)
+        if kept is not None:
             self._remove(part.shard, list(map(kept.offered.__getitem__, part.indices)), is_last=part.is_last)
 
     def before_chunk(self, shard: int) -> None:
@@ -95,7 +96,8 @@ class CatchUp:
         for shard, epoch in zip(pull.shards, pull.epochs, strict=True):
             if not self._is_current(sender, shard, epoch):
                 break
-            if (kept := storage.kept.get(shard)) is None:
+            kept = storage.kept.get(shard)
+            if kept is None:
                 pages.append(DigestPage(shard, (), is_last=True))
             elif (more := kept.take(min(room, max(0, start + room - len(kept.offered))))) is None:
                 break
@@ -129,7 +131,8 @@ class CatchUp:
         """
         state = self.state
         storage = self.state.storage
-        if unused := {shard for shard in storage.kept.keys() - storage.stale.copies if not self._is_learner(shard)}:
+        unused = {shard for shard in storage.kept.keys() - storage.stale.copies if not self._is_learner(shard)}
+        if unused:
             storage.clear_shards(unused)
         needed_bytes = storage.used_bytes - storage.overflow.spillable_bytes + storage.wanted_bytes
         if not 0 < CROWDED * storage.limit_bytes < needed_bytes or storage.store.cleared:
@@ -140,7 +143,8 @@ class CatchUp:
             return True
         for shard, kept in reversed(storage.kept.items()) if needed_bytes > storage.limit_bytes else ():
             if not kept.is_exhausted:
-                if (keys := kept.take(SHED_ENTRIES)) is not None:
+                keys = kept.take(SHED_ENTRIES)
+                if keys is not None:
                     self._remove(shard, keys, is_last=len(keys) < SHED_ENTRIES and not kept.offered)
                 return True
         return False

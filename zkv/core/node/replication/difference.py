@@ -67,7 +67,8 @@ class Offers:
     def take(self, shards: Sequence[int]) -> Sequence[int] | None:
         """Return the offer for the first of the `shards` that remain, or else ask for it and return None."""
         state = self._state
-        if (digests := self._complete.pop(shards[0], None)) is not None:
+        digests = self._complete.pop(shards[0], None)
+        if digests is not None:
             return digests
         if self._pull is None:
             asked = list(islice(shards, PULLED_SHARDS))

@@ -111,10 +111,12 @@ def inherit_pins(state: NodeState, part: PinsPart, ours: set[int]) -> None:
     for copy in part.pins:
         covered = 0
         for watch, mask in zip(copy.watches, copy.masks, strict=True):
-            if bits := int.from_bytes(mask) & accepted:
+            bits = int.from_bytes(mask) & accepted
+            if bits:
                 pins.open(copy.prefix, watch, bits, floors).opened_ms = state.now_ms
                 covered |= bits
-        if (pin := pins.get(copy.prefix)) is not None:
+        pin = pins.get(copy.prefix)
+        if pin is not None:
             for at, shard in whole:
                 if covered >> shard & 1:
                     pin.floors[shard] = copy.floors[at]

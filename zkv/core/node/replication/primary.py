@@ -283,7 +283,8 @@ class Primary:
             )
             if group.suffixes:
                 self._record_omitted(group)
-            if writes := [part for part in group.parts if type(part) is WritesPart]:
+            writes = [part for part in group.parts if type(part) is WritesPart]
+            if writes:
                 state.storage.tails.keep(group.source, self.counter, writes)
             else:
                 for peer in group.receivers:
@@ -349,7 +350,8 @@ class Primary:
         Only a sole replica commits before the append. No reply of that step is sent (SAFETY 34).
         """
         for shard, version in unlogged:
-            if (group := self.group_of_committed(shard, version)) is not None and version > self.bases[shard]:
+            group = self.group_of_committed(shard, version)
+            if group is not None and version > self.bases[shard]:
                 group.committed = version - self.bases[shard] - 1
                 self._dirty[group] = None
         self.flush()

@@ -64,7 +64,8 @@ class Admission:
 
     def waits_for_earlier_writes(self, request: ClientRequest, reply: PendingReply) -> bool:
         """Defer a request, or else refuse it, if it would overtake a write of its client (SAFETY 24)."""
-        if not (earlier := self.order.writes_to_wait_for(request)):
+        earlier = self.order.writes_to_wait_for(request)
+        if not earlier:
             return False
 
         def waits(_: Sequence[int]) -> bool:

@@ -128,7 +128,8 @@ class Deduplicator:
         one.
         """
         index = request.index_at(position)
-        if (found := record.find(index)) is not None:
+        found = record.find(index)
+        if found is not None:
             self.state.counters["retries found"] += 1
             reply.versions[position], result = found
             assert reply.values is not None

@@ -125,7 +125,8 @@ class Dispatcher:
                 return
             reply.is_undecided = reply.writes
             self._serve(handler, request, reply, busy_ms)
-            if is_held := reply.is_undecided:
+            is_held = reply.is_undecided
+            if is_held:
                 self.order.hold(arrival, request)
         finally:
             if self.order.by_client and not is_held:
@@ -179,7 +180,8 @@ class Dispatcher:
         """Recall the keys of a write from the caches of clients, and return the time from which it may be executed."""
         leases = self.state.cache_leases
         keys = written_keys(request)
-        if (free_ms := leases.recall(keys)) > self.state.now_ms:
+        free_ms = leases.recall(keys)
+        if free_ms > self.state.now_ms:
             leases.keep_free(keys)
         return free_ms
 

@@ -259,7 +259,8 @@ class Executor:
         self.primary.unflushed_bytes += effects.copied_bytes
         if failed:
             self.deduplicator.remember_failures(reply, request, failed)
-        if done := effects.positions:
+        done = effects.positions
+        if done:
             columns = [shards[at] for at in done], [versions[at] for at in done], [keys[at] for at in done]
             whole = request.indices is None and len(done) == len(shards)
             places = None if whole else [request.index_at(at) for at in done]
@@ -349,7 +350,8 @@ class Executor:
         memory = self.memory
         new = (outcome.value, outcome.expires_ms)
         growth = memory.growth(shard, key, old, new) if memory.limited else 0
-        if quota := memory.policies.quota_of(key):
+        quota = memory.policies.quota_of(key)
+        if quota:
             in_quota = quota.growth(shard, key, old, new)
             unapplied = effects.quota_growths.get(quota, 0)
             is_exempt = in_quota > 0 and quota.admit_for_worker(unapplied + in_quota, excess_of(key))

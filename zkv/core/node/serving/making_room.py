@@ -89,7 +89,8 @@ def expected_writes(state: NodeState, request: ClientRequest, chosen: Sequence[i
             operand = request.operands[at] if request.operands else 0
             limit_bytes = state.settings.value_limit_bytes
             arguments = operations.Arguments(new[0], operand, new[1], limit_bytes, state.cluster_ms)
-            if not (outcome := operations.EVALUATIONS[op](*entry, arguments)).changes:
+            outcome = operations.EVALUATIONS[op](*entry, arguments)
+            if not outcome.changes:
                 continue
             new = outcome.value, outcome.expires_ms
         written[key] = -1, *new  # no condition can name the version that it will get

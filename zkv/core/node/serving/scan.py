@@ -273,14 +273,16 @@ class ShardScan:
         _, keys, frozen = zip(*rows, strict=True)
         if frozen[0] is not None:
             return keys, frozen
-        exist = are_live(entries := list(map(table.get, keys)), cluster_ms)
+        entries = list(map(table.get, keys))
+        exist = are_live(entries, cluster_ms)
         return list(compress(keys, exist)), list(compress(entries, exist))
 
     def _parts_from(self, cursor: int) -> Iterator[tuple[list[Ranked], int]]:
         """Yield, in order, each sorted part with the index of its first hash at or above `cursor`."""
         for number in range(cursor >> self._part_bits, 1 << WHOLE_BITS - self._part_bits):
             if number != self._rows_part:
-                if not (part := self._parts.get(number)):
+                part = self._parts.get(number)
+                if not part:
                     continue
                 rows = zip(map(scan_hash_of, part[::2]), part[::2], part[1::2], strict=True)
                 self._rows = sorted(rows, key=_row_hash)
@@ -561,7 +563,8 @@ class Scans:
         """Do what `_copy_keys` does for the entries that a frozen scan needs."""
         store = self.state.storage.store
         namespace = namespace_of_dump(prefix) if is_dump or not prefix else namespace_of_scan(prefix)
-        if copy := Selection(store, namespace).copy_entries(shard, MAX_SELECTED_ENTRIES, with_members=is_dump):
+        copy = Selection(store, namespace).copy_entries(shard, MAX_SELECTED_ENTRIES, with_members=is_dump)
+        if copy:
             return copy
         return store.copier.copy_entries(shard) if store.copier.count_waiting(shard) < MAX_WAITING_COPIES else None
 

@@ -33,7 +33,8 @@ class AnchorIndex:
         """Add or remove the anchor of the collection under the key `name`."""
         (self.anchors[shard].add if exists else self.anchors[shard].remove)(anchor)
         self._order.update(shard, anchor, exists=exists)
-        if (owner := owner_of(name)) is not None:
+        owner = owner_of(name)
+        if owner is not None:
             self._by_owner.update(shard, _with_owner(owner, anchor), exists=exists)
 
     def first(self, shard: int, low: bytes, owners: Collection[str] | None) -> bytes | None:
@@ -47,7 +48,8 @@ class AnchorIndex:
 
     def clear(self, shard: int, chores: Chores) -> None:
         """Forget a shard. Chores free the memory."""
-        if anchors := self.anchors.pop(shard, None):
+        anchors = self.anchors.pop(shard, None)
+        if anchors:
             chores.free(anchors, anchors.pop)
         self._order.clear(shard, chores)
         self._by_owner.clear(shard, chores)

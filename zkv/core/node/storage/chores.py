@@ -44,7 +44,8 @@ class Chores:
         """Do as much work as one step may."""
         cost = 0
         while self._queue and cost < STEP_COST:
-            if (portion := next(self._queue[0], None)) is None:
+            portion = next(self._queue[0], None)
+            if portion is None:
                 self._queue.popleft()
                 self._finished += 1
             cost += portion or 1
@@ -68,7 +69,8 @@ class Chores:
 
     def free_all(self, containers: Iterable[Sized]) -> None:
         """Take over many containers, each of which is small enough to be freed in one step."""
-        if sum(map(len, remaining := list(containers))) > PORTION_ITEMS:
+        remaining = list(containers)
+        if sum(map(len, remaining)) > PORTION_ITEMS:
             self.add(_drop_each(remaining))
 
 

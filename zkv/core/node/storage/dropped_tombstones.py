@@ -32,7 +32,8 @@ class DroppedTombstones:
         tables = self._tables
         slots = self._slots_per_shard
         for shard, digest, version in zip(shards, _digests_of(keys), versions, strict=True):
-            if (table := tables.get(shard)) is None:
+            table = tables.get(shard)
+            if table is None:
                 table = tables[shard] = array("Q", [0]) * (_FIELDS * slots)
             at = _FIELDS * (digest % slots)
             last = table[at + 1]
@@ -46,7 +47,8 @@ class DroppedTombstones:
 
     def newest(self, shard: int, key: str | bytes) -> int:
         """Return a version that no dropped tombstone of a key exceeds."""
-        if (table := self._tables.get(shard)) is None:
+        table = self._tables.get(shard)
+        if table is None:
             return 0
         (digest,) = _digests_of((key,))
         at = _FIELDS * (digest % self._slots_per_shard)

@@ -50,7 +50,8 @@ class FollowedStreams:
 
     def on_collected(self, shard: int, name: Key, ended: EndedStream) -> None:
         """Note a stream whose state is about to be deleted, if its name has followers."""
-        if (note := self._notes.get(self._key(shard, name))) is not None:
+        note = self._notes.get(self._key(shard, name))
+        if note is not None:
             note.ended = max(note.ended, ended)
 
     def on_recorded(self, shard: int, old_version: int, new_version: int) -> None:

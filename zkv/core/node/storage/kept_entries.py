@@ -48,7 +48,8 @@ def _summary_of(entry: StoredEntry) -> bytes | tuple[int, int, int, int]:
     if isinstance(entry, tuple):
         packed = wire.pack(entry[1])
         return entry[0], entry[2], len(packed), checksum(packed)
-    if (location := location_of(entry)) is not None:
+    location = location_of(entry)
+    if location is not None:
         return version_of(entry), expires_ms_of(entry), location.length, location.check
     return entry
 

@@ -38,7 +38,8 @@ def class_of(key: Key) -> str | None:
         return None
     else:
         form = BINARY if is_binary(key) else UTF8
-    return None if (namespace := owner_of(key)) is None else class_for(form, namespace)
+    namespace = owner_of(key)
+    return None if namespace is None else class_for(form, namespace)
 
 
 def is_binary(key: bytes) -> bool:
@@ -48,7 +49,8 @@ def is_binary(key: bytes) -> bool:
 
 def _common_class(keys: Sequence[Any]) -> str | None:
     """Return the class of all these keys, if loops in C can prove that it is the same."""
-    if (namespace := common_owner(keys)) is None:
+    namespace = common_owner(keys)
+    if namespace is None:
         return None
     if type(keys[0]) is str:
         return class_for(STR, namespace)
@@ -66,7 +68,8 @@ class KeyCounts:
 
     def add(self, shard: int, key: Key, change: int) -> None:
         """Record that a key has begun (`change` 1) or ceased (-1) to exist."""
-        if key_class := class_of(key):
+        key_class = class_of(key)
+        if key_class:
             add_to(self.by_shard[shard], key_class, change)
 
     def add_all(self, shards: Sequence[int], keys: Sequence[Any], change: int) -> None:
@@ -75,12 +78,14 @@ class KeyCounts:
             for shard, key in zip(shards, keys, strict=True):
                 self.add(shard, key, change)
             return
-        if runs := runs_of(shards):
+        runs = runs_of(shards)
+        if runs:
             for shard, length in runs:
                 add_to(self.by_shard[shard], key_class, change * length)
             return
         for counts in map(self.by_shard.__getitem__, shards):
-            if count := counts.get(key_class, 0) + change:
+            count = counts.get(key_class, 0) + change
+            if count:
                 counts[key_class] = count
             else:
                 del counts[key_class]

@@ -261,7 +261,8 @@ class Ledger:
 
     def add(self, shard: int, key: Key) -> None:
         """Record that a key is in its table."""
-        if (namespace := self._listed_owner(key)) is not None:
+        namespace = self._listed_owner(key)
+        if namespace is not None:
             self._add(namespace, shard, key)
 
     def add_all(self, shards: Sequence[int], keys: Sequence[Any]) -> None:
@@ -293,7 +294,8 @@ class Ledger:
         if self._given_up_bytes_per_key and namespace not in self.accounts:
             return
         lists = self._lists.get(shard) or self._lists.setdefault(shard, {})
-        if (keys := lists.get(namespace)) is None:
+        keys = lists.get(namespace)
+        if keys is None:
             keys = lists[namespace] = {}
         elif key in keys:
             return
@@ -307,7 +309,8 @@ class Ledger:
 
     def remove(self, shard: int, key: Key) -> None:
         """Record that a tombstone has left its table."""
-        if (lists := self._lists.get(shard)) and (namespace := self._listed_owner(key)) in lists:
+        lists = self._lists.get(shard)
+        if lists and (namespace := self._listed_owner(key)) in lists:
             keys = lists[namespace]
             if keys.pop(key, None) is not None:
                 add_to(self._counts, namespace, -1)
@@ -317,12 +320,14 @@ class Ledger:
 
     def measure(self, shard: int, key: Key) -> None:
         """Record that the size of a key may have changed."""
-        if (namespace := self._listed_owner(key)) in self.accounts:
+        namespace = self._listed_owner(key)
+        if namespace in self.accounts:
             self._measure(namespace, shard, key)
 
     def measure_all(self, shards: Sequence[int], keys: Sequence[Any]) -> None:
         """Do what `measure` does for columns of shards and keys."""
-        if (namespace := common_owner(keys) if keys else None) is None:
+        namespace = common_owner(keys) if keys else None
+        if namespace is None:
             for shard, key in zip(shards, keys, strict=True):
                 self.measure(shard, key)
         elif namespace in self.accounts:
@@ -334,12 +339,14 @@ class Ledger:
         if keys is None or (former := keys.get(key)) is None:
             return  # a key that is not listed yet is measured when it is
         is_exempt = type(key) is bytes and _holds_messages(self._store, shard, key)
-        if (size := 0 if is_exempt else self._store.quota_size_of(shard, key)) == former:
+        size = 0 if is_exempt else self._store.quota_size_of(shard, key)
+        if size == former:
             return
         keys[key] = _SHARED_SIZES[size] if size < len(_SHARED_SIZES) else size
         account = self.accounts[namespace]
         add_to(account.bytes, shard, size - former)
-        if created := bool(size) - bool(former):
+        created = bool(size) - bool(former)
+        if created:
             add_to(account.keys, shard, created)
         if shard in self._own_shards:
             account.own_bytes += size - former
@@ -347,7 +354,8 @@ class Ledger:
 
     def exchange_key(self, shard: int, key: Key) -> None:
         """Make the list hold this object for its key, so that it does not keep the former object in memory."""
-        if (lists := self._lists.get(shard)) and (namespace := self._listed_owner(key)) in lists:
+        lists = self._lists.get(shard)
+        if lists and (namespace := self._listed_owner(key)) in lists:
             keys = lists[namespace]
             if key in keys:
                 keys[key] = keys.pop(key)
@@ -355,7 +363,8 @@ class Ledger:
     def shrink(self, shard: int) -> Iterator[None]:
         """Replace the short lists of a shard by copies, because a dict never shrinks. Yield after each."""
         for namespace in list(self._lists.get(shard, ())):
-            if (keys := self.keys_in(namespace, shard)) and fits_into_step(len(keys)):
+            keys = self.keys_in(namespace, shard)
+            if keys and fits_into_step(len(keys)):
                 self._lists[shard][namespace] = dict(self._lists[shard][namespace].items())
                 yield
 
@@ -367,7 +376,8 @@ class Ledger:
             if shard in self._own_shards:
                 account.own_bytes -= size
                 account.own_keys -= keys
-        if lists := self._lists.pop(shard, None):
+        lists = self._lists.pop(shard, None)
+        if lists:
             self._grow(_OPTIONAL, -_size_of(lists.values()))
             self.optional_bytes += _size_of([lists[name] for name in lists.keys() & self.accounts.keys()])
             self._store.chores.add(self._free_cleared(lists))
@@ -430,7 +440,8 @@ class Ledger:
 
 def by_owner(keys: Sequence[Key]) -> Mapping[str | None, Sequence[Key]]:
     """Group one or more keys by their `owner_of`."""
-    if (owner := common_owner(keys)) is not None:
+    owner = common_owner(keys)
+    if owner is not None:
         return {owner: keys}
     groups: dict[str | None, list[Key]] = defaultdict(list)
     for key in keys:
@@ -465,7 +476,8 @@ def recount(store: LedgerSource, shard: int) -> dict[str, KeyList]:
     """Return, for each namespace, its keys in a shard with their sizes. This reads the whole table."""
     found: dict[str, KeyList] = {}
     for key in store.view(shard):
-        if (namespace := owner_of(key)) is not None:
+        namespace = owner_of(key)
+        if namespace is not None:
             is_exempt = _holds_messages(store, shard, key)
             found.setdefault(namespace, {})[key] = 0 if is_exempt else store.quota_size_of(shard, key)
     return found

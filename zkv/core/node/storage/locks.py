@@ -234,7 +234,8 @@ class Locks:
 
     def update(self, shard: int, key: bytes, version: int, value: Any) -> None:
         """Record the new entry of an internal key."""
-        if (former := self.find(shard, key)) is not None:
+        former = self.find(shard, key)
+        if former is not None:
             self.size -= len(former.packed)
             # A PREPARE seldom gives up a lock, and the step that gives up all follows soon.
             if former.has_locks and not (type(value) is bytes and has_state(value, PREPARED)):

@@ -110,7 +110,8 @@ class OpenFlushes:
     def origin_of(self, shard: int, key: Key) -> int:
         """Return the origin of a stored entry as far as it is known, and otherwise its version."""
         entry = self._store.entry(shard, key)
-        if (header := header_in(entry)) is not None:
+        header = header_in(entry)
+        if header is not None:
             return min(header.generation, version_of(entry))
         return self._origins[shard].get(key, version_of(entry))
 

@@ -323,7 +323,8 @@ class Overflow:
         location = location_of(entry)
         if reading is None or location is None:
             return  # the node has been reset since the read started
-        if (whole := with_content(entry, location, content)) is not None:
+        whole = with_content(entry, location, content)
+        if whole is not None:
             self._store_value(entry, whole, reading)
         elif location.segment >= self.oldest_segment:
             self.damage = location

@@ -135,7 +135,8 @@ class Registry:
 
     def anchors_of(self, shard: int, name: Key) -> list[bytes]:
         """Return the anchors of all generations of the collection under a key, including garbage."""
-        live = [anchor] if (anchor := self.live_anchor(shard, name)) else []
+        anchor = self.live_anchor(shard, name)
+        live = [anchor] if anchor else []
         return live + self._former[shard].get(name, [])
 
     def size_of(self, shard: int, name: Key) -> int:
@@ -352,9 +353,11 @@ class Registry:
             chores.add(self._unschedule(shard, names))
         self.pubsub_bytes -= sum(self._sizes[shard][anchor] for anchor in self._pubsub.pop(shard, ()))
         for by_shard in (self.anchors, self._live, self._former, self.garbage, self._sizes, self.spilled, self.surplus):
-            if table := by_shard.pop(shard, None):
+            table = by_shard.pop(shard, None)
+            if table:
                 chores.free(table, table.popitem)
-        if streams := self._streams.pop(shard, None):
+        streams = self._streams.pop(shard, None)
+        if streams:
             chores.free(streams, streams.pop)
         self.unfinished.drop_shard(shard)
         self._queues.clear(shard, chores)

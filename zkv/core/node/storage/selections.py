@@ -50,7 +50,8 @@ def shards_to_scan(store: Store, shards: Sequence[int], prefix: Key) -> Sequence
     """Return `shards` without those that are known to have no key with this prefix."""
     if is_old_job(prefix):
         return list(filter(store.old_jobs.__contains__, shards))
-    if (namespace := _counted_namespace(prefix)) is None:
+    namespace = _counted_namespace(prefix)
+    if namespace is None:
         return shards
     counts_in = store.key_counts.counts_in
     if isinstance(prefix, str):
@@ -116,7 +117,8 @@ class Selection:
         registry = store.collections
         names = registry.anchors.get(shard, ()) if with_members else ()
         for name in filter(names.__contains__, listed):
-            if anchor := registry.live_anchor(shard, name):
+            anchor = registry.live_anchor(shard, name)
+            if anchor:
                 end = member_prefix(shard, split_member(anchor)[0] + 1)
                 keys += registry.members.select(shard, anchor, end, limit + 1 - len(keys))
                 if len(keys) > limit:

@@ -137,7 +137,8 @@ class BatchRecord:
         A row either has results or says that they were dropped. Results that were stored after a drop may be popped
         items (SAFETY 52), so a second row repeats the operations with them.
         """
-        if (part := self.of_shards(shards)) is None:
+        part = self.of_shards(shards)
+        if part is None:
             return []
         noops = [noop for noop in self.noop_results.values() if noop.shard in shards]
         row = messages.BatchRecord(batch, part.indices or (), part.shards, part.versions, part.results, noops)
@@ -336,7 +337,8 @@ class Sessions:
         record.add(wire.new_tuple(SessionPart, (indices, shards, versions, results)))
         session.count += len(versions)
         if results is not None:
-            if popped_bytes := _popped_bytes(results) if ExtType in map(type, results) else 0:
+            popped_bytes = _popped_bytes(results) if ExtType in map(type, results) else 0
+            if popped_bytes:
                 record.popped_bytes += popped_bytes
                 session.popped_bytes += popped_bytes
                 self.popped_bytes += popped_bytes

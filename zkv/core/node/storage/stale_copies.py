@@ -102,7 +102,8 @@ class StaleCopies:
         """Forget the copies whose segments are all gone, and mark those that lack some as incomplete."""
         counts = {held: sum(number in existing for number in held) for held in self.held_segments()}
         for shard, copy in list(self.copies.items()):
-            if (count := counts.get(copy.segments, 0)) < len(copy.segments) and shard not in self.loading:
+            count = counts.get(copy.segments, 0)
+            if count < len(copy.segments) and shard not in self.loading:
                 copy.report = copy.report._replace(is_incomplete=True)
                 if not count:
                     del self.copies[shard]

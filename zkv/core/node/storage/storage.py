@@ -176,7 +176,8 @@ class Storage:
 
     def _erase_ranges(self, writes: WritesPart | Entries) -> bool:
         """Remove the members of the ranges that some writes delete. Return whether they delete any (SAFETY 51)."""
-        if not (rows := find_ranges(writes.keys)):
+        rows = find_ranges(writes.keys)
+        if not rows:
             return False
         shards, versions, keys = _pick(rows, writes.shards, writes.versions, writes.keys)
         self.store.drop_tombstones(shards, versions, keys)
@@ -201,7 +202,8 @@ class Storage:
         Those writes still count for the positions, because compaction has logged their outcome later.
         """
         skipped = set(lacking)
-        if rows := [row for row in range(len(part.keys)) if row not in skipped]:
+        rows = [row for row in range(len(part.keys)) if row not in skipped]
+        if rows:
             kept = part.pick(rows)
             self.restore(Entries(kept.shards, kept.versions, kept.keys, kept.values, kept.expiries))
         self.chains.record(short, skipped)
@@ -254,7 +256,8 @@ class Storage:
         if not fresh:
             return
         self._wal.add(AdoptPart([MissingRows(shard, self._context.map.shards[shard].epoch, fresh)]))
-        if deletes := [row for row in fresh if row.value is None]:
+        deletes = [row for row in fresh if row.value is None]
+        if deletes:
             versions = [row.version for row in deletes]
             keys = [row.key for row in deletes]
             self._track_deletes([shard] * len(keys), versions, keys, [None] * len(keys))
@@ -284,7 +287,8 @@ class Storage:
     def drop_stale(self, shard: int) -> None:
         """Discard the stale copy of a shard, if there is one (SAFETY 67)."""
         self.stale.loading.discard(shard)
-        if (copy := self.stale.copies.pop(shard, None)) is not None and copy.memory is not None:
+        copy = self.stale.copies.pop(shard, None)
+        if copy is not None and copy.memory is not None:
             self.store.chores.free_all(column for portion in copy.memory.portions for column in portion)
 
     def load(self, record: Entries) -> None:
@@ -337,7 +341,8 @@ class Storage:
             self._end_keeping(shard)
 
     def _end_keeping(self, shard: int) -> None:
-        if (kept := self.kept.pop(shard, None)) is not None:
+        kept = self.kept.pop(shard, None)
+        if kept is not None:
             self.store.chores.free(kept.offered, kept.offered.pop)
 
     def count_keys(self) -> int:

@@ -130,7 +130,9 @@ class Store(StoreContents):
                 dead_bytes += key_bytes + entry_bytes
             else:
                 live_bytes += key_bytes + entry_bytes
-            if existed := known is not None and not is_tombstone(known):
+            existed = False
+            if known is not None and not is_tombstone(known):
+                existed = True
                 live_bytes -= key_bytes + size_of_stored(known)
             elif known is not None:
                 dead_bytes -= key_bytes + size_of_stored(known)
@@ -201,7 +203,8 @@ class Store(StoreContents):
             self.ledger.measure_all(shards, keys)
         if self.spilled_bytes:
             self.spilled_bytes -= sum(map(spilled_length, former))
-        if (size := size_of_all_packed(entries)) is None:
+        size = size_of_all_packed(entries)
+        if size is None:
             sizes = list(map(size_of_stored, entries))
             size = sum(sizes)
             self.large_values.add_columns(shards, keys, sizes)
@@ -248,7 +251,8 @@ class Store(StoreContents):
 
     def erase_range(self, shard: int, low: bytes, high: bytes) -> list[bytes]:
         """Remove and return the members of one generation from `low` up to but excluding `high` (SAFETY 51)."""
-        if keys := self.collections.members.select(shard, low, high, self.count_in(shard)):
+        keys = self.collections.members.select(shard, low, high, self.count_in(shard))
+        if keys:
             self._erase(shard, keys)
         return keys
 
@@ -261,7 +265,8 @@ class Store(StoreContents):
             spilled_bytes = sum(map(spilled_length, entries))
             self.spilled_bytes -= spilled_bytes
             registry.record_spill(shard, anchor, -spilled_bytes)
-        if (size := size_of_all_packed(entries)) is None:
+        size = size_of_all_packed(entries)
+        if size is None:
             size = size_of_all_stored(entries)
             registry.record_surplus(shard, anchor, -sum(map(surplus_of, entries)))
         size += _KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
@@ -273,13 +278,15 @@ class Store(StoreContents):
         (shared_bytes, sizes) = sizes_of_keys(keys)
         shared_bytes += _TOMBSTONE_BYTES
         all_bytes = shared_bytes * len(keys) + sum(sizes)
-        if runs := runs_of(shards):
+        runs = runs_of(shards)
+        if runs:
             remaining = iter(sizes)
             for shard, length in runs:
                 add_to(totals, shard, sign * (shared_bytes * length + sum(islice(remaining, length))))
             return all_bytes
         for shard, size in zip(shards, sizes, strict=True):
-            if total := totals.get(shard, 0) + sign * (shared_bytes + size):
+            total = totals.get(shard, 0) + sign * (shared_bytes + size)
+            if total:
                 totals[shard] = total
             else:
                 del totals[shard]
@@ -360,7 +367,8 @@ class Store(StoreContents):
             self.spilled_bytes -= spilled_length(known)
         if self.expiry.count and known is not None:
             self._forget_expiry(shard, key, expires_ms_of(known))
-        if tombstones := (value is None) - (known is not None and is_tombstone(known)):
+        tombstones = (value is None) - (known is not None and is_tombstone(known))
+        if tombstones:
             add_to(self.tombstone_bytes, shard, tombstones * (_TOMBSTONE_BYTES + BYTES_HEAD + len(key)))
         self.locks.update(shard, key, version, value)
         return size
@@ -386,7 +394,8 @@ class Store(StoreContents):
                 grown_bytes -= self.size_of_entry(key, former)
                 if shard in self.collections.spilled:
                     self.collections.record_spill(shard, key, -spilled_length(former))
-            if surplus := surplus_of(entry) - surplus_of(former or ABSENT):
+            surplus = surplus_of(entry) - surplus_of(former or ABSENT)
+            if surplus:
                 self.collections.record_surplus(shard, anchor_of(key), surplus)
             changes = [] if exists == (former is not None and not was_tombstone) else [(key, exists)]
             self.bytes += self.collections.update_members(shard, anchor_of(key), grown_bytes, changes)
@@ -421,7 +430,8 @@ class Store(StoreContents):
         self.bytes += sign * self.size_of_entry(key, entry)
         if self.spilled_bytes:
             self.spilled_bytes += sign * spilled_length(entry)
-        if expires_ms := expires_ms_of(entry):
+        expires_ms = expires_ms_of(entry)
+        if expires_ms:
             (self.expiry.add if sign > 0 else self.expiry.remove)(shard, key, expires_ms)
 
     def exchange(self, shard: int, key: str | bytes, entry: StoredEntry) -> None:
@@ -527,11 +537,14 @@ class Store(StoreContents):
             return
         self.tables[shard].update(zip(keys, entries, strict=True))
         shards = [shard] * len(keys)
-        if (size := size_of_all_packed(entries)) is None:
-            size = sum(sizes := list(map(size_of_stored, entries)))
+        size = size_of_all_packed(entries)
+        if size is None:
+            sizes = list(map(size_of_stored, entries))
+            size = sum(sizes)
             self.large_values.add_columns(shards, keys, sizes)
         self.bytes += size + size_of_all(keys) + ENTRY_BYTES * len(keys)
-        if any(expiries := expiries_of(entries)):
+        expiries = expiries_of(entries)
+        if any(expiries):
             self.expiry.add_all(shard, *rows_where(expiries, keys, expiries))
             self.bytes += EXPIRY_BYTES * (len(keys) - expiries.count(0))
         if shard in self.collections.anchors:
@@ -547,7 +560,8 @@ class Store(StoreContents):
             keys = list(members)
             entries = list(map(rows.__getitem__, keys))
             self.tables[shard].update(zip(keys, entries, strict=True))
-            if (size := size_of_all_packed(entries)) is None:
+            size = size_of_all_packed(entries)
+            if size is None:
                 size = size_of_all_stored(entries)
                 self.collections.record_surplus(shard, anchor, sum(map(surplus_of, entries)))
             size += _KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
@@ -603,8 +617,10 @@ class Store(StoreContents):
         been written again may share its place in the wheel with the cleared entry, so it is put there again.
         """
         for key, entry in zip(keys, entries, strict=True):
-            if expires_ms := expires_ms_of(entry):
+            expires_ms = expires_ms_of(entry)
+            if expires_ms:
                 self._forget_expiry(shard, key, expires_ms)
-                if present_ms := self.expires_ms(shard, key):
+                present_ms = self.expires_ms(shard, key)
+                if present_ms:
                     self.expiry.remove(shard, key, present_ms)
                     self.expiry.add(shard, key, present_ms)

@@ -42,7 +42,8 @@ def join_runs(part: SuffixesPart) -> SuffixesPart:
         kind = type(part.values[row])
         run = []
         if base and kind in (str, bytes):
-            if run := runs.pop((shard, key, base, kind), []):
+            run = runs.pop((shard, key, base, kind), [])
+            if run:
                 del ends[run[-1]]
             runs[shard, key, part.versions[row], kind] = run
         run.append(row)

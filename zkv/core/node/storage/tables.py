@@ -114,7 +114,8 @@ class LayeredTable(MutableMapping[Key, StoredEntry]):
         """Return some keys, so that repeated calls visit all. A frozen base keeps its order, and is visited in turn."""
         if not self._is_frozen:
             return rotate(self.base, count)
-        if not (keys := list(islice(self._hand, count))):
+        keys = list(islice(self._hand, count))
+        if not keys:
             self._hand = iter(self.base)
             keys = list(islice(self._hand, count))
         return keys

@@ -100,7 +100,8 @@ class Tails:
         orphans = []
         for part in self._parts(self._sources.keys() - {ADOPTED}, shards):
             entries = enumerate(zip(part.shards, part.versions, strict=True))
-            if chosen := [at for at, (shard, version) in entries if shard in shards and version > committed(shard)]:
+            chosen = [at for at, (shard, version) in entries if shard in shards and version > committed(shard)]
+            if chosen:
                 orphans.append(part.pick(chosen))
         if orphans:
             self.keep(ADOPTED, 0, orphans)

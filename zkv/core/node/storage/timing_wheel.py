@@ -253,7 +253,8 @@ class TimingWheel:
             shard, keys = self._returning
             if keys:
                 key = keys.popitem()[0]
-                if expires_ms := self._expiry_of(shard, key):
+                expires_ms = self._expiry_of(shard, key)
+                if expires_ms:
                     self._put(0, key, shard, expires_ms)
             elif self._unparked:
                 shard = next(iter(self._unparked))

@@ -94,7 +94,8 @@ class Tombstones:
         """Forget the postponed tombstones of `shards`, which are being cleared. Their versions may never commit."""
         for shard in shards:
             for by_client in (False, True):
-                if batches := self.postponed.get((shard, by_client)):
+                batches = self.postponed.get((shard, by_client))
+                if batches:
                     batches.clear()
 
 
@@ -112,7 +113,8 @@ def take_oldest(
 
 
 def _add(queue: deque[TombstoneBatch], now_ms: float, *columns: Sequence[Any], sampled: bool = False) -> None:
-    if 0 < (count := len(columns[0])) <= BATCH_TOMBSTONES:
+    count = len(columns[0])
+    if 0 < count <= BATCH_TOMBSTONES:
         queue.append(TombstoneBatch.of(now_ms, *columns, sampled=sampled))
         return
     for first in range(0, count, BATCH_TOMBSTONES):

@@ -21,7 +21,8 @@ class TrimSchedule:
 
     def set(self, shard: int, anchor: bytes, due_ms: int) -> None:
         """Schedule a stream, or remove it if `due_ms` is 0."""
-        if former_ms := self.due_ms.pop(anchor, 0):
+        former_ms = self.due_ms.pop(anchor, 0)
+        if former_ms:
             self.wheel.remove(shard, anchor, former_ms)
         if due_ms:
             self.due_ms[anchor] = due_ms

@@ -199,7 +199,8 @@ def merge(packed: Iterable[PackedRecord], *, with_outcomes: bool = False) -> lis
             continue
         run = list(same)
         reached: Iterable[tuple[int, int]] = ()
-        if writes := [record for record in run if record[0] == _NUMBER_OF[WritesPart]]:
+        writes = [record for record in run if record[0] == _NUMBER_OF[WritesPart]]
+        if writes:
             records.append(entries := _entries_of(writes))
             reached = zip(entries.shards, entries.versions, strict=True)
         if with_outcomes:

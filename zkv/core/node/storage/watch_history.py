@@ -155,7 +155,8 @@ class History:
     def hand_over(self, rows: float = inf) -> None:
         """Hand dropped events to the pins, and free them. Without a limit, the pins are complete afterwards."""
         while self._to_free and rows > 0:
-            if not (freed := next(self._to_free[0], 0)):
+            freed = next(self._to_free[0], 0)
+            if not freed:
                 self._to_free.popleft()
             rows -= freed
 

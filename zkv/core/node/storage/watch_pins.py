@@ -133,7 +133,8 @@ class Pin:
         """Forget the events and the watches of some shards."""
         self.uncovered |= bits
         self.watches = {watch: left for watch, own in self.watches.items() if (left := own & ~bits)}
-        if gone := [shard for shard in self.events if bits >> shard & 1]:
+        gone = [shard for shard in self.events if bits >> shard & 1]
+        if gone:
             self.event_bytes -= sum(_size_of_event(event) for shard in gone for event in self.events.pop(shard))
             self._order = deque(filter(self.events.__contains__, self._order))
 
@@ -164,19 +165,22 @@ class Pins:
 
     def touch(self, prefix: Key) -> Pin | None:
         """Return the pin of a prefix, if it has one, and make it the last to be removed for lack of room."""
-        if (pin := self.get(prefix)) is not None:
+        pin = self.get(prefix)
+        if pin is not None:
             self.by_prefix[pin.prefix] = self.by_prefix.pop(prefix)
         return pin
 
     def open(self, prefix: Key, watch: int, bits: int, floors: Sequence[int]) -> Pin:
         """Add a watch in some shards, and return its pin. `floors` are those of the history in all shards."""
-        if (pin := self.touch(prefix)) is None:
+        pin = self.touch(prefix)
+        if pin is None:
             pin = Pin(prefix if isinstance(prefix, str) else bytes(prefix), floors)
             self.by_prefix[pin.prefix] = self._tree.setdefault(pin.prefix, pin)
             self._namespace_pins += is_namespace_pin(prefix)
         else:
             self.size -= pin.size
-        if fresh := pin.uncovered & bits:
+        fresh = pin.uncovered & bits
+        if fresh:
             pin.uncovered ^= fresh
             for shard in [shard for shard in range(len(floors)) if fresh >> shard & 1]:
                 pin.floors[shard] = floors[shard]
@@ -190,7 +194,8 @@ class Pins:
 
     def close(self, prefix: Key, watch: int) -> None:
         """Remove a watch, and its pin if it was the last."""
-        if (pin := self.get(prefix)) is not None:
+        pin = self.get(prefix)
+        if pin is not None:
             self.size -= pin.size
             pin.watches.pop(watch, None)
             self.size += pin.size
@@ -231,7 +236,8 @@ class Pins:
             shown = map(not_, map(methodcaller("startswith", hidden), map(keys.__getitem__, rows)))
             yield pin, list(compress(rows, shown)) if hidden else rows
         for namespace, rows in tuples_by_namespace(keys).items() if self._namespace_pins else ():
-            if (name := namespace_pin_name(namespace)) in self.by_prefix:
+            name = namespace_pin_name(namespace)
+            if name in self.by_prefix:
                 yield self.by_prefix[name], rows
 
     def keep(
@@ -246,7 +252,8 @@ class Pins:
                 pin.add(shards[row], event_at(row))
             self.event_bytes += pin.event_bytes
             self._shorten(pin, self._limit_bytes)
-            if older := rows[:-PINNED_EVENTS]:
+            older = rows[:-PINNED_EVENTS]
+            if older:
                 self._miss(pin, dict(zip(picker(older)(shards), picker(older)(versions), strict=True)))
         while self.event_bytes > self._limit_bytes:
             half = max(pin.event_bytes for pin in self.by_prefix.values()) // 2
@@ -255,7 +262,8 @@ class Pins:
 
     def _shorten(self, pin: Pin, limit_bytes: int) -> None:
         before = pin.event_bytes
-        if dropped := pin.shorten(limit_bytes):
+        dropped = pin.shorten(limit_bytes)
+        if dropped:
             self.event_bytes += pin.event_bytes - before
             self._miss(pin, dropped)
 

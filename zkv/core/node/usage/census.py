@@ -162,7 +162,8 @@ class Census:
         if isinstance(key, str) or (is_binary(key) and not is_tuple(key)):
             counts = self.plain_keys[namespace]
             counts[0] += weight
-            if expires_ms := self._store.expires_ms(shard, key):
+            expires_ms = self._store.expires_ms(shard, key)
+            if expires_ms:
                 counts[1] += weight
                 counts[2] += weight * expires_ms
 

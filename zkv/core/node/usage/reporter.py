@@ -84,7 +84,8 @@ class UsageReporter:
         """Return a census of the present shards if there is one. Unless it is new, request another."""
         store = self._state.storage.store
         active = self._primary.active
-        if sum(counts := list(store.counts_in(active))) <= SMALL_ENTRIES:
+        counts = list(store.counts_in(active))
+        if sum(counts) <= SMALL_ENTRIES:
             census = Census(store, list(compress(active, counts)), self._state.now_ms)
             for _ in census.run():
                 pass

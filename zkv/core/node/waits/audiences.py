@@ -41,7 +41,8 @@ class Audience:
         if self.is_seen_by_all():
             self.firsts = {}
             self.lasts = {}
-        if is_new := not firsts.keys() <= self.firsts.keys():
+        is_new = not firsts.keys() <= self.firsts.keys()
+        if is_new:
             self.firsts = firsts | self.firsts
         self.lasts.update(lasts)
         if self.quiet:
@@ -68,7 +69,8 @@ class Audiences:
     def join(self, interest: Interest) -> Audience:
         """Add a watch to the audience of its prefix, as a quiet one, and return the audience."""
         prefix = interest.key
-        if (audience := self.by_identity.get(identity_of(prefix))) is None:
+        audience = self.by_identity.get(identity_of(prefix))
+        if audience is None:
             audience = self.by_identity[identity_of(prefix)] = Audience(prefix)
             if isinstance(prefix, ConfinedPrefix):
                 for namespace in prefix.namespaces:

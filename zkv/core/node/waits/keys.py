@@ -97,7 +97,8 @@ class KeyInterests:
         if (key, version, call) not in self.results:
             packed = self.results[key, version, call] = self._evaluate(shard, key, call)
             self.watches.work += work_of_call(packed)
-        return None if (packed := self.results[key, version, call]) is None else (version, packed)
+        packed = self.results[key, version, call]
+        return None if packed is None else (version, packed)
 
     def has_changed(self, shard: int, key: Key, version: int, call: bytes | None) -> bool:
         """Return whether a key has changed. A stream that came and went has the version 0 again, but a later end."""

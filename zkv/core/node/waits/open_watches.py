@@ -75,7 +75,8 @@ class OpenWatches:
 
     def on_read(self, prefix: Key) -> None:
         """Record that the tokens of a watch of `prefix` may pass the events that have been written so far."""
-        if (pin := self.state.storage.history.pins.touch(prefix)) is not None:
+        pin = self.state.storage.history.pins.touch(prefix)
+        if pin is not None:
             pin.read_counter = self._primary.counter
 
     def _pin_for(self, watch: int, prefix: Key, shard: int, token: int) -> Pin | None:
@@ -116,6 +117,7 @@ class OpenWatches:
                 for shard, version in dropped.items()
                 if primary.bases[shard] | pin.read_counter < version and primary.group_of_committed(shard, version)
             )
-            if lost := [watch for watch, bits in pin.watches.items() if bits & unread][:WATCHES_AT_ONCE]:
+            lost = [watch for watch, bits in pin.watches.items() if bits & unread][:WATCHES_AT_ONCE]
+            if lost:
                 self.change(WatchesPart(sorted(primary.active), False, lost, [pin.prefix] * len(lost)))
         primary.flush()  # a tick has already flushed when it comes to the watches

@@ -45,7 +45,8 @@ class PrefixInterests:
 
     def before_write(self, part: WritesPart) -> None:
         """Wake the watches that have events in `part`."""
-        if shards := self.audiences.note(part):
+        shards = self.audiences.note(part)
+        if shards:
             # Afterwards, this would need a search of the history.
             self.watches.track({shard: self.token_of(shard) for shard in sorted(shards)}, self.state.now_ms)
 
@@ -67,7 +68,8 @@ class PrefixInterests:
                 marks.append((shard, self.token_of(shard)))
                 continue
             is_complete = False
-            if (sample := self._samples.get(shard, 0)) <= committed:
+            sample = self._samples.get(shard, 0)
+            if sample <= committed:
                 self._samples[shard] = positions[shard]
                 if sample > known[shard]:
                     marks.append((shard, sample))
@@ -97,7 +99,8 @@ class PrefixInterest(Interest):
         self.size += (self._shards.bit_length() - 1) // 8
         self._behind: list[Sequence[int]] = []
         """Until its first examination, the shards in which it was behind, its tokens there, and the current ones."""
-        if tokens != (current := index.watches.current_tokens(shards)[0]):
+        current = index.watches.current_tokens(shards)[0]
+        if tokens != current:
             differs = list(map(ne, tokens, current))
             self._behind = [array("Q", list(compress(column, differs))) for column in (shards, tokens, current)]
         self._suspects: dict[int, list[int]] = {}
@@ -138,7 +141,8 @@ class PrefixInterest(Interest):
                 starts[shard] = max(first - 1, bases[shard] | self._counter)
         watches.track(starts, state.now_ms)
         for shard, start in starts.items():
-            if (last := audience.lasts[shard]) > start:
+            last = audience.lasts[shard]
+            if last > start:
                 token = state.storage.history.tracks[shard].position_at(start)
                 self._suspects.setdefault(shard, [token, last])[1] = last
         watches.work += SHARD_WORK * len(audience.firsts)

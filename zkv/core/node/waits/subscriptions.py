@@ -67,7 +67,8 @@ class Subscriptions:
         """Apply the changes of a poll, and hold it."""
         self.state.stats.latency.exclude(reply)  # the wait is not a latency
         reply.versions = [0]
-        if (subscription := self._subscription_for(client, poll, reply)) is None:
+        subscription = self._subscription_for(client, poll, reply)
+        if subscription is None:
             self.state.outbox.send_reply(reply)
             return
         if poll.number > subscription.number:
@@ -274,7 +275,8 @@ class Subscriptions:
             if watches.work >= limit:
                 return False
             watches.work += WAIT_WORK
-            if (interest := current.unexamined.popleft()) not in subscription.due:
+            interest = current.unexamined.popleft()
+            if interest not in subscription.due:
                 continue
             result, size = (None, 0) if interest.is_lost else interest.examine(REPLY_BYTES - current.size)
             current.size += size
@@ -287,7 +289,8 @@ class Subscriptions:
         return True
 
     def _marks(self, subscription: Subscription, ended: Round) -> list[tuple[int, int]]:
-        if (marks := ended.marks()) is None:
+        marks = ended.marks()
+        if marks is None:
             marks, cover_all_writes = self._prefixes.marks_after(subscription.marks)
         else:
             cover_all_writes = False

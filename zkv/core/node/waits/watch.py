@@ -179,7 +179,8 @@ class Watches:
             watch = watches[index]
             prefix = poll.prefixes[index]
             token = poll.tokens[index]
-            if (pin := history.pins.touch(pin_name(prefix, watch))) is None or not pin.serves(watch, shard):
+            pin = history.pins.touch(pin_name(prefix, watch))
+            if pin is None or not pin.serves(watch, shard):
                 if self._is_in_history(shard, history.tracks[shard], token):
                     unpinned.append(index)
             elif token < history.floor(shard):
@@ -208,7 +209,8 @@ class Watches:
 
     def current_tokens(self, shards: Sequence[int]) -> tuple[list[int], bytes]:
         """Return the tokens of a watch that has seen every write to some active shards, as a list and packed."""
-        if (query := (self.primary.counter, self.state.map.version, shards)) != self._last_query:
+        query = (self.primary.counter, self.state.map.version, shards)
+        if query != self._last_query:
             storage = self.state.storage
             pairs = zip(picker(shards)(storage.store.positions), storage.history.floors(shards), strict=True)
             tokens = [position if position > floor else floor for position, floor in pairs]
@@ -273,7 +275,8 @@ class Watches:
     def _continue_round(self) -> None:
         limit = self.work_limit()
         while self._round and self.work < limit:
-            if (poll := self._round.popleft()) not in self._polls:
+            poll = self._round.popleft()
+            if poll not in self._polls:
                 continue
             shards = poll.places.keys() & self._touched
             self.work += 1 + SHARD_WORK * len(shards)
@@ -305,9 +308,8 @@ class Watches:
 
     def awaits_commit(self, positions: Mapping[int, int]) -> bool:
         """Return whether a shard is not committed up to its position. If so, have the next step ask again."""
-        if is_waiting := any(
-            shard in self.primary.active and self.committed(shard) < at for shard, at in positions.items()
-        ):
+        is_waiting = any(shard in self.primary.active and self.committed(shard) < at for shard, at in positions.items())
+        if is_waiting:
             self.state.timer.request()
         return is_waiting
 
@@ -375,7 +377,8 @@ class Watches:
         track = self.state.storage.history.tracks.get(shard)
         if track is None or not self._is_in_history(shard, track, token):
             return None
-        if (search := (shard, identity_of(prefix), token)) not in self.found:
+        search = (shard, identity_of(prefix), token)
+        if search not in self.found:
             self.found[search] = self._search(track, prefix, token, self.committed(shard), last)
         return self.found[search]
 

@@ -167,7 +167,8 @@ class WalPort:
         self.recovered.find_originals(formers, copied, is_new_copy=is_new_copy, is_adopted=is_adopted)
         self.recovered.finish_recovery(self.state, list(formers), whole=whole and not is_new_copy)
         self.state.storage.store.chores.finish()
-        if (broken := self.state.storage.chains.take_broken()) and not is_incomplete:
+        broken = self.state.storage.chains.take_broken()
+        if broken and not is_incomplete:
             raise Malformed(f"the WAL has appends to {len(broken)} keys but lacks the values that they extend")
         self.state.wal.is_recording = True
         self.recovered.advertise(self.state, self._manager_link)
@@ -208,7 +209,8 @@ class WalPort:
         After each yield and at the end, the runtime must append the records. If the generator raises, the runtime must
         call `on_load_failed`, append the records and stop the node.
         """
-        if not (adopted := [copy for copy in self._adopted() if copy.segments]):
+        adopted = [copy for copy in self._adopted() if copy.segments]
+        if not adopted:
             return None
         source = adopted[0].segments, adopted[0].report.is_incomplete
         copies = [copy for copy in adopted if (copy.segments, copy.report.is_incomplete) == source]
@@ -328,7 +330,8 @@ class WalPort:
 
     def record_features(self, enabled: frozenset[str]) -> None:
         """Remember the `enabled` features across restarts, for a manager that loses its state (SAFETY 30)."""
-        if new := (enabled & features.SUPPORTED) - self.state.used_features:
+        new = (enabled & features.SUPPORTED) - self.state.used_features
+        if new:
             self.state.used_features |= new
             self.repeat_header()
 

@@ -314,7 +314,8 @@ def expand_logged(state: NodeState, short: SuffixesPart, read: ReadValue) -> tup
     """Return `suffixes.expand` of a logged part, with the bases that the store has."""
     known = stored_bases(state.storage.store, short)
     for name, entry in known.items():
-        if (location := location_of(entry)) is not None:  # overflow was turned on after the record was written
+        location = location_of(entry)
+        if location is not None:  # overflow was turned on after the record was written
             known[name] = with_content(entry, location, read(location)) or entry
     return expand(short, known)
 

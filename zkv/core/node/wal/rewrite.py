@@ -86,10 +86,12 @@ def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
     ]
     if chains:
         for shard, key, version, _ in old:
-            if (whole := chains.take(shard, key)) is not None and whole[0] != version:
+            whole = chains.take(shard, key)
+            if whole is not None and whole[0] != version:
                 alive.append((shard, whole[0], key, whole[1], whole[2]))
                 state.counters["chains compacted"] += 1
-    if unlogged := state.storage.unlogged:
+    unlogged = state.storage.unlogged
+    if unlogged:
         alive += [row for shard, key, version, _ in old if (row := unlogged.take(shard, key)) and row[1] != version]
     _add_entries(state, alive)
 
@@ -136,7 +138,8 @@ def rewrite(state: NodeState) -> Iterator[None]:
                 size = 0
                 end = done
                 while end < min(len(keys), done + AT_ONCE) and size < AT_ONCE_BYTES:
-                    if (entry := table.get(keys[end])) is not None:
+                    entry = table.get(keys[end])
+                    if entry is not None:
                         chosen[keys[end]] = entry
                         size += overflow.size_of_all([entry])
                     end += 1

@@ -41,6 +41,7 @@ else:
     def __getattr__(name: str) -> object:
         """Import the modules that a client does not need when one of their names is first imported."""
         for module in () if name.startswith("_") else ("admin", "reports", "tenants", "batches", "peers"):
-            if name in (names := vars(import_module(f"{__name__}.{module}"))):
+            names = vars(import_module(f"{__name__}.{module}"))
+            if name in names:
                 return globals().setdefault(name, names[name])
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -18,7 +18,8 @@ REPORTED_KEY_CHARS: Final = 100
 
 
 def _read_reported_counts(item: Any) -> list[int]:
-    if len(counts := wire.unpack_u64(item)) > REPORTED_SHARDS:
+    counts = wire.unpack_u64(item)
+    if len(counts) > REPORTED_SHARDS:
         raise Malformed(f"a report has more than {REPORTED_SHARDS} rows")
     return [wire.number(count, MAX_COUNT) for count in counts]
 

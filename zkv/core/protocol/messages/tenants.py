@@ -36,7 +36,8 @@ class Policies(NamedTuple):
 
 
 def _read_counts(item: Any) -> list[int]:
-    if max(counts := list(wire.unpack_u64(item)), default=0) > MAX_COUNT:
+    counts = list(wire.unpack_u64(item))
+    if max(counts, default=0) > MAX_COUNT:
         raise Malformed("a count is too high")
     return counts
 

@@ -125,7 +125,8 @@ class _Line:
         return max(1, sum(total <= items for total in totals)) if items else 0
 
     async def _wake(self, number: int, error: ZkvError | None) -> None:
-        if waiters := list(islice(self.waiters, number)):
+        waiters = list(islice(self.waiters, number))
+        if waiters:
             for waiter in waiters:
                 if not waiter.woken.done():
                     waiter.woken_by = self._source

@@ -128,7 +128,8 @@ async def _attempt(session: Session, attempts: Sequence[KeyCommand | Transaction
 
     for plan in attempts:
         checked = replace(plan, body=partial(unless_left, plan.body)) if type(plan) is TransactionCommand else plan
-        if _is_final(reply := await session.database.execute(checked)):
+        reply = await session.database.execute(checked)
+        if _is_final(reply):
             break
     return NULL_ARRAY if reply is None else reply
 
@@ -176,7 +177,8 @@ async def serve_in_turn(
             is_due = await must_fail()
         while not session.peer.ended.done():
             if is_due:
-                if _is_final(reply := await attempt()) or (now_s() >= until_s and not session.peer.ended.done()):
+                reply = await attempt()
+                if _is_final(reply) or (now_s() >= until_s and not session.peer.ended.done()):
                     return reply
                 waiter.wait_in_line()
             await sleep(session, waiter.woken, until_s)

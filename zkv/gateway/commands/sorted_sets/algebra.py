@@ -177,7 +177,8 @@ def _plan(
     destination: bytes | None = None,
 ) -> TransactionCommand:
     """Return the plan for `numkeys key … option …`. The command that allows LIMIT only counts."""
-    if (count := integer(arguments[0])) < 1:
+    count = integer(arguments[0])
+    if count < 1:
         raise CommandError(f"ERR at least 1 input key is needed for '{name}' command")
     if count >= len(arguments):
         raise CommandError(SYNTAX)

@@ -66,7 +66,8 @@ def _character(index: int) -> str:
 def _text_above(prefix: str, rest: bytes) -> str | float:
     """Return the lowest member whose UTF-8 is above that of `prefix` followed by `rest`, which begins invalidly."""
     if rest >= _character(_CHARACTERS[-1]).encode():
-        if not (prefix := prefix.rstrip(_character(_CHARACTERS[-1]))):
+        prefix = prefix.rstrip(_character(_CHARACTERS[-1]))
+        if not prefix:
             return _AFTER_TEXT
         prefix, rest = prefix[:-1], prefix[-1].encode()
     return prefix + _character(bisect_right(_CHARACTERS, rest, key=lambda index: _character(index).encode()))

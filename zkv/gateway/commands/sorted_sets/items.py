@@ -66,7 +66,8 @@ def _increment(key: Name, member: Name, by: float, conditions: set[bytes]) -> Pl
         before = _score(await tx.sorted_set(key).score(member))
         if (b"xx" if before is None else b"nx") in conditions:
             return None
-        if isnan(total := (before or 0.0) + by):
+        total = (before or 0.0) + by
+        if isnan(total):
             raise CommandError("ERR resulting score is not a number (NaN)")
         if before is not None and (
             (b"gt" in conditions and total <= before) or (b"lt" in conditions and total >= before)

@@ -125,7 +125,8 @@ def _new_ids(text: bytes) -> range | None:
     if text.endswith(b"-*"):
         first = parsed_id(text[:-1] + b"0")
         return range(first, first + PART)
-    return range(first := parsed_id(text), first + 1)
+    first = parsed_id(text)
+    return range(first, first + 1)
 
 
 def _next_id(last: int, allowed: range | None) -> int:
@@ -145,11 +146,13 @@ def xadd(session: Session, key: bytes, first: bytes, second: bytes, third: bytes
     rest = options.parse((first, second, third, *more), adds=True)
     allowed = _new_ids(rest[0]) if rest else None
     options.check(adds=True)
-    if not (fields := pairs(rest[1:], "xadd")):
+    fields = pairs(rest[1:], "xadd")
+    if not fields:
         raise wrong_arity("xadd")
     if allowed is not None and allowed.stop == 1:
         raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
-    value = unique if len(unique := dict(fields)) == len(fields) else list(map(list, fields))
+    unique = dict(fields)
+    value = unique if len(unique) == len(fields) else list(map(list, fields))
     dollars = session.host.dollars.at((session.database_number, name))
 
     def announce(entry_id: str) -> bytes:
@@ -168,12 +171,14 @@ def xadd(session: Session, key: bytes, first: bytes, second: bytes, third: bytes
         return announce(chosen)
 
     async def run(tx: AsyncTransaction) -> Reply:
-        if (added := await add(tx)) is not None and options.trims:
+        added = await add(tx)
+        if added is not None and options.trims:
             await options.trim(tx.stream(name))
         return added
 
     async def in_steps(database: Database) -> Reply:
-        if (added := await database.transact([name], add)) is not None:
+        added = await database.transact([name], add)
+        if added is not None:
             with after_first_step():
                 await options.trim(database.client.stream(name))
         return added
@@ -238,7 +243,8 @@ def xsetid(session: Session, key: bytes, last: bytes, *options: bytes) -> Plan:
         if word not in (b"entriesadded", b"maxdeletedid") or at + 1 == len(options):
             raise CommandError(SYNTAX)
         if word == b"entriesadded":
-            if (added := integer(options[at + 1])) < 0:
+            added = integer(options[at + 1])
+            if added < 0:
                 raise CommandError("ERR entries_added must be positive")
         elif (max_deleted := packed_id(options[at + 1])) > last_id:
             raise CommandError("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")

@@ -91,7 +91,8 @@ class _GroupRead:
         return no_key_or_group(self._arguments.keys[at], self._group, " in XREADGROUP with GROUP option")
 
     def _after(self, at: int) -> bytes:
-        if (position := self._arguments.positions[at]) == b"$":
+        position = self._arguments.positions[at]
+        if position == b"$":
             raise CommandError(_DOLLAR)
         return _NEW if position == b">" else packed_id(position)
 
@@ -152,7 +153,8 @@ class _GroupRead:
 
     async def _read_all(self, tx: AsyncTransaction) -> Reply:
         for at in range(len(self._keys)):
-            if type(checked := await execute_inside(self._check(at), tx)) is CommandError:
+            checked = await execute_inside(self._check(at), tx)
+            if type(checked) is CommandError:
                 return checked
         return _joined([await execute_inside(self._call(at), tx) for at in range(len(self._keys))])
 
@@ -165,7 +167,8 @@ class _GroupRead:
         checked = await self._check_all(database)
         replies = list[Reply]()
         budget = ReplyBudget()
-        if errors := _errors(checked):
+        errors = _errors(checked)
+        if errors:
             return errors[0]
         places = [at for at, has_result in enumerate(checked) if has_result]
         for at in places:

@@ -16,7 +16,8 @@ _INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument
 
 def parsed_id(text: bytes, sequence: int = 0) -> int:
     """Parse an id. `sequence` completes one that has only milliseconds."""
-    if match := _ID.fullmatch(text):
+    match = _ID.fullmatch(text)
+    if match:
         ms = int(match[1])
         sequence = int(match[2] or sequence)
         if max(ms, sequence) < PART:

@@ -61,7 +61,8 @@ def _progress(group: GroupCounts) -> dict[bytes, Reply]:
 @command("xinfo|groups", keys=SUBCOMMAND_KEY)
 def xinfo_groups(session: Session, key: bytes) -> Plan:
     def describe(verbs: Verbs) -> Procedure[Reply]:
-        if (groups := (yield from _all_groups(verbs))) is None:
+        groups = yield from _all_groups(verbs)
+        if groups is None:
             return None
         return [
             {b"name": group.name, b"consumers": group.consumers, b"pending": group.pending, **_progress(group)}
@@ -74,7 +75,8 @@ def xinfo_groups(session: Session, key: bytes) -> Plan:
 @command("xinfo|consumers", keys=SUBCOMMAND_KEY)
 def xinfo_consumers(session: Session, key: bytes, group: bytes) -> Plan:
     def describe(verbs: Verbs) -> Procedure[Reply]:
-        if (page := (yield from all_consumers(verbs, group))) is None:
+        page = yield from all_consumers(verbs, group)
+        if page is None:
             return None
         return [{b"name": name, b"pending": pending, b"idle": idle_ms} for name, pending, idle_ms, _ in page.consumers]
 
@@ -119,7 +121,8 @@ def _brief(replies: list[Reply]) -> Reply:
 
 def _full(verbs: Verbs, count: int) -> Procedure[Reply]:
     """Return the reply of XINFO STREAM FULL, with up to `count` items in each list of entries."""
-    if (result := (yield from verbs.call("stream.info"))) is None:
+    result = yield from verbs.call("stream.info")
+    if result is None:
         return CommandError(NO_KEY)
     entries = list[Reply]()
     after = ZERO_ID

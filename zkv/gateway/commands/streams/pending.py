@@ -73,7 +73,8 @@ def pending_rows(
 
 
 def _summary(verbs: Verbs, group: bytes) -> Procedure[Reply]:
-    if (page := (yield from all_consumers(verbs, group))) is None:
+    page = yield from all_consumers(verbs, group)
+    if page is None:
         return None
     if page.lowest is None or page.highest is None:
         return [0, None, None, NULL_ARRAY]
@@ -164,7 +165,8 @@ def xclaim(
             while result := (yield from verbs.call("consumer.claim", *names, part, min_idle_ms, list(options))):
                 claimed, values, examined = result
                 reply += _claimed(verbs, claimed, values, wants_ids=options.wants_ids)
-                if not (part := part[examined:]):
+                part = part[examined:]
+                if not part:
                     break
             else:
                 return None

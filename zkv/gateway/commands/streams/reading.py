@@ -62,7 +62,8 @@ def read_arguments(words: Sequence[bytes], *, has_group: bool) -> ReadArguments:
             arguments.wait_s = checked_wait_s(timeout_ms)
         else:
             at, arguments.count = at + 2, max(0, integer(words[at + 1])) or None
-    number, is_odd = divmod(len(rest := words[at + 1 :]), 2)
+    rest = words[at + 1 :]
+    number, is_odd = divmod(len(rest), 2)
     if is_odd:
         raise CommandError("ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
     arguments.keys = rest[:number]
@@ -137,10 +138,12 @@ class _Read:
         places = {at: (session.database_number, self._keys[at]) for at, position in positions if position == b"$"}
         is_due = True
         if b"$" in self._positions:
-            if (outcome := await self._resolve(session, places)) is not NULL_ARRAY:
+            outcome = await self._resolve(session, places)
+            if outcome is not NULL_ARRAY:
                 return outcome  # even a transient error, because a later read would skip the entries until then
             is_due = any(parsed_id(self._positions[at]) < end for at, end in self._ends.items())
-        if (outcome := await self._follow(session, until_s, is_due=is_due)) is NULL_ARRAY:
+        outcome = await self._follow(session, until_s, is_due=is_due)
+        if outcome is NULL_ARRAY:
             for at, place in places.items():
                 session.host.dollars.pause(place, session.id, session.commands, parsed_id(self._positions[at]))
         return outcome
@@ -214,7 +217,8 @@ async def _wait_for_each(client: AsyncClient, streams: Sequence[tuple[Any, str]]
 
 @command("xread", "blocking", keys=NO_KEYS)
 def xread(session: Session, first: bytes, second: bytes, third: bytes, *more: bytes) -> Plan:
-    read = _Read(arguments := read_arguments((first, second, third, *more), has_group=False))
+    arguments = read_arguments((first, second, third, *more), has_group=False)
+    read = _Read(arguments)
     if arguments.wait_s is None:
         return read.plan()
     until_s = deadline_after(arguments.wait_s)

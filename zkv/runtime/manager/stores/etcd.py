@@ -106,7 +106,8 @@ class Etcd:
         once.
         """
         self._sizes |= {name: len(page) for name, page in pages.items() if not name.startswith("events/")}
-        if (size := sum(self._sizes.values())) > self._size_warning_bytes:
+        size = sum(self._sizes.values())
+        if size > self._size_warning_bytes:
             self._size_warning_bytes = 3 * size // 2
             text = "the shard map has %d bytes, and etcd accepts %d by default: set --max-request-bytes %d or more"
             logger.warning(text, size, REQUEST_BYTES, 3 * size)

@@ -121,7 +121,8 @@ class EtcdClient:
 
     def _log_in(self, transport: Gateway | Grpc) -> str:
         """Return a token, or "" if no user is set or etcd has authentication disabled."""
-        if not (user := os.environ.get("ETCDCTL_USER")):
+        user = os.environ.get("ETCDCTL_USER")
+        if not user:
             return ""
         name, _, password = user.partition(":")
         credentials = {"name": name, "password": os.environ.get("ETCDCTL_PASSWORD") or password}

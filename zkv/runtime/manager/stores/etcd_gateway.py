@@ -106,7 +106,8 @@ def tls_context() -> ssl.SSLContext:
     """Return a TLS context that uses the files in etcdctl's environment variables. Raises SettingError."""
     try:
         context = ssl.create_default_context(cafile=os.environ.get("ETCDCTL_CACERT") or None)
-        if certificate := os.environ.get("ETCDCTL_CERT"):
+        certificate = os.environ.get("ETCDCTL_CERT")
+        if certificate:
             context.load_cert_chain(certificate, os.environ.get("ETCDCTL_KEY") or None)
     except OSError as error:
         raise SettingError(f"cannot use ETCDCTL_CACERT, ETCDCTL_CERT or ETCDCTL_KEY: {error}") from None

@@ -35,7 +35,8 @@ class KeyHandler(PrimaryHandler):
         validation.check_routing(settings, request)
         validation.check_values(request)
         validation.check_ack(request)
-        if too_large := validation.check_keys_and_sizes(settings, request):
+        too_large = validation.check_keys_and_sizes(settings, request)
+        if too_large:
             # Blank the oversized values, so that nothing is evicted to make room for them.
             values = [b"" if at in too_large else value for at, value in enumerate(request.values or ())]
             request = request._replace(values=values, too_large=too_large)

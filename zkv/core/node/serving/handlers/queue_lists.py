@@ -91,7 +91,8 @@ class QueueListHandler(RequestHandler):
         store = self.state.storage.store
         if isinstance(key, ConfinedPrefix):
             return 0, key.namespaces
-        if (namespace := namespace_of_dump(key)) is None:
+        namespace = namespace_of_dump(key)
+        if namespace is None:
             return store.count_in(shard), None
         return sum(Selection(store, namespace).counts_in((shard,))), frozenset((namespace,))
 
@@ -103,7 +104,8 @@ class QueueListHandler(RequestHandler):
         store = self.state.storage.store
         rows: list[Any] = []
         while room > 0:
-            if (found := kind.find_next(store.collections, shard, cursor, owners)) is None:
+            found = kind.find_next(store.collections, shard, cursor, owners)
+            if found is None:
                 return (rows, None), room
             generation, key = found
             cursor = generation + 1

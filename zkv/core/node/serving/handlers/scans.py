@@ -71,7 +71,8 @@ class ScanHandler(PrimaryHandler):
             if not self._expiration.catch_up((shard,)):  # an expired entry must be deleted before a scan can pass it
                 values[at] = Page([], next=cursors[at])
                 continue
-            if page := self._scans.answer_from_counts(shard, prefixes[at], scan_ids[at]):
+            page = self._scans.answer_from_counts(shard, prefixes[at], scan_ids[at])
+            if page:
                 versions[at] = self.state.storage.store.positions[shard]
                 values[at] = page
             else:
