@@ -44,10 +44,16 @@ PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-packages test-ci test-extended test-slow test-machines test-containers test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
+.PHONY: help help-all demo test test-packages test-ci test-extended test-slow test-machines test-containers test-tenth test-lowest-tenth costs pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
 
-help: ## Show the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
+# `make help` shows the descriptions that follow two hashes, and `make help-all` also those that follow three.
+SHOW_TARGETS = awk -F ':.* \#+ ' '/^[a-z-]+:.* $(1) / { printf "  make %-18s %s\n", $$1, $$2 }' Makefile
+
+help:
+	@$(call SHOW_TARGETS,##)
+
+help-all: ## Also show the targets for CI, releases and experiments
+	@$(call SHOW_TARGETS,###?)
 
 demo: $(VENV)/.runtime ## Start 5 nodes, write, kill a primary under load, read everything back
 	@$(PY) -m zkv.demo
@@ -59,40 +65,40 @@ test-packages: ruff $(STAMP) ## Run ruff, all tests of some packages, and mypy, 
 	@ZKVTEST_TIERS="default extended slow" $(RUN_TESTS) --packages="$(PACKAGES)" $(TESTS)
 	@$(PY) -m mypy
 
-test-ci: $(STAMP) ## Run the extended and slow tests that CI runs for this commit (half an hour)
+test-ci: $(STAMP) ### Run the extended and slow tests that CI runs for this commit (half an hour)
 	@echo "to repeat these tests: make $@ TENTH=$(TENTH) BASE=$(BASE)"
 	@ZKVTEST_TIERS="extended slow" $(RUN_TESTS) --tenth $(TENTH) --ci-seconds $(CI_SECONDS) --base="$(BASE)" $(TESTS)
 
-test-extended: ## Run the longer tests that `make test` leaves out (about 50 minutes)
+test-extended: ### Run the longer tests that `make test` leaves out (about 50 minutes)
 	@ZKVTEST_TIERS=extended $(MAKE) --no-print-directory pytest
 
-test-slow: ## Run all slow tests (about an hour)
+test-slow: ### Run all slow tests (about an hour)
 	@ZKVTEST_TIERS=slow $(MAKE) --no-print-directory pytest
 
-test-machines: $(VENV)/.test ## Deploy on three virtual machines, and reboot, pause and switch them off (needs root and qemu)
+test-machines: $(VENV)/.test ### Deploy on three virtual machines, and reboot, pause and switch them off (needs root and qemu)
 	@tests/machines/run $(CURDIR)/$(PY) $(PYTEST)
 
-test-containers: $(VENV)/.test ## Build the image, and run both Compose files beside an application (needs root and podman)
+test-containers: $(VENV)/.test ### Build the image, and run both Compose files beside an application (needs root and podman)
 	@tests/containers/engine $(PY) -m pytest -v --capture=tee-sys --tb=short tests/containers/trials.py $(PYTEST)
 
-test-tenth: ## Run this commit's tenth of the extended and slow tests (TENTH=0 to 9 chooses another)
+test-tenth: ### Run this commit's tenth of the extended and slow tests (TENTH=0 to 9 chooses another)
 	@echo "running tenth $(TENTH) of the tests; to repeat: make $@ TENTH=$(TENTH)"
 	@ZKVTEST_TIERS="extended slow" $(MAKE) --no-print-directory pytest PYTEST_TENTH="--tenth $(TENTH)"
 
-test-lowest-tenth: ## Run that tenth of test-lowest
+test-lowest-tenth: ### Run that tenth of test-lowest
 	@$(MAKE) --no-print-directory test-lowest PYTEST_TENTH="--tenth $(TENTH)"
 
-costs: ## Run all tests, or the files in TESTS, on an idle machine, and record their costs in .ci/costs.csv
+costs: ### Run all tests, or the files in TESTS, on an idle machine, and record their costs in .ci/costs.csv
 	@ZKVTEST_TIERS="default extended slow" $(MAKE) --no-print-directory pytest PYTEST=--record-costs
 
-pytest: $(STAMP) ## Run the default and extended tests, or those in TESTS
+pytest: $(STAMP) ## Run the default and extended tests of some files (TESTS=tests/process/gateway PYTEST="-k watch -x")
 	@$(RUN_TESTS) $(PYTEST_TENTH) $(TESTS)
 
-test-lowest: $(LOWEST_VENV)/.extras ## Run the tests that can depend on a version, with the lowest that setup.cfg allows
+test-lowest: $(LOWEST_VENV)/.extras ### Run the tests that can depend on a version, with the lowest that setup.cfg allows
 	@$(MAKE) $(LOWEST) pytest TESTS="$(filter-out $(ADAPTER_TESTS),$(LOWEST_TESTS))"
 	@PYTHONPATH="$(CURDIR)/$(LOWEST_VENV)/extras" $(MAKE) $(LOWEST) pytest TESTS="$(filter $(ADAPTER_TESTS),$(LOWEST_TESTS))"
 
-traces: $(STAMP) ## Run the four traces: print each command and what came back, and keep it in results/ for the report
+traces: $(STAMP) ### Run the four traces: print each command and what came back, and keep it in results/ for the report
 	@trap 'rm -f results/traces.partial' EXIT; \
 	$(PY) launch/traces.py | tee results/traces.partial && mv results/traces.partial results/traces.txt
 
@@ -100,11 +106,11 @@ prove: $(STAMP) ## Simulate as many seeds as you give it time for, and report (M
 	@$(if $(MUTATIONS),$(PY) -m zkv.sim --hunt --seeds 300 --dumps 10 --disks 10,true)
 	@$(PY) -m zkv.sim $(if $(SEEDS),--seeds $(SEEDS),--minutes $(MINUTES)) --first-seed $$(date +%s)00 --dumps 10 --disks 10 --standbys 10 --limiters 10 --transactions 5 --watched 10 --groups 20 --gateway 10 --recipes 10 --loads 20 --users 10 --quotas 10 --bulk 50 --cached 3 --jobs $(JOBS)
 
-fuzz: $(STAMP) ## Give each decoder and core a million changed frames (FRAMES=1000000; ten minutes)
+fuzz: $(STAMP) ### Give each decoder and core a million changed frames (FRAMES=1000000; ten minutes)
 	@$(INSTALL) atheris
 	@$(PY) -m tests.fuzz --frames $(FRAMES) --jobs $(JOBS)
 
-lock: $(STAMP) ## Regenerate constraints.txt (newest versions) and .ci/constraints-lowest.txt (lowest allowed)
+lock: $(STAMP) ### Regenerate constraints.txt (newest versions) and .ci/constraints-lowest.txt (lowest allowed)
 	@$(INSTALL) uv
 	@$(PY) -m uv pip compile --quiet --upgrade --universal --python-version 3.11 --extra dev --extra docs --no-annotate \
 	    --custom-compile-command 'make lock' --output-file constraints.txt setup.py
@@ -112,13 +118,13 @@ lock: $(STAMP) ## Regenerate constraints.txt (newest versions) and .ci/constrain
 	    --custom-compile-command 'make lock' --output-file .ci/constraints-lowest.txt setup.py \
 	    --constraint <(echo 'pyparsing < 3.3  # warns about calls in matplotlib 3.8')
 
-audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.org; misses the libzmq and libsodium in pyzmq's wheel)
+audit: $(STAMP) ### Look for known vulnerabilities in these versions (asks pypi.org; misses the libzmq and libsodium in pyzmq's wheel)
 	@$(INSTALL) pip-audit
 	@$(PY) -m pip_audit --strict --no-deps --disable-pip --requirement constraints.txt
 
 # No test may skip for lack of a program, a package or the commit of an earlier release.
 release: export ZKVTEST_CI := 1
-release: $(VENV)/.docs ## Run all tests, also with the lowest versions; then build dist/ and try it (PYTHONS="3.11 3.14")
+release: $(VENV)/.docs ### Run all tests, also with the lowest versions; then build dist/ and try it (PYTHONS="3.11 3.14")
 	@test "$$(git rev-parse --is-shallow-repository)" = false \
 	    || { echo "a release needs a clone with all of its history: git fetch --unshallow" >&2; exit 1; }
 	@$(INSTALL) uwsgi $(TORCH)
@@ -130,17 +136,17 @@ bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.m
 	@$(INSTALL) --editable '.[experiments]'
 	@$(PY) experiments/bench.py $(ONLY)
 
-soak: $(STAMP) ## Run the chaos test and the simulator for MINUTES=10 each, and put the results in the report
+soak: $(STAMP) ### Run the chaos test and the simulator for MINUTES=10 each, and put the results in the report
 	@$(PY) experiments/soak/campaign.py --minutes $(MINUTES) --record
 	@$(PY) experiments/soak/prove.py --minutes $(MINUTES) --record
 	@$(PY) experiments/report.py
 
-figures: $(STAMP) ## Draw results/figures/ from results/ and run the notebooks (no experiment is run)
+figures: $(STAMP) ### Draw results/figures/ from results/ and run the notebooks (no experiment is run)
 	@$(INSTALL) --editable '.[experiments]'
 	@$(PY) experiments/notebooks/figures.py
 	@$(PY) experiments/notebooks/run.py
 
-report: figures ## Write docs/REPORT.md from docs/tools/report/ and results/
+report: figures ### Write docs/REPORT.md from docs/tools/report/ and results/
 	@$(PY) experiments/report.py
 
 format: $(VENV)/.test ## Bring all code into its one form
@@ -165,10 +171,10 @@ site: $(VENV)/.docs ## Make the documentation's site from README.md, docs/, exam
 	@rm -rf build/site
 	@$(PY) -m sphinx --quiet --fail-on-warning --fresh-env -c docs/tools -d build/doctrees . build/site
 
-pdf: $(VENV)/.docs ## Make a PDF of the report: build/zkv-report.pdf (PAGE=docs/REPORT.md)
+pdf: $(VENV)/.docs ### Make a PDF of the report: build/zkv-report.pdf (PAGE=docs/REPORT.md)
 	@$(PY) docs/tools/pdf.py $(PAGE) build/zkv-report.pdf
 
-screenshots: $(STAMP) ## Take the picture of the web page in docs/pictures/ (needs Chromium)
+screenshots: $(STAMP) ### Take the picture of the web page in docs/pictures/ (needs Chromium)
 	@$(PY) docs/tools/screenshots.py
 
 clean: ## Remove the environment and what the tools left behind
