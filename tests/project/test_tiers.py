@@ -28,6 +28,7 @@ import pytest
 @pytest.mark.parametrize("case", range(12))
 def test_long(case): ...
 
+@pytest.mark.extended
 def test_outlier(): ...
 
 def test_quick(): ...
@@ -53,7 +54,7 @@ def test_default_tier_has_each_of_its_patterns_and_a_scenario_for_every_safety_r
     command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet"]
     environment = {**os.environ, "ZKVTEST_TIERS": "default", "ZKVTEST_FULL": ""}
     tests = set(subprocess.check_output(command, cwd=ROOT, env=environment, text=True).splitlines())
-    assert unmatched(TierTable(ROOT, ()).default, tests) == []
+    assert unmatched(TierTable(ROOT).default, tests) == []
     guarded = {detection.mutation for detection in detections() if detection.test in tests}
     rules = tomllib.loads((ROOT / "tests/safety-index.toml").read_text())["rule"]
     assert [number for number, rule in rules.items() if guarded.isdisjoint(rule["mutations"])] == []
@@ -64,7 +65,7 @@ def unmatched(patterns, tests):
 
 
 def test_every_package_has_tests_and_every_test_file_has_a_package():
-    table, files = TierTable(ROOT, ()), [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
+    table, files = TierTable(ROOT), [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
     of_packages = table.tests_of(table.packages)
     assert {path.parent.name for path in ROOT.glob("zkv/*/__init__.py")} <= table.packages.keys()
     assert [file for file in files if file not in of_packages] == []
@@ -76,7 +77,7 @@ def selected(pytester, monkeypatch):
     """Return a function that lists what some tiers select from four files, one of which has no recorded cost."""
     monkeypatch.delenv("ZKVTEST_FULL", raising=False)
     pytester.makeconftest('pytest_plugins = ["tests.support.costs", "tests.support.tiers"]')
-    pytester.makeini("[pytest]\nmarkers = slow")
+    pytester.makeini("[pytest]\nmarkers =\n extended\n slow")
     pytester.makepyfile(**{f"tests/test_{name}": FILE for name in ("guard", "dump", "web", "new")})
     (pytester.path / "tests/tiers.toml").write_text(TABLE)
     pytester.mkdir(".ci")
@@ -101,6 +102,12 @@ def test_default_tier_follows_the_table_and_imports_no_other_file(selected, pyte
     pytester.makepyfile(**{"tests/test_web": "import a_missing_framework"})
     assert selected("default") == ["test_guard.py::test_quick"]
     assert pytester.runpytest().ret == pytest.ExitCode.OK
+
+
+@pytest.mark.parametrize("costs", [[], [Cost("tests/test_guard.py::test_quick", False, 1, 1000, 1, "1")]])
+def test_recorded_costs_move_no_test_to_another_tier(selected, pytester, costs):
+    write_costs(pytester.path, costs)
+    assert selected("default") == ["test_guard.py::test_quick"]
 
 
 @pytest.mark.parametrize("name", ["dump", "zkv/dump/", "zkv.dump"])

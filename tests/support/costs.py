@@ -1,7 +1,7 @@
 """The table of what the tests cost, and a pytest plugin whose option `--record-costs` rewrites its rows.
 
 Each file has a row, and a second one if it has slow tests. A function that takes much longer than its neighbours has a
-row of its own, so that it does not keep them out of `make test`.
+row of its own, so that it does not keep them out of a CI run. No row decides the tier of a test.
 """
 
 import csv

@@ -31,12 +31,12 @@ def is_mutant(test):
 
 
 class TierTable:
-    """The table below the directory `root`. `outliers` are the functions that have their own rows of costs."""
+    """The table below the directory `root`."""
 
-    def __init__(self, root, outliers):
+    def __init__(self, root):
         path = root / TABLE
         table = tomllib.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
-        self._root, self._outliers = root, outliers
+        self._root = root
         self.default = [pattern for group in table.get("default", ()) for pattern in group["tests"]]
         self.excepted = Patterns(pattern for group in table.get("default", ()) for pattern in group.get("except", ()))
         self.in_every_ci_run = Patterns(table.get("ci", {}).get("always", ()))
@@ -47,14 +47,17 @@ class TierTable:
         named = {file_of(test).removeprefix("tests/") for test in (*self._functions.patterns, *self._guards)}
         self._files_of_functions = Patterns(named)
 
-    def tier_of(self, test, is_slow):
-        if is_slow:
+    def tier_of(self, test, markers):
+        """Return the tier of a test, given its id and the names of its markers."""
+        if "slow" in markers:
             return "slow"
         if is_mutant(test):
             return "extended"
-        is_named = test in self._guards or test in self._functions
-        is_in_file = test in self._files and test not in self.excepted and function_of(test) not in self._outliers
-        return "default" if is_named or is_in_file else "extended"
+        if test in self._guards or test in self._functions:
+            return "default"
+        if "extended" in markers or test in self.excepted:
+            return "extended"
+        return "default" if test in self._files else "extended"
 
     def has_default_tests(self, file):
         return file in self._files_of_functions or (file in self._files and file not in self.excepted)

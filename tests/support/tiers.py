@@ -2,7 +2,9 @@
 
 - The *default* tier has what tests/tiers.toml lists, and the scenarios that detect the mutations of the safety rules.
 - The *slow* tier has the tests that are marked `slow`.
-- The *extended* tier has the rest.
+- The *extended* tier has the rest, including the tests that are marked `extended` in the files of the default tier.
+
+The recorded costs decide only the order of the files, and which of the other tiers' tests a CI run has.
 """
 
 import os
@@ -23,7 +25,7 @@ class Selection:
     def __init__(self, config):
         costs, options = read_costs(config.rootpath), config.option
         self._outliers = {cost.name for cost in costs if cost.name != cost.file}
-        self._table = table = TierTable(config.rootpath, self._outliers)
+        self._table = table = TierTable(config.rootpath)
         self._tiers, self._tenth = selected_tiers(), options.tenth
         self._packages = (
             None if options.packages is None else table.tests_of(options.packages.replace(",", " ").split())
@@ -31,14 +33,21 @@ class Selection:
         self._seconds = Counter()
         """What each file takes in the selected tiers."""
         for cost in costs:
-            self._seconds[cost.file] += cost.seconds * (table.tier_of(cost.name, cost.is_slow) in self._tiers)
-        others = [cost for cost in costs if table.tier_of(cost.name, cost.is_slow) != "default"]
+            if self._likely_tier(cost) in self._tiers:
+                self._seconds[cost.file] += cost.seconds
+        others = [cost for cost in costs if self._likely_tier(cost) != "default"]
         self.schedule = Schedule(others)
         self._beyond_ci = None
         """In a CI run, the rows of the extended tier for which it has no time."""
         if options.ci_seconds is not None:
             optional = [cost for cost in others if not cost.is_slow and cost.name not in table.in_every_ci_run]
             self._beyond_ci = rows_beyond(options.ci_seconds, optional, table.affected_since(options.base).__contains__)
+
+    def _likely_tier(self, cost):
+        """Return the tier for which a row of costs counts. Most functions with their own rows are marked `extended`."""
+        if cost.is_slow:
+            return "slow"
+        return self._table.tier_of(cost.name, {"extended"} if cost.name in self._outliers else ())
 
     def pytest_ignore_collect(self, collection_path, config):
         """Do not import a file or a folder without a selected test, because its libraries may not be installed."""
@@ -67,8 +76,10 @@ class Selection:
     def _select(self, items):
         turns = Counter()
         for item in sorted(items, key=lambda item: item.nodeid):
-            file, is_slow = file_of(item.nodeid), bool(item.get_closest_marker("slow"))
-            tier, tenths = self._table.tier_of(item.nodeid, is_slow), self.schedule.tenths_of(file, is_slow)
+            file = file_of(item.nodeid)
+            tier = self._table.tier_of(item.nodeid, {marker.name for marker in item.iter_markers()})
+            is_slow = tier == "slow"
+            tenths = self.schedule.tenths_of(file, is_slow)
             turns[file, tier] += 1
             is_in_tenth = self._tenth in (None, tenths[turns[file, tier] % len(tenths)])
             if tier in self._tiers and (is_in_tenth or self._is_added_for_ci(item, is_slow)):

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.process
 # --- batches ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("count", [1, 64, 65, 5000])  # shared batch, own batch, several batches
 def test_batch_results_follow_key_order(kv: Client, cluster: LocalCluster, count: int) -> None:
     keys = [f"key{number}" for number in range(count)]
@@ -66,6 +67,7 @@ def test_return_exceptions_has_no_effect_without_errors(kv: Client) -> None:
     assert [result.existed for result in kv.mdelete(["a", "c"], return_exceptions=True)] == [True, False]
 
 
+@pytest.mark.extended
 def test_batch_of_large_values_round_trips(kv: Client) -> None:
     value = bytes(400_000)  # two fill a batch
     kv.mput({f"key{number}": value for number in range(20)})
@@ -111,6 +113,7 @@ def test_pipeline_supports_single_key_operations(kv: Client, cluster: LocalClust
     assert kv.mget(["key", "seen", "count", "new"]) == ["cd", 2, 2.5, None]
 
 
+@pytest.mark.extended
 def test_pipeline_keeps_order_of_operations_on_one_key(kv: Client) -> None:
     with kv.pipeline() as p:
         for number in range(3000):  # several batches to one node
@@ -124,6 +127,7 @@ def test_pipeline_keeps_order_of_operations_on_one_key(kv: Client) -> None:
     assert lengths == sorted(lengths)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("other", "writes"),
     [
@@ -288,6 +292,7 @@ def test_map_raises_key_error_for_missing_key(map_client: Client) -> None:
         users.popitem()
 
 
+@pytest.mark.extended
 def test_map_iterates_over_several_pages(map_client: Client) -> None:
     numbers = Map(map_client, "number:")
     numbers.update({str(number): number for number in range(9000)})

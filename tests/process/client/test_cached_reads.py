@@ -107,6 +107,7 @@ def repeated_signal(handler: Callable[..., None]) -> Iterator[None]:
 # --- results ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("lasting_leases")
 @pytest.mark.parametrize("namespace", [None, "shop"])
 def test_hits_return_what_ordinary_reads_return(
@@ -264,6 +265,7 @@ def test_read_after_write_returns_new_value(
         assert reader.get(key) == 1
 
 
+@pytest.mark.extended
 def test_many_callers_never_read_an_overwritten_value(front_end: FrontEnd, reader: Client) -> None:
     keys, written = [f"crowd:{front_end.name}:{number}" for number in range(4)], set()
 
@@ -427,6 +429,7 @@ def start_reader(cluster: LocalCluster, key: str) -> subprocess.Popen[str]:
     return subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, text=True)
 
 
+@pytest.mark.extended
 def test_stopped_reader_neither_blocks_a_write_nor_misses_it(cluster: LocalCluster, setup_client: Client) -> None:
     with start_reader(cluster, "stopped") as process:
         try:
@@ -437,6 +440,7 @@ def test_stopped_reader_neither_blocks_a_write_nor_misses_it(cluster: LocalClust
         assert process.communicate(timeout=WAIT_S)[0] == "1\n"
 
 
+@pytest.mark.extended
 def test_parent_and_child_see_a_write_after_a_fork(cluster: LocalCluster) -> None:
     with start_reader(cluster, "fork") as process:
         assert process.communicate(timeout=WAIT_S)[0] == "1\n1\n"

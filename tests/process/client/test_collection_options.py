@@ -40,6 +40,7 @@ OWNERS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("owner", OWNERS)
 @pytest.mark.parametrize("kind", WRITES)
 def test_each_write_through_a_handle_with_a_ttl_sets_it_in_the_same_version(kv, kind, owner):

@@ -140,6 +140,7 @@ def test_invalid_call_is_refused_when_it_is_queued(kv):
     assert len(p) == 0
 
 
+@pytest.mark.extended
 def test_full_node_refuses_only_the_calls_of_a_series_that_need_memory():
     with LocalCluster(1, shards=1, memory_limit="1MiB", **STEADY) as cluster, cluster.client(timeout_s=30) as kv:
         p = kv.pipeline(return_exceptions=True)
@@ -148,6 +149,7 @@ def test_full_node_refuses_only_the_calls_of_a_series_that_need_memory():
         assert (kinds(p.execute()), list(kv.deque("d"))) == ([1, OutOfMemory, 2, "a"], ["b"])
 
 
+@pytest.mark.extended
 def test_items_of_a_cancelled_pop_are_put_back_although_other_writes_have_taken_their_room():
     with LocalCluster(1, shards=1, memory_limit="1MiB", **STEADY) as cluster, cluster.client(timeout_s=30) as kv:
         items, item = kv.deque("d"), bytes(100_000)

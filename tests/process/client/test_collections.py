@@ -119,6 +119,7 @@ def entries(cluster):
     return sum(node["keys"] for node in cluster.health()["nodes"] if node["state"] == "up")
 
 
+@pytest.mark.extended
 def test_members_survive_failover_and_restart_and_leave_no_garbage(tmp_path):
     with (
         LocalCluster(2, 2, shards=2, data_dir=tmp_path, tombstone_ms=100, **BRIEFLY_STEADY) as cluster,
@@ -139,6 +140,7 @@ def test_members_survive_failover_and_restart_and_leave_no_garbage(tmp_path):
         eventually(lambda: entries(cluster) == 0, "all members are collected")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("policy", [{"eviction": "none"}, {"eviction": "lru"}, {"overflow": "disk"}], ids=str)
 def test_collections_obey_the_memory_limit(tmp_path, policy):
     fields = dict.fromkeys(range(10), bytes(4000))

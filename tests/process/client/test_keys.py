@@ -72,6 +72,7 @@ def test_valid_str_and_bytes_keys_round_trip(kv: Client, key: str | bytes) -> No
     assert kv.delete(key).existed
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{"read": "any"}, {"read": "any", "hedge": True}, {"read": "any", "sticky": True}])
 def test_read_any_returns_latest_write(
     kv: Client, front_end: FrontEnd, cluster: LocalCluster, options: dict[str, Any]
@@ -242,6 +243,7 @@ def test_append_to_other_type_raises_wrong_type(kv: Client, value: Any, piece: s
     assert kv.get("key") == value
 
 
+@pytest.mark.extended
 @quick_tiers_use("blocking")
 def test_append_beyond_value_limit_raises_too_large(kv: Client) -> None:
     kv.put("data", bytes(VALUE_LIMIT_BYTES - 1))

@@ -33,6 +33,7 @@ def blog(cluster):
         yield client
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("key", ["key", b"key", "", b"", "ключ", "\0", ".blog:key"])
 def test_same_key_has_its_own_value_in_each_namespace(kv, shop, blog, key):
     clients = kv, shop, blog

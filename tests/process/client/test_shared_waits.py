@@ -36,6 +36,7 @@ def kv(cluster):
         client.flush("")
 
 
+@pytest.mark.extended
 def test_waits_of_every_kind_share_one_poll_to_each_node_and_each_gets_its_result(cluster, kv):
     count, nodes = 20, len(cluster.status()["nodes"])
 
@@ -70,6 +71,7 @@ def test_waits_of_every_kind_share_one_poll_to_each_node_and_each_gets_its_resul
     asyncio.run(main())
 
 
+@pytest.mark.extended
 def test_threads_that_wait_each_get_their_item_while_others_leave(kv):
     with ThreadPoolExecutor(80) as pool:
         pops = [pool.submit(kv.deque(f"d{number}").pop, timeout_s=WAIT_S) for number in range(80)]
@@ -143,6 +145,7 @@ def test_wait_beyond_the_limit_is_refused(kv, monkeypatch):
         kv.wait_any([kv.deque(name) for name in "abc"])
 
 
+@pytest.mark.extended
 def test_position_of_a_silent_watch_stays_within_the_history_and_a_first_wait_needs_no_manager():
     with LocalCluster(1, shards=4, history_bytes=2**18, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         with kv.watch("quiet") as events:
@@ -164,6 +167,7 @@ def test_position_of_a_silent_watch_stays_within_the_history_and_a_first_wait_ne
             cluster.resume("manager")
 
 
+@pytest.mark.extended
 def test_position_after_an_event_is_recent_in_every_shard(kv):
     with kv.watch("quiet") as events:
         for number in range(3):

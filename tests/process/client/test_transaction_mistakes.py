@@ -198,6 +198,7 @@ def test_caught_error_of_a_call_that_has_buffered_a_part_fails_the_transaction(k
     assert kv.count() == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ADD_MANY)
 def test_caught_error_of_a_call_that_has_buffered_nothing_is_harmless(kv, name):
     kv.transact(add_or_reject, ADD_MANY[name], [bytes(TRANSACTION_BYTES)])

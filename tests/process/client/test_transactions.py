@@ -98,6 +98,7 @@ def test_function_runs_again_if_a_key_that_it_read_has_changed(kv, keys, exists,
     assert seen == [0, 1]
 
 
+@pytest.mark.extended
 @both_layouts
 @in_one_namespace
 def test_audits_see_the_same_total_during_concurrent_transfers(cluster, kv, keys):
@@ -188,6 +189,7 @@ def test_invalid_transaction_writes_nothing(kv, function, error):
     assert (raised.value.outcome_unknown, kv.exists("a")) == (False, False)
 
 
+@pytest.mark.extended
 @in_one_namespace
 @pytest.mark.parametrize("key", [lambda number: ("a", number), "a{}".format], ids=["one shard", "many shards"])
 def test_transaction_at_its_limits_commits(kv, key):
@@ -282,6 +284,7 @@ def test_range_with_invalid_arguments_is_refused(kv, arguments):
         kv.range(**{"prefix": ("p",)} | arguments)
 
 
+@pytest.mark.extended
 def test_transactions_and_ranges_read_spilled_values_and_survive_a_restart(tmp_path):
     values = {("p", number): b"%d" % number + bytes(100_000) for number in range(30)}
     options = {"shards": 4, "overflow": "disk", "memory_limit": "1MiB"}

@@ -73,6 +73,7 @@ def test_update_starts_from_default_if_key_is_deleted_meanwhile(kv, setup_client
     assert (kv.update("a", add_one, default=0), kv.get("a"), kv.ttl("a")) == (1, 1, math.inf)
 
 
+@pytest.mark.extended
 def test_update_that_always_conflicts_times_out_without_writing(kv, setup_client):
     def interfere(_):
         setup_client.put("a", "theirs")
@@ -115,6 +116,7 @@ def test_arguments_in_seconds_accept_timedelta(kv):
         assert events.poll(timedelta(0)) is None
 
 
+@pytest.mark.extended
 def test_local_cluster_accepts_timedelta():
     with LocalCluster(nodes=1, shards=4, start_timeout_s=MINUTE, loss_grace_s=MINUTE, **STEADY) as cluster:
         cluster.drain(cluster.add(timeout_s=MINUTE), timeout_s=MINUTE)

@@ -97,6 +97,7 @@ def test_watch_filters_by_prefix(kv: Client) -> None:
         assert [watch.poll(0.01) for watch in (events, of_bytes, key_watch)] == [None, None, None]
 
 
+@pytest.mark.extended
 def test_watch_delivers_many_events_from_all_nodes(kv: Client, cluster: LocalCluster) -> None:
     with kv.watch("key") as events:
         for round_ in range(5):
@@ -173,6 +174,7 @@ def test_position_of_other_cluster_raises_watch_lost(kv: Client) -> None:
             pass
 
 
+@pytest.mark.extended
 def test_watch_behind_history_raises_watch_lost(front_end: FrontEnd) -> None:
     """A watch that is not read for a long time, or resumes from an old position, is lost. A new watch works."""
     with (
@@ -199,6 +201,7 @@ def test_watch_behind_history_raises_watch_lost(front_end: FrontEnd) -> None:
             assert summarize(next_events(events, 1)) == [("put", "key", 2)]
 
 
+@pytest.mark.extended
 def test_slow_consumer_misses_no_event(kv: Client, other: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """The consumer pauses for longer than the poll timeout, so the polls must be sent again."""
     monkeypatch.setattr("zkv.client.polling.polls.POLL_TIMEOUT_S", 0.3)
@@ -345,6 +348,7 @@ class CountingWatch:
             assert versions == sorted(set(versions))
 
 
+@pytest.mark.extended
 @quick_tiers_use("asyncio")
 def test_watch_has_no_gap_or_duplicate_during_node_crashes(front_end: FrontEnd) -> None:
     """Every node has all shards with their whole history, so the watch must not be lost."""
@@ -388,6 +392,7 @@ def test_watch_has_no_gap_or_duplicate_during_shard_moves(front_end: FrontEnd) -
             counting.stop()
 
 
+@pytest.mark.extended
 @quick_tiers_use("blocking")
 def test_poll_returns_none_while_only_manager_is_running(front_end: FrontEnd) -> None:
     """While the manager is running, `poll` waits for its whole timeout. A new watch cannot start."""

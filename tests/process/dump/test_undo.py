@@ -173,6 +173,7 @@ def test_dry_run_without_a_cluster_says_that_it_has_not_compared(zkv, kv):
 # --- flush --save -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "arguments",
     [["tmp:"], ["tmp:", "--bytes"], ["tmp:", "--tuple"], ["--all", "--bytes"], ["--all", "--tuple"], ["--all"]],

@@ -58,6 +58,7 @@ def test_waiter_for_several_items_is_not_overtaken_by_later_waiters(ask, block):
     assert third.read() == [b"a", b"later"]
 
 
+@pytest.mark.extended
 def test_waiters_are_served_in_order_with_one_pop_each(block, kv, monkeypatch):
     clients, plans, execute = [block("blpop a 0") for _ in range(30)], [], Database.execute
     monkeypatch.setattr(Database, "execute", lambda self, plan: plans.append(plan) or execute(self, plan))

@@ -61,6 +61,7 @@ def test_usual_commands_need_no_transaction(run, kv, monkeypatch):
     assert run("xack s g", *ids) == 200
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_in_exec", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("number", "value"), [(1100, "x"), (5, "x" * 400_000)], ids=["many", "large"])
 def test_command_of_several_pages_is_complete(ask, run, kv, number, value, is_in_exec):

@@ -64,6 +64,7 @@ def test_deadline_of_a_command_ends_every_wait_in_its_transaction(cluster, names
     assert not kv.exists("a")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("database", [0, 1])
 def test_script_publishes_once_and_only_if_it_commits(ask, gateway, database):
     script = "redis.call('publish', 'news', ARGV[1]) redis.call('set', 'a', string.rep('x', ARGV[2]))"

@@ -27,6 +27,7 @@ READ = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", FILL)
 def test_copy_and_rename_keep_items_and_expiry(ask, kv, kind):
     FILL[kind](kv), kv.touch("old", 1000), kv.stream("new").add("replaced")

@@ -43,6 +43,7 @@ def dialogue(port, protocol):
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_random_subscriptions_get_what_they_get_from_redis(gateway, redis_port, protocol):
     assert dialogue(gateway.port, protocol) == dialogue(redis_port, protocol)

@@ -86,6 +86,7 @@ def test_sum_of_floats_has_no_exponent(ask, text):
     assert [ask("hincrbyfloat", "h", "f", text), ask("hget", "h", "f")] == [text, text]
 
 
+@pytest.mark.extended
 def test_value_that_is_too_large_is_refused_with_the_limit_of_values(ask):
     assert "--value-limit-bytes" in error_of(ask("set", "a", bytes(17 * 2**20)))
     assert "--value-limit-bytes" in error_of(ask("rpush", "b", bytes(17 * 2**20)))

@@ -24,6 +24,7 @@ def execute(client, *requests):
     return client.pipeline([["multi"], *requests, ["exec"]])[-1]
 
 
+@pytest.mark.extended
 @both_ways
 @pytest.mark.parametrize(
     ("before", "change"),
@@ -71,6 +72,7 @@ def test_failed_command_does_not_undo_the_others_and_none_runs_twice(ask, kv):
         assert ask.pipeline([["incr", "n"], ["incr", "n"], failing, ["incr", "n"]])[-1] == 5
 
 
+@pytest.mark.extended
 def test_exec_beyond_the_limits_is_refused_as_a_whole_and_a_pipeline_is_not(ask, monkeypatch):
     monkeypatch.setattr(footprint, "TRANSACTION_KEYS", 4096)
     requests = [["set", number, number] for number in range(4100)]
@@ -135,6 +137,7 @@ def test_commands_of_a_client_that_has_left_are_executed_but_not_its_open_multi(
     assert ask("exists", "dropped") == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("length", [2, len(KEYS)])
 def test_no_reader_sees_the_writes_of_a_pipeline_out_of_order(ask, other, length):
     keys, stop = KEYS[:length], threading.Event()
@@ -170,6 +173,7 @@ def test_watched_increments_through_two_gateways_lose_no_update(ask, other):
     assert ask("lrange", "log", 0, -1) == [b"%d" % number for number in range(30)]
 
 
+@pytest.mark.extended
 def test_failover_is_invisible_and_applies_each_write_once(steady_cluster, monkeypatch):
     monkeypatch.setattr(limits, "DEADLINE_S", 30.0)
     cluster = steady_cluster(3, 2, shards=8)
@@ -184,6 +188,7 @@ def test_failover_is_invisible_and_applies_each_write_once(steady_cluster, monke
         assert ask("mget", *KEYS) == [b"%d" % number] * len(KEYS)
 
 
+@pytest.mark.extended
 def test_full_node_refuses_exec_as_a_whole_and_still_deletes(steady_cluster, monkeypatch):
     monkeypatch.setattr(limits, "DEADLINE_S", 30.0)
     cluster = steady_cluster(1, 1, shards=4, memory_limit="1MiB")

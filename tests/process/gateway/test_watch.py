@@ -16,6 +16,7 @@ from zkv.gateway.execution.database import Database
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.extended
 @both_ways
 @pytest.mark.parametrize(
     "changes",
@@ -89,6 +90,7 @@ def test_script_that_deletes_a_missing_key_or_uses_it_again_behaves_as_in_redis(
     assert ask.pipeline([["eval", again, 0, "append", "w", "b"], ["get", "w"]]) == [1, b"b"]
 
 
+@pytest.mark.extended
 def test_exec_fails_after_a_restart_that_has_lost_the_data():
     (port,) = free_ports(1)
     requests = [["set", "out", 1], ["eval", "return redis.call('set', 'out', 1)", 0], ["get", "w"]]

@@ -171,6 +171,7 @@ SETTINGS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("path", "namespace", "form"), SETTINGS)
 def test_rule_56_request_without_the_right_reads_changes_locks_and_reveals_nothing(path, namespace, form):
     world = GuardedNode(path)

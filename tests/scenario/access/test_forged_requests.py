@@ -54,6 +54,7 @@ def filled(own_namespace):
     return world
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("namespace", ["shop", ""])
 def test_rule_56_no_prefix_or_bound_selects_a_key_of_another_namespace(namespace):
     world = filled(namespace)

@@ -90,6 +90,7 @@ def take(request, monkeypatch):
     return take
 
 
+@pytest.mark.extended
 def test_user_gets_half_of_a_pool_and_gets_it_back(take):
     world = GuardedNode()
     for _ in range(2):

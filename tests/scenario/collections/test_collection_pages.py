@@ -42,6 +42,7 @@ def shrink_pages(monkeypatch, limit, size):
     monkeypatch.setattr(collection, "_RUN_ITEMS", 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize(("limit", "size"), [("MAX_ITEMS", 3), ("BRIEF_ITEMS", 1), ("PAGE_BYTES", 20)])
 def test_results_do_not_depend_on_the_size_of_a_page(monkeypatch, name, limit, size):
@@ -113,6 +114,7 @@ PATTERNS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_deque_keeps_its_order_and_short_positions_through_many_inserts(pattern):
     rng, model, kv = random.Random(pattern), deque([-2, -1]), CollectionRunner(cluster())

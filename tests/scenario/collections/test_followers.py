@@ -33,6 +33,7 @@ def test_rule_54_follower_learns_of_a_stream_that_came_and_went_and_was_forgotte
     assert all(is_lost(kv, follower, timeout_s) for follower in followers)
 
 
+@pytest.mark.extended
 @READ_OR_WAIT
 @pytest.mark.parametrize("ids", [(None, None), ("5-0", "6-0")], ids=["assigned", "chosen"])
 def test_slow_follower_that_has_read_a_forgotten_stream_continues(kv, ids, timeout_s):

@@ -125,6 +125,7 @@ def test_ready_job_is_copied_without_a_delay_when_the_clock_is_behind(monkeypatc
     assert (call(bench, "queue.page", b"")[0][0][3], age(bench)) == (0, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(4))
 def test_states_and_ages_match_a_model(seed):
     bench, rng = cluster(), random.Random(seed)

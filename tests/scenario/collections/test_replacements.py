@@ -71,6 +71,7 @@ def test_rule_51_key_keeps_its_value_until_the_last_instalment(kind):
     assert len(all_members(runner.bench)) > 2 * NEW  # two replicas
 
 
+@pytest.mark.extended
 @each_kind
 def test_members_of_a_dead_loader_are_collected(kind):
     runner = with_old(kind)
@@ -82,6 +83,7 @@ def test_members_of_a_dead_loader_are_collected(kind):
     assert (all_members(runner.bench), length_of(runner, kind)) == (members, OLD)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", range(3))
 @pytest.mark.parametrize("fault", ["takeover", "pause", "lost reply", "other load"])
 def test_load_finishes_after_a_fault_at_any_instalment(fault, number):

@@ -106,6 +106,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_rule_54_ids_increase_at_a_primary_whose_clock_is_behind(kv, ending, monkeypatch):
     bench = kv.bench
@@ -395,6 +396,7 @@ def test_copy_takes_the_state_of_its_original(kv):
 # --- a model ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 def test_random_calls_agree_with_a_list(kv, seed):
     rng, entries, last = random.Random(seed), [], (0, 0)

@@ -34,6 +34,7 @@ def set_date(part, monkeypatch):
     monkeypatch.setattr(expiry, "time", SimpleNamespace(time_ns=lambda: int(DATE_MS + part.now_ms) * 10**6))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", DATED)
 @holding_all
 async def test_rule_28_outage_does_not_move_a_date(part, monkeypatch, name):
@@ -107,6 +108,7 @@ async def filled(kv, items, ttl_s=600):
     return kv.deque("q")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("items", ["abacde", "abacxyde"])
 @holding_all
 async def test_pops_and_moves_can_be_undone_in_any_order(part, items):

@@ -486,6 +486,7 @@ def test_rule_27_early_touch_waits_for_commit_of_key() -> None:
 # --- invalid requests -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ttls", [[2**42 + 1], [2**64 - 1], [5, 5], [0, 0], []])
 def test_invalid_ttl_is_refused(ttls: list[int]) -> None:
     bench = Bench(s="PB", t="BP")
@@ -496,6 +497,7 @@ def test_invalid_ttl_is_refused(ttls: list[int]) -> None:
     assert bench.get("P", S).value == "v"
 
 
+@pytest.mark.extended
 def test_key_sent_to_wrong_shard_does_not_affect_other_keys() -> None:
     """A node checks the shard of a request's first key only, so a faulty client can put one key into both shards."""
     bench = Bench(s="PBC", t="PBC")

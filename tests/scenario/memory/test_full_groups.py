@@ -42,6 +42,7 @@ def add(do, entries, **how):
     do("stream.add", [[entry(number), 1] for number in range(1, entries + 1)], None, 0, **how)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("eviction", ["lru", "ttl"])
 @pytest.mark.parametrize("limit", LIMITS)
 def test_only_streams_with_groups_or_kept_entries_are_safe_from_eviction(limit, eviction):

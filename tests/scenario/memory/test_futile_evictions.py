@@ -184,6 +184,7 @@ def test_least_size_of_a_transaction_allows_for_inline_hashes():
     assert put_bytes({0: SimpleNamespace(ops=ops)}) <= cluster.size_of(NAME)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("old_keys", [4, 8, 16])
 @pytest.mark.parametrize(("new_keys", "fits"), [(69, True), (72, False)])
 def test_transaction_near_the_size_of_its_quota_evicts_older_keys_before_its_own(old_keys, new_keys, fits):

@@ -126,6 +126,7 @@ def test_write_waits_for_tombstones_that_are_not_yet_due():
     assert patiently(bench, lambda: bench.put("P", S, b"x" * (LIMIT // 2))).status == "OK"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("fields", "size", "count"), [(1, 4000, 120), (20, 60, 120), (20, 40, 340)])
 def test_cache_of_hashes_stays_full(fields, size, count):
     bench, fills = limited("lru"), []
@@ -156,6 +157,7 @@ PROTECTED = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("policy", ["lru", "ttl"])
 def test_key_that_coordinates_programs_is_not_evicted(policy):
     bench, plain = limited(policy), caching.PREFIX + "price:1"

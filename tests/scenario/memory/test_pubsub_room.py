@@ -97,6 +97,7 @@ def test_messages_that_were_stored_under_a_higher_limit_make_room_for_a_publishe
     assert publish(bench) == "OK"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("added", "least_kept", "most_kept"), [(9, 9, 9), (150, 1, 9)])
 def test_scripts_are_evicted_only_beyond_their_share(added, least_kept, most_kept):
     bench = cluster(memory_limit_bytes=LIMIT_BYTES, eviction="lru")

@@ -279,6 +279,7 @@ def test_copies_are_discarded_once_their_shards_have_done_without_the_node():
     assert cluster.until(lambda: not cluster.storage("server1").stale.copies)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("flaw", ["restored", "gaps", "rolled back"])
 @pytest.mark.parametrize("absence_ms", [0, FORGET_DEAD_MS + 5000], ids=["together", "forgotten"])
 def test_rule_67_flawed_disk_of_the_last_replica_does_not_win_against_a_newer_one(flaw, absence_ms):

@@ -160,6 +160,7 @@ def test_idle_mode_ends_on_beacon_or_timeout() -> None:
     assert bench.serves("P", "s")
 
 
+@pytest.mark.extended
 def test_rule_32_only_partitioned_peer_is_reported_in_idle_mode() -> None:
     bench = resting()
     bench.drop("P", "B")

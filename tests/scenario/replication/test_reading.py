@@ -153,6 +153,7 @@ def test_rule_15_primary_waits_for_read_lease_of_dropped_backup() -> None:
     assert bench.put("P", S, "new").status == "OK"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rates", EDGES)
 def test_rule_15_dropped_backup_never_returns_overwritten_value(rates: dict[str, float]) -> None:
     """B is dropped without learning of it. Once a write is acknowledged without B, B must serve no reads."""

@@ -200,6 +200,7 @@ def test_idle_node_reports_its_slow_disk_and_the_recovery_at_once():
         assert (health(managed), stalls(managed)) == ("degraded" if expected else "healthy", expected)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("round_trip_ms", [0, 300])
 def test_idle_and_busy_clusters_and_a_long_backfill_have_no_stall(round_trip_ms):
     managed = formed(fill_bytes_per_s=64 * 1024, round_trip_ms=round_trip_ms)

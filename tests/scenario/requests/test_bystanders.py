@@ -180,6 +180,7 @@ def costs_beside(bystander, limit_bytes=0):
     return costs
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("bystander", "limit_bytes"), [*((bystander, 0) for bystander in BYSTANDERS), (quota, 10**9)])
 def test_bystander_adds_little_to_calls_on_other_keys(bystander, limit_bytes):
     alone = costs_beside(None, limit_bytes)

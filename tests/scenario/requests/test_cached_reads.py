@@ -77,6 +77,7 @@ def test_client_sends_ordinary_reads_until_it_learns_of_the_feature():
     assert core.cache.find(S, bench.clock_ms("c")).value == "old"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("write", every_write.every_write(every_write.SIZES["small"]), ids=lambda write: write.name)
 def test_every_write_to_a_held_key_waits_for_the_node_lease(write):
     bench = caching()
@@ -235,6 +236,7 @@ def test_client_that_has_missed_more_than_the_log_must_start_a_new_node_lease():
     assert (lease.since > position, lease.recalled) == (True, [])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "limit"), [("MAX_KEYS", 50), ("MAX_BYTES", 11_000)])
 def test_held_keys_are_bounded_and_all_memory_returns(monkeypatch, name, limit):
     monkeypatch.setattr(cache_leases, name, limit)
@@ -248,6 +250,7 @@ def test_held_keys_are_bounded_and_all_memory_returns(monkeypatch, name, limit):
     assert (leases(bench).is_active, leases(bench).logs, leases(bench)._bytes) == (False, {}, 0)
 
 
+@pytest.mark.extended
 def test_old_recalls_leave_a_log_that_one_held_key_keeps_alive(monkeypatch):
     monkeypatch.setattr(cache_leases, "MAX_BYTES", 11_000)
     bench = caching()
@@ -298,6 +301,7 @@ def test_missing_keys_leave_room_for_existing_ones(monkeypatch):
     assert is_held(bench, prefix_of("other") + "missing")
 
 
+@pytest.mark.extended
 def test_write_waits_for_leases_of_the_generation_before_a_change_of_epoch():
     bench = caching(others="C")
     position = read(bench, [S])[0].node_lease.position
@@ -336,6 +340,7 @@ def test_full_cache_evicts_held_keys_last_and_only_after_their_recall():
     assert left(hot) < 100
 
 
+@pytest.mark.extended
 def test_full_cache_of_held_keys_still_evicts_ahead_and_keeps_new_keys():
     bench = caching(memory_limit_bytes=4 * 1024 * 1024, eviction="lru")
     store, value = bench.node("P").state.storage.store, "x" * 4000

@@ -192,6 +192,7 @@ def count_after_many_writes(tx):
     tx.hash(C).incr("n")
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("new_verbs")
 @pytest.mark.parametrize("other", [S, T], ids=["one shard", "two shards"])
 @pytest.mark.parametrize(

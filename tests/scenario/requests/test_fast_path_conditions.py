@@ -262,6 +262,7 @@ def test_step_with_the_key_of_a_user_is_declined(monkeypatch):
     assert not node.fast_path.try_handle(source, frame)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "index", "text"),
     [condition for method, owner in METHODS.items() for condition in conditions_of(owner, method)],

@@ -23,6 +23,7 @@ SECONDS = 32
 REST_MS = 60_000.0
 
 
+@pytest.mark.extended
 def test_idle_cluster_wakes_up_only_for_beacons_and_rare_checks_of_peers(monkeypatch):
     cluster = ManagedCluster(nodes=5, replicas=3, shards=64, scatter_width=4)
     cluster.form()

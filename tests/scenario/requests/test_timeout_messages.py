@@ -1,5 +1,7 @@
 """The error of a call that has timed out blames a node only if the node has had the time to answer a ping."""
 
+import pytest
+
 from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
 from zkv.core.protocol import wire
@@ -21,6 +23,7 @@ def failure_text(managed, client, timeout_ms):
     return managed.ask(client, operations.GET, ["key"], None, timeout_ms).failures[0].text
 
 
+@pytest.mark.extended
 def test_far_node_that_answers_every_ping_is_not_called_unresponsive():
     for timeout_ms in TIMEOUTS_MS:
         managed, client = far_cluster()

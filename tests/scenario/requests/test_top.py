@@ -167,6 +167,7 @@ def test_report_and_metrics_are_bounded_with_thousands_of_namespaces_and_the_lon
     assert not any(sample.labels.get("key") for sample in series)
 
 
+@pytest.mark.extended
 def test_continuous_polling_is_limited_and_each_step_is_bounded(monkeypatch):
     monkeypatch.setattr("tests.scenario.harness.Node", MeteredNode)
     bench, work_us, run = Bench(s="P", t="P"), [], Census.run

@@ -303,6 +303,7 @@ def test_schedule_8_demoted_primary_supplies_longest_tail() -> None:
     assert bench.held_by("C", S) == bench.held_by("P", S)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("fast", "slow"), [("PN", ""), ("N", "P"), ("P", "N")])
 def test_schedule_8_leases_do_not_overlap_at_maximum_clock_drift(fast: str, slow: str) -> None:
     """Rules 15, 29: P misses the change and serves as long as its clock allows. N starts as early as its own allows."""

@@ -108,6 +108,7 @@ CALLS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 @in_cluster
 async def test_rule_68_members_get_the_results_that_they_get_one_after_the_other(part, sizes, seed):

@@ -40,6 +40,7 @@ def stored(bench):
     return Runner(bench).transact(lambda tx: (list(tx.deque(C)), tx.get(T)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", [0, 2**30], ids=["unlimited", "limited"])
 def test_no_step_exceeds_its_bound_at_the_limit_of_a_shard(monkeypatch, limit):
     def fill(tx, count):

@@ -63,6 +63,7 @@ def test_rule_51_members_written_ahead_are_neither_seen_nor_collected(function):
     assert runner.transact(lambda tx: tx.sorted_set(C).range_by_rank()) == list(zip(ITEMS, ITEMS, strict=True))
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("tiny")
 @pytest.mark.parametrize("step", range(2, 15))
 @pytest.mark.parametrize("fault", ["takeover", "lost reply"])

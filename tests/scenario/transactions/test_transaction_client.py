@@ -225,6 +225,7 @@ def test_rule_48_exception_during_the_commit_does_not_abort():
     assert values(bench) == NEW
 
 
+@pytest.mark.extended
 def test_rule_48_client_sends_no_abort_once_it_has_sent_commit():
     """Nodes of zkv 0.2 obey every ABORT, so the client must be right by itself. Every later line is tried."""
     for point in count(1):

@@ -184,6 +184,7 @@ def test_malformed_draft_is_refused(value):
     assert cluster().op(DRAFT, "P", [C], [wire.pack(value)]).status == "REFUSED"
 
 
+@pytest.mark.extended
 def test_transaction_at_the_limit_of_calls_commits_and_one_more_call_is_refused(monkeypatch):
     monkeypatch.setattr("zkv.client.transactions.footprint.TRANSACTION_KEYS", 4096)
     bench = cluster()

@@ -97,6 +97,7 @@ def test_rule_43_rejection_is_not_raised_if_a_missing_key_existed_only_at_that_m
     assert outcome_of(layout.runner, layout.add) == "added"
 
 
+@pytest.mark.extended
 @either_home
 @pytest.mark.parametrize("call", range(2, 8))
 def test_rule_43_rejection_is_not_raised_after_the_locks_were_lost(flag, data, call):

@@ -171,6 +171,7 @@ def check_random_transaction(runner, rng):
     assert [value for value, _ in rows] == [value for value, _ in model.range()], made
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(4))
 def test_calls_on_one_key_agree_with_the_model_before_and_after_the_commit(monkeypatch, seed):
     if seed % 2:

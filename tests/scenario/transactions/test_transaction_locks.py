@@ -310,6 +310,7 @@ def test_waiting_write_is_not_executed_by_a_former_primary():
 # --- internal keys ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("op", sorted(operations.TABLE.keys() - operations.STEPS))
 def test_operation_on_an_internal_key_is_refused(op):
     bench = cluster()

@@ -40,6 +40,7 @@ def test_nodes_resolve_a_transaction_whose_client_stops(stop, layout, home_finis
     assert not leftovers(live_nodes(bench))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("stop", range(1, 5))
 def test_idle_nodes_resolve_a_transaction_whose_client_stops(stop, layout):

@@ -23,6 +23,7 @@ READS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ending", ["writes", "returns", "raises"])
 @pytest.mark.parametrize("read", READS)
 def test_rule_43_collection_that_is_filled_and_emptied_between_reads_conflicts(read, ending):

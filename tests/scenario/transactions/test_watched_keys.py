@@ -63,6 +63,7 @@ def move(bench):
         bench.advance(1000)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("write", [come_and_go, expire])
 @pytest.mark.parametrize("wait_ms", [0, DROPPED_MS], ids=["kept", "dropped"])
 @pytest.mark.parametrize("then", [lambda bench: None, fail_over, move], ids=["stays", "failover", "move"])

@@ -90,6 +90,7 @@ async def test_rule_55_watch_that_starts_under_backpressure_outlives_its_primary
     assert await drain(watch) == [1, 2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timeout_s", [0, 0.00001, 1])
 @pytest.mark.parametrize(
     ("prefix", "key"), [("a", "ab"), (b"", b"a"), (("a",), ("a", 1))], ids=["str", "bytes", "tuple"]

@@ -139,6 +139,7 @@ def test_wait_at_a_full_node_ends_in_doubt_after_a_pause(monkeypatch):
     assert outcome(change) == DOUBT
 
 
+@pytest.mark.extended
 def test_node_refuses_further_clients_until_a_subscription_expires(monkeypatch):
     monkeypatch.setattr(subscriptions, "WAITING_CLIENTS", 1)
     bench = waiting_cluster()
@@ -160,6 +161,7 @@ def test_waits_of_a_client_that_a_full_node_refuses_do_not_spin(monkeypatch):
     assert list(map(outcome, changes)) == [DOUBT] * 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit_ms", [100, 1000, 4000])
 def test_waits_work_with_a_low_timeout_limit_at_several_nodes(limit_ms):
     bench = waiting_cluster(timeout_limit_ms=limit_ms)

@@ -14,6 +14,7 @@ def options_of(path):
     return {flag: option for option in find_command(*path).params if not option.hidden for flag in option.opts}
 
 
+@pytest.mark.extended
 def test_no_help_is_longer_than_a_hundred_lines():
     assert [path for path in all_paths() if len(run([*path, "--help"]).output.splitlines()) > 100] == []
 

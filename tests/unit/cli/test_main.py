@@ -63,6 +63,7 @@ def test_help_is_short_and_lists_every_command():
     assert set(main.list_commands(click.Context(main))) <= set(re.findall(r"[\w-]+", text))
 
 
+@pytest.mark.extended
 def test_examples_in_all_help_texts_name_commands_that_exist():
     for path in all_paths():
         result = run([*path, "--help-all" if find_command(*path).brief else "--help"])
@@ -131,6 +132,7 @@ def test_status_without_a_cluster_names_the_start_command(no_manager):
     assert (result.exit_code, "`python -m zkv start --detach --port " in result.stderr) == (3, True)
 
 
+@pytest.mark.extended
 def test_get_imports_no_more_than_through_zkv_client(no_manager):
     def modules(program):
         code = (
@@ -154,6 +156,7 @@ def test_completion_script_calls_zkv(shell):
     assert f"_ZKV_COMPLETE={shell}_complete" in run(["completion", shell]).output
 
 
+@pytest.mark.extended
 def test_bash_completes_commands_and_options():
     bash = shutil.which("bash")
     if not bash or subprocess.run([bash, "-c", "((BASH_VERSINFO >= 5))"]).returncode or not (SCRIPTS / "zkv").exists():

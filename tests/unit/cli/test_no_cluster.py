@@ -94,6 +94,7 @@ def no_cluster(request, new_home, tmp_path, monkeypatch):
         yield request.param
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", NAMES)
 def test_command_recommends_only_start(name, no_cluster, monkeypatch):
     required = [arg for arg in find_command(*name.split()).params if isinstance(arg, click.Argument) and arg.required]

@@ -35,6 +35,7 @@ def test_every_parameter_for_a_time_has_the_time_type():
         assert isinstance(parameter.type, Time) == bool(is_time), (name, parameter.name)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "ms"), [("1500ms", 1500), ("30s", 30e3), ("5m", 300e3), ("1h", 3600e3), ("1d", 86400e3), ("7", None)]
 )

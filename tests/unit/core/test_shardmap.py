@@ -48,6 +48,7 @@ def test_decompression_bomb_is_malformed() -> None:
         ShardMap.from_wire(packed([1, 1, 0, 1, [], bomb, bomb, bomb, [], []]))
 
 
+@pytest.mark.extended
 @given(
     st.integers(0, 2**64 - 1),
     st.dictionaries(st.integers(0, 70_000), SHARDS, max_size=5),
@@ -61,6 +62,7 @@ def test_delta_round_trip(
     assert Delta.from_wire(packed(delta.to_wire())) == delta
 
 
+@pytest.mark.extended
 @given(MAPS, st.data())
 def test_corrupted_map_or_delta_parses_or_is_malformed(shard_map: ShardMap, data: st.DataObject) -> None:
     delta = Delta(1, 1, 2, dict(enumerate(shard_map.shards)), tuple(shard_map.members.values()))
@@ -133,6 +135,7 @@ def test_key_hash_is_stable() -> None:
     assert shards_of(keys, 1024) == [482, 194, 878, 1011, 482]
 
 
+@pytest.mark.extended
 @given(st.lists(st.text(max_size=9) | st.binary(max_size=9), max_size=9), st.integers(1, 70_000))
 def test_shards_of_agrees_with_shard_of(keys: list[str | bytes], shards: int) -> None:
     assert shards_of(keys, shards) == [shard_of(key, shards) for key in keys]

@@ -34,6 +34,7 @@ def with_shop(salt=10, version=1, added=1, **grants):
     return UserTable().with_user(User("shop", salt, version, grants, added))
 
 
+@pytest.mark.extended
 @given(tables(), tables(), tables())
 def test_rule_57_merge_does_not_depend_on_order_grouping_or_repetition(first, second, third):
     merged = first.merged(second).merged(third)
@@ -42,6 +43,7 @@ def test_rule_57_merge_does_not_depend_on_order_grouping_or_repetition(first, se
         assert merged.merged(left) == left.merged(merged) == merged
 
 
+@pytest.mark.extended
 @given(st.lists(tables(), min_size=1, max_size=4))
 def test_rule_57_merge_has_every_removal_and_no_removed_user(copies):
     merged = reduce(UserTable.merged, copies)

@@ -146,6 +146,7 @@ def test_bytes_match_documented_example() -> None:
     assert bytes.fromhex("".join(lines)) == sink.getvalue()
 
 
+@pytest.mark.extended
 @given(
     values=st.lists(
         st.one_of(
@@ -229,6 +230,7 @@ def test_truncation_is_detected_at_every_length() -> None:
             check_wording(error)
 
 
+@pytest.mark.extended
 def test_bit_flip_is_detected_at_every_position() -> None:
     dump = small_dump()
     for index in range(len(dump)):

@@ -81,6 +81,7 @@ def parsed(pieces, is_trusted=True, may_wait=lambda: False, takes_runs=False):
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
 def test_valid_requests_are_the_same_wherever_they_are_split(seed):
     rng = random.Random(seed)
@@ -110,6 +111,7 @@ def test_arrays_are_parsed_as_hiredis_parses_them(seed):
         assert parsed(pieces) == list(iter(reader.gets, False))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_trusted", [False, True])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_damaged_input_has_one_outcome_and_raises_only_bad_request(seed, is_trusted, monkeypatch):
@@ -179,6 +181,7 @@ def test_announced_lengths_reserve_no_memory():
     assert peak_bytes([b"*%d\r\n$%d\r\n" % (limits.REQUEST_ARGUMENTS, limits.REQUEST_BYTES), b"x"]) < 100_000
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("beginning", [b"", b'"', b"*", b"*1\r\n$", b"*1000\r\n"])
 @pytest.mark.parametrize("repeated", [b"1", b" ", b"\r", b"$1\r\nx\r\n"])
 def test_endless_input_is_refused_or_not_kept(beginning, repeated):

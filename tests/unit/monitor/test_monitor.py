@@ -52,6 +52,7 @@ def test_slow_request_shows_a_tuple_key_unpacked() -> None:
     assert [request["key"] for request in stats.report(1000)["slow"]] == ["('a', 1)", "('…',)"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("how", "least_ms", "most_ms"), [("crash", 0, 100), ("pause", 800, 999)])
 def test_summary_and_timeline_follow_node_failure(how: str, least_ms: int, most_ms: int) -> None:
     managed, summarizer, summaries = ManagedCluster(nodes=4, replicas=3, shards=16), Summarizer(), []

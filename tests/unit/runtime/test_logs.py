@@ -47,6 +47,7 @@ def serve(*flags, **environment):
     return done.returncode, done.stderr.decode().splitlines()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("debug", "status"), [("", 70), ("1", 1)])
 def test_everything_that_a_server_reports_is_json(debug, status):
     code, lines = serve("--log-level=DEBUG", ZKV_LOG_FORMAT="json", ZKV_DEBUG=debug)

@@ -18,6 +18,7 @@ LINUX_ONLY = re.compile(
 )
 
 
+@pytest.mark.extended
 def test_only_the_platform_modules_make_linux_calls():
     package = Path(zkv.__file__).parent
     users = {str(file.relative_to(package)) for file in package.rglob("*.py") if LINUX_ONLY.search(file.read_text())}

@@ -82,6 +82,7 @@ OF_DATABASES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("above", [[], FILLER], ids=["first", "late"])
 @pytest.mark.parametrize("name", OF_DATABASES)
 def test_quotation_marks_in_a_file_of_a_database_are_text(name, above):
@@ -111,6 +112,7 @@ SWALLOWING = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SWALLOWING)
 def test_rows_of_a_database_are_never_joined(name):
     text = SWALLOWING[name]
@@ -269,6 +271,7 @@ def outcomes(header, seeds):
     return counts
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("tables", [1000, pytest.param(50_000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("header", HEADERS)
 def test_random_table_is_imported_exactly_or_refused_with_the_cause(header, tables):
@@ -277,6 +280,7 @@ def test_random_table_is_imported_exactly_or_refused_with_the_cause(header, tabl
     assert counts["refused"] < (0.2 if header == "none" else 0.02) * tables
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("delimiter", ",\t")
 def test_random_table_with_backslashes_is_imported_exactly(delimiter):
     for seed in range(200):

@@ -155,6 +155,7 @@ CODES = st.integers(0, 20).filter(lambda code: code != CODE_COLLECTION)
 STORED_VALUES = VALUES.map(TYPED.encode) | st.builds(ExtType, CODES, st.binary())
 
 
+@pytest.mark.extended
 @given(st.text() | st.binary(), STORED_VALUES, st.sampled_from([None, "shop"]), st.integers(0, 2**42))
 def test_line_reads_back_as_the_same_stored_bytes(key, value, namespace, expires_ms):
     record = Record(key, value, namespace, expires_ms, line=1)

@@ -81,6 +81,7 @@ def test_long_object_that_wraps_the_entries_is_refused_without_being_parsed(monk
     check_wording(dry_run(json.dumps({"data": ITEMS * 3000})).stderr)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_compressed_file_is_read_with_all_its_streams(name):
     parts = [line.encode() for line in CLEAN.splitlines(keepends=True)]
@@ -97,6 +98,7 @@ def test_damaged_compressed_file_is_refused(name, damage):
     assert f"`{name} -t FILE`" in result.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", [None, *COMPRESSORS])
 @pytest.mark.parametrize(
     ("start", "filler"),
@@ -131,6 +133,7 @@ FORMATS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", FORMATS)
 def test_memory_does_not_grow_with_the_file(name):
     start, row, end = FORMATS[name]

@@ -99,6 +99,7 @@ def test_subclass_that_differs_from_its_base_value_is_refused():
         Typed().encode(datastructures.MultiValueDict({"a": [1, 2]}))  # its items() has only the last values
 
 
+@pytest.mark.extended
 def test_real_and_fake_dates_are_accepted_while_freezegun_is_active():
     freezegun = pytest.importorskip("freezegun")
     real = [dt.datetime(2020, 1, 2, 3), dt.date(2020, 1, 2)]

@@ -161,6 +161,7 @@ zones = st.none() | st.timezones() | st.timedeltas(timedelta(hours=-23), timedel
 numbers = st.tuples(st.decimals(allow_nan=False), st.integers(), st.complex_numbers())
 
 
+@pytest.mark.extended
 @given(st.datetimes(timezones=zones), st.timedeltas(), numbers)
 @example(datetime(2000, 1, 1, tzinfo=timezone(timedelta(microseconds=1))), timedelta(), (Decimal(1), 1, 1j))
 @example(datetime(2000, 1, 1, tzinfo=timezone(timedelta(microseconds=-1))), timedelta(), (Decimal(1), 1, 1j))

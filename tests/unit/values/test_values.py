@@ -71,6 +71,7 @@ def test_nested_value_round_trips(value: Any) -> None:
     assert same(decode(wire), value)
 
 
+@pytest.mark.extended
 @given(st.lists(nested, max_size=8))
 def test_column_encoding_matches_single_value_encoding(values: list[Any]) -> None:
     assert same(encode_column(values), [encode(value) for value in values])
@@ -236,6 +237,7 @@ dtypes = (
 )
 
 
+@pytest.mark.extended
 @given(hnp.arrays(dtypes, hnp.array_shapes(min_dims=0, min_side=0, max_side=4)))
 def test_array_round_trips(array: Any) -> None:
     (wire,) = over_the_wire([encode(array)])

@@ -177,6 +177,7 @@ def stop(job, end="exit 0"):
     return job.tries
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", STOPS)
 def test_sixth_stop_of_a_job_is_a_failure_until_it_is_revived(shared, kv, end):
     jobs = kv.queue("jobs", tries=1)

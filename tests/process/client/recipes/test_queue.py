@@ -167,6 +167,7 @@ def test_wait_for_any_reports_only_jobs_that_are_still_ready(kv):
         assert not wait_for_any(queues, 0.01)
 
 
+@pytest.mark.extended
 def test_old_jobs_are_delivered_on_a_cluster_that_has_no_room_to_move_them():
     with LocalCluster(1, 1, shards=4, memory_limit=50_000, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         jobs = kv.queue("jobs")
@@ -188,6 +189,7 @@ def test_old_jobs_in_a_large_shard_of_a_namespace_are_found_behind_a_backlog(sha
         assert jobs.clear() == 2020
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("namespace", [None, "shop"])
 def test_first_take_costs_the_same_beside_other_keys_and_finds_old_jobs(namespace):
     def first_take():
@@ -205,6 +207,7 @@ def test_first_take_costs_the_same_beside_other_keys_and_finds_old_jobs(namespac
         assert first_take()[0].value == "old"
 
 
+@pytest.mark.extended
 def test_first_take_in_a_namespace_scans_only_if_the_collection_is_empty():
     def first_take():
         reports = []
@@ -269,6 +272,7 @@ for job in kv.queue("jobs", hide_s=0.5, tries=None):
 """
 
 
+@pytest.mark.extended
 def test_effects_happen_once_although_a_worker_and_the_primary_are_killed():
     with LocalCluster(2, 2, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         jobs = kv.queue("jobs", hide_s=0.5, tries=None)

@@ -83,6 +83,7 @@ def test_job_goes_through_every_state(kv, kind):
     assert states(jobs) == {"delayed": 1}
 
 
+@pytest.mark.extended
 def test_batches_and_dead_letters_span_many_pages(kv, kind):
     jobs = kind.open(kv, tries=1, hide_s=LONG_S)
     ids = kind.add(kv, [*[bytes(400_000)] * 4, *range(1500)])

@@ -205,6 +205,7 @@ def history(seed, *, gathers):
     return [*seen, *map(loop.outcome, range(len(loop.places)))], deadlines_ms
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("first_seed", range(0, 100, 25))
 def test_gathered_calls_send_and_report_exactly_what_separate_calls_do(first_seed):
     for seed in range(first_seed, first_seed + 25):

@@ -94,6 +94,7 @@ def other_value(setting):
     return first + (2**15 if setting.unit == "bytes" else 0.01 if setting.kind is float else 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("amend", ["", "flag", "variable"])
 @pytest.mark.parametrize("state", ["stored", "standbys", "recovered"])
 def test_every_setting_takes_effect_or_is_explained(state, amend):

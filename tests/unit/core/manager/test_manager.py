@@ -218,6 +218,7 @@ def test_dead_member_without_shards_is_removed_after_a_minute() -> None:
     assert harness.join("A")[0][0] == wire.REFUSED
 
 
+@pytest.mark.extended
 def test_dead_members_are_bounded_across_frequent_manager_restarts() -> None:
     harness = ManagerHarness()
     for number in range(2 * DEAD_LIMIT):

@@ -54,6 +54,7 @@ def peers_of(placed: list[tuple[int, ...]]) -> dict[int, set[int]]:
     return peers
 
 
+@pytest.mark.extended
 @given(clusters())
 @settings(max_examples=300)
 def test_equal_nodes_get_equal_shares_within_the_scatter_width(cluster: tuple[list[Candidate], int, int, int]) -> None:
@@ -70,6 +71,7 @@ def test_equal_nodes_get_equal_shares_within_the_scatter_width(cluster: tuple[li
             assert len(peers) <= max(scatter_width, replicas - 1)
 
 
+@pytest.mark.extended
 @given(clusters(zones=True, weights=True))
 @settings(max_examples=300)
 def test_weighted_nodes_are_spread_over_zones(cluster: tuple[list[Candidate], int, int, int]) -> None:
@@ -85,6 +87,7 @@ def test_weighted_nodes_are_spread_over_zones(cluster: tuple[list[Candidate], in
         assert abs(primaries[boot] - share) <= 2
 
 
+@pytest.mark.extended
 @given(clusters(weights=True))
 @settings(max_examples=300)
 def test_shares_follow_the_weights(cluster: tuple[list[Candidate], int, int, int]) -> None:

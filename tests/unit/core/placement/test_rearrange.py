@@ -146,6 +146,7 @@ def cases(
     return draw(st.permutations(nodes)), current, draw(st.integers(1, 4))
 
 
+@pytest.mark.extended
 @given(cases())
 @settings(max_examples=300, derandomize=True)  # see the next test
 def test_equal_nodes_are_balanced_with_the_fewest_moves(case: tuple[list[Candidate], Sets, int]) -> None:
@@ -165,6 +166,7 @@ def test_equal_nodes_with_an_empty_shard_are_balanced_with_the_fewest_moves():
     assert moved(current, rearrange(nodes, current, 4, 4).sets) == least_moves(nodes, current, 4)
 
 
+@pytest.mark.extended
 @given(cases(zones=True, weights=True))
 @settings(max_examples=300)
 def test_zones_and_weights_cost_at_most_two_extra_moves(case: tuple[list[Candidate], Sets, int]) -> None:
@@ -196,6 +198,7 @@ def partly_executed(current: Sets, sets: Sets, rng: random.Random) -> Sets:
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("zones", "slack"), [(False, 0), (True, 2)])
 def test_replanning_after_partial_execution_adds_few_moves(zones: bool, slack: int) -> None:
     @given(cases(zones=zones, weights=zones), st.randoms(use_true_random=False))
@@ -210,6 +213,7 @@ def test_replanning_after_partial_execution_adds_few_moves(zones: bool, slack: i
     replan()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(5))
 def test_repeated_replanning_adds_at_most_two_moves(seed: int) -> None:
     """A larger cluster with zones is replanned after each partial execution."""

@@ -131,6 +131,7 @@ def test_agent_adopts_recorded_process_only_in_its_own_directory(tmp_path):
         node.kill()
 
 
+@pytest.mark.extended
 def test_resume_keeps_autoscale_and_web_until_they_are_turned_off(tmp_path):
     pytest.importorskip("nicegui")
     data = str(store(tmp_path, autoscale=Autoscale(1, 4, 2.0), web=["--allow-changes"]))

@@ -104,6 +104,7 @@ def spec_of_local_cluster(run_dir, **options):
     return replace(launched.value.args[0], bound_to_parent=False)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_data", [False, True], ids=["empty", "resumed"])
 @pytest.mark.parametrize(("flags", "options"), SAME_OPTIONS, ids=[flags for flags, _ in SAME_OPTIONS])
 def test_same_options_give_the_same_spec(tmp_path, flags, options, has_data):

@@ -356,6 +356,7 @@ def test_node_started_during_partition_is_announced_to_others(
     new.close()
 
 
+@pytest.mark.extended
 def test_launcher_rejects_partition_beyond_limit(
     partitions: tuple[Partitions, Loop, list[str]], make_request: Callable[[], ControlRequest]
 ) -> None:

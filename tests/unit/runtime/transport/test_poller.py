@@ -52,6 +52,7 @@ def take(socket: Socket) -> bytes:
     return body
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(6))
 def test_poll_misses_no_message_under_random_traffic(pairs: Pairs, seed: int) -> None:
     """Messages are read one, some or all at a time. The replies in between may consume a socket's notification."""

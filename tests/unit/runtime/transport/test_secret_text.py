@@ -195,6 +195,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_text_in_place_of_a_path_or_address_is_refused_and_not_shown(mistake):
     for text in (LINE, CONTENT, json.dumps(CONTENT)):

@@ -38,6 +38,7 @@ def test_frames_survive_splitting_and_coalescing(size):
     assert decoded(split(encoded(FRAMES), size)) == FRAMES
 
 
+@pytest.mark.extended
 def test_frames_survive_a_split_at_any_byte():
     frames = [b"\x00\x01a", b"\x00\x01a" * 90]  # their ends look like whole frames
     data = encoded(frames)
@@ -59,6 +60,7 @@ def test_other_greeting_breaks_the_stream():
     assert decoded([b"\x00\x3e" + bytes(62)]) is None
 
 
+@pytest.mark.extended
 def test_random_input_gives_the_same_result_however_it_is_split():
     rng, greeting = random.Random(1), encoded([])
     for _ in range(100):

@@ -294,6 +294,7 @@ DAMAGES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_copy", [False, True])
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_gap_is_reported_and_recover_keeps_all_readable_entries(start, tmp_path, monkeypatch, damage, is_copy) -> None:

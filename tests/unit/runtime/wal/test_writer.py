@@ -252,6 +252,7 @@ def test_append_on_full_disk_is_undone_and_can_be_repeated(tmp_path, monkeypatch
     assert read(tmp_path) == [b"header", b"one", b"two"]
 
 
+@pytest.mark.extended
 def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys are overwritten and deleted repeatedly, and then recovered."""
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 20_000)
@@ -286,6 +287,7 @@ def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkey
     assert other.state.storage.store.positions == node.state.storage.store.positions
 
 
+@pytest.mark.extended
 def test_compaction_keeps_up_with_small_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node does not throttle small requests, and each step writes more than compaction handles in `STEP_S`."""
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 200_000)

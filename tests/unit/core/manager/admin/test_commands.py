@@ -255,6 +255,7 @@ def test_restart_without_the_file_returns_to_automatic_placement() -> None:
 # --- flapping and unreachable nodes -----------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_probation_of_a_flapping_node_grows_and_is_eventually_reset() -> None:
     harness = ManagerHarness("ABCD", shards=8, working=True)
     harness.run_until_stable()

@@ -32,6 +32,7 @@ def test_drain_with_force_ignores_limits():
     assert drains(cluster("ABCD", 70), "A", force=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("pause_ms", [0, 400, 5000])
 def test_several_drains_are_accepted_only_while_all_fit(pause_ms):
     harness = cluster("12345678", 50)

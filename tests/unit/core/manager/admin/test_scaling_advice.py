@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.support.wording import check_wording
 from zkv.core.manager.admin.scaling_advice import advise
 from zkv.core.protocol.messages import Load
@@ -73,6 +75,7 @@ def test_nothing_is_advised_until_all_nodes_have_reported() -> None:
     assert advise(nodes, {1: Load(busy_permille=1000)}, {}, 1)["advice"] == "none"
 
 
+@pytest.mark.extended
 def test_following_the_advice_does_not_oscillate() -> None:
     """With a constant total load, the advice must not alternate between adding and draining."""
     for work in range(0, 20_000, 100):

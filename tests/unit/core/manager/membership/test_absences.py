@@ -125,6 +125,7 @@ def test_crash_after_a_planned_restart_is_a_death(harness):
     assert looks_like_a_failure(harness)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("crashed", [False, None], ids=["closed WAL", "earlier release"])
 @pytest.mark.parametrize("refusing", ["ABC", ""], ids=["same addresses", "new addresses"])
 @pytest.mark.parametrize("delay_ms", [0, 8000])

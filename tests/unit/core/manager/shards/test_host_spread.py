@@ -52,6 +52,7 @@ def check(nodes: list[Candidate], replicas: int, sets: Sets, off: int = 1) -> No
         assert abs(sum(node.boot in boots for boots in sets) - part * len(sets)) < off
 
 
+@pytest.mark.extended
 @given(clusters(), st.integers(1, 100), st.integers(0, 16))
 @settings(max_examples=300)
 def test_initial_placement_spreads_copies_over_hosts_and_zones(
@@ -64,6 +65,7 @@ def test_initial_placement_spreads_copies_over_hosts_and_zones(
     )  # each layer rounds
 
 
+@pytest.mark.extended
 @given(clusters(), ANYWHERE)
 @settings(max_examples=300)
 def test_rearrange_spreads_copies_from_any_starting_point(cluster: tuple[list[Candidate], int], current: Sets) -> None:

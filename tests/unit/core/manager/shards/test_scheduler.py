@@ -283,6 +283,7 @@ def test_separated_pair_is_not_placed_together_again() -> None:
     assert all(len(pair) == 3 for pair in pairs)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("replicas", [1, 2, 3])
 @pytest.mark.parametrize("shards", [1, 7, 64])
 @pytest.mark.parametrize("names", ["ABC", "ABCD", "ABCD0789"])

@@ -49,6 +49,7 @@ def with_dead_node(**settings):
     return harness
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("settings", [{}, RESET])
 @pytest.mark.parametrize("is_proven", [True, False])
 def test_restart_of_the_cluster_is_never_a_loss_however_long_the_replay_takes(is_proven, settings):
@@ -157,6 +158,7 @@ def with_stalled_replay():
     return harness
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("begin", [with_late_node, with_stalled_replay])
 @pytest.mark.parametrize(("delay_ms", "formers"), [(30_000, ["A"]), (30_000, []), (SPARED_MS + 15_000, ["A"])])
 def test_on_loss_reset_waits_a_minute_for_a_node_that_has_stalled_during_a_start(begin, delay_ms, formers):

@@ -75,6 +75,7 @@ def test_illegal_change_is_rejected_and_leaves_the_state_unchanged(wrong: Persis
     assert state.stored == kept
 
 
+@pytest.mark.extended
 def test_largest_state_fits_one_transaction_and_a_change_writes_few_pages() -> None:
     state, cluster = StatePages({}), 2**63 - 5
     create = Persist(None, StoredState(cluster, replace(SETTINGS, shards=65536), ShardMap.empty(cluster)))

@@ -91,6 +91,7 @@ def tiny_pages(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(scan_module, "SORTED_AT_ONCE", request.param[1])
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("tiny_pages")
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("seed", range(5))

@@ -87,6 +87,7 @@ class Twins:
         self.listings = [row for row in self.listings if not row[0].is_complete]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("tiny_portions")
 @pytest.mark.parametrize("seed", range(10))
 def test_copies_and_clears_between_random_writes_are_exact(seed, monkeypatch):

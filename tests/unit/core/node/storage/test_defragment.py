@@ -72,6 +72,7 @@ def test_defragment_after_deletes_shrinks_table_in_bounded_steps():
     assert list(store.tables[0]) == keys[:1000]
 
 
+@pytest.mark.extended
 def test_defragment_moves_the_entries_of_a_large_partition():
     store, keys = Store(1), [pack_tuple(("events", number)) for number in range(40_000)]
     store.apply([0] * len(keys), keys, [1] * len(keys), [b"value"] * len(keys))
@@ -81,6 +82,7 @@ def test_defragment_moves_the_entries_of_a_large_partition():
     assert store.entry(0, keys[0]) is not entry
 
 
+@pytest.mark.extended
 def test_defragment_after_expiring_keys_are_removed_shrinks_timing_wheel():
     store, keys = Store(1), [f"key{number}" for number in range(20_000)]
     tracemalloc.start()

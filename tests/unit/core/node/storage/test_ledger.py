@@ -111,6 +111,7 @@ def spill_or_drop(store: Store, rng: random.Random, shard: int) -> None:
             )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(12))
 def test_ledger_agrees_with_a_recount_after_every_change(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name, value in ((chores, "STEP_COST", 16), (chores, "PORTION_ITEMS", 4), (ledger, "STEP_COST", 16)):

@@ -224,6 +224,7 @@ def test_adopted_and_backfilled_entries_expire() -> None:
     assert store.expiry.take(8015, 10) == [(0, "a"), (0, "c")]
 
 
+@pytest.mark.extended
 @given(entries, st.data())
 def test_backfill_interleaved_with_writes_converges_to_primary(
     history: list[tuple[str, int | None]], data: st.DataObject

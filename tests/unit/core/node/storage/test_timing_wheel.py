@@ -141,6 +141,7 @@ def test_wheel_matches_model_for_any_sequence_of_operations(
     model.check()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(8))
 def test_entries_on_all_levels_are_taken_when_due(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timing_wheel, "MOVED_AT_ONCE", 16)

@@ -78,6 +78,7 @@ def write_something(model: ModelledHistory, rng: random.Random) -> None:
         model.add(shards, keys, [rng.choice((None, "", "v" * rng.randrange(300))) for _ in range(count)])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit_bytes", [1, 3000, 20_000, 10**9])
 @pytest.mark.parametrize("seed", range(6))
 def test_history_has_every_event_above_floor(seed: int, limit_bytes: int) -> None:
