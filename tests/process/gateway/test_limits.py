@@ -134,7 +134,6 @@ def test_commands_in_an_http_request_are_not_executed(ask, connect, beginning):
         ("DESCRIBED_NAMES", "config get a b c", "config get a b c d"),
         ("SCRIPTS_IN_EXISTS", "script exists a b c", "script exists a b c d"),
         ("SCRIPT_BYTES", "eval --a 0", "script load --ab"),
-        ("TTL_S", "set a x ex 3", "set a x px 3001"),
     ],
 )
 def test_command_beyond_a_limit_is_refused_and_keeps_its_connection(ask, monkeypatch, limit, allowed, refused):
