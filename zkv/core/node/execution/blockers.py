@@ -70,7 +70,11 @@ def blocker_of_keys(primary: Primary, request: ClientRequest) -> Blocker | None:
         return None
     by_shard: dict[int, tuple[list[Key], list[Key]]] = defaultdict(lambda: ([], []))
     for key, (shard, writes) in blocked.items():
-        by_shard[shard][writes].append(key)
+        read_keys, written_keys = by_shard[shard]
+        if writes:
+            written_keys.append(key)
+        else:
+            read_keys.append(key)
 
     def is_blocking() -> bool:
         return all(
@@ -104,4 +108,8 @@ def writers_under(primary: Primary, prefixes: Sequence[Any], shards: Sequence[in
 def any_prepared(primary: Primary, names: Sequence[tuple[int, bytes]]) -> bool:
     """Return whether any of these transactions is still prepared."""
     find = primary.state.storage.store.locks.find
-    return any((found := find(*name)) is not None and found.is_prepared for name in names)
+    for shard, key in names:
+        found = find(shard, key)
+        if found is not None and found.is_prepared:
+            return True
+    return False

@@ -61,8 +61,10 @@ class CollectionExecutor:
         busy: set[Any] = set()
         """Keys on which a call was refused. Later calls on them are refused too, to preserve their order."""
         self._handled_bytes = 0
-        joins = len(request.keys) > 1 and request.op in _JOINABLE
-        joined = self._joined = JoinedCalls(self.steps, request) if joins else None
+        joined = None
+        if len(request.keys) > 1 and request.op in _JOINABLE:
+            joined = JoinedCalls(self.steps, request)
+        self._joined = joined
         for at in chosen:
             shard = reply.shards[at]
             key = request.keys[at]
@@ -75,7 +77,8 @@ class CollectionExecutor:
                 values[at] = failure.result
                 status = failure.status
                 reply.busy_cause = failure.busy_cause or reply.busy_cause
-            versions[at] = (joined and joined.versions.get(key)) or self.state.storage.store.version(shard, key)
+            unapplied_version = joined.versions.get(key) if joined else None
+            versions[at] = unapplied_version or self.state.storage.store.version(shard, key)
             if status:
                 reply.set_status(at, status)
                 if status not in wire.FAILED:
@@ -98,7 +101,8 @@ class CollectionExecutor:
             raise Failed(wire.BUSY)
         if self._joined:
             self._joined.make_way(key, request.values[at])
-        if (steps.memory.is_active or steps.expiration.is_behind) and not steps.access(shard, [key]):
+        must_note_access = steps.memory.is_active or steps.expiration.is_behind
+        if must_note_access and not steps.access(shard, [key]):
             raise Failed(wire.BUSY)
         if request.op == operations.DRAFT:
             return self._packed(self._continue_draft(request.client, shard, key, request.values[at]))
@@ -118,20 +122,26 @@ class CollectionExecutor:
         steps = self.steps
         writes = request.op in operations.WRITES
         staging = Staging(steps.primary, steps.memory, shard, is_dry=not writes)
-        results = self._evaluate_series(staging, ops) if request.op in operations.ALL_SERIES else None
-        if results is None:
+        results = None
+        if request.op in operations.ALL_SERIES:
+            results = self._evaluate_series(staging, ops)
+        else:
             for index, op in enumerate(ops):
-                result = self._evaluate(staging, index, op)[2]
+                _, _, result = self._evaluate(staging, index, op)
         joined = self._joined
-        if joined and staging.rows and (staging.pops or not joined.admit(staging.rows)):
-            joined.apply()
-            joined = None
+        if joined and staging.rows:
+            may_join = not staging.pops and joined.admit(staging.rows)
+            if not may_join:
+                joined.apply()
+                joined = None
         if writes and staging.rows and not joined:
             if staging.pops and not self.state.storage.sessions.has_room_for_pop(request.client, request.batch):
                 raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
             if steps.memory.is_active:
                 self._admit(staging, request, at)
-        packed = self._packed(result if results is None else StepResult(steps.next_version(shard), results))
+        if results is not None:
+            result = StepResult(steps.next_version(shard), results)
+        packed = self._packed(result)
         if not writes:
             return packed
         if not staging.rows:
@@ -146,8 +156,9 @@ class CollectionExecutor:
 
     def _replace(self, shard: int, request: ClientRequest, at: int, op: Op) -> Any:
         replacement = Replacement(self.steps.primary, self.steps.memory, shard, op.key)
+        expires_ms = self.state.cluster_ms + op.ttl_ms if op.ttl_ms else 0
         try:
-            rows, generation = replacement.prepare(op.value, op.ttl_ms and self.state.cluster_ms + op.ttl_ms)
+            rows, generation = replacement.prepare(op.value, expires_ms)
         finally:
             self._handled_bytes += _work_of(replacement)
         writer = Writer(request.client, request.batch, request.watermark, request.index_at(at))
@@ -168,11 +179,16 @@ class CollectionExecutor:
             is_call = op.op == operations.COLLECTION
             try:
                 status, version, result = self._evaluate(staging, len(results), op)
-                results.append((status, version, wire.pack(result) if is_call else result))
+                if is_call:
+                    result = wire.pack(result)
+                results.append((status, version, result))
             except Failed as failure:
                 undo()
                 if failure.status in wire.FAILED:
-                    results.append((failure.status, 0, failure.result if is_call else failure.result[1]))
+                    result = failure.result
+                    if not is_call:
+                        result = result[1]  # only the details, without the index of the operation
+                    results.append((failure.status, 0, result))
                 elif results:
                     break
                 else:
@@ -194,20 +210,30 @@ class CollectionExecutor:
                 raise Failed(wire.UNMET)
             draft = Draft(Staging(self.steps.primary, self.steps.memory, shard, is_dry=True), base)
         staging = draft.staging
-        rows = len(draft.staging.rows)
-        staging.renew_limits()
-        undo = staging.undo_point(key)
+        rows = len(staging.rows)
+        lacking = writes[draft.count - call.start :]
         try:
-            for write in writes[draft.count - call.start :]:
-                self._evaluate(staging, draft.count, write)
-                draft.count, undo = draft.count + 1, staging.undo_point(key)
-            staging.renew_limits()  # the last write and the operation may both be the largest of calls
-            return self._evaluate(staging, draft.count, wanted)[2]
+            return self._evaluate_on_draft(draft, key, lacking, wanted)
         finally:
-            undo()  # the last operation, or a write that has failed and may succeed in a retry
             added = [value for _, value, _ in staging.rows[rows:]]
             draft.size += call.size + drafts.ROW_BYTES * len(added) + sum(map(size_of, filter(is_inline, added)))
             self.drafts.keep(owner, draft, self.state.now_ms)
+
+    def _evaluate_on_draft(self, draft: Draft, key: Key, writes: Sequence[Op], wanted: Op) -> Any:
+        """Add `writes` to a draft, and return the result of `wanted`, which the draft does not keep."""
+        staging = draft.staging
+        staging.renew_limits()
+        undo = staging.undo_point(key)
+        try:
+            for write in writes:
+                self._evaluate(staging, draft.count, write)
+                draft.count += 1
+                undo = staging.undo_point(key)
+            staging.renew_limits()  # the last write and the operation may both be the largest of calls
+            _, _, result = self._evaluate(staging, draft.count, wanted)
+            return result
+        finally:
+            undo()  # the last operation, or a write that has failed and may succeed in a retry
 
     def _evaluate(self, staging: Staging, index: int, op: Op) -> tuple[int, int, Any]:
         """Stage an operation, and return its status, version and result. Raises `Failed`."""
@@ -226,7 +252,9 @@ class CollectionExecutor:
 
 
 def _puts_back(request: ClientRequest, at: int) -> bool:
-    return bool(request.op == operations.COLLECTION and request.operands and request.operands[at] & PUT_BACK)
+    if request.op != operations.COLLECTION or not request.operands:
+        return False
+    return bool(request.operands[at] & PUT_BACK)
 
 
 def _work_of(staging: Staging) -> int:

@@ -123,7 +123,8 @@ class DumpBarrier:
         self._user_move_delay = MoveDelay(USER_MOVE_DELAY_MS)
         self.holds_until_ms = -inf
         """No write is held from this time on. Read-only for other classes."""
-        self._step_ms, self._copied = -inf, 0
+        self._step_ms = -inf
+        self._copied = 0
         """The last step that has copied shards at once, and the number of their entries."""
 
     @property
@@ -165,9 +166,11 @@ class DumpBarrier:
         old = self._dumps[client]
         new = self._dumps[newcomer]
         can_wait = old is not new and new.round is not None and new.round.kind == DRAIN
-        if can_wait and self.state.now_ms < old.used_ms + RUNNING_MS and users.count(old.user) == users.count(new.user):
+        is_old_running = self.state.now_ms < old.used_ms + RUNNING_MS
+        have_equal_shares = users.count(old.user) == users.count(new.user)
+        if can_wait and is_old_running and have_equal_shares:
             client = newcomer
-            (_, values) = reply.columns()
+            _, values = reply.columns()
             for at in chosen:
                 values[at].append(True)
         del self._dumps[client]
@@ -176,7 +179,9 @@ class DumpBarrier:
         """Replace the block and the hold of the previous round. Only the CONFIRM of a HOLD keeps its pins."""
         now_ms = self.state.now_ms
         self._end_hold(dump)
-        confirmed = Round(this.number - 1, HOLD) if this is not None and this.kind == CONFIRM else this
+        confirmed = this
+        if this is not None and this.kind == CONFIRM:
+            confirmed = Round(this.number - 1, HOLD)
         if namespace != dump.namespace or dump.round != confirmed:
             dump.pinned = {}
             dump.unwritten = {}
@@ -198,7 +203,7 @@ class DumpBarrier:
     def _report_shards(self, dump: _Dump, this: Round | None, reply: PendingReply, chosen: Iterable[int]) -> None:
         """Put the state of each chosen shard into the reply to a BARRIER, and pin the shard if the round does that."""
         store = self.state.storage.store
-        (versions, values) = reply.columns()
+        versions, values = reply.columns()
         for at in chosen:
             shard = reply.shards[at]
             versions[at] = store.locks.marks.get(shard, 0)
@@ -207,22 +212,30 @@ class DumpBarrier:
                 dump.pinned[shard] = None
                 self._unread.pop(shard, None)
                 continue
-            present = self.state.map.shards[shard].epoch, store.positions[shard]
+            epoch = self.state.map.shards[shard].epoch
+            position = store.positions[shard]
             if this.kind == HOLD and this == dump.round:
                 dump.pinned[shard] = None
-                dump.unwritten[shard] = present
-            epoch, position = dump.unwritten.get(shard, present)
-            values[at].append(position if this == dump.round and epoch == present[0] else present[1])
+                dump.unwritten[shard] = epoch, position
+            if this == dump.round and shard in dump.unwritten:
+                pinned_epoch, pinned_position = dump.unwritten[shard]
+                if pinned_epoch == epoch:
+                    position = pinned_position
+            values[at].append(position)
 
     def snapshot(self, client: int, shard: int, prefix: str | bytes) -> Snapshot | None:
         """Return the copy of a shard that is kept for the dump of `client`, if it has what `prefix` names."""
         dump = self._dumps.get(client)
-        copy = dump.pinned.get(shard) if dump and dump.namespace in (None, namespace_of_dump(prefix)) else None
-        if dump is None or copy is None:
+        if dump is None or dump.namespace not in (None, namespace_of_dump(prefix)):
+            return None
+        copy = dump.pinned.get(shard)
+        if copy is None:
             return None
         epoch = self.state.map.shards[shard].epoch
         # A dump with rounds accepts only a position that was committed, and that means the same in every epoch.
-        return copy._replace(epoch=epoch) if dump.round is not None or copy.epoch == epoch else None
+        if dump.round is None and copy.epoch != epoch:
+            return None
+        return copy._replace(epoch=epoch)
 
     def present(self, shard: int, copy: TableCopy) -> Snapshot:
         """Return a shard as it is now, given a copy of it that has just been begun."""
@@ -253,14 +266,15 @@ class DumpBarrier:
     def is_unsafe_dump(self, request: ClientRequest) -> bool:
         """Return whether a SCAN is from a dump of an older release, which would mishandle one of its shards."""
         store = self.state.storage.store
-        mode_bits = wire.FOR_DUMP | (1 << wire.SCAN_MODE_BITS) - 1
-        return any(
-            not prefix
-            and scan_id & mode_bits == wire.SCAN_FROZEN
-            and self.state.map.shards[shard].primary == self.state.boot
-            and (self._needs_format_2(shard) or shard in store.locks.marks or request.client in self.unsafe_clients)
-            for shard, prefix, scan_id in zip(request.shards, request.keys, request.values or (), strict=True)
-        )
+        mode_bits = wire.FOR_DUMP | ((1 << wire.SCAN_MODE_BITS) - 1)
+        for shard, prefix, scan_id in zip(request.shards, request.keys, request.values or (), strict=True):
+            if prefix or scan_id & mode_bits != wire.SCAN_FROZEN:
+                continue  # such a dump scans all keys, frozen and without `FOR_DUMP`
+            if self.state.map.shards[shard].primary != self.state.boot:
+                continue
+            if self._needs_format_2(shard) or shard in store.locks.marks or request.client in self.unsafe_clients:
+                return True
+        return False
 
     def _needs_format_2(self, shard: int) -> bool:
         store = self.state.storage.store
@@ -278,10 +292,13 @@ class DumpBarrier:
         The node's own writes, such as expiry, cannot be held. They count as having happened after the dump's moment.
         """
         dumps = [dump for dump in self._dumps.values() if dump.round is not None and dump.pinned]
-        for shard in dict.fromkeys(part.shards) if dumps else ():
+        if not dumps:
+            return
+        for shard in dict.fromkeys(part.shards):
             self._copy_for(dumps, shard)
-        for dump in dumps if part.client != SYSTEM else ():
-            dump.record_writes(zip(part.shards, part.keys, strict=True))
+        if part.client != SYSTEM:
+            for dump in dumps:
+                dump.record_writes(zip(part.shards, part.keys, strict=True))
 
     # --- transactions -------------------------------------------------------------------------------------------------
 
@@ -290,7 +307,11 @@ class DumpBarrier:
         now_ms = self.state.now_ms
         if self._has_block(of_users=False) and (now_ms - self._blocked_since_ms) % (2 * MAX_BLOCK_MS) < MAX_BLOCK_MS:
             return True
-        return now_ms < self._user_period_ms + USER_BLOCK_MS and self._has_block(of_users=True)
+        return self._may_users_block() and self._has_block(of_users=True)
+
+    def _may_users_block(self) -> bool:
+        """Return whether the dumps of users have time left to block transactions in this period (SAFETY 56)."""
+        return self.state.now_ms < self._user_period_ms + USER_BLOCK_MS
 
     def _has_block(self, *, of_users: bool) -> bool:
         now_ms = self.state.now_ms
@@ -313,7 +334,8 @@ class DumpBarrier:
         if not dumps:
             return
         namespaces = {dump.namespace for dump in dumps}
-        copy = self._begin_copy(shard, namespaces.pop() if len(namespaces) == 1 else None)
+        common_namespace = namespaces.pop() if len(namespaces) == 1 else None
+        copy = self._begin_copy(shard, common_namespace)
         if copy is None:
             for dump in dumps:
                 del dump.pinned[shard]

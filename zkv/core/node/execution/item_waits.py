@@ -135,7 +135,8 @@ class ItemWaits:
         if line is None:
             line = self._lines[topic] = _Line(shard)
             self._listen(topic.key, topic)
-            self._group_lines += topic.group is not None
+            if topic.group is not None:
+                self._group_lines += 1
         line.waiters[waiter] = most
         self._due[topic] = None
         self.state.timer.request()
@@ -150,7 +151,8 @@ class ItemWaits:
             del self._lines[topic]
             self._stop_listening(topic.key, topic)
             self._stop_listening(line.record_key, topic)
-            self._group_lines -= topic.group is not None
+            if topic.group is not None:
+                self._group_lines -= 1
         return True
 
     @property
@@ -186,11 +188,13 @@ class ItemWaits:
         while timers and timers[0][0] <= state.now_ms:
             due_ms, _, topic, waiter = heappop(timers)
             line = self._lines.get(topic)
-            if line is not None and waiter is None and line.timer_ms == due_ms:
+            if line is None:
+                continue
+            if waiter is not None:
+                ended.append((line, topic, waiter))
+            elif line.timer_ms == due_ms:  # otherwise another timer has replaced this one
                 line.timer_ms = inf
                 self._due[topic] = None
-            elif line is not None and waiter is not None:
-                ended.append((line, topic, waiter))
         if self._written:
             self._follow_writes()
         if self._due:
@@ -200,8 +204,11 @@ class ItemWaits:
                     self._check(topic, self._lines[topic])
         for line, topic, waiter in ended:
             if self.leave(topic, waiter):
-                waiter(wire.OK, self._items(topic, line)[0] > 0)
-        return state.now_ms if self._due or self._written else timers[0][0] if timers else inf
+                items, _ = self._items(topic, line)
+                waiter(wire.OK, items > 0)
+        if self._due or self._written:
+            return state.now_ms
+        return timers[0][0] if timers else inf
 
     def _follow_map(self) -> None:
         """Have the lines checked whose shards have changed."""
@@ -218,7 +225,7 @@ class ItemWaits:
         while self._written and room > 0:
             key, _ = self._written.popitem(last=False)
             listeners = self.by_key[key]
-            room = room - 1
+            room -= 1
             state_key = streams.state_key(listeners.shard, header_of(store.value(listeners.shard, key)))
             version = 0 if state_key is None else store.version(listeners.shard, state_key)
             if not version or version != listeners.state_version:
@@ -260,15 +267,19 @@ class ItemWaits:
             return 0, state.now_ms + RECHECK_MS
         header = header_of(state.storage.store.value(line.shard, topic.key))
         if topic.group is not None:
-            is_stream = header is not None and header.kind == STREAM
-            group = (
-                ConsumerGroup.find(Collection(state, line.shard, header), topic.group) if header and is_stream else None
-            )
-            return (_FOR_ALL, inf) if group is None else self._entries(topic, line, group)
-        if header is None or header.kind != QUEUE:
-            return 0 if header is None else header.length, inf
+            group = None
+            if header is not None and header.kind == STREAM:
+                group = ConsumerGroup.find(Collection(state, line.shard, header), topic.group)
+            if group is None:
+                return _FOR_ALL, inf
+            return self._entries(topic, line, group)
+        if header is None:
+            return 0, inf
+        if header.kind != QUEUE:
+            return header.length, inf
         queue = Collection(state, line.shard, header)
-        return queues.counts(queue)[0], state.now_ms + queues.next_due_ms(queue) - state.cluster_ms
+        ready = queues.counts(queue)[0]
+        return ready, state.now_ms + queues.next_due_ms(queue) - state.cluster_ms
 
     def _entries(self, topic: Topic, line: _Line, group: ConsumerGroup) -> tuple[int, float]:
         """Do what `_items` does for a group, and make its line depend on its record."""
@@ -277,8 +288,12 @@ class ItemWaits:
             self._stop_listening(line.record_key, topic)
             self._listen(record_key, topic)
             line.record_key = record_key
-        entries, due_ms = (group.lag, inf) if topic.only_new else groups.readiness(group)
-        return entries, inf if due_ms >= NEVER_MS else self.state.now_ms + due_ms - self.state.cluster_ms
+        if topic.only_new:
+            return group.lag, inf
+        entries, due_ms = groups.readiness(group)
+        if due_ms >= NEVER_MS:
+            return entries, inf
+        return entries, self.state.now_ms + due_ms - self.state.cluster_ms
 
     def _send(self, reply: PendingReply, status: int, has_item: bool) -> None:
         if self._polls.pop(reply, None) is not None:
@@ -295,6 +310,6 @@ def _waiters_for(line: _Line, items: int) -> int:
     for most in line.waiters.values():
         if items <= 0:
             break
-        waiters = waiters + 1
-        items = items - most
+        waiters += 1
+        items -= most
     return waiters

@@ -16,7 +16,7 @@ is no deadlock.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -111,7 +111,11 @@ class LockQueue:
 
         A LOCK step may wait all day, and concerns only the steps of its own transaction, whose key names its place.
         """
-        return key in self.places or (self._lockless > 0 and (client in self._by_client or shard in self._by_shard))
+        if key in self.places:
+            return True
+        if self._lockless <= 0:
+            return False
+        return client in self._by_client or shard in self._by_shard
 
     @property
     def has_released(self) -> bool:
@@ -136,8 +140,12 @@ class LockQueue:
         locks = self.state.storage.store.locks
         if shard in locks.by_shard and locks.conflicts(shard, key, claim):
             return True
-        if shard not in self._by_shard or op == operations.ATOMIC or locks.find(shard, key) is not None:
-            return False
+        if shard not in self._by_shard:
+            return False  # no request waits in this shard
+        if op == operations.ATOMIC:
+            return False  # it leaves no lock, and so delays nobody
+        if locks.find(shard, key) is not None:
+            return False  # its transaction already holds locks here
         return self.has_precedence(shard, key, claim)
 
     def has_precedence(self, shard: int, key: bytes, claim: Claim) -> bool:
@@ -194,7 +202,8 @@ class LockQueue:
         state = self.state
         if not (place.claims and has_outdated_version(state.storage.store, request)):
             return False
-        place.is_for_next_write, place.until_ms = True, state.now_ms + NEXT_SWAP_MS + 2 * state.settings.round_trip_ms
+        place.is_for_next_write = True
+        place.until_ms = state.now_ms + NEXT_SWAP_MS + 2 * state.settings.round_trip_ms
         state.timer.advance(place.until_ms)
         return True
 
@@ -214,14 +223,17 @@ class LockQueue:
         if place is None:
             if self._is_full(reply.route, size):
                 raise QueueFull
-            place = self.places[name] = Place(name, next(self._numbers), request.client, request.op == operations.LOCK)
+            place = Place(name, next(self._numbers), request.client, takes_locks=request.op == operations.LOCK)
+            self.places[name] = place
             self._by_client.setdefault(place.client, {})[place] = None
-            self._lockless += not place.takes_locks
+            if not place.takes_locks:
+                self._lockless += 1
             place.user = user_of(reply.route)
             self._place_shares.add(place.user)
         self._bytes += size - place.size
         self._byte_shares.add(place.user, size - place.size)
-        place.size, place.waiter = size, Waiter(blocker, request.writes, request.arrival, state.now_ms)
+        place.size = size
+        place.waiter = Waiter(blocker, request.writes, request.arrival, state.now_ms)
         if request.writes:
             self._order.hold(request.arrival, request).end_wait = partial(self._release, place)
         self._set_claims(place, blocker.claims)
@@ -234,21 +246,23 @@ class LockQueue:
         state.counters["requests that waited for a lock"] += 1
 
     def _is_full(self, route: Address, size: int) -> bool:
+        """Return whether the node, or the user of `route`, has no room for another waiting request."""
+        if len(self.places) >= MAX_WAITERS or self._bytes + size > MAX_WAITING_BYTES:
+            return True
         users = self.state.users
-        return (
-            len(self.places) >= MAX_WAITERS
-            or self._bytes + size > MAX_WAITING_BYTES
-            or users.lacks_share(route, self._place_shares, MAX_WAITERS)
-            or users.lacks_share(route, self._byte_shares, MAX_WAITING_BYTES)
-        )
+        if users.lacks_share(route, self._place_shares, MAX_WAITERS):
+            return True
+        return users.lacks_share(route, self._byte_shares, MAX_WAITING_BYTES)
 
     def _keep_for_retry(self, place: Place, request: ClientRequest, reply: PendingReply, blocker: Blocker) -> None:
         """Handle a request that is about to be refused for a lock. Keep its place if it will return."""
         state = self.state
-        is_last = wait_limit_ms(request.op, request.operands) or state.now_ms >= reply.deadline_ms - MARGIN_MS
+        has_own_limit = bool(wait_limit_ms(request.op, request.operands))
+        is_last = has_own_limit or state.now_ms >= reply.deadline_ms - MARGIN_MS
         if not is_last:
             reply.busy_cause = wire.KEY_LOCKED
-        if place.takes_locks or (request.writes and not is_last):
+        is_repeated_write = request.writes and not is_last
+        if place.takes_locks or is_repeated_write:
             self._set_claims(place, blocker.claims)
             place.until_ms = state.now_ms + PLACE_MS + state.settings.round_trip_ms
             state.timer.advance(place.until_ms)
@@ -276,8 +290,13 @@ class LockQueue:
             places = {place for shard in shards for place in self._by_shard[shard]}
             awaited: set[Key] = set()
             for place in sorted(places, key=attrgetter("takes_locks", "number")):
-                writes = place.claims[0][1].writes if place.takes_locks and place.claims else ()
-                if place.waiter is None or not awaited.isdisjoint(writes):  # it is behind a LOCK that still waits
+                if place.waiter is None:
+                    continue
+                writes: Collection[Key] = ()
+                if place.takes_locks and place.claims:
+                    _, claim = place.claims[0]
+                    writes = claim.writes
+                if not awaited.isdisjoint(writes):  # it is behind a LOCK that still waits
                     continue
                 if not work_queue.may_resume(is_first=is_first):
                     released |= shards
@@ -305,8 +324,10 @@ class LockQueue:
         is_first = True
         for place in list(self.places.values()):
             waiter = place.waiter
-            if waiter is None or (place.claims and state.now_ms < place.until_ms):
+            if waiter is None:
                 continue
+            if place.claims and state.now_ms < place.until_ms:
+                continue  # `serve` looks at it when a lock is released
             if not work_queue.may_resume(is_first=is_first):
                 state.timer.request()
                 return state.now_ms
@@ -328,14 +349,16 @@ class LockQueue:
             self.state.stats.latency.exclude_wait(waiter.arrival.frame, waiter.since_ms, self.state.now_ms)
         if waiter.writes:
             self._order.hold(waiter.arrival).end_wait = None
-        self._execute(waiter.arrival, BUSY_MS if waiter.blocker.is_strict and waiter.blocker.is_blocking() else 0)
+        retry_ms = BUSY_MS if must_be_refused(waiter.blocker) else 0
+        self._execute(waiter.arrival, retry_ms)
         if place.until_ms == -inf:
             self._remove(place)
 
     def _remove(self, place: Place) -> None:
         if self.places.get(place.name) is place:
             del self.places[place.name]
-            self._lockless -= not place.takes_locks
+            if not place.takes_locks:
+                self._lockless -= 1
             self._bytes -= place.size
             self._place_shares.add(place.user, -1)
             self._byte_shares.add(place.user, -place.size)
@@ -351,6 +374,11 @@ class LockQueue:
         place.claims = claims
         for shard, _ in claims:
             self._by_shard.setdefault(shard, {})[place] = None
+
+
+def must_be_refused(blocker: Blocker) -> bool:
+    """Return whether a request whose wait has ended would read around a prepared write if it ran (SAFETY 45)."""
+    return blocker.is_strict and blocker.is_blocking()
 
 
 def _waits_in_line(blocker: Blocker) -> bool:

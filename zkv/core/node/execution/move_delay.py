@@ -17,7 +17,11 @@ class MoveDelay:
         """Return whether moves are delayed from now until the next call."""
         elapsed_ms = now_ms - self._updated_ms
         self._updated_ms = now_ms
-        self._used_ms = max(0.0, self._used_ms + (elapsed_ms if self._is_granted else -elapsed_ms))
-        self._is_exhausted = self._used_ms > (0.0 if self._is_exhausted else self._limit_ms)
+        change_ms = elapsed_ms if self._is_granted else -elapsed_ms
+        self._used_ms = max(0.0, self._used_ms + change_ms)
+        if self._is_exhausted:  # it stays so until all the used time is made up for
+            self._is_exhausted = self._used_ms > 0.0
+        else:
+            self._is_exhausted = self._used_ms > self._limit_ms
         self._is_granted = is_wanted and not self._is_exhausted
         return self._is_granted

@@ -56,7 +56,8 @@ class RequestOrder:
         if held is None:
             held = requests[arrival.number] = HeldRequest(arrival)
         if request is not None:
-            held.keys, held.only_locks = _keys_to_protect(request), request.op == operations.LOCK
+            held.keys = _keys_to_protect(request)
+            held.only_locks = request.op == operations.LOCK
         return held
 
     def remove(self, arrival: QueuedFrame) -> None:

@@ -105,18 +105,25 @@ class Parts(Draft):
             if len(staging.rows) >= most_rows or staging.work_bytes >= PART_WORK_BYTES:
                 break
         self.size = self._bytes + staging.copied_bytes + ROW_BYTES * (len(staging.rows) + self.count)
-        if (
-            max(self._kept - len(self._new_members) - max(0, staging.extra_rows), self.count) > SHARE_ENTRIES
-            or self._written_ahead + len(self._new_members) > SHARE_NEW_ENTRIES
-            or max(self._bytes, staging.copied_bytes) > 2 * SHARE_BYTES
-        ):
+        if self._exceeds_share():
             raise Failed(wire.TOO_LARGE, [self.count - 1, None])
         return self.count - first
+
+    def _exceeds_share(self) -> bool:
+        """Return whether the parts so far are more than a transaction may do in one shard."""
+        staging = self.staging
+        final_rows = self._kept - len(self._new_members) - max(0, staging.extra_rows)
+        if final_rows > SHARE_ENTRIES or self.count > SHARE_ENTRIES:
+            return True
+        if self._written_ahead + len(self._new_members) > SHARE_NEW_ENTRIES:
+            return True
+        return max(self._bytes, staging.copied_bytes) > 2 * SHARE_BYTES
 
     def _record(self, step_op: Op, result: Result) -> None:
         if step_op.key not in self._versions:
             self._versions[step_op.key] = self.staging.stored_version(step_op.key)
-        self.returns_items |= step_op.op == operations.COLLECTION and bool(step_op.operand)
+        if step_op.op == operations.COLLECTION and step_op.operand:
+            self.returns_items = True
         self._results.append(result)
         self.count += 1
         rows = self.staging.rows
@@ -138,7 +145,8 @@ class Parts(Draft):
                 self._bytes -= self._inline_bytes.get(key, 0)
                 self._inline_bytes[key] = len(value.data)
         if step_op.op == operations.COLLECTION:
-            self._bytes += size_of(result[2])
+            _, _, packed = result
+            self._bytes += size_of(packed)
 
     def due_rows(self) -> list[Row]:
         """Return the members that must be written ahead before a further part is evaluated."""
@@ -169,7 +177,14 @@ class Parts(Draft):
     def _renumbering(self) -> Callable[[int], int]:
         """Return a function that turns the version -n of the nth staged row into that among the kept rows."""
         kept_before = list(accumulate(self._is_kept, initial=0))
-        return lambda version: version if version >= 0 else -1 - kept_before[-1 - version]
+
+        def renumbered(version: int) -> int:
+            if version >= 0:  # the version of a stored entry
+                return version
+            index = -1 - version
+            return -1 - kept_before[index]
+
+        return renumbered
 
 
 def _replaces(key: Key, value: Any, earlier: Any) -> bool:

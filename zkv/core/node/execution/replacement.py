@@ -65,7 +65,8 @@ class Replacement(Staging):
             self._entries[self._key] = 0, None, 0
             return
         earlier = self._unfinished.get((self._shard, self._key))
-        if earlier is None or (earlier.header.generation, earlier.instalments) != instalment[:2]:
+        expected = (instalment.generation, instalment.number)
+        if earlier is None or (earlier.header.generation, earlier.instalments) != expected:
             self.state.counters["replacements lost"] += 1
             raise Failed(wire.UNMET, wire.pack(LOST))
         self._unfinished[self._shard, self._key] = earlier._replace(used_ms=self.state.now_ms)
@@ -85,14 +86,20 @@ class Replacement(Staging):
     def _build(self, instalment: Instalment) -> Collection:
         """Stage the calls, and return the new collection."""
         calls = list(instalment.calls)
-        kind = VERBS[instalment.calls[0][0]].kind
+        first_verb = calls[0][0]
+        kind = VERBS[first_verb].kind
         if instalment.if_absent and self._store.value(self._shard, self._key) is not None:
-            if kind != STREAM or (unused := self._unused_stream()) is None:
+            unused = self._unused_stream() if kind == STREAM else None
+            if unused is None:
                 raise Failed(wire.UNMET, wire.pack(KEPT))
-            calls += _inheriting_calls(unused) if instalment.is_last else ()
+            if instalment.is_last:
+                calls += _inheriting_calls(unused)
         for call in calls:
-            result = self.evaluate(Op(operations.COLLECTION, self._key, call))[2]
-            if self._entries[self._key][1] is None or (kind == STREAM and has_failed(call[0], result)):
+            _, _, result = self.evaluate(Op(operations.COLLECTION, self._key, call))
+            _, header, _ = self._entries[self._key]
+            if header is None:  # the call has left no collection
+                raise Failed(wire.UNMET, wire.pack(INVALID))
+            if kind == STREAM and has_failed(call[0], result):
                 raise Failed(wire.UNMET, wire.pack(INVALID))
         assert self._called is not None
         return self._called
@@ -124,9 +131,10 @@ class Replacement(Staging):
             for (shard, _), each in siblings.items()
         )
         room.admit_aside(self._memory, self, rows, self._key, aside_bytes)
+        stream_state = collection.get(STATE) if collection.kind == STREAM else None
         self._unfinished[self._shard, self._key] = Unfinished(
             collection.header,
-            collection.get(STATE) if collection.kind == STREAM else None,
+            stream_state,
             instalment.number + 1,
             self.state.map.shards[self._shard].epoch,
             self.state.now_ms,
@@ -135,9 +143,13 @@ class Replacement(Staging):
         return rows
 
     def _swap(self, collection: Collection, expires_ms: int) -> list[Row]:
-        rows = self._members(collection) + (self._last_rows_of(collection) if collection.kind == STREAM else [])
-        rows.append((self._key, self._entries[self._key][1], expires_ms))
-        self.may_grow |= not self._pubsub  # the earlier instalments count now, even if this one adds nothing
+        rows = self._members(collection)
+        if collection.kind == STREAM:
+            rows += self._last_rows_of(collection)
+        _, header, _ = self._entries[self._key]
+        rows.append((self._key, header, expires_ms))
+        if not self._pubsub:
+            self.may_grow = True  # the earlier instalments count now, even if this one adds nothing
         room.admit_writes(self._memory, self, rows, [self._key])
         self._forget()
         return rows
@@ -145,7 +157,7 @@ class Replacement(Staging):
     def _last_rows_of(self, stream: Collection) -> list[Row]:
         """Return the members of a stream that depend on what has happened to its predecessor meanwhile."""
         state = streams.state_of(stream)
-        (end, is_exact) = ended_streams.end_of(self.state, self._shard, self._key)
+        end, is_exact = ended_streams.end_of(self.state, self._shard, self._key)
         if is_exact and unpack_id(end)[0] >= self.state.cluster_ms:  # the clock would assign these ids again
             state = state._replace(last=max(state.last, end), clock_ms=max(state.clock_ms, unpack_id(end)[0]))
         rows: list[Row] = [(stream.prefix + STATE, state.packed(), 0)]
@@ -156,7 +168,9 @@ class Replacement(Staging):
 
 def _inheriting_calls(stream: Collection) -> list[Sequence[Any]]:
     """Return the calls that give another stream the groups of this one, and its promise to keep unhandled entries."""
-    calls: list[Sequence[Any]] = [("stream.keep", True)] * summary_of(stream).keeps_unhandled
+    calls: list[Sequence[Any]] = []
+    if summary_of(stream).keeps_unhandled:
+        calls.append(("stream.keep", True))
     for suffix in stream.select(GROUP, SCOPE):
         record = GroupRecord.unpacked(stream.get(suffix))
         calls.append(("group.create", suffix[len(GROUP) :], record.position, record.entries_read, True))

@@ -17,7 +17,7 @@ from zkv.core import features
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import Resolve
 
 MAX_PARTICIPANTS: Final = 256
@@ -55,8 +55,12 @@ class ResolveRoutes:
         if primary == state.boot:
             self._receive(message)
         elif self._collected is not None:
-            self._collected.setdefault((primary, *message[:3]), []).append(message.participant)
-        elif primary in (living := state.map.living):
+            combined = primary, message.verb, message.transaction, message.home
+            self._collected.setdefault(combined, []).append(message.participant)
+        else:
+            living = state.map.living
+            if primary not in living:
+                return
             for address in dict.fromkeys((primary, *(relays or ()))):
                 if address == MANAGER or address in living:
                     state.outbox.send(address, message)
@@ -74,7 +78,9 @@ class ResolveRoutes:
             if peer not in self.state.map.living:
                 continue
             stream = self.state.peers.outgoing.get(peer)
-            address = peer if stream is None else stream.direct or peer
+            address: Address = peer
+            if stream is not None and stream.direct:
+                address = stream.direct
             for start in range(0, len(participants), MAX_PARTICIPANTS):
                 first, *others = participants[start : start + MAX_PARTICIPANTS]
                 self.state.outbox.send(address, Resolve(verb, transaction, home, first, others or None))

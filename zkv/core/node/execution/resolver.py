@@ -48,6 +48,11 @@ KEPT_RECORDS: Final = 8
 """A shard with more such records deletes them at once, because they count among its open transactions."""
 
 
+def has_outcome(record: OpenTransaction | None) -> bool:
+    """Return whether a transaction is decided. If its record is missing, it has been aborted (SAFETY 46)."""
+    return record is None or record.intent.state == COMMITTED
+
+
 class Resolver:
     """Finishes and resolves the transactions in the shards of which this node is the primary."""
 
@@ -79,7 +84,7 @@ class Resolver:
         """Report the decisions and finished intents that have become committed. `tick` repeats what gets lost."""
         unreported = self.steps.unreported
         locks = self.state.storage.store.locks
-        while ready := [row for row in unreported if row[0] not in self.primary.active or self._is_committed(*row)]:
+        while ready := [(shard, key) for shard, key in unreported if self._is_ready(shard, key)]:
             self._routes.collect()
             for shard, key in ready:
                 home = unreported.pop((shard, key))
@@ -89,9 +94,15 @@ class Resolver:
                     continue
                 if home != shard:  # report it also if a client has finished the intent
                     self.on_message(Resolve(APPLY, split_internal(key)[1], home, shard))
-                elif (record := locks.find(shard, key)) and record.intent.state == COMMITTED:
+                    continue
+                record = locks.find(shard, key)
+                if record and record.intent.state == COMMITTED:
                     self._resolve(shard, key, record)
             self._routes.send_collected()
+
+    def _is_ready(self, shard: int, key: bytes) -> bool:
+        """Return whether an unreported outcome need wait no longer: it is committed, or its shard is inactive here."""
+        return shard not in self.primary.active or self._is_committed(shard, key)
 
     def tick(self) -> float:
         """Delete finished records and resolve abandoned transactions, if due. Return the time of the next tick."""
@@ -118,9 +129,14 @@ class Resolver:
         """Delete the finished records of a shard with one write."""
         keys = dict.fromkeys(self._finished.pop(shard))
         locks = self.state.storage.store.locks
-        if self._may_act(shard):
-            finished = [key for key in keys if (record := locks.find(shard, key)) and record.is_finished]
-            self.steps.delete_records(shard, finished)
+        if not self._may_act(shard):
+            return
+        finished = []
+        for key in keys:
+            record = locks.find(shard, key)
+            if record and record.is_finished:
+                finished.append(key)
+        self.steps.delete_records(shard, finished)
 
     def _timeout_ms(self, own: OpenTransaction) -> float:
         """Return how long a record or intent may stay unchanged before its primary acts."""
@@ -148,37 +164,56 @@ class Resolver:
             self._retry_ms = -inf
             return due_ms
         self._on_activity()  # also between retries, or the leases could have lapsed again by each of them
-        overdue_ms = now_ms - max(row[0] for row in abandoned)
+        overdue_ms = now_ms - max(abandoned_ms for abandoned_ms, _, _, _ in abandoned)
         interval_ms = min(max(RETRY_MS, overdue_ms / 10), RETRY_MAX_MS)
         is_due = now_ms >= self._retry_ms
-        self._retry_ms = now_ms + interval_ms if is_due else min(self._retry_ms, now_ms + interval_ms)
-        relays = self._routes.next_relays() if is_due else None
+        relays = None
+        if is_due:
+            self._retry_ms = now_ms + interval_ms
+            relays = self._routes.next_relays()
+        else:
+            self._retry_ms = min(self._retry_ms, now_ms + interval_ms)
         for abandoned_ms, shard, key, own in abandoned:
+            if self.state.storage.store.locks.find(shard, key) is not own:
+                continue  # an earlier action has deleted it, since this node is the primary of several of its shards
             is_aborted = own.aborted_ms < inf
-            # An earlier action may have deleted it, if this node is the primary of several of its shards.
-            is_present = self.state.storage.store.locks.find(shard, key) is own
-            if is_present and (is_due or (is_aborted and not own.has_asked)):
+            must_ask_at_once = is_aborted and not own.has_asked
+            if is_due or must_ask_at_once:
                 own.has_asked = is_aborted
-                self._resolve(shard, key, own, relays if now_ms >= abandoned_ms + RETRY_MS else None)
+                is_overdue = now_ms >= abandoned_ms + RETRY_MS
+                self._resolve(shard, key, own, relays if is_overdue else None)
         return min(due_ms, self._retry_ms)
 
     def _resolve(
         self, shard: int, key: bytes, open_transaction: OpenTransaction, relays: list[int] | None = None
     ) -> None:
+        """Take the next action on a record or intent, if this node may act in its shard."""
         if not self._may_act(shard):
             return
-        transaction = split_internal(key)[1]
-        home = open_transaction.intent.home
-        if home != shard:
-            self._routes.send(Resolve(QUERY, transaction, home, shard), relays)
-        elif open_transaction.intent.state != COMMITTED:
+        if open_transaction.intent.home == shard:
+            self._resolve_record(shard, key, open_transaction, relays)
+        else:
+            self._ask_home(shard, key, open_transaction, relays)
+
+    def _ask_home(self, shard: int, key: bytes, own: OpenTransaction, relays: list[int] | None) -> None:
+        """Ask for the outcome of an intent. A participant never decides by itself (SAFETY 46)."""
+        _, transaction = split_internal(key)
+        self._routes.send(Resolve(QUERY, transaction, own.intent.home, shard), relays)
+
+    def _resolve_record(self, shard: int, key: bytes, record: OpenTransaction, relays: list[int] | None) -> None:
+        if record.intent.state != COMMITTED:
             self.state.counters["transactions aborted by nodes"] += 1
             self.steps.discard(RESOLVER, shard, key)
-        elif open_transaction.is_finished:
+        elif record.is_finished:
             self.steps.finish(RESOLVER, shard, key)
-        elif self._is_committed(shard, key):
-            for participant in sorted(set(open_transaction.intent.participants) - open_transaction.finished):
-                self._routes.send(Resolve(APPLY, transaction, home, participant), relays)
+        elif self._may_announce(shard, key):
+            _, transaction = split_internal(key)
+            for participant in sorted(set(record.intent.participants) - record.finished):
+                self._routes.send(Resolve(APPLY, transaction, shard, participant), relays)
+
+    def _may_announce(self, shard: int, key: bytes) -> bool:
+        """Return whether the participants may learn of a COMMIT, because the backups have it (SAFETY 47)."""
+        return self._is_committed(shard, key)
 
     def on_frame(self, message: Resolve, header: wire.Header, *, is_from_manager: bool) -> None:
         """Handle or relay a RESOLVE from another process."""
@@ -188,16 +223,20 @@ class Resolver:
         if len(participants) > MAX_PARTICIPANTS:
             raise Malformed(f"invalid RESOLVE: it may name at most {MAX_PARTICIPANTS} participants")
         for participant in participants:
-            single = Resolve(*message[:3], participant)
+            single = Resolve(message.verb, message.transaction, message.home, participant)
             if is_from_manager or not self._routes.relay(single, header):
-                self.on_message(single, [MANAGER if is_from_manager else header.sender])
+                sender = MANAGER if is_from_manager else header.sender
+                self.on_message(single, [sender])
 
     def keep_alive(self, shard: int, key: bytes, home: int) -> None:
         """Keep a transaction from being taken for abandoned, because its step in `shard` has been told to wait."""
-        if home != shard and self._routes.is_enabled:
-            self._routes.send(Resolve(KEEP, split_internal(key)[1], home, shard))
-        elif home == shard and (own := self.state.storage.store.locks.find(shard, key)):
-            self._renew(own)
+        if home == shard:
+            record = self.state.storage.store.locks.find(shard, key)
+            if record:
+                self._renew(record)
+        elif self._routes.is_enabled:
+            _, transaction = split_internal(key)
+            self._routes.send(Resolve(KEEP, transaction, home, shard))
 
     def _renew(self, record: OpenTransaction) -> None:
         if record.intent.state != COMMITTED:
@@ -206,7 +245,7 @@ class Resolver:
 
     def on_message(self, message: Resolve, way_back: list[int] | None = None) -> None:
         """Handle a RESOLVE from the primary of another shard, which may be this node."""
-        (verb, transaction, home, participant, _) = message
+        verb, transaction, home, participant, _ = message
         shard = message.shard
         self._on_activity()
         if not self._may_act(shard):
@@ -216,8 +255,9 @@ class Resolver:
         if own is not None and own.intent.home != home:
             own = None  # a faulty client has used one id with two homes
         if verb == QUERY:
-            if (own is None or own.intent.state == COMMITTED) and self._is_committed(shard, key):
-                self._routes.send(message._replace(verb=DISCARD if own is None else APPLY), way_back)
+            if self._may_answer(shard, key, own):
+                outcome = DISCARD if own is None else APPLY
+                self._routes.send(message._replace(verb=outcome), way_back)
         elif verb == KEEP:
             if own is not None:
                 self._renew(own)
@@ -232,8 +272,16 @@ class Resolver:
             if self.steps.has_time_for(own):  # otherwise the home repeats its message
                 self.state.counters["intents applied by nodes"] += 1
                 self.steps.finish(RESOLVER, shard, key)
-        elif verb == APPLY and self._is_committed(shard, key):
+        elif self._may_confirm(verb, shard, key):
             self._routes.send(Resolve(FINISHED, transaction, home, participant), way_back)
+
+    def _may_answer(self, shard: int, key: bytes, record: OpenTransaction | None) -> bool:
+        """Return whether the home may answer a QUERY, because it has an outcome that its backups know (SAFETY 47)."""
+        return has_outcome(record) and self._is_committed(shard, key)
+
+    def _may_confirm(self, verb: int, shard: int, key: bytes) -> bool:
+        """Return whether a participant without an intent replies FINISHED. Its backups must agree (SAFETY 47)."""
+        return verb == APPLY and self._is_committed(shard, key)
 
     def _delete_if_finished(self, shard: int, key: bytes, record: OpenTransaction) -> None:
         """Delete a record now or in the next sweep, if all its participants have finished."""
@@ -252,7 +300,13 @@ class Resolver:
         if primary.is_out_of_versions or primary.is_under_replicated((shard,)) or self.state.wal.disk.refuses_writes:
             return False
         group = primary.group_of[shard]
-        return group is not None and not primary.has_full_stream(group) and primary.covers((shard,))
+        if group is None or primary.has_full_stream(group):
+            return False
+        return self._has_leases(shard)
+
+    def _has_leases(self, shard: int) -> bool:
+        """Return whether this node holds the leases without which it must not act in `shard` (SAFETY 47)."""
+        return self.primary.covers((shard,))
 
     def _is_committed(self, shard: int, key: bytes) -> bool:
         """Return whether the present entry of an internal key is committed. A tombstone stays until it is."""

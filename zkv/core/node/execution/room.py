@@ -68,7 +68,7 @@ def admit_writes(
     if not (staging.may_grow and memory.is_active):
         return
     used = used_by(staging, spared, holder)
-    (growth, transient) = staging.growth(rows)
+    growth, transient = staging.growth(rows)
     lacking = {
         quota: size
         for quota, size in staging.quota_growths(rows).items()
@@ -147,14 +147,19 @@ def reserve_in_quotas(
             is_postponed = False
         elif _evicts_later(quota, growth, used, key):
             is_postponed = True
-        elif is_postponed := (
-            growth <= quota.quota_bytes and _may_postpone(memory, key, intent) and not quota.evictor.has_victims
-        ):
+        elif _may_postpone_in_quota(memory, quota, growth, key, intent):
+            is_postponed = True
             if reservations.postponed_by_others(key) > POSTPONED_SHARE * quota.quota_bytes:
                 raise Failed(wire.CONFLICT)
         else:
+            is_postponed = False
             _admit_to_quota(quota, growth, used, key)
         reservations.add(key, own_growth, is_postponed=is_postponed)
+
+
+def _may_postpone_in_quota(memory: MemoryLimit, quota: Quota, growth: int, key: bytes, intent: Intent) -> bool:
+    """Return whether a full quota may leave its decision to COMMIT. One that can evict makes room instead."""
+    return growth <= quota.quota_bytes and _may_postpone(memory, key, intent) and not quota.evictor.has_victims
 
 
 def _evicts_later(quota: Quota, growth: int, used: Used, holder: bytes) -> bool:
@@ -164,12 +169,17 @@ def _evicts_later(quota: Quota, growth: int, used: Used, holder: bytes) -> bool:
     plan = quota.plan(growth, used.kept, holder)
     if plan in (Plan.ASK, Plan.REFUSE):
         return False
-    if plan is not Plan.WAIT and (others := quota.reservations.postponed_by_others(holder)):
-        plan = quota.plan(growth + others, used.kept, holder)
+    if plan is not Plan.WAIT:
+        others = quota.reservations.postponed_by_others(holder)
+        if others:
+            plan = quota.plan(growth + others, used.kept, holder)
     if plan is Plan.WAIT:
         raise Failed(wire.BUSY, [0, quota.details], WAITS_FOR_QUOTA)
-    if plan is Plan.REFUSE or (quota.is_exceeded and quota.total_bytes > (1 + POSTPONED_SHARE) * quota.quota_bytes):
-        raise Failed(wire.CONFLICT)  # its own locks might prevent the evictions for earlier transactions
+    # In both of these cases, its own locks might prevent the evictions for earlier transactions.
+    if plan is Plan.REFUSE:
+        raise Failed(wire.CONFLICT)
+    if quota.is_exceeded and quota.total_bytes > (1 + POSTPONED_SHARE) * quota.quota_bytes:
+        raise Failed(wire.CONFLICT)
     return True
 
 
@@ -219,11 +229,16 @@ def admit_intent(
     if memory.may_evict_later(growth, intent_bytes, used.kept):
         return False
     may_postpone = _may_postpone(memory, key, intent)
-    # A node that can evict makes room instead, and no write can free more than the node holds.
-    may_postpone &= growth <= memory.max_bytes and not (memory.policies.has_victims or memory.state.wal.disk.is_full)
+    if growth > memory.max_bytes:
+        may_postpone = False  # no write can free more than the node holds
+    elif memory.policies.has_victims:
+        may_postpone = False  # a node that can evict makes room instead
+    elif memory.state.wal.disk.is_full:
+        may_postpone = False
     is_postponed = may_postpone and not memory.has_room(growth)
     own_intents = sum(len(other.packed) for other in prepared)
-    growth = 0 if is_postponed else growth
+    if is_postponed:
+        growth = 0
     try:
         _admit(memory, growth, used, transient=intent_bytes, own_intents=own_intents)
     except Failed as failure:
@@ -241,9 +256,13 @@ def admit_intent(
 def check_fits_cluster(memory: MemoryLimit, put_bytes: int) -> None:
     """Raise `Failed` if the entries of a transaction would not fit into a cache cluster even if that were empty."""
     state = memory.state
-    if not (memory.policies.evicts and state.settings.memory_limit_bytes) or state.storage.overflow.max_bytes:
-        return
-    copies = min(len(shard.replicas) for shard in state.map.shards) if put_bytes > memory.max_bytes > 0 else 0
+    if not (memory.policies.evicts and state.settings.memory_limit_bytes):
+        return  # it is not a cache
+    if state.storage.overflow.max_bytes:
+        return  # values can also be kept on disk
+    if not put_bytes > memory.max_bytes > 0:
+        return  # this node has no limit, or they would fit into it alone
+    copies = min(len(shard.replicas) for shard in state.map.shards)
     if put_bytes * copies > memory.max_bytes * len(state.map.living):
         raise Failed(wire.NO_ROOM, [0, memory.limit_details])
 
@@ -296,8 +315,13 @@ def evict_for_committed(memory: MemoryLimit, key: bytes) -> None:
 
 
 def _postponed_growths(memory: MemoryLimit, key: bytes) -> dict[Quota, int]:
-    quotas = (quota for quota in memory.policies.quotas.values() if quota.reservations)
-    return {quota: growth for quota in quotas if (growth := quota.reservations.postponed_growth(key)) is not None}
+    growths: dict[Quota, int] = {}
+    for quota in memory.policies.quotas.values():
+        if quota.reservations:
+            growth = quota.reservations.postponed_growth(key)
+            if growth is not None:
+                growths[quota] = growth
+    return growths
 
 
 def _intents_of(state: NodeState, key: bytes) -> Iterator[OpenTransaction]:

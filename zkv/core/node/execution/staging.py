@@ -61,9 +61,33 @@ FUNCTIONS: Final = {verb: _function_of(verb) for verb in VERBS}
 
 def kept_expiry(entry: Entry, undone: Pops | None) -> int:
     """Return the expiry of a collection after a call without a TTL. One that a pop has ended regains its own."""
-    if entry[1] is not None:
-        return entry[2]
+    _, value, expires_ms = entry
+    if value is not None:
+        return expires_ms
     return undone.expires_ms if undone else 0
+
+
+def fails_step(op: int, status: int) -> bool:
+    """Return whether a status other than OK fails the whole step of an operation (SAFETY 42)."""
+    return op not in UNCONDITIONAL or status != wire.UNMET
+
+
+def is_required(step_op: Op) -> bool:
+    """Return whether a call fails its step if it lacks its item, or its condition does not hold."""
+    return bool(step_op.operand & REQUIRED)
+
+
+def initial_claim(generation: int) -> int:
+    """Return the number after which the claims of a new queue begin.
+
+    Each claim takes at least one version, so no claim of an earlier generation recurs (SAFETY 53).
+    """
+    return generation % 2**62
+
+
+def _row_index(staged_version: int) -> int:
+    """Return the index in `Staging.rows` of a staged entry, whose version is -n if it is the nth row."""
+    return -1 - staged_version
 
 
 class Failed(Exception):
@@ -136,30 +160,34 @@ class Staging:
 
         Raises `Failed`, whose result is [index of the operation, details].
         """
-        entry = self._entries.get(step_op.key) or unpack_entry(self._store.entry(self._shard, step_op.key))
+        key = step_op.key
+        entry = self._entries.get(key) or unpack_entry(self._store.entry(self._shard, key))
+        version, value, expires_ms = entry
         outcome = self._call(step_op, entry) if step_op.op == operations.COLLECTION else self._operate(step_op, entry)
-        if outcome.status and (step_op.op not in UNCONDITIONAL or outcome.status != wire.UNMET):
-            raise Failed(outcome.status, [self._evaluated, limit_details(outcome.status, self._memory, step_op.key)])
+        if outcome.status and fails_step(step_op.op, outcome.status):
+            raise Failed(outcome.status, [self._evaluated, limit_details(outcome.status, self._memory, key)])
         if outcome.changes:
-            if entry[0] < 0:
-                self.rows[-1 - entry[0]] = step_op.key, inline.bare(entry[1]), entry[2]
-            self.rows.append((step_op.key, outcome.value, outcome.expires_ms))
-            entry = self._entries[step_op.key] = -len(self.rows), outcome.value, outcome.expires_ms
+            if version < 0:  # an earlier operation has staged the key
+                self.rows[_row_index(version)] = key, inline.bare(value), expires_ms
+            self.rows.append((key, outcome.value, outcome.expires_ms))
+            version = -len(self.rows)
+            self._entries[key] = version, outcome.value, outcome.expires_ms
         if len(self.rows) - self.extra_rows > self._most_rows or self.work_bytes > MAX_WORK_BYTES:
             raise Failed(wire.TOO_LARGE, [self._evaluated, None])
         if outcome.changes and outcome.value is None:
-            self.dependencies.independent.add(step_op.key)
+            self.dependencies.independent.add(key)
         elif outcome.changes and step_op.op in operations.REPLACING:
             keys = self.dependencies.independent if step_op.operand == INDEPENDENT else self.dependencies.put
-            keys.add(step_op.key)
+            keys.add(key)
         self._evaluated += 1
-        return outcome.status, entry[0], outcome.result
+        return outcome.status, version, outcome.result
 
     def undo_point(self, key: Key) -> Callable[[], None]:
         """Return a function that takes back the next operation, which is on `key`, even if that has failed."""
         rows = len(self.rows)
         entry = self._entries.get(key)
-        totals = (self.copied_bytes, self.work_bytes)
+        copied_bytes = self.copied_bytes
+        work_bytes = self.work_bytes
         evaluated = self._evaluated
         extra_rows = self.extra_rows
         self._called = None
@@ -169,12 +197,14 @@ class Staging:
             self._entries.pop(key, None)
             if entry is not None:
                 self._entries[key] = entry
-                self.rows[-1 - entry[0]] = key, entry[1], entry[2]
+                version, value, expires_ms = entry
+                self.rows[_row_index(version)] = key, value, expires_ms
             if self._called is not None:
                 self._called.undo_call()
             self._evaluated = evaluated
             self.extra_rows = extra_rows
-            (self.copied_bytes, self.work_bytes) = totals
+            self.copied_bytes = copied_bytes
+            self.work_bytes = work_bytes
 
         return undo
 
@@ -187,29 +217,37 @@ class Staging:
             return None
         generation, suffix = split_member(key)
         collection = self._collections[generation]
-        is_ordinary = collection.kind != collections.QUEUE and not is_pubsub(collection.name)
-        return collection if collection.is_new and is_ordinary and suffix != STATE else None
+        if collection.kind == collections.QUEUE or is_pubsub(collection.name):
+            return None
+        if not collection.is_new or suffix == STATE:
+            return None
+        return collection
 
     def replace_rows(self, rows: list[Row], renumbered: Callable[[int], int]) -> None:
         """Continue with a selection of the rows. `renumbered` gives each staged entry its version among these."""
         self.rows = rows
-        self._entries = {key: (renumbered(entry[0]), entry[1], entry[2]) for key, entry in self._entries.items()}
+        self._entries = {
+            key: (renumbered(version), value, expires_ms) for key, (version, value, expires_ms) in self._entries.items()
+        }
 
     def _operate(self, step_op: Op, entry: Entry) -> Outcome:
         op, key, value, operand, ttl_ms = step_op
         self._pubsub.discard(key)
         settings = self.state.settings
         cluster_ms = self.fixed_ms or self.state.cluster_ms
-        if entry[1] is SPILLED and op in operations.NEEDS_VALUE:
+        _, old_value, _ = entry
+        if old_value is SPILLED and op in operations.NEEDS_VALUE:
             return Outcome(wire.BUSY)
-        if (value is not None or op in operations.STORING) and is_too_large(settings, key, value):
+        may_store = value is not None or op in operations.STORING
+        if may_store and is_too_large(settings, key, value):
             return operations.TOO_LARGE
-        expires_ms = ttl_ms and expiry_of(ttl_ms, cluster_ms)
+        expires_ms = expiry_of(ttl_ms, cluster_ms) if ttl_ms else 0
         arguments = wire.new_tuple(Arguments, (value, operand, expires_ms, settings.value_limit_bytes, cluster_ms))
         outcome = operations.EVALUATIONS[op](*entry, arguments)
         if outcome.changes and outcome.value is not None:
             self.may_grow = True
-            self._adds_data |= op != operations.TOUCH
+            if op != operations.TOUCH:
+                self._adds_data = True
         if outcome.result is not None:
             self.copied_bytes += size_of(outcome.result)
         if outcome.value is not value and not inline.is_inline(outcome.value):
@@ -220,18 +258,23 @@ class Staging:
         """Evaluate a call on a collection. Stage its members, and return the outcome for its header."""
         name, *arguments = step_op.value
         verb = VERBS[name]
-        header = header_of(entry[1])
-        if entry[1] is not None and (header is None or header.kind != verb.kind):
+        _, old_value, _ = entry
+        header = header_of(old_value)
+        is_of_kind = header is not None and header.kind == verb.kind
+        if old_value is not None and not is_of_kind:
             return operations.WRONG_TYPE
         if verb.effect == collections.GROWS and operations.exceeds(step_op.key, self.state.settings.key_limit_bytes):
             return operations.TOO_LARGE
         collection = self._called = self._open(verb, header, step_op.key)
         if collection.cursor == collections.INLINE:
-            collection.read_inline(entry[1])
+            collection.read_inline(old_value)
         collection.begin_call(arguments)
-        undone = self.state.storage.recent_pops.find(self._source(step_op.key)) if step_op.operand & PUT_BACK else None
+        undone = None
+        if step_op.operand & PUT_BACK:
+            undone = self.state.storage.recent_pops.find(self._source(step_op.key))
+        function = self._undoing(name, undone) if undone else FUNCTIONS[name]
         try:
-            result = (self._undoing(name, undone) if undone else FUNCTIONS[name])(collection, *arguments)
+            result = function(collection, *arguments)
         except CallFailed as failure:
             return Outcome(failure.status)
         finally:
@@ -239,7 +282,7 @@ class Staging:
             self.work_bytes += collection.work_bytes
         if step_op.operand & ALONE and collection.is_partial:
             raise Failed(wire.TOO_LARGE, [self._evaluated, [MAX_ITEMS]])
-        if step_op.operand & REQUIRED and collection.is_unmet:
+        if collection.is_unmet and is_required(step_op):
             return operations.UNMET
         changed = collection.changed_rows()
         ttl_ms = step_op.ttl_ms if verb.effect != collections.READS else 0
@@ -248,31 +291,46 @@ class Staging:
         if collection.is_cleared:
             return Outcome(changes=True, result=result)
         exists = collection.exists
-        if not (changed or ttl_ms) or (header is None and not exists):
+        if not (changed or ttl_ms):
             return Outcome(result=result)
-        if verb.effect == collections.GROWS and is_pubsub(step_op.key) and not self.state.wal.disk.is_full:
-            status = self._admit_pubsub(step_op.key, [*changed, (collection.prefix, step_op.key, 0)])
-            if status:
-                return Outcome(status)
-        else:
-            self._adds_data |= verb.effect == collections.GROWS
-            self.may_grow |= self._adds_data
-        self.pops |= verb.effect == collections.POPS
-        if verb.kind == collections.STREAM:
-            self._streams[step_op.key] = collection
-        value = self._stage_members(collection, changed, entry[1], exists)
+        if header is None and not exists:  # the key was missing, and stays so
+            return Outcome(result=result)
+        status = self._account_for_write(verb, step_op.key, collection, changed)
+        if status:
+            return Outcome(status)
+        value = self._stage_members(collection, changed, old_value, exists)
         if not exists:
             return Outcome(changes=True, result=result)
-        expires_ms = expiry_of(ttl_ms, self.fixed_ms or self.state.cluster_ms) if ttl_ms else kept_expiry(entry, undone)
+        cluster_ms = self.fixed_ms or self.state.cluster_ms
+        expires_ms = expiry_of(ttl_ms, cluster_ms) if ttl_ms else kept_expiry(entry, undone)
         return Outcome(changes=True, value=value, result=result, expires_ms=expires_ms)
+
+    def _account_for_write(self, verb: Verb, key: Key, collection: Collection, changed: list[Any]) -> int:
+        """Record what a call that writes means for its step. Return OK, or the status that refuses Pub/Sub data."""
+        grows = verb.effect == collections.GROWS
+        if grows and is_pubsub(key) and not self.state.wal.disk.is_full:
+            status = self._admit_pubsub(key, [*changed, (collection.prefix, key, 0)])
+            if status:
+                return status
+        elif grows or self._adds_data:
+            self._adds_data = True
+            self.may_grow = True
+        if verb.effect == collections.POPS:
+            self.pops = True
+        if verb.kind == collections.STREAM:
+            self._streams[key] = collection
+        return wire.OK
 
     def _stage_members(self, collection: Collection, changed: list[Any], former: Any, exists: bool) -> Any:
         """Stage the rows that a call has changed, and return the header that replaces `former`."""
-        if former is None or not exists:
-            changed.append((collection.prefix, collection.name if exists else None, 0))  # the anchor
+        if not exists:
+            changed.append((collection.prefix, None, 0))  # delete the anchor
+        elif former is None:
+            changed.append((collection.prefix, collection.name, 0))  # create the anchor
         if collection.is_inline:
             self.extra_rows -= len(changed)
-            return self._stage_inline(collection, 0 if former is None else len(former.data))
+            former_bytes = 0 if former is None else len(former.data)
+            return self._stage_inline(collection, former_bytes)
         self.rows += changed
         return collection.header.packed()
 
@@ -287,13 +345,16 @@ class Staging:
 
     def _note_pop(self, collection: Collection, entry: Entry, *, is_trim: bool) -> None:
         """Prepare for the undoing of a pop. A gateway pops large pages by trims, whose items have no known places."""
-        if self._is_dry or entry[1] is None:
+        _, value, expires_ms = entry
+        if self._is_dry or value is None:
             return
         recent = self.state.storage.recent_pops
         source = self._source(collection.name)
         if is_trim:
             recent.remove(source)
-        recent.add(source, entry[2], () if is_trim else collection.popped)
+            recent.add(source, expires_ms, ())
+        else:
+            recent.add(source, expires_ms, collection.popped)
 
     def _stage_inline(self, collection: Collection, former_bytes: int) -> Any:
         """Return the header of an inline collection. If it has grown too large, stage its members as entries.
@@ -309,20 +370,23 @@ class Staging:
             return header
         self.rows += collection.all_rows()
         self.extra_rows += len(members) + 1
-        self.state.counters["inline collections converted"] += not (collection.is_new or self._is_dry)
+        converted = 0 if collection.is_new or self._is_dry else 1
+        self.state.counters["inline collections converted"] += converted
         collection.is_inline = False
         return collection.header.packed()
 
     def _admit_pubsub(self, key: Key, rows: list[Row]) -> int:
         """Return the status with which `pubsub_room` answers a call that writes these members of `key`."""
         growths = {member: self._memory.growth(self._shard, member, self._stored(member), new) for member, *new in rows}
-        self._pubsub_growth += (growth := sum(growths.values()))
+        growth = sum(growths.values())
+        self._pubsub_growth += growth
         status = wire.OK
         quota = self._memory.policies.quota_of(key)
         if quota:
             whole = sum(quota_growth(self._store, self._shard, name, self._stored(name), new) for name, *new in rows)
             status = quota.admit_pubsub(self._shard, key, self._pubsub_growth - growth + whole)
-        status = status or pubsub_room.admit(self.state, self._shard, key, self._pubsub_growth)
+        if status == wire.OK:
+            status = pubsub_room.admit(self.state, self._shard, key, self._pubsub_growth)
         if status:
             self._pubsub_growth -= growth
         else:
@@ -330,16 +394,18 @@ class Staging:
         return status
 
     def _stored(self, key: Key) -> tuple[Any, int]:
-        return unpack_entry(self._store.entry(self._shard, key))[1:]
+        """Return the value and the expiry that a key has without the staged writes."""
+        _, value, expires_ms = unpack_entry(self._store.entry(self._shard, key))
+        return value, expires_ms
 
     def _open(self, verb: Verb, header: Header | None, key: Key) -> Collection:
         """Return the collection that `header` names, as earlier calls have left it, or else a new generation."""
         if header is None:
             generation = self._new_generation() if verb.effect == collections.GROWS else 0
-            # Each claim takes at least one version, so no claim of an earlier generation recurs (SAFETY 53).
-            cursor = generation % 2**62 if verb.kind == collections.QUEUE else 0
+            cursor = initial_claim(generation) if verb.kind == collections.QUEUE else 0
             collection = Collection(self.state, self._shard, Header(verb.kind, generation, 0, cursor), key)
-            collection.is_new, collection.earlier = True, self._streams.get(key)
+            collection.is_new = True
+            collection.earlier = self._streams.get(key)
             if verb.kind in inline.KINDS and features.INLINE_COLLECTIONS in self.state.used_features:
                 collection.is_inline = self.may_inline and not is_pubsub(key)  # the registry accounts for Pub/Sub data
         else:
@@ -353,7 +419,9 @@ class Staging:
 
     def _new_generation(self) -> int:
         """Return a number that no other generation of the shard has or will have: a version that no entry gets."""
-        return 1 + self._evaluated if self._is_dry else self._primary.next_versions((self._shard,))[0]
+        if self._is_dry:  # it need only differ from the other generations of this staging
+            return 1 + self._evaluated
+        return self._primary.next_versions((self._shard,))[0]
 
     def growth(self, rows: Iterable[Row]) -> tuple[int, int]:
         """Return the growth of some staged writes, and the transient memory that they need besides (`MemoryLimit`)."""
@@ -363,10 +431,13 @@ class Staging:
         for key, old, new, has_ended in self._changes(rows):
             growth = self._memory.growth(self._shard, key, old, new)
             added += max(growth, 0)
-            net += 0 if has_ended else growth
+            if not has_ended:
+                net += growth
         if net > 0 and self._memory.may_use_last_tenth(net, self._excess_on_node()):
             net = 0
-        return (net, added - max(net, 0)) if self.may_grow else (min(net, 0), 0)
+        if not self.may_grow:
+            return min(net, 0), 0
+        return net, added - max(net, 0)
 
     def without_collections(self, keys: Iterable[Key]) -> set[Key]:
         """Return `keys` without the stored collections that the staged calls change, but do not replace."""
@@ -377,11 +448,15 @@ class Staging:
     def excess_in_quota(self) -> float:
         """Return the part of the room beyond a full quota that the staged writes may use."""
         moves = self.pops and len({collection.name for collection in self._collections.values()}) > 1
-        return WHOLE_EXCESS if moves or self.is_move else max(map(excess_of, self._entries), default=0)
+        if moves or self.is_move:
+            return WHOLE_EXCESS
+        return max(map(excess_of, self._entries), default=0)
 
     def _excess_on_node(self) -> float:
         """Return the part of the last tenth of the memory limit that the staged writes may use."""
-        return WHOLE_EXCESS if self.is_move or not self._adds_data else max(map(excess_of, self._entries), default=0)
+        if self.is_move or not self._adds_data:
+            return WHOLE_EXCESS
+        return max(map(excess_of, self._entries), default=0)
 
     def quota_growths(self, rows: Sequence[Row]) -> dict[Quota, int]:
         """Return the growth of staged writes in each quota, including the members that were written ahead."""
@@ -390,23 +465,30 @@ class Staging:
         shard = self._shard
         if not policies.quotas:
             return {}
-        by_anchor = {
-            collection.prefix: quota
-            for collection in self._collections.values()
-            if (quota := policies.quota_of(collection.name))
-        }
+        by_anchor: dict[bytes, Quota] = {}
+        for collection in self._collections.values():
+            quota = policies.quota_of(collection.name)
+            if quota:
+                by_anchor[collection.prefix] = quota
 
         def find(key: Any) -> Quota | None:
             return by_anchor.get(anchor_of(key)) if is_member(key) else policies.quota_of(key)
 
-        quota_of = {key: quota for key, _, _ in rows if (quota := find(key))}
+        quota_of: dict[Key, Quota] = {}
+        for key, _, _ in rows:
+            quota = find(key)
+            if quota:
+                quota_of[key] = quota
         growths = dict.fromkeys(quota_of.values(), 0)
         for key, old, new, has_ended in self._changes(row for row in rows if row[0] in quota_of):
-            growths[quota_of[key]] += 0 if has_ended else quota_growth(store, shard, key, old, new)
+            if not has_ended:
+                growths[quota_of[key]] += quota_growth(store, shard, key, old, new)
         for anchor, quota in by_anchor.items():
             if anchor in store.collections.garbage.get(shard, ()):
                 growths[quota] = growths.get(quota, 0) + store.collections.quota_size(shard, anchor)
-        return growths if self.may_grow else {quota: min(growth, 0) for quota, growth in growths.items()}
+        if not self.may_grow:
+            return {quota: min(growth, 0) for quota, growth in growths.items()}
+        return growths
 
     def _changes(self, rows: Iterable[Row]) -> Iterator[tuple[Key, tuple[Any, int], tuple[Any, int], bool]]:
         """Yield each written key, its stored and its last (value, expiry), and whether its generation is ended.
@@ -415,10 +497,12 @@ class Staging:
         """
         writes = {key: (value, expires_ms) for key, value, expires_ms in rows if key not in self._pubsub}
         olds = {key: self._stored(key) for key in writes}
-        ended = tuple(
-            member_prefix(self._shard, header.generation)
-            for key, (old, _) in olds.items()
-            if (header := header_of(old)) and ends_collection(old, writes[key][0])
-        )
+        prefixes = []
+        for key, (old_value, _) in olds.items():
+            header = header_of(old_value)
+            new_value, _ = writes[key]
+            if header and ends_collection(old_value, new_value):
+                prefixes.append(member_prefix(self._shard, header.generation))
+        ended = tuple(prefixes)
         for key, new in writes.items():
             yield key, olds[key], new, isinstance(key, bytes) and key.startswith(ended)

@@ -79,6 +79,26 @@ def may_write(ops: Iterable[Op]) -> bool:
     return False
 
 
+def may_finish_record(record: OpenTransaction) -> bool:
+    """Return whether FINISH may delete a record. One that is not committed still holds its writes (SAFETY 46)."""
+    return record.intent.state == COMMITTED
+
+
+def may_discard(own: OpenTransaction) -> bool:
+    """Return whether an abort may delete a record or intent. A committed record is the decision (SAFETY 46)."""
+    return own.intent.state != COMMITTED
+
+
+def locking_intent(step: TransactionStep, claim: Claim) -> Intent:
+    """Return the record or intent that locks all that a step reads and writes (SAFETY 43)."""
+    return Intent(LOCKED, step.home, step.participants, [*claim.reads], [*claim.writes], claim.ranges)
+
+
+def marked_as_popped(result: bytes) -> ExtType:
+    """Return a result in the form that a session never drops to save memory (SAFETY 52)."""
+    return ExtType(CODE_POPPED, result)
+
+
 class StepExecutor:
     """Executes the admitted steps of one node."""
 
@@ -107,12 +127,13 @@ class StepExecutor:
         """The work of the current request that its size does not bound. Beyond a limit, its steps are refused."""
         self._largest: bytes | None = None
         """The transaction whose intents are the largest, if the current request has had to find it."""
-        self._applied_ms, self._applied_rows = 0.0, 0
+        self._applied_ms = 0.0
+        self._applied_rows = 0
         """The time of the last step of this node that has applied entries here, and their number."""
 
     def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> dict[ReplicaGroup, int]:
         """Execute the steps at the positions `chosen`, and return the commits that the reply must wait for."""
-        (versions, values) = reply.columns()
+        versions, values = reply.columns()
         positions = self.state.storage.store.positions
         self._handled_bytes = 0
         self._largest = None
@@ -126,16 +147,26 @@ class StepExecutor:
                 if request.values and request.op in operations.TAKES_VALUE and request.values[at].grace_ms:
                     self._grant_grace(shard, request.keys[at], request.values[at].grace_ms)
             except Failed as failure:
-                self.state.stats.conflicts += failure.status == wire.CONFLICT
-                values[at], reply.busy_cause = failure.result, failure.busy_cause or reply.busy_cause
-                reply.set_status(at, failure.status)
-                if failure.status == wire.BUSY and failure.busy_cause in room.CAUSES_OF_WAITING:
-                    home = request.values[at].home if request.values and request.op != operations.ATOMIC else shard
-                    self.on_wait_for_room(shard, request.keys[at], home)
+                values[at] = failure.result
+                self._report_failure(reply, request, at, failure)
         waits: dict[ReplicaGroup, int] = {}
         for shard in reply.result_shards():
             self.primary.depend_on_shard(waits, shard)
         return waits
+
+    def _report_failure(self, reply: PendingReply, request: ClientRequest, at: int, failure: Failed) -> None:
+        """Put the status of a failed step into the reply, and keep its transaction alive if it waits for room."""
+        if failure.status == wire.CONFLICT:
+            self.state.stats.conflicts += 1
+        if failure.busy_cause:
+            reply.busy_cause = failure.busy_cause
+        reply.set_status(at, failure.status)
+        if failure.status == wire.BUSY and failure.busy_cause in room.CAUSES_OF_WAITING:
+            shard = reply.shards[at]
+            home = shard
+            if request.values and request.op != operations.ATOMIC:
+                home = request.values[at].home
+            self.on_wait_for_room(shard, request.keys[at], home)
 
     def _grant_grace(self, shard: int, key: bytes, grace_ms: int) -> None:
         own = self.state.storage.store.locks.find(shard, key)
@@ -164,16 +195,13 @@ class StepExecutor:
             if op == operations.LOCK:
                 return self._add_part(writer, shard, key, step)
         if self.lock_queue.blocks_step(op, shard, key, claim):
-            # A transaction that holds locks or is about to must not wait, except in shard order (LOCK).
-            if not self.lock_queue.may_wait(op, shard, key):
-                raise Failed(wire.CONFLICT)
-            raise Failed(wire.UNMET if wait_limit_ms(op, request.operands) else wire.BUSY)
+            self._refuse_blocked(request, shard, key)
         if op != operations.ATOMIC:
             self.before_lock(shard, claim)
-            intent = Intent(LOCKED, step.home, step.participants, [*claim.reads], [*claim.writes], claim.ranges)
+            intent = locking_intent(step, claim)
         if op == operations.LOCK:
-            has_waited = key in self.lock_queue.places
-            return self.apply(writer, shard, [(key, intent.packed(), 0)], has_waited or None)
+            has_waited = True if key in self.lock_queue.places else None
+            return self.apply(writer, shard, [(key, intent.packed(), 0)], has_waited)
         used = self._remove_due_entries(op, shard, key, step, claim)
         self._check_unwritten(shard, step)
         if not self._reads_are_current(shard, step):
@@ -183,32 +211,60 @@ class StepExecutor:
         staging.dependencies.reads += step.reads
         staging.dependencies.ranges += step.ranges
         if op == operations.PREPARE:
-            intent = intent._replace(state=PREPARED, rows=rows, anchors=() if own is None else own.intent.anchors)
-            packed = intent.packed()
-            growth = staging.growth(rows)[0]
-            keys = room.used_by(staging, used, key)
-            put_bytes = step.put_bytes or 0
-            room.reserve_in_quotas(self.memory, key, intent, staging, keys, put_bytes)
-            is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, keys, put_bytes)
-            stored = key, packed, 0
-            result = self.apply(
-                writer, shard, [*self.dumps.before_prepare(shard, rows), stored], wire.pack(StepResult(0, results))
-            )
-            prepared = self.state.storage.store.locks.find(shard, key)
-            if prepared:
-                prepared.growth = growth
-                prepared.is_postponed = is_postponed
-                prepared.dependencies = staging.dependencies
+            anchors = () if own is None else own.intent.anchors
+            intent = intent._replace(state=PREPARED, rows=rows, anchors=anchors)
+            result = wire.pack(StepResult(0, results))
+            self._prepare(writer, shard, key, step, intent, staging, used, result)
             return result
         if returns_pops and not self.state.storage.sessions.has_room_for_pop(writer.client, writer.batch):
             raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
-        room.admit_writes(self.memory, staging, rows, used, None if own is None else key)
+        own_key = None if own is None else key
+        room.admit_writes(self.memory, staging, rows, used, own_key)
         self.state.stats.commits += 1
         result = wire.pack(StepResult(self.next_version(shard), results))
-        if own is not None or (claim.writes and not rows and may_write(step.ops)):
-            rows.append((key, None, 0))  # release its locks, or at least leave a result for retries (SAFETY 24)
+        if returns_pops:
+            result = marked_as_popped(result)
+        if own is not None:
+            rows.append((key, None, 0))  # release its locks
+        elif claim.writes and not rows and may_write(step.ops):
+            rows.append((key, None, 0))  # it has changed nothing, but must leave a result for retries (SAFETY 24)
         updated = staging.dependencies.updated_keys(rows) if self.primary.open_flushes.flushes else ()
-        return self.apply(writer, shard, rows, ExtType(CODE_POPPED, result) if returns_pops else result, updated)
+        return self.apply(writer, shard, rows, result, updated)
+
+    def _prepare(
+        self,
+        writer: Writer,
+        shard: int,
+        key: bytes,
+        step: TransactionStep,
+        intent: Intent,
+        staging: Staging,
+        used: Sequence[Key],
+        result: bytes,
+    ) -> None:
+        """Store a prepared record or intent if there is room for it and for its writes. Raises `Failed`."""
+        packed = intent.packed()
+        growth, _ = staging.growth(intent.rows)
+        keys = room.used_by(staging, used, key)
+        put_bytes = step.put_bytes or 0
+        room.reserve_in_quotas(self.memory, key, intent, staging, keys, put_bytes)
+        is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, keys, put_bytes)
+        marks = self.dumps.before_prepare(shard, intent.rows)
+        self.apply(writer, shard, [*marks, (key, packed, 0)], result)
+        prepared = self.state.storage.store.locks.find(shard, key)
+        if prepared:
+            prepared.growth = growth
+            prepared.is_postponed = is_postponed
+            prepared.dependencies = staging.dependencies
+
+    def _refuse_blocked(self, request: ClientRequest, shard: int, key: bytes) -> None:
+        """Raise `Failed` for a step that needs the locks of others (SAFETY 44)."""
+        if not self.lock_queue.may_wait(request.op, shard, key):
+            # A transaction that holds locks or is about to must not wait, except in shard order (LOCK).
+            raise Failed(wire.CONFLICT)
+        if wait_limit_ms(request.op, request.operands):
+            raise Failed(wire.UNMET)  # its client has limited the wait
+        raise Failed(wire.BUSY)
 
     def _finish_decided(self, shard: int, key: bytes, own: OpenTransaction | None) -> None:
         """Finish the intent of a client's earlier transaction, so that it does not block the later one, `own`."""
@@ -243,18 +299,21 @@ class StepExecutor:
             raise Failed(wire.CONFLICT)
         if is_atomic:
             return
-        if step.home == shard and step.version != (0 if own is None else own.version):
-            raise Failed(wire.CONFLICT)
-        if step.grace_ms and (own is not None or step.home != shard) and self._must_give_way(key):
+        is_home = step.home == shard
+        present_version = 0 if own is None else own.version
+        if is_home and step.version != present_version:
+            raise Failed(wire.CONFLICT)  # a record that was deleted must never return
+        creates_record = is_home and own is None
+        if step.grace_ms and not creates_record and self._must_give_way(key):
             raise Failed(wire.CONFLICT)
         locks = self.state.storage.store.locks
-        if locks.size > OPEN_TRANSACTION_BYTES or (
-            own is None and len(locks.by_shard.get(shard, ())) >= OPEN_TRANSACTIONS
-        ):
+        if locks.size > OPEN_TRANSACTION_BYTES:
             raise Failed(wire.BUSY)
-        if own is None and self.state.users.lacks_transactions(key, locks.by_shard.get(shard, ())):
-            raise Failed(wire.BUSY)
-        if own is None and step.home == shard and self.dumps.blocks_new_transactions():
+        if own is None:  # the step would open one more transaction in the shard
+            opened = locks.by_shard.get(shard, ())
+            if len(opened) >= OPEN_TRANSACTIONS or self.state.users.lacks_transactions(key, opened):
+                raise Failed(wire.BUSY)
+        if creates_record and self.dumps.blocks_new_transactions():
             raise Failed(wire.BUSY)  # it holds no lock yet, so nothing waits for it
 
     # --- evaluation ---------------------------------------------------------------------------------------------------
@@ -269,7 +328,8 @@ class StepExecutor:
         for low, high, length, _ in step.ranges:
             keys += self.state.storage.store.index.select(shard, low, high, length + 1)
         if not self.access(shard, keys):
-            raise Failed(wire.BUSY if self.lock_queue.may_wait(op, shard, key) else wire.CONFLICT)
+            may_wait = self.lock_queue.may_wait(op, shard, key)
+            raise Failed(wire.BUSY if may_wait else wire.CONFLICT)
         return keys
 
     def access(self, shard: int, keys: Sequence[Key]) -> bool:
@@ -284,9 +344,9 @@ class StepExecutor:
         """Raise `Failed` with a key that may have been written after the position that its read names (SAFETY 43)."""
         storage = self.state.storage
         for key, version, since in step.reads:
-            if since is not None and (
-                storage.store.version(shard, key) not in (0, version) or storage.may_be_written_after(shard, key, since)
-            ):
+            if since is None:
+                continue
+            if storage.store.version(shard, key) not in (0, version) or storage.may_be_written_after(shard, key, since):
                 raise Failed(wire.CONFLICT, key)
 
     def _reads_are_current(self, shard: int, step: TransactionStep) -> bool:
@@ -314,7 +374,9 @@ class StepExecutor:
             raise Failed(wire.CONFLICT)
         self._keep_parts(writer, shard, key, parts)  # the step may have to wait for room
         self._handled_bytes += MAX_REPLY_BYTES + 1
-        return parts.staging, *parts.outcome(), parts.staging.pops and parts.returns_items
+        rows, results = parts.outcome()
+        returns_pops = parts.staging.pops and parts.returns_items
+        return parts.staging, rows, results, returns_pops
 
     def _evaluate(self, staging: Staging, ops: Sequence[Op]) -> list[Result]:
         """Stage the operations of a step, and return their results."""
@@ -322,9 +384,11 @@ class StepExecutor:
         result_bytes = 0
         try:
             for index, step_op in enumerate(ops):
-                results.append(result := result_of(staging, step_op))
+                result = result_of(staging, step_op)
+                results.append(result)
                 if step_op.op == operations.COLLECTION:
-                    result_bytes += len(result[2] or b"")
+                    _, _, packed = result
+                    result_bytes += len(packed or b"")
                 if staging.copied_bytes > SHARE_BYTES or result_bytes > SHARE_BYTES:
                     raise Failed(wire.TOO_LARGE, [index, None])
         finally:
@@ -335,7 +399,10 @@ class StepExecutor:
 
     def _claim_of_parts(self, op: int | bytes, step: TransactionStep, own: OpenTransaction | None) -> Claim:
         """Return the locks of a step that is sent in parts. Raises `Failed` unless it already holds them."""
-        if own is None or not own.claim.includes(Claim.of(step)) or bool(step.ops) != (op == operations.LOCK):
+        if own is None or not own.claim.includes(Claim.of(step)):
+            raise Failed(wire.CONFLICT)
+        is_part = op == operations.LOCK
+        if bool(step.ops) != is_part:  # each part has operations, and the conclusion has none
             raise Failed(wire.CONFLICT)
         return own.claim
 
@@ -359,12 +426,15 @@ class StepExecutor:
                 room.check_fits_cluster(self.memory, step.put_bytes or 0)
                 room.admit_ahead(self.memory, parts.staging, ahead, [*own.claim.reads, *own.claim.writes], key)
                 parts.forget_due_rows()
-            count = 0 if ahead else parts.add(step.ops)
+                count = 0
+            else:
+                count = parts.add(step.ops)
         except Failed as failure:
             if failure.status not in wire.FAILED:  # the client sends this part again
                 self._keep_parts(writer, shard, key, parts)
             raise
-        self.apply(writer, shard, [*ahead, (key, own.intent._replace(anchors=[*parts.anchors]).packed(), 0)], count)
+        intent = own.intent._replace(anchors=[*parts.anchors])
+        self.apply(writer, shard, [*ahead, (key, intent.packed(), 0)], count)
         self._keep_parts(writer, shard, key, parts)
         return count
 
@@ -396,11 +466,19 @@ class StepExecutor:
             raise Failed(wire.BUSY)
         if request.op == operations.FINISH:
             return self.finish(writer, shard, key)
-        return self._commit(writer, shard, key, own, request.operands[at] if request.operands else 0)
+        version = request.operands[at] if request.operands else 0
+        return self._commit(writer, shard, key, own, version)
 
     def _commit(self, writer: Writer, shard: int, key: bytes, own: OpenTransaction | None, version: int) -> Any:
-        if own is None or own.version != version or own.intent.state != PREPARED or own.intent.home != shard:
+        """Apply the writes of a prepared record that has `version`, and mark it as committed (SAFETY 46)."""
+        if own is None:
+            raise Failed(wire.CONFLICT)  # the transaction has been aborted
+        if own.version != version:
+            raise Failed(wire.CONFLICT)  # this is not the record that the client has prepared
+        if own.intent.state != PREPARED:
             raise Failed(wire.CONFLICT)
+        if own.intent.home != shard:
+            raise Failed(wire.CONFLICT)  # only the home decides
         room.admit_commit(self.memory, key)
         self.state.stats.commits += 1
         record = key, Intent(COMMITTED, shard, own.intent.participants).packed(), 0
@@ -429,7 +507,7 @@ class StepExecutor:
             return locks.finished.first_version(shard, key)
         if own.intent.home != shard:
             self.unreported[shard, key] = own.intent.home
-        elif own.intent.state != COMMITTED:
+        elif not may_finish_record(own):
             return None
         room.evict_for_committed(self.memory, key)
         version = self.next_version(shard)
@@ -444,7 +522,8 @@ class StepExecutor:
         """Return the present transactions whose writes under the prefixes may not be committed yet (SAFETY 45)."""
         primary = self.primary
         unreported = self.unreported
-        names = writers_under(primary, prefixes, shards) + [name for name in unreported if name[0] in shards]
+        names = writers_under(primary, prefixes, shards)
+        names += [(shard, key) for shard, key in unreported if shard in shards]
         return Blocker(lambda: any_prepared(primary, names) or not unreported.keys().isdisjoint(names), is_strict=True)
 
     def _abort(self, writer: Writer, shard: int, key: bytes) -> None:
@@ -459,7 +538,7 @@ class StepExecutor:
     def discard(self, writer: Writer, shard: int, key: bytes) -> None:
         """Delete an intent, or a record that is not committed."""
         own = self.state.storage.store.locks.find(shard, key)
-        if own is not None and own.intent.state != COMMITTED:
+        if own is not None and may_discard(own):
             self.apply(writer, shard, [(key, None, 0)])
 
     def next_version(self, shard: int) -> int:
@@ -473,22 +552,21 @@ class StepExecutor:
 
         See `Primary.write` for `updated`.
         """
-        if not rows:
-            return result
-        keys, values, expiries = zip(*rows, strict=True)
-        shards = [shard] * len(rows)
-        part = WritesPart(
-            *writer[:3],
-            [writer.place] * len(rows),
-            shards,
-            self.primary.next_versions(shards),
-            keys,
-            values,
-            None if result is None else [None] * (len(rows) - 1) + [result],
-            expiries if any(expiries) else None,
-        )
-        self.write(part, updated)
+        if rows:
+            self.write(self._part_of(writer, shard, rows, result), updated)
         return result
+
+    def _part_of(self, writer: Writer, shard: int, rows: Sequence[Row], result: Any) -> WritesPart:
+        """Give the rows of a step their versions. All carry the step's identity, and the last one its result."""
+        keys, values, expiries = zip(*rows, strict=True)
+        count = len(rows)
+        places = [writer.place] * count
+        shards = [shard] * count
+        versions = self.primary.next_versions(shards)
+        results = None if result is None else [None] * (count - 1) + [result]
+        until = expiries if any(expiries) else None
+        client, batch, watermark, _ = writer
+        return WritesPart(client, batch, watermark, places, shards, versions, keys, values, results, until)
 
     def write(self, part: WritesPart, updated: Container[Key] = ()) -> None:
         """Apply and replicate a part that consists of whole steps."""

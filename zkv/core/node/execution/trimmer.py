@@ -90,7 +90,8 @@ class StreamTrimmer:
         for name, anchor in streams.items():
             if left > 0 and not self._is_locked(shard, name):
                 gained = max(0, self._header(shard, name).length - waiting[anchor])
-                left -= self._trim(shard, anchor, min(left, PACE * gained + max(1, ENTRIES_AT_ONCE // len(streams))))
+                share = max(1, ENTRIES_AT_ONCE // len(streams))
+                left -= self._trim(shard, anchor, min(left, PACE * gained + share))
                 if 0 < registry.trims.due_ms.get(anchor, 0) <= self.state.cluster_ms:
                     waiting[anchor] = self._header(shard, name).length
 

@@ -39,7 +39,8 @@ def kind_of(request: ClientRequest) -> operations.Kind:
         raise Malformed(f"invalid client id: {SYSTEM} is reserved")
     op = request.op
     count = len(request.shards)
-    if not 0 < count <= OPS_LIMIT or (type(op) is bytes and len(op) != count):
+    lacks_codes = type(op) is bytes and len(op) != count
+    if not 0 < count <= OPS_LIMIT or lacks_codes:
         raise Malformed(f"a request must have 1 to {OPS_LIMIT} operations, each with an operation code; got {count}")
     if type(op) is int and op in operations.TABLE:
         return operations.TABLE[op].kind
@@ -106,7 +107,8 @@ def check_values(request: ClientRequest) -> None:
     """Check that each operation that takes a value has one that may be stored."""
     op = request.op
     values = request.values
-    if operations.TAKES_VALUE.isdisjoint((op,) if isinstance(op, int) else op):
+    codes = (op,) if isinstance(op, int) else op
+    if operations.TAKES_VALUE.isdisjoint(codes):
         return
     types = types_in(values or ())
     if values is None or list in types or dict in types:
@@ -162,6 +164,11 @@ def limit_details(status: int, memory: MemoryLimit, key: Key | None = None) -> S
     """Return what a reply includes when `status` reports that a write to `key` exceeds a limit, or else None."""
     if status == wire.NO_ROOM:
         quota = None if key is None else memory.policies.quota_of(key)
-        return quota.details if quota and (quota.has_refused or not memory.limited) else memory.limit_details
-    settings = memory.state.settings
-    return [settings.key_limit_bytes, settings.value_limit_bytes] if status == wire.TOO_LARGE else None
+        if not quota:
+            return memory.limit_details
+        is_quota_the_cause = quota.has_refused or not memory.limited
+        return quota.details if is_quota_the_cause else memory.limit_details
+    if status == wire.TOO_LARGE:
+        settings = memory.state.settings
+        return [settings.key_limit_bytes, settings.value_limit_bytes]
+    return None
